@@ -7,6 +7,7 @@
 //! - `COMPAT_KEEP=1` keeps the directories of a failed run.
 
 mod delayed_exchange;
+mod divergence;
 mod failed_node;
 mod idle;
 mod lagging;

@@ -19,7 +19,7 @@ use serde_json::Value;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs `leveret` on a node's data directory. Returns its exit code, standard output and standard error.
-fn leveret(cluster: &TestCluster, node: usize, args: &[&str]) -> (Option<i32>, String, String) {
+pub fn leveret(cluster: &TestCluster, node: usize, args: &[&str]) -> (Option<i32>, String, String) {
     let out = Command::new(binary())
         .args(args)
         .arg("--data-dir")

@@ -1,5 +1,7 @@
 //! Clusters that lose several nodes at once, drain or forget a node, or have only just formed.
 
+mod recovery;
+
 use std::collections::BTreeSet;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -446,119 +448,4 @@ async fn an_unreachable_node_loses_its_leases_in_a_non_durable_queue_and_can_use
         with_timeout(consumer.next()).await.unwrap().unwrap().data,
         b"later"
     );
-}
-
-/// Destroys nodes, and recovers `sets` on the last node as soon as it has noticed the loss.
-fn lose_and_recover(cluster: &mut TestCluster, lost: &[usize], sets: &[&str]) {
-    for node in lost {
-        cluster.kill(*node);
-        cluster.reap(*node);
-    }
-    let recover = |args: &[&str]| {
-        cluster.run_cluster_command(cluster.len() - 1, &[&["recover"], args].concat())
-    };
-    for set in sets {
-        let plan = eventually(TIMEOUT, || recover(&[set]).ok());
-        assert!(
-            plan.contains("Nothing was changed") && plan.contains(cluster.name(lost[1])),
-            "{plan}"
-        );
-        let mut args = vec![*set, "--confirm"];
-        if plan.contains("No replica is left") {
-            assert!(recover(&args).is_err());
-            args.push("--give-up");
-        }
-        // On a busy host, the command may time out although it succeeds.
-        let has_ended = |error: String| {
-            error.contains("needs no recovery") || error.contains("there is no broker set")
-        };
-        eventually(TIMEOUT, || {
-            recover(&args)
-                .map_or_else(has_ended, |_| true)
-                .then_some(())
-        });
-        if *set == "0" {
-            eventually(TIMEOUT, || group(&status(cluster, cluster.len() - 1)?, 0));
-        }
-    }
-}
-
-/// Waits until every replica of five nodes has applied as much as the others of its set.
-fn await_equal_replicas(cluster: &TestCluster) {
-    eventually(TIMEOUT, || {
-        let status = status(cluster, 0)?;
-        let rows = status["replicas"].as_array()?;
-        let positions: BTreeSet<_> = rows
-            .iter()
-            .map(|row| (row["set"].as_u64(), row["applied"].as_u64().unwrap()))
-            .collect();
-        (rows.len() == 5 + 5 * 3 && positions.len() == 1 + 5).then_some(())
-    });
-}
-
-fn await_members(cluster: &TestCluster, count: usize) {
-    eventually(TIMEOUT, || {
-        (status(cluster, cluster.len() - 1)?["nodes"]
-            .as_array()?
-            .len()
-            == count)
-            .then_some(())
-    });
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recovered_set_keeps_its_messages_when_its_lost_members_return() {
-    if skip_on_external_broker("starting a cluster") {
-        return;
-    }
-    let mut cluster = start(5, &[("leveret.cluster.failover_after", "3600")]);
-    let queue = queue_on(&cluster, &fill(&cluster.url(4), "q", 5).await, [0, 1, 2]);
-    await_equal_replicas(&cluster);
-    eventually(TIMEOUT, || {
-        let refusal = cluster
-            .run_cluster_command(4, &["recover", "1"])
-            .unwrap_err();
-        refusal.contains("needs no recovery").then_some(())
-    });
-    lose_and_recover(&mut cluster, &[0, 1], &["1", "5"]);
-    let connection = connect(&cluster.url(4)).await;
-    let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
-    assert!(
-        with_timeout(publish_confirmed(&channel, &queue, b"recovered"))
-            .await
-            .unwrap()
-    );
-    await_members(&cluster, 3);
-    for node in [0, 1] {
-        cluster.spawn(node);
-    }
-    eventually(TIMEOUT, || {
-        cluster
-            .log(0)
-            .contains("it was removed from the cluster")
-            .then_some(())
-    });
-    assert_eq!(get_body(&channel, &queue).await.unwrap(), queue.as_bytes());
-    assert_eq!(get_body(&channel, &queue).await.unwrap(), b"recovered");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_topology_is_recovered_and_a_set_without_replicas_is_given_up() {
-    if skip_on_external_broker("starting a cluster") {
-        return;
-    }
-    let mut cluster = start(5, &[("leveret.cluster.failover_after", "3600")]);
-    let queues = fill(&cluster.url(4), "q", 5).await;
-    let [lost, kept] = [[0, 1, 2], [1, 2, 3]].map(|nodes| queue_on(&cluster, &queues, nodes));
-    await_equal_replicas(&cluster);
-    lose_and_recover(&mut cluster, &[0, 1, 2], &["0", "2", "5", "1"]);
-    await_members(&cluster, 2);
-    eventually(TIMEOUT, || cluster.is_ready(4).then_some(()));
-    let connection = connect(&cluster.url(4)).await;
-    let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
-    assert_eq!(get_body(&channel, &kept).await.unwrap(), kept.as_bytes());
-    // A publish is refused until the queue's new broker set has created it.
-    with_timeout(async { while !publish_confirmed(&channel, &lost, b"new").await.unwrap() {} })
-        .await;
-    assert_eq!(get_body(&channel, &lost).await.unwrap(), b"new");
 }

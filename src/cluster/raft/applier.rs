@@ -14,6 +14,7 @@ use futures_util::{Stream, StreamExt};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 
+use super::checksums;
 use super::cleaner::if_unpinned;
 use super::codec;
 use super::liveness::LiveCounts;
@@ -51,20 +52,29 @@ impl Applier {
         }
     }
 
-    fn apply_one(&mut self, id: LogId, payload: &EntryContent) {
+    fn apply_one(&mut self, id: LogId, payload: &EntryContent, starts_term: bool) {
         let (index, term) = (id.index, id.leader_id.term);
+        if starts_term {
+            self.shared.note_term(term);
+        }
         let mut machine = self.shared.machine.lock();
+        let clock_before = machine.clock();
         match payload {
-            EntryContent::Normal(ProposedPayload(bytes)) => {
-                machine.apply(index, term, bytes);
-                drop(machine);
-                self.count_applied_bytes(bytes.len() as u64);
-            }
+            EntryContent::Normal(ProposedPayload(bytes)) => machine.apply(index, term, bytes),
             EntryContent::Blank => machine.applied_blank(index, term),
             EntryContent::Members(members) => {
                 machine.applied_blank(index, term);
                 self.members = StoredMembers::new(Some(id), members.clone());
             }
+        }
+        let needs_checksum = checksums::is_due(starts_term, clock_before, machine.clock());
+        let state = needs_checksum.then(|| machine.snapshot());
+        drop(machine);
+        if let Some(state) = state {
+            self.shared.checksums.lock().add(index, &state);
+        }
+        if let EntryContent::Normal(ProposedPayload(bytes)) = payload {
+            self.count_applied_bytes(bytes.len() as u64);
         }
     }
 
@@ -152,9 +162,9 @@ impl RaftStateMachine<RaftTypes> for Applier {
                 // This is rare, and its future would enlarge that of every call.
                 entry = Box::pin(self.read_again(entry.log_id, &mut left_out)).await?;
             }
-            self.apply_one(entry.log_id, &entry.payload);
             let new_term =
                 Some(entry.log_id.leader_id.term) != self.applied.map(|id| id.leader_id.term);
+            self.apply_one(entry.log_id, &entry.payload, new_term);
             self.applied = Some(entry.log_id);
             if new_term {
                 // Applying the first entry of a term makes its leader `leading` and the followers ready.
@@ -222,6 +232,7 @@ impl RaftStateMachine<RaftTypes> for Applier {
             Some(arrived) => self.install_received(&durable, *arrived).await?,
             None => durable.write(&self.shared.log, bytes).await?,
         }
+        shared.note_term(meta.last_log_id.map_or(0, |id| id.leader_id.term));
         let restored = durable.restore(&shared.machine, &state, &shared.log);
         restored.map_err(io::Error::other)?;
         *self.shared.snapshot.lock() = Some(durable);

@@ -301,6 +301,12 @@ impl Group {
         *self.inner.shared.measured_files.lock()
     }
 
+    /// Returns the latest checksums of the state. Every replica of the set must have the same value at the same index.
+    #[must_use]
+    pub fn state_checksums(&self) -> Vec<crate::StateChecksum> {
+        self.inner.shared.checksums.lock().all()
+    }
+
     /// Takes a snapshot now, and waits until it is durable and the segments without live entries are deleted.
     ///
     /// # Errors

@@ -14,6 +14,7 @@
 mod applier;
 mod backup;
 mod block_job;
+mod checksums;
 mod cleaner;
 mod codec;
 mod direct_write;
@@ -55,6 +56,7 @@ mod watch;
 mod wire;
 
 pub use backup::{BackupFrames, SetBackup, SetBackupError, restore};
+pub use checksums::StateChecksum;
 pub use cleaner::{CleanerTurns, MeasuredFiles};
 pub use direct_write::record_activity;
 pub use error::{ProposeError, RaftError};

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::liveness::{ExtractSlots, NothingLive, SnapshotReader};
+use leveret_base::Millis;
 
 /// The state machine rejected its input.
 #[derive(Debug, thiserror::Error)]
@@ -84,6 +85,11 @@ pub trait Machine: Send + 'static {
 
     /// The whole state as bytes, as of the last applied entry. The apply path waits for it, so it must be quick.
     fn snapshot(&mut self) -> Vec<u8>;
+
+    /// Returns the time of the last applied entry, by which the replicas agree on when to take a checksum of their state.
+    fn clock(&self) -> Millis {
+        Millis(0)
+    }
 
     /// Returns the size of the pages that a snapshot would have to write, because the disk was full.
     fn unwritten_page_bytes(&self) -> u64 {

@@ -1,7 +1,7 @@
 //! Lets one surviving replica continue alone after its broker set has permanently lost its quorum.
 //!
 //! A replica without a quorum cannot make progress, and only an operator can know that the other members will never return. With the
-//! replica stopped, [`rescue`] writes a vote for this node in a later term, and appends an entry that makes it the only member. At the next
+//! replica stopped, [`rescue`] writes a vote for this node in the first term of a new [epoch](Group::epoch), and appends an entry that makes it the only member. At the next
 //! start it is elected immediately and commits its whole log.
 //!
 //! Nothing is deleted, the operation can be repeated, and after a crash during it the replica waits as before. Confirmed messages that had
@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::channel;
 
 use openraft::BasicNode;
@@ -30,6 +31,12 @@ use leveret_base::NodeId;
 use leveret_log::{self as log, Log, LogError, Record};
 
 const MARKER_FILE: &str = "recover";
+/// No set has this many elections, so the terms of the old members stay below those of the recovered set.
+const TERMS_PER_EPOCH: u64 = 1_000_000_000;
+
+pub(super) fn epoch_of(term: u64) -> u64 {
+    term / TERMS_PER_EPOCH
+}
 
 /// Makes the node in `options`, at `address`, the only member of its broker set. Returns the index of the last entry that it held. Blocks.
 ///
@@ -49,7 +56,8 @@ pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
     let vote = log.hard_state().map(|bytes| decode_vote(&bytes));
     let vote = vote.transpose().map_err(|error| failed(&error))?;
     let voted = vote.map_or(0, |vote| vote.leader_id.term);
-    let (term, node) = (voted.max(last_term) + 1, options.node.0);
+    let term = (epoch_of(voted.max(last_term)) + 1) * TERMS_PER_EPOCH;
+    let node = options.node.0;
     let members = single_member(options.node, address)?;
     let (meta, payload) = entry_record(Entry {
         log_id: log_id(term, last + 1),
@@ -117,6 +125,14 @@ pub(super) async fn rescue_if_requested(options: &GroupOptions) -> Result<(), Ra
 }
 
 impl Group {
+    /// Returns the number of recoveries in the history that this replica applies. An index can mean another entry in each epoch.
+    ///
+    /// The number rises before the state machine sees anything of the new epoch. It can be read under the state machine's lock.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.shared().epoch.load(Ordering::Acquire)
+    }
+
     /// Returns the term and the index of the last entry in the log.
     #[must_use]
     pub fn last_entry(&self) -> Option<(u64, u64)> {

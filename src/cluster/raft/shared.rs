@@ -13,12 +13,14 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::Leadership;
+use super::checksums::RecentChecksums;
 use super::cleaner::MeasuredFiles;
 use super::liveness::LiveCounts;
 use super::machine::Machine;
 use super::options::OnFatal;
 use super::quiet::Quiet;
 use super::repair::Repairer;
+use super::rescue::epoch_of;
 use super::room::FollowerRoom;
 use super::shipping::PinnedSnapshot;
 use super::snapshot::DurableSnapshot;
@@ -65,6 +67,7 @@ pub(super) struct GroupShared {
     pub(super) pins: Mutex<Vec<PinnedSnapshot>>,
     pub(super) room: FollowerRoom,
     pub(super) measured_files: Mutex<MeasuredFiles>,
+    pub(super) checksums: Mutex<RecentChecksums>,
     /// Payload bytes applied since the newest snapshot: what a restart replays.
     pub(super) replay_bytes: AtomicU64,
     /// Notified when `replay_bytes` passes `snapshot_every_bytes`, or a snapshot is requested.
@@ -84,6 +87,8 @@ pub(super) struct GroupShared {
     role_state: Mutex<RoleState>,
     /// The index after the last applied entry. It is ahead of `role_state`, which is updated once per batch.
     applied_end: AtomicU64,
+    /// See [`super::Group::epoch`].
+    pub(super) epoch: AtomicU64,
     /// Last entry of the log when the replica started; until it is applied or replaced the replica is not ready.
     tail_at_start: Option<LogId>,
     /// Fetches lost records from peers.
@@ -146,6 +151,7 @@ impl GroupShared {
             publishing: tokio::sync::Mutex::default(),
             pins: Mutex::default(),
             measured_files: Mutex::default(),
+            checksums: Mutex::default(),
             replay_bytes: AtomicU64::new(0),
             snapshot_due: Notify::new(),
             snapshot_every_bytes: init.snapshot_every_bytes,
@@ -159,6 +165,7 @@ impl GroupShared {
             damage_found: Notify::new(),
             role_state: Mutex::new(role_state),
             applied_end: AtomicU64::new(applied.map_or(0, |id| id.index + 1)),
+            epoch: AtomicU64::new(applied.map_or(0, |id| epoch_of(id.leader_id.term))),
             tail_at_start: init.tail_at_start,
             repairer: init.repairer,
             damaged: Mutex::new(init.damaged),
@@ -247,6 +254,11 @@ impl GroupShared {
         let mut role_state = self.role_state.lock();
         role_state.applied = Some(id);
         self.publish(&role_state, false);
+    }
+
+    /// Must be called before the state machine is given an entry or a snapshot of another term.
+    pub(super) fn note_term(&self, term: u64) {
+        self.epoch.store(epoch_of(term), Ordering::Release);
     }
 
     /// Records that the entry at `index` is applied, before its proposer is notified.

@@ -59,7 +59,7 @@ pub struct RemoteSet {
     leader: watch::Sender<Option<NodeId>>,
     /// The last entry whose events have all been received.
     last_received: AtomicU64,
-    /// The incarnation of the local set that they came from.
+    /// The incarnation of the local set that they came from, or the epoch of the broker set.
     owner: AtomicU64,
     /// How often this node's consumers were lost.
     losses: AtomicU64,
@@ -191,13 +191,6 @@ impl RemoteSet {
         self.notify_consumers_lost();
     }
 
-    /// Fails the pending commands and cancels the consumers, unless a replica on this node has reported their results.
-    pub fn forget_watched_results(&self) {
-        if self.serving.load().is_none() {
-            self.reopen_pipe();
-        }
-    }
-
     fn set(&self) -> SetId {
         self.outbox.set()
     }
@@ -297,7 +290,8 @@ impl RemoteSet {
             return false;
         }
         // Another member may still have the events.
-        if !head.resumed && progress.after.is_some() && progress.refusals + 1 < members {
+        let may_resume = progress.after.is_some() && head.owner == progress.owner;
+        if !head.resumed && may_resume && progress.refusals + 1 < members {
             progress.refusals += 1;
             return false;
         }
@@ -325,7 +319,7 @@ impl RemoteSet {
     fn handle_watch_header(&self, head: WatchHeader, progress: &mut WatchProgress) {
         let had_results = head.applied > 0 || self.outbox.applied_seq() > 0 || progress.owner != 0;
         if !head.resumed && progress.after.is_some() && had_results {
-            let new_owner = progress.owner != 0 && head.owner != progress.owner;
+            let new_owner = head.owner != progress.owner;
             tracing::info!(set = %self.set(), new_owner, "watch could not be resumed; restarting it");
             match new_owner || self.outbox.has_lost_commands(head.applied) {
                 true => self.reopen_pipe(),

@@ -535,6 +535,10 @@ impl Machine for SetReplica {
         self.machine.snapshot()
     }
 
+    fn clock(&self) -> Millis {
+        self.machine.clock()
+    }
+
     fn unwritten_page_bytes(&self) -> u64 {
         self.pages.as_ref().map_or(0, SetPages::unwritten_bytes)
     }

@@ -236,12 +236,6 @@ impl TopologyReplica {
         }
     }
 
-    /// Returns the state machine's clock.
-    #[must_use]
-    pub fn last_stamp(&self) -> Millis {
-        self.last
-    }
-
     fn apply_batch(&mut self, index: u64, payload: &Bytes) -> Result<(), BatchError> {
         let mut batch = Batch::new(payload)?;
         self.last = self.last.max(batch.stamp);
@@ -442,6 +436,10 @@ impl Machine for TopologyReplica {
         }
         out.put_slice(&self.shared.topology.read().snapshot());
         out
+    }
+
+    fn clock(&self) -> Millis {
+        self.last
     }
 
     fn restore(&mut self, bytes: &[u8]) -> Result<(), MachineError> {

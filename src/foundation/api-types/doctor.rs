@@ -89,6 +89,8 @@ pub enum FindingKind {
     Setting,
     /// An authentication backend is failing.
     Authentication,
+    /// The replicas of a broker set or of the topology have different states.
+    Divergence,
     /// A kind that only a newer release knows.
     #[serde(other)]
     Other,
@@ -109,7 +111,7 @@ impl Severity {
 
 impl FindingKind {
     /// All kinds.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::Majority,
         Self::Node,
         Self::Disk,
@@ -126,6 +128,7 @@ impl FindingKind {
         Self::Federation,
         Self::Setting,
         Self::Authentication,
+        Self::Divergence,
         Self::Other,
     ];
 
@@ -148,6 +151,7 @@ impl FindingKind {
             Self::Federation => "federation",
             Self::Setting => "setting",
             Self::Authentication => "authentication",
+            Self::Divergence => "divergence",
             Self::Other => "other",
         }
     }

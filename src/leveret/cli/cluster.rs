@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use leveret::base::SetId;
+use leveret::base::{NodeId, SetId};
 use leveret::cluster::peer::control::{PeerRequest, RecoveryRequest, RecoveryStep};
 use leveret::config::Config;
 use leveret_api_types::control::ClusterCommandOutput;
@@ -64,13 +64,16 @@ pub enum ClusterCommand {
         /// The node name, such as rabbit@host
         name: String,
     },
-    /// Recover a broker set whose quorum is lost for good, or give it up if no replica is left. Shows what would be lost, unless confirmed
+    /// Recover a broker set whose quorum is permanently lost, or give it up if no replica is left. Shows what would be lost, unless confirmed
     Recover {
         /// The ID of the broker set, or 0 for the topology
         set: u32,
         /// Carry out the recovery, and remove the lost nodes from the cluster
-        #[arg(long)]
+        #[arg(long, requires = "lost")]
         confirm: bool,
+        /// The IDs of the lost nodes, as the command shows them without --confirm
+        #[arg(long, value_delimiter = ',', value_name = "ID", requires = "confirm")]
+        lost: Vec<u64>,
         /// If no replica is left, remove the broker set with all its messages
         #[arg(long, requires = "confirm")]
         give_up: bool,
@@ -130,13 +133,16 @@ impl ClusterCommand {
             Self::Recover {
                 set,
                 confirm,
+                lost,
                 give_up,
             } => PeerRequest::Recover(RecoveryRequest {
                 set: SetId(set),
-                step: match (confirm, give_up) {
-                    (false, _) => RecoveryStep::Describe,
-                    (true, false) => RecoveryStep::Confirm,
-                    (true, true) => RecoveryStep::GiveUp,
+                step: match confirm {
+                    true => RecoveryStep::Confirm {
+                        lost: lost.into_iter().map(NodeId).collect(),
+                        may_give_up: give_up,
+                    },
+                    false => RecoveryStep::Describe,
                 },
             }),
             Self::Move { queue, set, vhost } => PeerRequest::Place {

@@ -1,4 +1,4 @@
-//! Handles control requests on any member: join, status, drain, forget, recovery and queue placement.
+//! Handles control requests on any member: join, status, drain, forget and queue placement.
 
 pub(crate) mod status;
 
@@ -13,7 +13,6 @@ use self::status::StatusReport;
 use crate::run::membership::MemberRegistry;
 use crate::run::moves::Mover;
 use crate::run::reconcile::Reconciler;
-use crate::run::set_recovery::SetRecovery;
 use crate::run::sets::Cluster;
 
 pub(crate) const UNSUPPORTED: &str = "this node's release does not support the request";
@@ -25,7 +24,6 @@ pub(crate) struct ControlPlane {
     status: StatusReport,
     mover: Arc<Mover>,
     reconciler: Arc<Reconciler>,
-    recovery: SetRecovery,
 }
 
 impl ControlPlane {
@@ -41,7 +39,6 @@ impl ControlPlane {
             status: StatusReport::new(cluster),
             mover: Arc::clone(mover),
             reconciler: Arc::clone(reconciler),
-            recovery: SetRecovery::new(cluster, reconciler),
         });
         cluster
             .options()
@@ -96,7 +93,8 @@ impl ControlPlane {
             PeerRequest::Forget { node } => {
                 self.members.set_node_state(&node, NodeState::Leaving).await
             }
-            PeerRequest::Recover(request) => Ok(self.recovery.handle(request).await),
+            // The hub passes these to `SetRecovery`.
+            PeerRequest::Recover(_) => Ok(PeerResponse::Refused(UNSUPPORTED.to_owned())),
             PeerRequest::Place { .. } => Ok(self.mover.place_queue(request).await),
             PeerRequest::Release { vhost, queue } => self.mover.unpin_queue(&vhost, &queue).await,
             PeerRequest::Load(report) => Ok(self.cluster.load().handle_load_report(*report)),

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use self::history::{LoadHistory, REPORT_VALID};
 use self::sampler::Sampler;
@@ -270,10 +270,14 @@ impl LoadMonitor {
         let response = if leader == self.node {
             self.handle_load_report(report)
         } else {
-            let links = &self.links;
-            let address = links.address(leader)?;
-            let request = links.control(&address, PeerRequest::Load(Box::new(report)).encode());
-            PeerResponse::decode(&timeout(REPORT_INTERVAL_MAX, request).await.ok()?.ok()?).ok()?
+            let (address, request) = (
+                self.links.address(leader)?,
+                PeerRequest::Load(Box::new(report)),
+            );
+            self.links
+                .ask(&address, request, REPORT_INTERVAL_MAX)
+                .await
+                .ok()?
         };
         if let PeerResponse::Load(summary, decisions) = response {
             decisions

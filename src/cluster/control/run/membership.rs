@@ -57,25 +57,16 @@ impl MemberRegistry {
     async fn check_reachable(&self, address: &str, token: u64) -> Result<(), String> {
         let end = Instant::now() + REACHABILITY_TIMEOUT;
         loop {
-            let request = self
-                .cluster
-                .options()
-                .links
-                .control(address, PeerRequest::Hello.encode());
-            let reason = match tokio::time::timeout(HELLO_TIMEOUT, request).await {
-                Ok(Ok(response)) => match PeerResponse::decode(&response) {
-                    Ok(PeerResponse::Hello { token: theirs, .. }) if theirs == token => {
-                        return Ok(());
-                    }
-                    Ok(PeerResponse::Hello { name, .. }) => {
-                        return Err(format!(
-                            "its address {address} belongs to another node, {name}"
-                        ));
-                    }
-                    _ => "unexpected response".to_owned(),
-                },
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => "timed out".to_owned(),
+            let links = &self.cluster.options().links;
+            let reason = match links.ask(address, PeerRequest::Hello, HELLO_TIMEOUT).await {
+                Ok(PeerResponse::Hello { token: theirs, .. }) if theirs == token => return Ok(()),
+                Ok(PeerResponse::Hello { name, .. }) => {
+                    return Err(format!(
+                        "its address {address} belongs to another node, {name}"
+                    ));
+                }
+                Ok(_) => "unexpected response".to_owned(),
+                Err(error) => error.to_string(),
             };
             if Instant::now() >= end {
                 let own = &self.cluster.options().name;

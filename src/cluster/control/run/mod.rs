@@ -10,7 +10,7 @@
 //! | [`balance::Balancer`] | Decides which queues move |
 //! | [`moves::Mover`] | Moves them |
 //! | [`level::FeatureLevels`] | Raises the feature level |
-//! | [`set_recovery::SetRecovery`] | Recovers a set that has lost its quorum for good |
+//! | [`set_recovery::SetRecovery`] | Recovers a set that has permanently lost its quorum |
 //! | [`backup::BackupWriter`] | Writes a backup |
 //! | [`control::ControlPlane`] | Passes the requests of peers and operators to these |
 

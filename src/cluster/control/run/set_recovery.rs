@@ -1,16 +1,18 @@
-//! `leveret cluster recover`: continues a set that has lost its quorum for good, from its best surviving replica.
+//! `leveret cluster recover`: continues a set that has permanently lost its quorum, from its best surviving replica.
 //!
 //! 1. The node that has the operator's request asks every member what it has of the set. The voters that do not respond are lost.
 //! 2. Every reachable node [excludes](exclusion) the lost nodes, and reports its replica again. No surviving replica can change afterwards.
-//! 3. The replica with the most up-to-date log, by Raft's rule, restarts as the only voter. The controller then replaces the lost nodes.
+//! 3. The replica with the most up-to-date log, by Raft's rule, restarts as the only voter in a new epoch. The controller then replaces the lost nodes.
 //!    If there is no replica, the set is [given up](give_up).
 //!
 //! Invariant: the old members and the recovered set never exchange entries, so neither can take over the other's history.
 //!
-//! After a failure in any step, the operator can repeat the command.
+//! After a failure in any step, the operator can repeat the command. The confirmation names the lost nodes, so a repetition cannot
+//! exclude a survivor that is restarting. A node that is still waiting for the topology's quorum takes part too.
 
 pub(crate) mod exclusion;
 mod give_up;
+mod preview;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,7 +37,6 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A node waits this long before it restarts, so that its response reaches the operator.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
-const QUEUES_SHOWN: usize = 20;
 
 /// The result of a survey of a set without a quorum.
 struct RecoveryPlan {
@@ -61,21 +62,29 @@ pub(crate) struct SetRecovery {
 }
 
 impl SetRecovery {
-    pub fn new(cluster: &Arc<Cluster>, reconciler: &Arc<Reconciler>) -> Self {
-        Self {
+    /// Installs the handler of recovery requests, which does not need the topology's quorum.
+    pub fn install(cluster: &Arc<Cluster>, reconciler: &Arc<Reconciler>) {
+        let recovery = Arc::new(Self {
             cluster: Arc::clone(cluster),
             reconciler: Arc::clone(reconciler),
-        }
+        });
+        cluster
+            .options()
+            .hub
+            .set_recovery_handler(Arc::new(move |request| {
+                let recovery = Arc::clone(&recovery);
+                Box::pin(async move { recovery.handle(request).await.encode() })
+            }));
     }
 
-    pub async fn handle(&self, RecoveryRequest { set, step }: RecoveryRequest) -> PeerResponse {
+    async fn handle(&self, RecoveryRequest { set, step }: RecoveryRequest) -> PeerResponse {
         let response = match step {
             RecoveryStep::Describe => self
                 .plan(set)
                 .await
-                .map(|plan| PeerResponse::Text(self.describe(&plan))),
-            RecoveryStep::Confirm | RecoveryStep::GiveUp => self
-                .recover(set, step == RecoveryStep::GiveUp)
+                .map(|plan| PeerResponse::Text(preview::describe(&self.cluster, &plan))),
+            RecoveryStep::Confirm { lost, may_give_up } => self
+                .recover(set, lost.into_iter().collect(), may_give_up)
                 .await
                 .map(PeerResponse::Text),
             step => self.take_step(set, step).await,
@@ -99,11 +108,6 @@ impl SetRecovery {
         };
         if !lost.is_empty() {
             exclusion::exclude(self.cluster.options(), lost).await?;
-            // A watch may have reported entries that no surviving replica has, and the set will reuse their delivery numbers.
-            self.cluster
-                .table()
-                .remote(set)
-                .inspect(|remote| remote.forget_watched_results());
         }
         let voters = group
             .iter()
@@ -158,16 +162,10 @@ impl SetRecovery {
         }
         let links = &self.cluster.options().links;
         let address = links.address(node).ok_or("its address is unknown")?;
-        let request = links.control(
-            &address,
-            PeerRequest::Recover(RecoveryRequest { set, step }).encode(),
-        );
-        let response = timeout(RESPONSE_TIMEOUT, request)
-            .await
-            .map_err(|_| "timed out")?;
-        match PeerResponse::decode(&response.map_err(|error| error.0)?) {
+        let request = PeerRequest::Recover(RecoveryRequest { set, step });
+        match links.ask(&address, request, RESPONSE_TIMEOUT).await {
             Ok(PeerResponse::Refused(reason)) => Err(reason),
-            response => response.map_err(|_| "unexpected response".to_owned()),
+            response => response.map_err(|error| error.to_string()),
         }
     }
 
@@ -207,9 +205,13 @@ impl SetRecovery {
 
     async fn plan(&self, set: SetId) -> Result<RecoveryPlan, String> {
         let (cluster, title) = (&self.cluster, title(set));
-        if cluster.topology().read(Topology::level) < ClusterLevel::SEVENTH {
+        // A node that is starting may have applied nothing yet. Nodes of earlier releases refuse the survey in any case.
+        if cluster.lifecycle().is_serving()
+            && cluster.topology().read(Topology::level) < ClusterLevel::SEVENTH
+        {
             return Err(
-                "this node does not know the cluster to be at feature level 7; stop all nodes, and use `leveret rescue`".to_owned(),
+                "the cluster is not at feature level 7; stop all nodes, and use `leveret rescue`"
+                    .to_owned(),
             );
         }
         if set != SetId::TOPOLOGY && !cluster.try_sync_topology().await {
@@ -218,7 +220,15 @@ impl SetRecovery {
         let (nodes, sets) = cluster.records();
         let staying = nodes.iter().filter(|node| !node.is_leaving());
         let staying: BTreeSet<NodeId> = staying.map(|node| node.id).collect();
-        let nodes: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
+        let in_log = cluster.topology_group().members();
+        let nodes: BTreeSet<NodeId> = match cluster.lifecycle().is_serving() {
+            true => nodes.iter().map(|node| node.id).collect(),
+            false => in_log
+                .voters
+                .into_keys()
+                .chain(in_log.learners.into_keys())
+                .collect(),
+        };
         let members = match sets.into_iter().find(|record| record.id == set) {
             Some(record) => record.members,
             // Every node has a replica of the topology.
@@ -229,7 +239,7 @@ impl SetRecovery {
                 ));
             }
         };
-        let included = &nodes - &cluster.options().links.excluded_nodes();
+        let included = &nodes - &cluster.excluded_nodes();
         let surveys = self.survey(set, &included, &BTreeSet::new()).await;
         self.check_surveys(set, &surveys)?;
         let best = best_replica(&surveys);
@@ -261,56 +271,24 @@ impl SetRecovery {
         })
     }
 
-    fn describe(&self, plan: &RecoveryPlan) -> String {
-        let (set, title, lost) = (plan.set, title(plan.set), self.cluster.names_of(&plan.lost));
-        let contents = if set == SetId::TOPOLOGY {
-            "Changes of definitions"
-        } else {
-            "Confirmed messages and acknowledgements"
-        };
-        let result = match plan.survivor {
-            Some((node, index)) => format!(
-                "It would continue from entry {index} on {}{}. {contents} that had not reached that node would be lost.",
-                self.cluster.name_of(node),
-                if set == SetId::TOPOLOGY { ", which would restart" } else { "" },
-            ),
-            None => "No replica is left. All its messages would be lost, and its queues would continue in other sets.".to_owned(),
-        };
-        format!(
-            "There is no quorum for {title}. If the nodes {lost} still have their disks, start them instead.\n{result}\n\
-             Those nodes would be removed from the cluster, and could return only with an empty data directory.\n{}\
-             Nothing was changed. To go ahead, run `leveret cluster recover {set} --confirm{}`.",
-            self.list_queues(set),
-            if plan.survivor.is_none() {
-                " --give-up"
-            } else {
-                ""
-            }
-        )
-    }
-
-    fn list_queues(&self, set: SetId) -> String {
-        self.cluster.topology().read(|topology| {
-            let queues = || topology.queues().filter(|record| record.has_part_in(set));
-            let lines = queues()
-                .take(QUEUES_SHOWN)
-                .map(|record| format!("  {}\n", record.title().to_string().escape_debug()));
-            let lines = lines.collect::<String>().replace("\\'", "'");
-            match queues().count() {
-                0 => String::new(),
-                1..=QUEUES_SHOWN => format!("Its queues:\n{lines}"),
-                count => format!("Its queues:\n{lines}  and {} more\n", count - QUEUES_SHOWN),
-            }
-        })
-    }
-
-    async fn recover(&self, set: SetId, may_give_up: bool) -> Result<String, String> {
+    async fn recover(
+        &self,
+        set: SetId,
+        confirmed: BTreeSet<NodeId>,
+        may_give_up: bool,
+    ) -> Result<String, String> {
         let RecoveryPlan {
             lost,
             responding,
             survivor,
             ..
         } = self.plan(set).await?;
+        if lost != confirmed {
+            return Err(format!(
+                "the nodes that do not respond are {}, which is not the list in --lost; run the command without --confirm",
+                self.cluster.names_of(&lost)
+            ));
+        }
         if survivor.is_none() && !may_give_up {
             return Err(format!(
                 "no replica of {} is left; add --give-up to accept the loss of all its messages",

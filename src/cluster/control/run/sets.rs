@@ -331,10 +331,10 @@ impl Cluster {
 
     /// Handles a control request from an operator, as if a peer had sent it.
     pub async fn handle_request(&self, request: PeerRequest) -> PeerResponse {
-        let Some(handler) = self.options.hub.control() else {
+        let Some(response) = self.options.hub.handle_control(request.encode()) else {
             return PeerResponse::Refused("this node is starting".to_owned());
         };
-        let response = PeerResponse::decode(&handler(request.encode()).await);
+        let response = PeerResponse::decode(&response.await);
         response.unwrap_or_else(|_| PeerResponse::Refused(UNSUPPORTED.to_owned()))
     }
 

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 
 use leveret_base::SetId;
 use leveret_base::limits::SET_EFFECTS_MAX;
-use leveret_raft::Group;
+use leveret_raft::{Group, Machine};
 use leveret_runtime::Supervisor;
 use leveret_topology::{SetRecord, TopologyReply};
 
@@ -28,7 +28,7 @@ use crate::run::membership::formation::{self};
 use crate::run::moves::{self, Mover};
 use crate::run::neighbours::Neighbours;
 use crate::run::reconcile::{self, Reconciler};
-use crate::run::set_recovery::exclusion;
+use crate::run::set_recovery::{SetRecovery, exclusion};
 use crate::run::sets::addresses;
 use crate::run::sets::keys;
 use crate::run::sets::policies;
@@ -73,14 +73,7 @@ async fn start_groups(
     let neighbours = Neighbours::new(&options, Arc::clone(&topology));
     let run = Arc::clone(&neighbours).run(supervisor.clone());
     supervisor.spawn("neighbours", run);
-    let topology_group = start_topology(
-        &options,
-        &topology,
-        &topology_outbox,
-        &neighbours,
-        supervisor,
-    )
-    .await?;
+    let topology_group = start_topology(&options, &topology, &topology_outbox, supervisor).await?;
     let replica = TopologyParts {
         shared: topology,
         outbox: topology_outbox,
@@ -97,6 +90,8 @@ async fn start_groups(
         Arc::new(Mover::new(&cluster)),
         Arc::new(Reconciler::new(&cluster)),
     );
+    SetRecovery::install(&cluster, &reconciler);
+    await_topology(&cluster).await?;
     let (startup, levels) = (
         Startup::new(&cluster),
         Arc::new(FeatureLevels::new(&cluster)),
@@ -170,7 +165,6 @@ async fn start_topology(
     options: &ClusterOptions,
     shared: &Arc<SharedTopology>,
     outbox: &Arc<Outbox<TopologyReply>>,
-    neighbours: &Neighbours,
     supervisor: &Supervisor,
 ) -> Result<Group, StartError> {
     let set = SetId::TOPOLOGY;
@@ -220,18 +214,23 @@ async fn start_topology(
         links: options.links.clone(),
         node: options.pipe.node,
     };
-    let last_stamp = move || machine.lock().last_stamp();
+    let last_stamp = move || machine.lock().clock();
     let run = proposer.run(last_stamp, supervisor.clone());
     supervisor.spawn("topology proposer", run);
+    Ok(group)
+}
+
+/// Waits until the topology's replica has applied its log, which needs a quorum.
+async fn await_topology(cluster: &Cluster) -> Result<(), StartError> {
+    let (set, group) = (SetId::TOPOLOGY, cluster.topology_group());
     let state = || {
-        let (group, unreachable) = (
-            waits::describe_group(&group),
-            neighbours.unreachable_suffix(),
-        );
-        format!("the topology: {group}{unreachable}")
+        let unreachable = cluster.neighbours().unreachable_suffix();
+        format!(
+            "the topology: {}{unreachable}",
+            waits::describe_group(group)
+        )
     };
     waits::log_slow_wait(state, group.ready())
         .await
-        .map_err(|error| StartError::Replica { set, error })?;
-    Ok(group)
+        .map_err(|error| StartError::Replica { set, error })
 }

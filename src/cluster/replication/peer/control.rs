@@ -1,5 +1,6 @@
 //! Control requests and responses between nodes. Each is encoded as a version, a tag and the fields in order.
 
+mod call;
 mod lease;
 mod recovery;
 mod release;
@@ -8,6 +9,7 @@ mod test;
 
 use bytes::{BufMut, Bytes};
 
+pub use self::call::ControlError;
 pub use self::lease::{LeaseGrant, LeaseRequest};
 pub use self::recovery::{RecoveryRequest, RecoveryStep, ReplicaSurvey};
 pub use self::release::ReleaseRequest;
@@ -261,7 +263,7 @@ impl PeerRequest {
                 request.encode(&mut out);
             }
             Self::Recover(request) => {
-                out.put_u8(43);
+                out.put_u8(RecoveryRequest::TAG);
                 request.encode(&mut out);
             }
             Self::AwaitPolicies => out.put_u8(41),
@@ -346,7 +348,7 @@ impl PeerRequest {
                 queue: reader.text()?,
             },
             41 => Self::AwaitPolicies,
-            43 => Self::Recover(RecoveryRequest::decode(&mut reader)?),
+            RecoveryRequest::TAG => Self::Recover(RecoveryRequest::decode(&mut reader)?),
             42 => Self::Lease(LeaseRequest::decode(&mut reader)?),
             40 => Self::Flush {
                 set: SetId(reader.u32()?),
@@ -497,7 +499,7 @@ fn describe_change(request: &PeerRequest) -> Option<String> {
         PeerRequest::Forget { node } => format!("forget node {}", Name(node)),
         PeerRequest::Recover(RecoveryRequest {
             set,
-            step: RecoveryStep::Confirm | RecoveryStep::GiveUp,
+            step: RecoveryStep::Confirm { .. },
         }) => format!("recover set {set}"),
         PeerRequest::Place { vhost, queue, .. } => {
             format!("move queue {} in vhost {}", Name(queue), Name(vhost))

@@ -24,7 +24,7 @@ pub struct WatchRequest {
     pub pipe: PipeId,
     /// The last entry whose events the watcher has received in full. `None` starts a new watch at the current entry.
     pub after: Option<u64>,
-    /// For a node's local set, the owner's incarnation as the watcher knows it. 0 matches any.
+    /// For a node's local set, the owner's incarnation as the watcher knows it, where 0 matches any. For a replicated set, the epoch of `after`.
     pub owner: u64,
     /// Whether the watcher can decode the refusal of a misrouted publish. Releases before 0.4.0 cannot, and neither send nor read this.
     pub knows_misrouted: bool,
@@ -33,7 +33,7 @@ pub struct WatchRequest {
 /// The first message of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchHeader {
-    /// For a local set, the incarnation of the node that owns it. 0 for a replicated set.
+    /// For a local set, the incarnation of the node that owns it. For a replicated set, its epoch, which is 0 until it is recovered.
     pub owner: u64,
     /// Whether the watch continues from the requested entry without missing events.
     pub resumed: bool,

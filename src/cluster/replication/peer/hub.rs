@@ -6,6 +6,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
+use super::control::RecoveryRequest;
 use crate::clock::SharedLeaderClock;
 use crate::ring::EventRing;
 use crate::set_handle::SetHandle;
@@ -30,11 +31,15 @@ pub struct HostedSet {
 /// Handles an encoded control request and returns the encoded response.
 pub type ControlHandler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
 
+/// Handles a step of a recovery and returns the encoded response.
+pub type RecoveryHandler = Arc<dyn Fn(RecoveryRequest) -> BoxFuture<Bytes> + Send + Sync>;
+
 /// The hosted sets and the control handler that the peer listener dispatches to.
 #[derive(Default)]
 pub struct PeerHub {
     sets: RwLock<HashMap<SetId, HostedSet>>,
     control: RwLock<Option<ControlHandler>>,
+    recovery: RwLock<Option<RecoveryHandler>>,
     /// The connections over which this node relays its peers' calls.
     pub links: OnceLock<super::PeerLinks>,
     /// Notified when a peer reports that a member has stopped responding to it.
@@ -70,8 +75,16 @@ impl PeerHub {
         *self.control.write() = Some(handler);
     }
 
-    /// Returns the handler of control requests, once the node has installed it.
-    pub fn control(&self) -> Option<ControlHandler> {
-        self.control.read().clone()
+    /// Installs the handler for the requests of a recovery. A starting node does this before it can handle other requests.
+    pub fn set_recovery_handler(&self, handler: RecoveryHandler) {
+        *self.recovery.write() = Some(handler);
+    }
+
+    /// Handles an encoded control request. Returns `None` if the node has not installed a handler for it yet.
+    pub fn handle_control(&self, request: Bytes) -> Option<BoxFuture<Bytes>> {
+        if let Some(step) = RecoveryRequest::from_frame(&request) {
+            return self.recovery.read().clone().map(|handler| handler(step));
+        }
+        self.control.read().clone().map(|handler| handler(request))
     }
 }

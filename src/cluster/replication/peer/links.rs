@@ -109,7 +109,7 @@ struct Inner {
     addresses: RwLock<HashMap<NodeId, String>>,
     /// The routes to the addresses that cannot be reached directly.
     relays: RwLock<HashMap<String, RelayRoute>>,
-    /// The nodes that an operator has declared lost for good. No set's traffic is exchanged with them.
+    /// The nodes that an operator has declared permanently lost. No set's traffic is exchanged with them.
     excluded: RwLock<BTreeSet<NodeId>>,
     heartbeats: Arc<NodeHeartbeats>,
     /// The addresses to which a call has failed. They are a subset of those in `channels`.

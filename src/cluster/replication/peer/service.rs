@@ -411,9 +411,10 @@ impl PeerService {
             }
             super::CONTROL => {
                 let frame = require_message(messages.next().await?)?;
-                let response = self.hub.control();
-                let response = response.ok_or_else(|| Status::unavailable(NODE_STARTING))?;
-                let encoded_response = response(frame.clone()).await;
+                let response = self.hub.handle_control(frame.clone());
+                let encoded_response = response
+                    .ok_or_else(|| Status::unavailable(NODE_STARTING))?
+                    .await;
                 control::audit(&frame, &encoded_response, &from);
                 Ok(single_response(encoded_response))
             }

@@ -13,7 +13,7 @@ use crate::set_handle::SetHandle;
 use leveret_base::{ClusterLevel, NodeId, PositionRun};
 use leveret_queue::batch;
 use leveret_queue::set::{Delivery, Reply};
-use leveret_raft::{Leadership, PeerFrame};
+use leveret_raft::{Group, Leadership, PeerFrame};
 
 /// The maximum number of events per message. The events of one entry are never split, and may exceed it.
 const EVENTS_PER_MESSAGE: usize = 256;
@@ -23,6 +23,8 @@ struct Watch {
     handle: SetHandle,
     request: WatchRequest,
     head: Option<WatchHeader>,
+    /// The Raft group, and the epoch that the header has named.
+    epoch: Option<(Group, u64)>,
     after: u64,
     new_events: watch::Receiver<u64>,
     leadership: Option<watch::Receiver<Leadership>>,
@@ -47,8 +49,13 @@ pub fn watch(
     }
     let new_events = hosted.ring.watch(node);
     let group = handle.group();
-    let owner = if group.is_some() { 0 } else { own_incarnation };
-    let same_owner = request.owner == 0 || request.owner == owner;
+    let owner = group.as_ref().map_or(own_incarnation, Group::epoch);
+    if group.is_some() && owner < request.owner {
+        return Err(Status::unavailable(
+            "the replica here lags behind a recovery",
+        ));
+    }
+    let same_owner = request.owner == owner || (request.owner == 0 && group.is_none());
     // Both are read under the state machine's lock, so no entry is applied between them.
     let found = handle.with(|replica| {
         let machine = replica.machine();
@@ -58,7 +65,7 @@ pub fn watch(
     let resumed = request
         .after
         .filter(|after| same_owner && hosted.ring.read(request.pipe, *after, 0).is_some());
-    let leadership = group.map(|group| group.leadership());
+    let leadership = group.as_ref().map(|group| group.leadership());
     let leader = match &leadership {
         Some(leadership) => leadership.borrow().leader,
         None => Some(own),
@@ -76,6 +83,7 @@ pub fn watch(
         handle,
         request,
         head: Some(head),
+        epoch: group.map(|group| (group, owner)),
         after,
         new_events,
         leadership,
@@ -101,6 +109,11 @@ impl Watch {
                 .hosted
                 .ring
                 .read(self.request.pipe, self.after, EVENTS_PER_MESSAGE);
+            if let Some((group, epoch)) = &self.epoch
+                && group.epoch() != *epoch
+            {
+                return Err(Status::unavailable("the set has been recovered"));
+            }
             let Some((found, end)) = found else {
                 return Err(Status::out_of_range("too far behind"));
             };

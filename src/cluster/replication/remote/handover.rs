@@ -75,13 +75,15 @@ impl RemoteSet {
             .lock()
             .as_ref()
             .map(|one| Arc::clone(&one.handle));
-        let Some(SetHandle::Replica { replica, .. }) = handle.as_deref() else {
+        let Some(SetHandle::Replica { replica, group, .. }) = handle.as_deref() else {
             return false;
         };
         let applied = || replica.lock().machine().applied_index();
+        // The entries that the watch has reported may then be lost, and their indexes reused.
+        let was_recovered = || group.epoch() > self.owner.load(Ordering::Acquire);
         // If the watch has received nothing, the replica has nothing to catch up with.
         let received = self.last_received.load(Ordering::Acquire);
-        if received > 0 {
+        if received > 0 && !was_recovered() {
             // An open watch may still deliver events that the replica skipped with a snapshot.
             let has_events = !self.is_watching.load(Ordering::Acquire)
                 || replica.lock().has_own_events_after(received);
@@ -93,7 +95,7 @@ impl RemoteSet {
         let _watch_stopped = self.progress.lock().await;
         let received = self.last_received.load(Ordering::Acquire);
         let caught_up = async {
-            while applied() < received {
+            while applied() < received && !was_recovered() {
                 sleep(CATCH_UP_CHECK_INTERVAL).await;
             }
         };
@@ -104,8 +106,16 @@ impl RemoteSet {
         // From here on, deliveries are read from this node's log.
         self.serving.store(handle.clone());
         let mut replica = replica.lock();
-        for event in replica.unmute(received) {
+        let starts_afresh = received > 0 && was_recovered();
+        let reported = match starts_afresh {
+            true => replica.machine().applied_index(),
+            false => received,
+        };
+        for event in replica.unmute(reported) {
             self.handle_event(event, None);
+        }
+        if starts_afresh {
+            self.reopen_pipe();
         }
         true
     }
@@ -116,10 +126,13 @@ impl RemoteSet {
         // Two senders could interleave their batches.
         proposer.abort();
         drop(proposer.await);
-        if let Some(SetHandle::Replica { replica, .. }) = self.serving.swap(None).as_deref() {
+        if let Some(SetHandle::Replica { replica, group, .. }) = self.serving.swap(None).as_deref()
+        {
             let mut progress = self.progress.lock().await;
             let reported = replica.lock().stop_reporting();
             *progress = WatchProgress::new(Some(reported));
+            progress.owner = group.epoch();
+            self.owner.store(progress.owner, Ordering::Release);
             self.last_received.store(reported, Ordering::Release);
             self.set_leader(None);
         }

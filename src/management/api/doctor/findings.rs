@@ -15,7 +15,9 @@ use std::time::Duration;
 
 pub use leveret_api_types::doctor::{Finding, FindingKind, Severity};
 
-pub use self::cluster::{ClusterFacts, ClusterMember, MemberFacts, SetFacts, cluster_findings};
+pub use self::cluster::{
+    ClusterFacts, ClusterMember, MemberFacts, SetFacts, cluster_findings, set_title,
+};
 pub use self::layout::{LayoutFacts, UnmetRequest, crowded_zone, layout_findings};
 pub use self::scheduling::{
     FullDisk, QueueList, UnavailableSet, UnusedOption, full_disk, unavailable_set, unused_option,

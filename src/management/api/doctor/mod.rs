@@ -8,6 +8,7 @@
 //! is locked for only a few rows at a time. The rules are in [`findings`], and tracking over time is in [`trends`].
 
 mod access_keys;
+mod divergence;
 mod findings;
 mod links;
 mod placement;
@@ -207,6 +208,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
             })
             .collect(),
         level: topology.level(),
+        excluded: cluster.excluded_nodes(),
     });
     facts.sets.insert(0, topology);
     let mut found = findings::cluster_findings(&facts);
@@ -214,6 +216,10 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     found.extend(watch.findings(cluster, nodes, layout, &facts.sets, threshold));
     found.extend(api.doctor.scheduling.findings(cluster, &reports));
     found.extend(links::setting_findings(api));
+    let checksums = reports
+        .iter()
+        .map(|(node, report)| (cluster.name_of(*node), &report["checksums"]));
+    found.extend(divergence::findings(checksums));
     let node_findings = reports
         .values()
         .filter_map(|reports| reports["findings"].as_array());
@@ -249,7 +255,7 @@ fn parse_member_facts(report: &Value) -> Option<MemberFacts> {
     })
 }
 
-/// Builds this node's report: its release, feature level, leaders, voters and findings.
+/// Builds this node's report: its release, feature level, leaders, voters, checksums and findings.
 pub async fn local_report(api: &Api, threshold: Duration) -> Value {
     let cluster = &api.node.cluster;
     let supported_level = match cluster.handle_request(PeerRequest::Level).await {
@@ -278,6 +284,7 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
         "knows": supported_level.0,
         "leaders": leaders,
         "voters": voters,
+        "checksums": divergence::local_checksums(cluster),
         "findings": findings,
         "held": scheduling::held_queues(cluster),
     })

@@ -16,7 +16,7 @@ use super::machine::SetMachine;
 use super::queue::Abandonment;
 use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
 
-/// What is known about a node that does not respond.
+/// The kind of failure of a node that does not respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum NodeFailure {
     /// It may still be running, and its clients may be working on their messages.

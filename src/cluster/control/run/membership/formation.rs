@@ -216,13 +216,10 @@ async fn greet_peers(
     logged_errors: &mut HashMap<String, String>,
 ) -> Vec<PeerHello> {
     let requests = peers.iter().map(|address| async move {
-        let result = links.control(address, PeerRequest::Hello.encode());
-        let response = match tokio::time::timeout(RESPONSE_TIMEOUT, result).await {
-            Ok(Ok(bytes)) => PeerResponse::decode(&bytes),
-            Ok(Err(error)) => return Err((address, error.to_string())),
-            Err(_) => return Err((address, "timed out".to_owned())),
-        };
-        match response {
+        match links
+            .ask(address, PeerRequest::Hello, RESPONSE_TIMEOUT)
+            .await
+        {
             Ok(PeerResponse::Hello {
                 name,
                 token,
@@ -235,7 +232,8 @@ async fn greet_peers(
                 peers,
                 formed,
             }),
-            _ => Err((address, "unexpected response".to_owned())),
+            Ok(_) => Err((address, "unexpected response".to_owned())),
+            Err(error) => Err((address, error.to_string())),
         }
     });
     let mut hellos = Vec::new();
@@ -284,11 +282,7 @@ async fn join(
             address: candidate.address.clone(),
             token: candidate.token,
         };
-        let response = links.control(&peer.address, request.encode());
-        let Ok(Ok(result)) = tokio::time::timeout(JOIN_TIMEOUT, response).await else {
-            continue;
-        };
-        match PeerResponse::decode(&result) {
+        match links.ask(&peer.address, request, JOIN_TIMEOUT).await {
             Ok(PeerResponse::Joined(node, formation)) => {
                 return Ok(Some(Membership { node, formation }));
             }

@@ -20,7 +20,7 @@ use crate::run::membership::MemberRegistry;
 use crate::run::sets::lifecycle::LeaveReason;
 use leveret_log::directory;
 use leveret_replication::peer::PeerLinks;
-use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::peer::control::{ControlError, PeerRequest, PeerResponse};
 use leveret_topology::Formation;
 
 /// The longest wait for a member's response.
@@ -139,17 +139,15 @@ pub enum MembershipError {
 /// # Errors
 /// Returns the reason if the node does not respond, or is no member of a cluster.
 pub async fn fetch_formation(links: &PeerLinks, address: &str) -> Result<Formation, String> {
-    let request = links.control(address, PeerRequest::Hello.encode());
-    let decoded = match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
-        Ok(Ok(response)) => PeerResponse::decode(&response),
-        Ok(Err(error)) => return Err(format!("{address}: {error}")),
-        Err(_) => return Err(format!("the request to {address} timed out")),
-    };
-    match decoded {
+    match links
+        .ask(address, PeerRequest::Hello, RESPONSE_TIMEOUT)
+        .await
+    {
         Ok(PeerResponse::Hello { formed, .. }) => {
             formed.ok_or_else(|| format!("{address} is not a member of a cluster yet"))
         }
-        _ => Err(format!("{address} sent an unexpected response")),
+        Ok(_) => Err(format!("{address} sent an unexpected response")),
+        Err(error) => Err(format!("{address}: {error}")),
     }
 }
 
@@ -219,14 +217,13 @@ pub async fn leave(
         }
         if let Some(address) = with.filter(|_| !accepted) {
             let node = status.name.clone();
-            let request = links.control(address, PeerRequest::Forget { node }.encode());
-            match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
-                Ok(Ok(response)) => match PeerResponse::decode(&response) {
-                    Ok(PeerResponse::Refused(refused)) => reason = refused,
-                    _ => accepted = true,
-                },
-                Ok(Err(error)) => reason = format!("{address}: {error}"),
-                Err(_) => reason = format!("the request to {address} timed out"),
+            match links
+                .ask(address, PeerRequest::Forget { node }, RESPONSE_TIMEOUT)
+                .await
+            {
+                Ok(PeerResponse::Refused(refused)) => reason = refused,
+                Ok(_) | Err(ControlError::UnknownResponse) => accepted = true,
+                Err(error) => reason = format!("{address}: {error}"),
             }
         }
         if Instant::now() >= end {

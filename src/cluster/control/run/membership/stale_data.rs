@@ -55,12 +55,8 @@ pub async fn known_to_peers(links: &PeerLinks, membership: &Membership) -> Known
     let others = membership.formation.nodes.iter();
     let others = others.filter(|node| node.id != own && !node.address.is_empty());
     let requests = others.map(|node| async {
-        let response = links.control(&node.address, PeerRequest::LastSeen { node: own }.encode());
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, response)
-            .await
-            .ok()?
-            .ok()?;
-        match PeerResponse::decode(&response) {
+        let request = PeerRequest::LastSeen { node: own };
+        match links.ask(&node.address, request, RESPONSE_TIMEOUT).await {
             Ok(PeerResponse::LastSeen { incarnation, held }) => Some((incarnation, held)),
             // An older release does not support the request.
             _ => None,

@@ -204,15 +204,12 @@ impl Mover {
             others.map(|node| (node.id, node.address.clone())).collect()
         });
         let requests = nodes.into_iter().map(|(node, address)| async move {
-            let request = self
-                .cluster
-                .options()
-                .links
-                .control(&address, PeerRequest::Report.encode());
-            let response = tokio::time::timeout(REPORT_TIMEOUT, request).await;
-            let response = response.ok().and_then(Result::ok);
-            let index = match response.map(|bytes| PeerResponse::decode(&bytes)) {
-                Some(Ok(PeerResponse::Text(report))) => parse_applied_index(&report),
+            let links = &self.cluster.options().links;
+            let index = match links
+                .ask(&address, PeerRequest::Report, REPORT_TIMEOUT)
+                .await
+            {
+                Ok(PeerResponse::Text(report)) => parse_applied_index(&report),
                 _ => None,
             };
             (node, index.unwrap_or(0))

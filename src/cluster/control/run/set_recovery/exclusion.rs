@@ -1,6 +1,8 @@
-//! The nodes that a recovery has declared lost for good. This node exchanges no entries with them, also after a restart.
+//! The nodes that a recovery has declared permanently lost. This node exchanges no entries with them, also after a restart.
 //!
 //! The list is a file beside the topology's log, because it must be in force while the topology has no quorum.
+
+use std::collections::BTreeSet;
 
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{NodeId, SetId};
@@ -8,7 +10,7 @@ use leveret_log::{read_note, write_note};
 use leveret_raft::{GroupOptions, RaftError};
 use leveret_replication::peer::PeerLinks;
 
-use crate::run::sets::ClusterOptions;
+use crate::run::sets::{Cluster, ClusterOptions};
 
 const FILE: &str = "excluded";
 
@@ -21,6 +23,14 @@ pub(crate) fn load(topology: &GroupOptions, links: &PeerLinks) -> Result<(), Raf
     let mut reader = Reader::new(&bytes);
     links.exclude_nodes(std::iter::from_fn(|| reader.varint().ok().map(NodeId)));
     Ok(())
+}
+
+impl Cluster {
+    /// Returns the nodes that a recovery has declared permanently lost.
+    #[must_use]
+    pub fn excluded_nodes(&self) -> BTreeSet<NodeId> {
+        self.options().links.excluded_nodes()
+    }
 }
 
 /// Adds nodes to the list, and stores it.

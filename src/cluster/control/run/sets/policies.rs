@@ -311,6 +311,17 @@ impl Cluster {
         }
     }
 
+    /// Waits until this node's exclusive and non-durable queues follow the policies in its copy of the topology.
+    pub(super) async fn await_policies_of_local_set(&self) {
+        let (set, version) = (SetId::local(self.node()), self.topology.policies_version());
+        let mut applied = self.applied_policies.subscribe();
+        drop(
+            applied
+                .wait_for(|applied| applied.get(&set) >= Some(&version))
+                .await,
+        );
+    }
+
     /// Waits until the sets that this node leads follow the current policies, and returns those that do.
     pub(in crate::run) async fn await_policies_here(&self) -> Vec<SetId> {
         // A node that does not serve yet catches up with the topology before it accepts clients.

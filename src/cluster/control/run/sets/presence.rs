@@ -249,12 +249,11 @@ impl Cluster {
         let leader = self.topology_group.leader()?;
         let address = self.options.links.address(leader)?;
         let node = self.pipe.node;
-        let request = self
-            .options
-            .links
-            .control(&address, PeerRequest::CheckIn { node }.encode());
-        let reply = tokio::time::timeout(limit, request).await.ok()?.ok()?;
-        matches!(PeerResponse::decode(&reply), Ok(PeerResponse::Acknowledged)).then_some(now)
+        let links = &self.options.links;
+        let response = links
+            .ask(&address, PeerRequest::CheckIn { node }, limit)
+            .await;
+        matches!(response, Ok(PeerResponse::Acknowledged)).then_some(now)
     }
 
     /// Handles [`PeerRequest::CheckIn`].

@@ -9,7 +9,7 @@ use crate::run::sets::Cluster;
 use leveret_base::{ClusterLevel, NodeId, QueueId, SetId};
 use leveret_queue::set::Command;
 use leveret_replication::outbox::SetUnavailable;
-use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::peer::control::{ControlError, PeerRequest, PeerResponse};
 use leveret_replication::set_handle::SetHandle;
 use leveret_topology::{NodeRecord, SetRecord};
 
@@ -83,17 +83,14 @@ impl Cluster {
     /// Returns the level that the node at `address` supports, or `None` if it does not respond. The first release rejects the request,
     /// which means level 1.
     pub(crate) async fn level_at(&self, address: &str) -> Option<ClusterLevel> {
-        let request = self
-            .options
-            .links
-            .control(address, PeerRequest::Level.encode());
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, request)
+        let links = &self.options.links;
+        match links
+            .ask(address, PeerRequest::Level, RESPONSE_TIMEOUT)
             .await
-            .ok()?
-            .ok()?;
-        match PeerResponse::decode(&response) {
+        {
             Ok(PeerResponse::Level(level)) => Some(level),
-            _ => Some(ClusterLevel::FIRST),
+            Ok(_) | Err(ControlError::UnknownResponse) => Some(ClusterLevel::FIRST),
+            Err(_) => None,
         }
     }
 

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use leveret_base::{Millis, NodeId, SetId};
 use leveret_log::PageFiles;
 use leveret_queue::set::{Reply, SetMachine};
-use leveret_raft::Group;
+use leveret_raft::{Group, StateChecksum};
 use leveret_topology::SetRecord;
 
 use crate::run::sets::{Cluster, StartError};
@@ -52,6 +52,14 @@ impl Cluster {
     /// Returns the Raft groups of all replicas that run on this node, starting with the topology's.
     pub(crate) fn all_groups(&self) -> impl Iterator<Item = (SetId, Group)> {
         std::iter::once((SetId::TOPOLOGY, self.topology_group.clone())).chain(self.broker_groups())
+    }
+
+    /// Returns the latest checksums of the state of each replica that runs on this node.
+    pub fn state_checksums(&self) -> impl Iterator<Item = (SetId, StateChecksum)> {
+        self.all_groups().flat_map(|(set, group)| {
+            let checksums = group.state_checksums().into_iter();
+            checksums.map(move |checksum| (set, checksum))
+        })
     }
 }
 

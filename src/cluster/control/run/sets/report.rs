@@ -201,12 +201,10 @@ impl Cluster {
         }
         let links = &self.options.links;
         let address = links.address(node)?;
-        let request = links.control(&address, PeerRequest::Report.encode());
-        let response = tokio::time::timeout(REPORT_TIMEOUT, request)
+        match links
+            .ask(&address, PeerRequest::Report, REPORT_TIMEOUT)
             .await
-            .ok()?
-            .ok()?;
-        match PeerResponse::decode(&response) {
+        {
             Ok(PeerResponse::Text(report)) => Some(report),
             _ => None,
         }
@@ -222,7 +220,8 @@ impl Cluster {
     }
 
     /// Returns a node's name for a message, or its id if it has no name.
-    pub(crate) fn name_of(&self, node: NodeId) -> String {
+    #[must_use]
+    pub fn name_of(&self, node: NodeId) -> String {
         let name = self
             .topology
             .read(|topology| Some(topology.members().node(node)?.name.clone()));

@@ -1,4 +1,4 @@
-//! The requests by which an operator recovers a set that has lost its quorum for good (from feature level 7 on).
+//! The requests by which an operator recovers a set that has permanently lost its quorum (from feature level 7 on).
 
 use bytes::BufMut;
 
@@ -14,22 +14,25 @@ pub struct RecoveryRequest {
     pub step: RecoveryStep,
 }
 
-/// What the recipient of a [`RecoveryRequest`] does.
+/// The task of the recipient of a [`RecoveryRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryStep {
     /// From an operator: describe the recovery, and change nothing.
     Describe,
-    /// From an operator: carry it out if a replica is left.
-    Confirm,
-    /// From an operator: carry it out in any case.
-    GiveUp,
+    /// From an operator: carry it out.
+    Confirm {
+        /// The nodes that the operator knows to be lost.
+        lost: Vec<NodeId>,
+        /// Whether the set may be given up if no replica is left.
+        may_give_up: bool,
+    },
     /// Exclude these nodes for ever, and then respond with a [`ReplicaSurvey`].
     Survey(Vec<NodeId>),
     /// Continue as the set's only member.
     Continue,
 }
 
-/// What one node has of a set.
+/// One node's report on its replica of a set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaSurvey {
     /// The node that responds. A new node may have taken the address of a lost one.
@@ -56,17 +59,28 @@ fn get_nodes(reader: &mut Reader<'_>) -> Result<Vec<NodeId>, Truncated> {
 }
 
 impl RecoveryRequest {
+    pub(super) const TAG: u8 = 43;
+
+    /// Decodes a control request, if it is a step of a recovery.
+    pub(in crate::peer) fn from_frame(frame: &[u8]) -> Option<Self> {
+        let body = frame.strip_prefix(&[super::VERSION, Self::TAG])?;
+        Self::decode(&mut Reader::new(body)).ok()
+    }
+
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32_le(self.set.0);
         match &self.step {
             RecoveryStep::Describe => out.put_u8(1),
-            RecoveryStep::Confirm => out.put_u8(2),
+            RecoveryStep::Confirm { lost, may_give_up } => {
+                out.put_u8(2);
+                put_nodes(out, lost);
+                out.put_flag(*may_give_up);
+            }
             RecoveryStep::Survey(excluded) => {
                 out.put_u8(3);
                 put_nodes(out, excluded);
             }
             RecoveryStep::Continue => out.put_u8(4),
-            RecoveryStep::GiveUp => out.put_u8(5),
         }
     }
 
@@ -74,10 +88,12 @@ impl RecoveryRequest {
         let set = SetId(reader.u32()?);
         let step = match reader.u8()? {
             1 => RecoveryStep::Describe,
-            2 => RecoveryStep::Confirm,
+            2 => RecoveryStep::Confirm {
+                lost: get_nodes(reader)?,
+                may_give_up: reader.flag()?,
+            },
             3 => RecoveryStep::Survey(get_nodes(reader)?),
             4 => RecoveryStep::Continue,
-            5 => RecoveryStep::GiveUp,
             _ => return Err(Truncated),
         };
         Ok(Self { set, step })

@@ -1,6 +1,6 @@
 //! Findings that need responses from all nodes: quorum, fault tolerance, unreachable nodes and releases.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Finding, FindingKind, Severity, format_duration};
@@ -57,6 +57,8 @@ pub struct ClusterFacts {
     pub sets: Vec<SetFacts>,
     /// The cluster's feature level.
     pub level: ClusterLevel,
+    /// The nodes that a recovery has declared permanently lost.
+    pub excluded: BTreeSet<NodeId>,
 }
 
 /// Returns the findings that concern the whole cluster.
@@ -65,6 +67,14 @@ pub fn cluster_findings(facts: &ClusterFacts) -> Vec<Finding> {
     let sets = facts.sets.iter().filter_map(of_set);
     let nodes = facts.nodes.iter().filter_map(unreachable);
     sets.chain(nodes).chain(release(facts)).collect()
+}
+
+/// Returns the subject of a finding about a broker set or the topology.
+pub fn set_title(set: SetId) -> String {
+    match set {
+        SetId::TOPOLOGY => "the topology".to_owned(),
+        id => format!("set {id}"),
+    }
 }
 
 fn unreachable(member: &ClusterMember) -> Option<Finding> {
@@ -141,15 +151,10 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
         return None;
     }
     let (reachable_members, all) = (facts.reachable_members(set), set.members.len());
-    let (about, impact) = match set.id {
-        SetId::TOPOLOGY => (
-            "the topology".to_owned(),
-            "nothing can be declared or changed".to_owned(),
-        ),
-        id => (
-            format!("set {id}"),
-            format!("the messages of its {} queues are unavailable", set.queues),
-        ),
+    let about = set_title(set.id);
+    let impact = match set.id {
+        SetId::TOPOLOGY => "nothing can be declared or changed".to_owned(),
+        _ => format!("the messages of its {} queues are unavailable", set.queues),
     };
     if reachable_members > all / 2 {
         let what = format!(
@@ -160,20 +165,25 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
         return Some(finding.next(next));
     }
     let unreachable = facts.nodes.iter().filter(|node| {
-        set.members.contains(&node.id) && matches!(node.response, MemberFacts::Unreachable(_))
+        set.members.contains(&node.id)
+            && matches!(node.response, MemberFacts::Unreachable(_))
+            && !facts.excluded.contains(&node.id)
     });
     let unreachable: Vec<&str> = unreachable.map(|node| node.name.as_str()).collect();
     let what =
         format!("no quorum, only {reachable_members} of {all} members are reachable: {impact}");
-    let if_lost = format!(
-        "If they are permanently lost: leveret cluster recover {}",
-        set.id
-    );
-    let next = format!(
-        "Start or reconnect at least {} of these nodes: {}. Restarting a reachable node does not help. {if_lost}",
+    let (missing, recover) = (
         all / 2 + 1 - reachable_members,
-        unreachable.join(", ")
+        format!("leveret cluster recover {}", set.id),
     );
+    let has_lost_members = set.members.iter().any(|node| facts.excluded.contains(node));
+    let next = match has_lost_members && unreachable.len() < missing {
+        true => format!("An earlier recovery has removed too many of its members. Run: {recover}"),
+        false => format!(
+            "Start or reconnect at least {missing} of these nodes: {}. Restarting a reachable node does not help. If they are permanently lost: {recover}",
+            unreachable.join(", ")
+        ),
+    };
     Some(Finding::new(Severity::Critical, FindingKind::Majority, about, what).next(next))
 }
 
@@ -182,10 +192,7 @@ fn too_few_voters(set: &SetFacts) -> Option<Finding> {
     if voters >= needed {
         return None;
     }
-    let about = match set.id {
-        SetId::TOPOLOGY => "the topology".to_owned(),
-        id => format!("set {id}"),
-    };
+    let about = set_title(set.id);
     let what = format!(
         "it has {voters} of {needed} voters, so it tolerates fewer node failures than it should"
     );

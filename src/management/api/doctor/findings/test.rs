@@ -183,6 +183,7 @@ fn cluster(statuses: Vec<MemberFacts>) -> ClusterFacts {
         sets: vec![set(SetId::TOPOLOGY, 0), set(SetId(1), 12)],
         nodes: nodes.collect(),
         level: ClusterLevel::NEWEST,
+        excluded: Default::default(),
     }
 }
 

@@ -25,7 +25,7 @@ use leveret_replication::topology_replica::SharedTopology;
 const HEARTBEATS_PER_LEASE: u32 = 25;
 const DURATION_MIN: Duration = Duration::from_millis(2500);
 
-/// What a node knows about its copy of the topology.
+/// A node's knowledge of whether its copy of the topology is current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseStatus {
     /// The copy has every change that has been answered.

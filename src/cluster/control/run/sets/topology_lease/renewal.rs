@@ -40,13 +40,10 @@ impl Cluster {
         if node == self.node() {
             return Some(self.handle_lease_request(request).await);
         }
-        let (links, request) = (&self.options.links, PeerRequest::Lease(request).encode());
-        let response = timeout(
-            self.lease.duration / 2,
-            links.control(&links.address(node)?, request),
-        )
-        .await;
-        PeerResponse::decode(&response.ok()?.ok()?).ok()
+        // Two polls and the pause between them must be shorter than the time for which a poll's result is used.
+        let limit = self.lease.duration / if request == LeaseRequest::Poll { 3 } else { 2 };
+        let (links, request) = (&self.options.links, PeerRequest::Lease(request));
+        links.ask(&links.address(node)?, request, limit).await.ok()
     }
 
     async fn keep_lease(&self) {
@@ -98,6 +95,10 @@ impl Cluster {
             .visible
             .send_modify(|visible| *visible = grant.visible.max(*visible));
         group.wait_applied(grant.required).await.ok()?;
+        if lease.end() <= Instant::now() && self.lifecycle.is_serving() {
+            // The lease has lapsed, so a change of a policy may have been answered without this node.
+            self.await_policies_of_local_set().await;
+        }
         lease
             .held_until
             .fetch_max((sent + grant.validity).as_millis() as u64, Ordering::AcqRel);

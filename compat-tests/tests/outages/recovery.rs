@@ -1,0 +1,181 @@
+//! `leveret cluster recover` continues a broker set, or the topology, after the permanent loss of its quorum.
+
+use super::*;
+
+fn lose(cluster: &mut TestCluster, nodes: &[usize]) {
+    for node in nodes {
+        cluster.kill(*node);
+        cluster.reap(*node);
+    }
+}
+
+/// Recovers a set through the last node, with the options that the preview names. Returns the preview.
+fn recover(cluster: &TestCluster, set: &str) -> String {
+    let run = |options: &[&str]| {
+        cluster.run_cluster_command(cluster.len() - 1, &[&["recover", set], options].concat())
+    };
+    // On a busy host, a running node may fail to respond. The last two nodes are never lost.
+    let options_of = |plan: &str| Some(plan.split_once("add these options: ")?.1.trim().to_owned());
+    let plan = eventually(TIMEOUT, || {
+        run(&[])
+            .ok()
+            .filter(|plan| options_of(plan).is_some_and(|options| !options.contains(['4', '5'])))
+    });
+    let options = options_of(&plan).unwrap();
+    let options: Vec<&str> = options.split(' ').collect();
+    assert!(run(&["--confirm", "--lost", "99"]).is_err());
+    if let Some(without_consent) = options.strip_suffix(&["--give-up"]) {
+        assert!(run(without_consent).is_err());
+    }
+    // On a busy host, the command may time out although it succeeds.
+    let has_ended = |error: String| {
+        error.contains("needs no recovery") || error.contains("there is no broker set")
+    };
+    eventually(TIMEOUT, || {
+        run(&options).map_or_else(has_ended, |_| true).then_some(())
+    });
+    plan
+}
+
+/// Destroys nodes, and recovers `sets` on the last node as soon as it has noticed the loss.
+fn lose_and_recover(cluster: &mut TestCluster, lost: &[usize], sets: &[&str]) {
+    lose(cluster, lost);
+    for set in sets {
+        let plan = recover(cluster, set);
+        assert!(plan.contains(cluster.name(lost[1])), "{plan}");
+        if *set == "0" {
+            await_topology(cluster);
+        }
+    }
+}
+
+fn await_topology(cluster: &TestCluster) {
+    eventually(TIMEOUT, || group(&status(cluster, cluster.len() - 1)?, 0));
+}
+
+/// Publishes until the message is confirmed. A publish that is on its way during a recovery is nacked.
+async fn publish_until_confirmed(channel: &Channel, queue: &str, body: &[u8]) {
+    with_timeout(async { while !publish_confirmed(channel, queue, body).await.unwrap() {} }).await;
+}
+
+/// Waits until every replica of five nodes has applied as much as the others of its set.
+fn await_equal_replicas(cluster: &TestCluster) {
+    eventually(TIMEOUT, || {
+        let status = status(cluster, 0)?;
+        let rows = status["replicas"].as_array()?;
+        let positions: BTreeSet<_> = rows
+            .iter()
+            .map(|row| (row["set"].as_u64(), row["applied"].as_u64().unwrap()))
+            .collect();
+        (rows.len() == 5 + 5 * 3 && positions.len() == 1 + 5).then_some(())
+    });
+}
+
+fn await_members(cluster: &TestCluster, count: usize) {
+    eventually(TIMEOUT, || {
+        (status(cluster, cluster.len() - 1)?["nodes"]
+            .as_array()?
+            .len()
+            == count)
+            .then_some(())
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovered_set_keeps_its_messages_when_its_lost_members_return() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start(5, &[("leveret.cluster.failover_after", "3600")]);
+    let queue = queue_on(&cluster, &fill(&cluster.url(4), "q", 5).await, [0, 1, 2]);
+    await_equal_replicas(&cluster);
+    eventually(TIMEOUT, || {
+        let refusal = cluster
+            .run_cluster_command(4, &["recover", "1"])
+            .unwrap_err();
+        refusal.contains("needs no recovery").then_some(())
+    });
+    lose_and_recover(&mut cluster, &[0, 1], &["1", "5"]);
+    let connection = connect(&cluster.url(4)).await;
+    let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
+    publish_until_confirmed(&channel, &queue, b"recovered").await;
+    await_members(&cluster, 3);
+    for node in [0, 1] {
+        cluster.spawn(node);
+    }
+    eventually(TIMEOUT, || {
+        cluster
+            .log(0)
+            .contains("it was removed from the cluster")
+            .then_some(())
+    });
+    assert_eq!(get_body(&channel, &queue).await.unwrap(), queue.as_bytes());
+    assert_eq!(get_body(&channel, &queue).await.unwrap(), b"recovered");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_topology_is_recovered_and_a_set_without_replicas_is_given_up() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start(5, &[("leveret.cluster.failover_after", "3600")]);
+    let queues = fill(&cluster.url(4), "q", 5).await;
+    let [lost, kept] = [[0, 1, 2], [1, 2, 3]].map(|nodes| queue_on(&cluster, &queues, nodes));
+    await_equal_replicas(&cluster);
+    lose_and_recover(&mut cluster, &[0, 1, 2], &["0", "2", "5", "1"]);
+    await_members(&cluster, 2);
+    eventually(TIMEOUT, || cluster.is_ready(4).then_some(()));
+    let connection = connect(&cluster.url(4)).await;
+    let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
+    assert_eq!(get_body(&channel, &kept).await.unwrap(), kept.as_bytes());
+    // A publish is refused until the queue's new broker set has created it.
+    publish_until_confirmed(&channel, &lost, b"new").await;
+    assert_eq!(get_body(&channel, &lost).await.unwrap(), b"new");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_replica_continues_with_a_survivor_that_has_lagged() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start(5, &[("leveret.cluster.failover_after", "3600")]);
+    let queue = queue_on(&cluster, &fill(&cluster.url(4), "q", 5).await, [0, 1, 2]);
+    let connection = connect(&cluster.url(4)).await;
+    let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
+    await_equal_replicas(&cluster);
+    lose(&mut cluster, &[2]);
+    for _ in 0..200 {
+        publish_until_confirmed(&channel, &queue, b"not on the survivor").await;
+    }
+    lose(&mut cluster, &[0, 1]);
+    cluster.spawn(2);
+    let plan = recover(&cluster, "1");
+    assert!(plan.contains("need a recovery too: 5"), "{plan}");
+
+    publish_until_confirmed(&channel, &queue, b"recovered").await;
+    assert_eq!(get_body(&channel, &queue).await.unwrap(), queue.as_bytes());
+    assert_eq!(get_body(&channel, &queue).await.unwrap(), b"recovered");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_topology_is_recovered_by_nodes_that_are_still_starting() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start(5, &[("leveret.cluster.failover_after", "3600")]);
+    let queue = queue_on(&cluster, &fill(&cluster.url(4), "q", 5).await, [2, 3, 4]);
+    await_equal_replicas(&cluster);
+    let restart_survivors = |cluster: &mut TestCluster| {
+        lose(cluster, &[3, 4]);
+        (3..5).for_each(|node| cluster.spawn(node));
+    };
+    lose(&mut cluster, &[0, 1, 2]);
+    restart_survivors(&mut cluster);
+    recover(&cluster, "0");
+    restart_survivors(&mut cluster);
+
+    (3..5).for_each(|node| cluster.wait_ready(node));
+    let connection = connect(&cluster.url(4)).await;
+    let channel = connection.create_channel().await.unwrap();
+    assert_eq!(get_body(&channel, &queue).await.unwrap(), queue.as_bytes());
+}

@@ -1,0 +1,73 @@
+//! Describes the consequences of a recovery to the operator who has yet to confirm it.
+
+use super::{RecoveryPlan, title};
+use crate::run::sets::Cluster;
+use crate::run::sets::placement::has_quorum;
+use leveret_base::SetId;
+
+const QUEUES_SHOWN: usize = 20;
+
+pub(super) fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
+    let (set, title) = (plan.set, title(plan.set));
+    let startable = &plan.lost - &cluster.excluded_nodes();
+    let alternative = match startable.is_empty() {
+        true => String::new(),
+        false => format!(
+            " If the nodes {} still have their disks, start them instead.",
+            cluster.names_of(&startable)
+        ),
+    };
+    let (contents, restart) = match set {
+        SetId::TOPOLOGY => ("Changes of definitions", ", which would restart"),
+        _ => ("Confirmed messages and acknowledgements", ""),
+    };
+    let result = match plan.survivor {
+        Some((node, index)) => format!(
+            "It would continue from entry {index} on {}{restart}. {contents} that had not reached that node would be lost.",
+            cluster.name_of(node),
+        ),
+        None => "No replica is left. All its messages would be lost, and its queues would continue in other sets.".to_owned(),
+    };
+    let ids: Vec<String> = plan.lost.iter().map(ToString::to_string).collect();
+    let give_up = plan.survivor.map_or(" --give-up", |_| "");
+    format!(
+        "There is no quorum for {title}.{alternative}\n{result}\n\
+         The nodes {} would be removed from the cluster, and could return only with an empty data directory.\n{}{}\
+         Nothing was changed. To go ahead, add these options: --confirm --lost {}{give_up}",
+        cluster.names_of(&plan.lost),
+        list_other_sets(cluster, plan),
+        list_queues(cluster, set),
+        ids.join(","),
+    )
+}
+
+/// Lists the other broker sets that have no quorum without the lost nodes.
+fn list_other_sets(cluster: &Cluster, plan: &RecoveryPlan) -> String {
+    let (_, sets) = cluster.records();
+    let others = sets
+        .iter()
+        .filter(|other| other.id != plan.set && !has_quorum(&other.members, &plan.lost));
+    let others: Vec<String> = others.map(|other| other.id.to_string()).collect();
+    match others.is_empty() {
+        true => String::new(),
+        false => format!(
+            "Without those nodes, these broker sets need a recovery too: {}\n",
+            others.join(", ")
+        ),
+    }
+}
+
+fn list_queues(cluster: &Cluster, set: SetId) -> String {
+    cluster.topology().read(|topology| {
+        let queues = || topology.queues().filter(|record| record.has_part_in(set));
+        let lines = queues()
+            .take(QUEUES_SHOWN)
+            .map(|record| format!("  {}\n", record.title().to_string().escape_debug()));
+        let lines = lines.collect::<String>().replace("\\'", "'");
+        match queues().count() {
+            0 => String::new(),
+            1..=QUEUES_SHOWN => format!("Its queues:\n{lines}"),
+            count => format!("Its queues:\n{lines}  and {} more\n", count - QUEUES_SHOWN),
+        }
+    })
+}

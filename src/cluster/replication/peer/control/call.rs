@@ -1,0 +1,38 @@
+//! Sends a control request to another node, and waits for its response.
+
+use std::time::Duration;
+
+use super::{PeerRequest, PeerResponse};
+use crate::peer::PeerLinks;
+use leveret_raft::TransportError;
+
+/// The reason that a control request has no usable response.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ControlError {
+    /// The node is unreachable, or has rejected the call.
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+    /// The node has not responded in time.
+    #[error("timed out")]
+    TimedOut,
+    /// The node has responded in a form that this release does not know.
+    #[error("unexpected response")]
+    UnknownResponse,
+}
+
+impl PeerLinks {
+    /// Returns the response of the node at `address`.
+    ///
+    /// # Errors
+    /// Fails if no known response arrives within `limit`.
+    pub async fn ask(
+        &self,
+        address: &str,
+        request: PeerRequest,
+        limit: Duration,
+    ) -> Result<PeerResponse, ControlError> {
+        let response = tokio::time::timeout(limit, self.control(address, request.encode())).await;
+        let response = response.map_err(|_| ControlError::TimedOut)??;
+        PeerResponse::decode(&response).map_err(|_| ControlError::UnknownResponse)
+    }
+}
