@@ -190,19 +190,13 @@ impl Faults {
                 self.cut(sim, other, at, duration_ms);
             }
             7 | 8 => self.cut(sim, at, other, duration_ms),
-            9 => {
-                sim.hold(host(at), host(other));
-                self.schedule(duration_ms, Recovery::Release(at, other));
-            }
+            9 => self.hold(sim, at, other, duration_ms),
             10 => {
                 let max_latency = self.world.random_in(20..400);
                 sim.set_max_message_latency(Duration::from_millis(max_latency));
                 self.schedule(duration_ms, Recovery::Latency);
             }
-            11 => self.world.with(|state| {
-                let until = state.now + Duration::from_millis(duration_ms);
-                state.nodes[at].stalled_until = until;
-            }),
+            11 => self.stall_disk(at, duration_ms),
             12 if up => {
                 let after = self.world.random_in(0..20);
                 self.faulty_disk(at).fill_after(after);
@@ -231,12 +225,31 @@ impl Faults {
             }
             18 | 19 => self.fail_reads(at, duration_ms),
             20 => self.fill_disk(at, duration_ms),
-            21.. if self.world.plan.scenario == Scenario::Large => {
+            21 => {
+                // This is how a frozen process appears to its peers. The simulator cannot stop the node's own timers.
+                self.stall_disk(at, duration_ms);
+                for other in present.into_iter().filter(|other| *other != at) {
+                    self.hold(sim, at, other, duration_ms);
+                }
+            }
+            22.. if self.world.plan.scenario == Scenario::Large => {
                 let victims = self.majority_of_a_set();
                 self.isolate(sim, &victims, duration_ms, self.world.pick(&[false, true]));
             }
             _ => {}
         }
+    }
+
+    /// Delays all packets between two nodes. Their connections stay open.
+    fn hold(&mut self, sim: &mut Sim<'_>, at: usize, other: usize, duration_ms: u64) {
+        sim.hold(host(at), host(other));
+        self.schedule(duration_ms, Recovery::Release(at, other));
+    }
+
+    fn stall_disk(&self, at: usize, duration_ms: u64) {
+        self.world.with(|state| {
+            state.nodes[at].stalled_until = state.now + Duration::from_millis(duration_ms);
+        });
     }
 
     fn fail_reads(&mut self, at: usize, duration_ms: u64) {

@@ -371,7 +371,9 @@ impl History {
 
     fn check_delay(&self, id: MessageId, now: Duration) -> Result<(), String> {
         let record = &self.records[&id];
-        let due = record.published + record.message.delay;
+        // The leader's clock measures the delay.
+        let drift = self.plan.drift.iter().max().copied().unwrap_or(0);
+        let due = record.published + record.message.delay * 100 / (100 + drift);
         match !self.clocks_jumped && now + CLOCK_TOLERANCE < due {
             true => Err(format!("delay: {id} arrived {:?} early", due - now)),
             false => Ok(()),

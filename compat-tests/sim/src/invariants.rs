@@ -6,6 +6,7 @@ use std::time::Duration;
 use leveret::base::{ClusterLevel, NodeId, PipeId, SetId};
 use leveret::cluster::Cluster;
 use leveret::model::set::SetMachine;
+use leveret::raft::StateChecksum;
 
 use crate::world::World;
 
@@ -14,6 +15,7 @@ use crate::world::World;
 pub struct InvariantChecker {
     leaders: BTreeMap<(SetId, u64), usize>,
     digests: BTreeMap<(SetId, u64), (usize, u64)>,
+    checksums: BTreeMap<(SetId, u64), (usize, u64)>,
     unnamed: BTreeSet<NodeId>,
 }
 
@@ -72,6 +74,21 @@ impl InvariantChecker {
                         at + 1
                     );
                     world.violation(text);
+                }
+            }
+        }
+    }
+
+    /// Checks the checksums that `doctor` compares, which also cover the topology.
+    pub fn check_checksums(&mut self, world: &World) {
+        for (at, cluster) in world.serving() {
+            for (set, StateChecksum { index, value }) in cluster.state_checksums() {
+                let (first, before) = self.checksums.entry((set, index)).or_insert((at, value));
+                if std::mem::replace(before, value) != value {
+                    let (first, at) = (*first + 1, at + 1);
+                    world.violation(format!(
+                        "n{first} and n{at} have different checksums of set {set} at {index}"
+                    ));
                 }
             }
         }

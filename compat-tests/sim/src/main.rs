@@ -10,7 +10,7 @@
 //! - `SIM_SECONDS` is the duration of the load and the faults (20).
 //! - `SIM_TRACE=1` prints every event, and `SIM_LOG=leveret=debug` prints the nodes' logs.
 //! - `SIM_NODES` overrides the number of nodes in the scheduling scenario.
-//! - `SIM_IDLE=1` only measures the traffic between nodes that have default settings and no clients.
+//! - `SIM_IDLE=1` only measures the traffic between idle nodes that have default settings, and the cost of a binding.
 //! - `SIM_WITHOUT_LEASES=1` turns topology leases off, so that the check of [`routing`] fails.
 //! - `SIM_KEEP` overrides the number of log bytes that are kept behind a snapshot.
 //!

@@ -128,6 +128,9 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
         (node.incarnation, Arc::clone(&node.dead))
     });
     net::register_node(&dead);
+    if let percent @ 1.. = world.plan.drift[at] {
+        tokio::spawn(run_clock_fast(percent));
+    }
     world.note(&format!("n{} starts, incarnation {incarnation}", at + 1));
     let supervisor = Supervisor::default();
     let options = enter_cluster(&world, at, log_settings, incarnation, &dead, &supervisor).await?;
@@ -221,6 +224,20 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
                 supervisor.spawn("simulated request", handle(services.clone()));
             }
             None => std::future::pending().await,
+        }
+    }
+}
+
+/// Advances the monotonic clock of the current node, and with it the node's timers, by `percent` more than the simulated time.
+async fn run_clock_fast(percent: u32) {
+    /// An advance of one tick could merely end the current tick.
+    const STEP: Duration = Duration::from_millis(2);
+    let elapsed = || turmoil::sim_elapsed().unwrap_or_default();
+    let (began, began_here) = (elapsed(), tokio::time::Instant::now());
+    loop {
+        tokio::time::sleep(5 * STEP).await;
+        if began_here.elapsed() + STEP <= (elapsed() - began) * (100 + percent) / 100 {
+            tokio::time::advance(STEP).await;
         }
     }
 }

@@ -88,8 +88,10 @@ pub struct Plan {
     pub load: Duration,
     /// The last queue receives the dead letters of the others.
     pub queues: Vec<Queue>,
-    /// Whether the run only measures the traffic of a cluster without clients.
+    /// Whether the run only measures the costs of a cluster without load.
     pub idle: bool,
+    /// For each node, the percentage by which its monotonic clock is fast.
+    pub drift: Vec<u32>,
 }
 
 impl Plan {
@@ -170,6 +172,12 @@ impl Plan {
                 false => queues::choose(&mut rng, scenario == Scenario::Upgrade),
             },
             idle,
+            drift: match !idle && rng.random() {
+                true => (0..=max_nodes)
+                    .map(|_| pick(&mut rng, &[0, 0, 2, 10]))
+                    .collect(),
+                false => vec![0; max_nodes + 1],
+            },
         }
     }
 

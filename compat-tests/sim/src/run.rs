@@ -1,8 +1,8 @@
 //! Takes one run through its phases: forming, load with faults, draining, and restoring the backups.
 
+mod costs;
 mod events;
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use turmoil::Sim;
@@ -14,7 +14,7 @@ use crate::operator::Operator;
 use crate::placement::{self, PlacementChecker};
 use crate::plan::Scenario;
 use crate::world::{Phase, World};
-use crate::{clients, env_number, net};
+use crate::{clients, env_number};
 
 const TICK: Duration = Duration::from_millis(1);
 /// Ticks between two decisions of the faults and the operator.
@@ -45,7 +45,7 @@ pub fn run(world: &World) -> Result<(), String> {
         placement: PlacementChecker::default(),
     };
     if world.plan.idle {
-        return run.measure_idle_traffic();
+        return run.measure_costs();
     }
     run.form()?;
     match world.plan.scenario {
@@ -114,6 +114,7 @@ impl Run<'_> {
             if (world.now().as_millis() as u64).is_multiple_of(2 * ROUND) {
                 self.checker.check_states(world);
             }
+            self.checker.check_checksums(world);
             self.checker.check_members(world);
             self.placement.check(world);
             self.operator
@@ -144,21 +145,6 @@ impl Run<'_> {
         while self.world.now() < end {
             self.round()?;
         }
-        Ok(())
-    }
-
-    fn measure_idle_traffic(&mut self) -> Result<(), String> {
-        self.run_until(DEADLINE, |world| {
-            invariants::formed(world).and_then(|()| placement::settled(world))
-        })?;
-        let period = self.world.plan.load;
-        self.run_for(period)?;
-        let take = || [&net::PACKETS, &net::BYTES].map(|total| total.swap(0, Ordering::Relaxed));
-        take();
-        self.run_for(period)?;
-        let [packets, bytes] =
-            take().map(|total| total / self.world.plan.founders as u64 / period.as_secs());
-        println!("an idle node sends {packets} packets and {bytes} bytes per second");
         Ok(())
     }
 
