@@ -1,13 +1,15 @@
-//! A node whose copy of the topology lags drops nothing because of that.
+//! A node whose copy of the topology lags drops nothing and grants nothing because of that.
 
 use compat_tests::cluster::{AMQP_PORT, ClusterSpec, MANAGEMENT_PORT, Net, TestCluster};
 use compat_tests::{eventually_async, skip_on_external_broker};
 use lapin::options::QueueDeleteOptions;
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Connection};
+use serde_json::json;
 
 use crate::common::load::depth;
 use crate::common::site::Site;
+use crate::common::web;
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
 
 /// Enough queues that every broker set gets some.
@@ -128,4 +130,39 @@ async fn leader_sends_no_dead_letter_to_a_queue_that_was_declared_again_without_
     channel_with_queue(&connection, "work", FieldTable::default()).await;
     publish_to_all(&channel).await;
     heal_and_await_all(&mut cluster, &url).await;
+}
+
+#[test]
+fn deleted_administrator_cannot_create_itself_again_on_an_isolated_node() {
+    let Some((mut cluster, [leader, isolated, _])) = start() else {
+        return;
+    };
+    let [majority, minority] =
+        [leader, isolated].map(|node| Site::new(&cluster.host(node), AMQP_PORT, MANAGEMENT_PORT));
+    let (path, user) = (
+        "users/former",
+        json!({"password": "secret", "tags": "administrator"}),
+    );
+    majority.write("PUT", path, &user);
+    cluster.net().isolate(isolated);
+    compat_tests::eventually(RESPONSE_TIMEOUT, || {
+        matches!(majority.request("DELETE", path, "").0, 204 | 404).then_some(())
+    });
+
+    let stream = std::net::TcpStream::connect(cluster.management_address(isolated)).unwrap();
+    let creation = std::thread::spawn(move || {
+        let (login, body) = (Some("former:secret"), user.to_string());
+        web::send(stream, "PUT", "/api/users/former", login, &body).0
+    });
+    // This gives the request time to reach the node, which still knows the user.
+    compat_tests::eventually(RESPONSE_TIMEOUT, || {
+        let log = cluster.log(isolated);
+        let is_cut_off = log.contains("a node has become unreachable");
+        (is_cut_off && minority.request("GET", path, "").0 == 200).then_some(())
+    });
+    cluster.net().heal();
+    assert!(matches!(creation.join().unwrap(), 401 | 503));
+    compat_tests::eventually(RESPONSE_TIMEOUT, || {
+        (majority.request("GET", path, "").0 == 404).then_some(())
+    });
 }

@@ -34,6 +34,7 @@ mod import;
 mod internal;
 mod json;
 mod keys;
+mod lease;
 mod limits;
 mod list;
 mod log;
@@ -88,6 +89,7 @@ use axum::extract::{ConnectInfo, State};
 use axum::http::{
     HeaderMap, HeaderValue, Method, Request as HttpRequest, Response, StatusCode, header,
 };
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 
 use self::auth::ApiUser;
@@ -501,6 +503,10 @@ async fn dispatch(
         return Err(error);
     };
     let is_public = endpoint.tag == RequiredAccess::Public;
+    let mut disconnected = std::pin::pin!(disconnected.fuse());
+    if peer.is_some() && !is_public && request.method != Method::GET {
+        lease::await_for_change(&api, &request, &mut disconnected).await?;
+    }
     let caller = match peer {
         None => ApiUser::operator(),
         Some(_) if is_public => ApiUser::default(),

@@ -39,7 +39,7 @@ pub struct FoundQueue {
 pub enum Amqp10Lookup {
     /// For `FindQueue`.
     Queue(Option<FoundQueue>),
-    /// For `CheckTarget`.
+    /// For `CheckTarget`, and for a `FindBindings` that has failed.
     Target(Result<(), BrokerError>),
     /// For `FindBindings`.
     Bindings(Vec<FieldTable>),
@@ -177,18 +177,27 @@ pub(crate) fn start_task(
                 Amqp10Lookup::Target(broker.authorized(&user, check).await)
             }
             Amqp10Task::FindBindings((source, to_queue, destination, key)) => {
-                broker.topology().read(|topology| {
+                let find = |topology: &Topology| {
                     let all = topology.bindings().with_source(&vhost, &source);
                     let found = all.filter(|one| {
                         (one.to_queue, one.destination, one.routing_key)
                             == (to_queue, &destination, &key)
                     });
-                    Amqp10Lookup::Bindings(
-                        found
-                            .map(|one| one.arguments.cloned().unwrap_or_default())
-                            .collect(),
-                    )
-                })
+                    let found: Vec<_> = found
+                        .map(|one| one.arguments.cloned().unwrap_or_default())
+                        .collect();
+                    // As an error, the absence of bindings is reported only under the topology's lease.
+                    let missing = || BrokerError::new(ErrorCode::NotFound, "no such binding");
+                    Some(found)
+                        .filter(|all| !all.is_empty())
+                        .ok_or_else(missing)
+                };
+                match broker.authorized(&user, find).await {
+                    Err(error) if error.code != ErrorCode::NotFound => {
+                        Amqp10Lookup::Target(Err(error))
+                    }
+                    found => Amqp10Lookup::Bindings(found.unwrap_or_default()),
+                }
             }
         }
     })

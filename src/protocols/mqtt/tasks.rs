@@ -222,6 +222,7 @@ impl SessionOwner {
             will = None;
         }
         let has_will = will.is_some();
+        let version = broker.topology().version();
         self.ask_owner_to_leave(has_will).await?;
         self.submit(self.command(MqttSessionChange::Connect {
             node: broker.cluster.pipe(),
@@ -230,6 +231,10 @@ impl SessionOwner {
             will,
         }))
         .await?;
+        if broker.topology().version() != version {
+            // The command may have deleted the queues of an earlier session.
+            broker.await_visible_changes().await;
+        }
         if has_will {
             // The will of this client's last connection must not follow, or overwrite, the messages of this one.
             let end = broker

@@ -105,6 +105,22 @@ async fn find(
         })
 }
 
+/// Fails with `failure` only if the topology's lease proves that `find` has no result.
+async fn find_super_stream(
+    broker: &Broker,
+    user: &Principal,
+    find: impl Fn(&Topology) -> Option<SuperStream>,
+    failure: u16,
+) -> StreamTaskResult {
+    let missing = || BrokerError::new(ErrorCode::NotFound, "no such super stream");
+    let found = broker.authorized(user, |topology| find(topology).ok_or_else(missing));
+    match found.await {
+        Ok(found) => StreamTaskResult::SuperStream(found),
+        Err(error) if error.code == ErrorCode::NotFound => StreamTaskResult::Failed(failure),
+        Err(_) => StreamTaskResult::Failed(code::STREAM_UNAVAILABLE),
+    }
+}
+
 /// Waits until a member becomes active, or with `is_active` until it must resign. Returns `None` if the member has left.
 async fn await_turn(
     broker: &Broker,
@@ -181,17 +197,15 @@ async fn run(
                 StreamTaskResult::Stats,
             )
         }
-        StreamTask::FindSuperStream(name) => topology
-            .read(|topology| SuperStream::find(topology, vhost, &name))
-            .map_or(
-                StreamTaskResult::Failed(code::NO_STREAM),
-                StreamTaskResult::SuperStream,
-            ),
+        StreamTask::FindSuperStream(name) => {
+            let find = |topology: &Topology| SuperStream::find(topology, vhost, &name);
+            find_super_stream(broker, user, find, code::NO_STREAM).await
+        }
         StreamTask::CheckAbsent(wanted) => {
-            match topology.read(|topology| wanted.exists_partly(topology, vhost)) {
-                true => StreamTaskResult::Failed(code::STREAM_EXISTS),
-                false => StreamTaskResult::SuperStream(wanted),
-            }
+            let if_absent = |topology: &Topology| {
+                (!wanted.exists_partly(topology, vhost)).then(|| wanted.clone())
+            };
+            find_super_stream(broker, user, if_absent, code::STREAM_EXISTS).await
         }
         StreamTask::CheckPublisher(name) => {
             let found = find(broker, (user, vhost), &name, Some(Permission::Write)).await;

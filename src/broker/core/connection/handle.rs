@@ -2,8 +2,11 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
 use leveret_base::{BrokerError, ChannelId, ConsumerId};
 use leveret_client::{Body, ChannelRequest, Frontend, LinkOptions, PublishRequest, SourceSequence};
+use leveret_cluster::LeaseStatus;
 use leveret_topology::Principal;
 
 use crate::connection::Connection;
@@ -252,10 +255,14 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.connection.gate.is_paused()
     }
 
-    /// If the paused request waits for the topology's lease, returns the time from which the connection must end once its client has left.
+    /// If the connection waits for the topology's lease, returns the time from which it must end once its client has left. `is_waiting`
+    /// says that the front end has stopped reading for a reason of its own, such as a lookup.
     #[inline]
-    pub fn abandonable_at(&self) -> Option<tokio::time::Instant> {
-        self.connection.gate.abandonable_at()
+    pub fn abandonable_at(&self, is_waiting: bool) -> Option<Instant> {
+        let node = self.broker();
+        let lacks_lease = || is_waiting && node.lease_status() != LeaseStatus::Held;
+        let of_front_end = || lacks_lease().then(|| node.cluster.lease_overdue_at());
+        self.connection.gate.abandonable_at().or_else(of_front_end)
     }
 
     /// Returns whether the front end must stop reading, because it [is paused](Self::is_paused) or has filled an outbox. If so,

@@ -176,8 +176,11 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 continue;
             }
             let (is_paused, is_backpressured) = (self.is_paused(), self.client.is_backpressured());
-            let (is_blocked, abandonable_at) =
-                (self.session().is_blocked(), self.client.abandonable_at());
+            let is_waiting = !self.session().io().needs_input;
+            let (is_blocked, abandonable_at) = (
+                self.session().is_blocked(),
+                self.client.abandonable_at(is_waiting),
+            );
             let io = self.client.frontend().io();
             let has_output =
                 !self.is_unwritable && (!io.output.bytes.is_empty() || wire.has_pending_output());
