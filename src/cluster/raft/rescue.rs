@@ -1,8 +1,8 @@
 //! Lets one surviving replica continue alone after its broker set has permanently lost its quorum.
 //!
 //! A replica without a quorum cannot make progress, and only an operator can know that the other members will never return. With the
-//! replica stopped, [`rescue`] writes a vote for this node in the first term of a new [epoch](Group::epoch), and appends an entry that makes it the only member. At the next
-//! start it is elected immediately and commits its whole log.
+//! replica stopped, [`rescue`] writes a vote for this node in the first term of a new [epoch](Group::epoch), and appends an entry
+//! that makes it the only member. At the next start it is elected immediately and commits its whole log.
 //!
 //! Nothing is deleted, the operation can be repeated, and after a crash during it the replica waits as before. Confirmed messages that had
 //! not reached this replica are lost, and unconfirmed ones may appear. If a quorum of the other members does return, it forms a second

@@ -64,7 +64,8 @@ pub enum ClusterCommand {
         /// The node name, such as rabbit@host
         name: String,
     },
-    /// Recover a broker set whose quorum is permanently lost, or give it up if no replica is left. Shows what would be lost, unless confirmed
+    /// Recover a broker set whose quorum is permanently lost, or give it up if no replica is left. Shows what would be lost, unless
+    /// confirmed
     Recover {
         /// The ID of the broker set, or 0 for the topology
         set: u32,

@@ -2,8 +2,8 @@
 //!
 //! 1. The node that has the operator's request asks every member what it has of the set. The voters that do not respond are lost.
 //! 2. Every reachable node [excludes](exclusion) the lost nodes, and reports its replica again. No surviving replica can change afterwards.
-//! 3. The replica with the most up-to-date log, by Raft's rule, restarts as the only voter in a new epoch. The controller then replaces the lost nodes.
-//!    If there is no replica, the set is [given up](give_up).
+//! 3. The replica with the most up-to-date log, by Raft's rule, restarts as the only voter in a new epoch. The controller then replaces the
+//!    lost nodes. If there is no replica, the set is [given up](give_up).
 //!
 //! Invariant: the old members and the recovered set never exchange entries, so neither can take over the other's history.
 //!

@@ -24,7 +24,8 @@ pub struct WatchRequest {
     pub pipe: PipeId,
     /// The last entry whose events the watcher has received in full. `None` starts a new watch at the current entry.
     pub after: Option<u64>,
-    /// For a node's local set, the owner's incarnation as the watcher knows it, where 0 matches any. For a replicated set, the epoch of `after`.
+    /// For a node's local set, the owner's incarnation as the watcher knows it, where 0 matches any. For a replicated set, the epoch of
+    /// `after`.
     pub owner: u64,
     /// Whether the watcher can decode the refusal of a misrouted publish. Releases before 0.4.0 cannot, and neither send nor read this.
     pub knows_misrouted: bool,

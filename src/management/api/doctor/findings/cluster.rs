@@ -180,7 +180,8 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
     let next = match has_lost_members && unreachable.len() < missing {
         true => format!("An earlier recovery has removed too many of its members. Run: {recover}"),
         false => format!(
-            "Start or reconnect at least {missing} of these nodes: {}. Restarting a reachable node does not help. If they are permanently lost: {recover}",
+            "Start or reconnect at least {missing} of these nodes: {}. Restarting a reachable node does not help. \
+             If they are permanently lost: {recover}",
             unreachable.join(", ")
         ),
     };
