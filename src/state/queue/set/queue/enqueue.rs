@@ -22,9 +22,8 @@ impl Queue {
         effects: &mut Effects,
     ) {
         if !(self.refuses(run.size) || context.rules.include(OldRule::OverheadIsUnknown)) {
-            let mut overhead = std::mem::take(&mut self.overhead);
-            overhead.add(|| self.stored_count(), run.count, run.overhead);
-            self.overhead = overhead;
+            self.overhead
+                .add(self.stored_count(), run.count, run.overhead);
         }
         let ttl = match (self.config.message_ttl, run.ttl) {
             _ if self.is_stream() => None,

@@ -39,8 +39,8 @@ pub(in crate::set) struct RecentOverhead {
 fields!(RecentOverhead { oldest_first });
 
 impl RecentOverhead {
-    /// Adds `count` messages, whose overhead is `bytes` in total. Only a new period needs `held`, the number of messages in the queue.
-    pub fn add(&mut self, held: impl FnOnce() -> u64, count: u32, bytes: u32) {
+    /// Adds `count` messages, whose overhead is `bytes` in total, to a queue that holds `held`.
+    pub fn add(&mut self, held: u64, count: u32, bytes: u32) {
         let added = Period {
             count: count.into(),
             bytes: bytes.into(),
@@ -49,7 +49,6 @@ impl RecentOverhead {
         if let Some(last) = periods.last_mut().filter(|last| last.resembles(added)) {
             return last.extend(added);
         }
-        let held = held();
         while periods.iter().skip(1).map(|one| one.count).sum::<u64>() >= held
             && !periods.is_empty()
         {
@@ -83,18 +82,18 @@ mod test {
     #[test]
     fn average_is_that_of_the_held_messages() {
         let mut overhead = RecentOverhead::default();
-        overhead.add(|| 0, 3, 3_000);
-        overhead.add(|| 3, 1, 200);
+        overhead.add(0, 3, 3_000);
+        overhead.add(3, 1, 200);
         assert_eq!(overhead.average(4), 800);
-        overhead.add(|| 0, 2, 100);
+        overhead.add(0, 2, 100);
         assert_eq!(overhead.average(2), 50);
     }
 
     #[test]
     fn average_follows_a_consumer_into_messages_with_other_properties() {
         let mut overhead = RecentOverhead::default();
-        (0..10_000).for_each(|held| overhead.add(|| held, 1, 50 + held as u32 % 2 * 100));
-        (0..100).for_each(|more| overhead.add(|| 10_000 + more, 1, 20_000));
+        (0..10_000).for_each(|held| overhead.add(held, 1, 50 + held as u32 % 2 * 100));
+        (0..100).for_each(|more| overhead.add(10_000 + more, 1, 20_000));
         assert!(overhead.oldest_first.len() <= PERIODS_MAX);
         assert_eq!(
             (overhead.average(10_100) / 10, overhead.average(100)),
