@@ -14,12 +14,18 @@ fn recover(cluster: &TestCluster, set: &str) -> String {
     let run = |options: &[&str]| {
         cluster.run_cluster_command(cluster.len() - 1, &[&["recover", set], options].concat())
     };
-    // On a busy host, a running node may fail to respond. The last two nodes are never lost.
     let options_of = |plan: &str| Some(plan.split_once("add these options: ")?.1.trim().to_owned());
+    // On a busy host, a running node may fail to respond, and then counts as lost.
+    let names_running_node = |options: &str| {
+        let mut ids = options
+            .split([' ', ','])
+            .filter_map(|word| word.parse::<usize>().ok());
+        ids.any(|id| cluster.is_running(id - 1))
+    };
     let plan = eventually(TIMEOUT, || {
         run(&[])
             .ok()
-            .filter(|plan| options_of(plan).is_some_and(|options| !options.contains(['4', '5'])))
+            .filter(|plan| options_of(plan).is_some_and(|options| !names_running_node(&options)))
     });
     let options = options_of(&plan).unwrap();
     let options: Vec<&str> = options.split(' ').collect();
