@@ -87,7 +87,7 @@ impl Topology {
                     password_hash,
                     Hashing::Sha256,
                     tags,
-                    self.version.all(),
+                    &mut self.version,
                 );
                 self.version.bump();
                 Ok(TopologyReply::Done)
@@ -177,7 +177,7 @@ impl Topology {
             seed.password_hash,
             Hashing::Sha256,
             seed.tags,
-            self.version.all(),
+            &mut self.version,
         );
         let [configure, write, read] = seed.permissions;
         if let Ok(user) = self.users.user_mut(&name) {

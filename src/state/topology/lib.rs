@@ -36,7 +36,7 @@ use std::sync::Arc;
 
 pub use access::keys::{AccessKey, KeyCommand};
 pub use access::password::{Hashing, hash_password};
-pub use access::principal::{Authorizer, Principal, RemoteDecisions, TopicKey};
+pub use access::principal::{Authorizer, Principal, RemoteDecisions, TopicKey, UnverifiedLogin};
 pub use access::users::UserTable;
 pub use access::{
     OPERATOR, Permission, Permissions, Resource, TopicPermissions, User, display_user_name,
@@ -209,7 +209,7 @@ impl Topology {
         self.version.policies()
     }
 
-    /// Increases when a user or a vhost is deleted. Not stored in snapshots.
+    /// Increases when a user is changed or deleted, or a vhost is deleted. Not stored in snapshots.
     #[must_use]
     pub fn access_version(&self) -> u64 {
         self.version.access()

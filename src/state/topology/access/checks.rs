@@ -34,17 +34,18 @@ impl<'t, 'u> UserAccess<'t, 'u> {
     #[must_use]
     pub fn allows_vhost(&self, vhost: &str) -> bool {
         self.topology.has_vhost(vhost)
-            && self
-                .user
-                .authorizer()
-                .allows_vhost(self.topology, self.user.name(), vhost)
+            && self.user.authorizer(self.topology).allows_vhost(
+                self.topology,
+                self.user.name(),
+                vhost,
+            )
     }
 
     /// Describes a user's permissions for an operator.
     #[must_use]
     pub fn describe(&self) -> Vec<String> {
         self.user
-            .authorizer()
+            .authorizer(self.topology)
             .describe(self.topology, self.user.name())
     }
 
@@ -62,7 +63,7 @@ impl<'t, 'u> UserAccess<'t, 'u> {
             Resource::Exchange("") => Resource::Exchange("amq.default"),
             named => named,
         };
-        let authorizer = self.user.authorizer();
+        let authorizer = self.user.authorizer(self.topology);
         if authorizer.allows_resource(self.topology, self.user.name(), vhost, resource, permission)
         {
             return match resource {
@@ -114,7 +115,7 @@ impl<'t, 'u> UserAccess<'t, 'u> {
         if kind != Some(ExchangeKind::Topic) {
             return Ok(());
         }
-        let authorizer = self.user.authorizer();
+        let authorizer = self.user.authorizer(self.topology);
         // Every key is checked, so that the decisions of a remote backend are fetched together.
         let mut result = Ok(());
         for key in keys {

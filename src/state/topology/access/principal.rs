@@ -91,6 +91,40 @@ struct PrincipalData {
     client_id: Box<str>,
     /// Set if the user logged in with a token: its expiry, if it has one.
     token: Option<Option<Millis>>,
+    unverified: Option<Arc<UnverifiedLogin>>,
+}
+
+/// The password and tags that a user had in a copy of the topology that may have been outdated. A login from that copy is valid only
+/// while they stay the same.
+pub struct UnverifiedLogin {
+    user: String,
+    password_hash: String,
+    tags: Vec<String>,
+}
+
+impl UnverifiedLogin {
+    /// Returns `None` if the topology has no such user.
+    #[must_use]
+    pub fn of(topology: &Topology, user: &str) -> Option<Self> {
+        topology.user_table().user(user).map(|user| Self {
+            user: user.name.clone(),
+            password_hash: user.password_hash.clone(),
+            tags: user.tags.clone(),
+        })
+    }
+
+    /// Returns whether the user has been deleted, or has another password or other tags.
+    #[must_use]
+    pub fn is_outdated(&self, topology: &Topology) -> bool {
+        let user = topology.user_table().user(&self.user);
+        user.is_none_or(|user| user.password_hash != self.password_hash || user.tags != self.tags)
+    }
+}
+
+impl fmt::Debug for UnverifiedLogin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("UnverifiedLogin").finish_non_exhaustive()
+    }
 }
 
 impl Principal {
@@ -112,6 +146,7 @@ impl Principal {
             is_internal: false,
             client_id: Box::default(),
             token: None,
+            unverified: None,
         }))
     }
 
@@ -131,6 +166,19 @@ impl Principal {
     pub fn with_token(mut self, expires_at: Option<Millis>) -> Self {
         Arc::make_mut(&mut self.0).token = Some(expires_at);
         self
+    }
+
+    /// Makes the user's permissions end when `login` is outdated.
+    #[must_use]
+    pub fn with_unverified_login(mut self, login: UnverifiedLogin) -> Self {
+        Arc::make_mut(&mut self.0).unverified = Some(Arc::new(login));
+        self
+    }
+
+    /// See [`Self::with_unverified_login`].
+    #[must_use]
+    pub fn unverified_login(&self) -> Option<&Arc<UnverifiedLogin>> {
+        self.0.unverified.as_ref()
     }
 
     /// Creates a principal whose permissions are those of the topology's user `name` at the time of each check. If there is no such user,
@@ -236,7 +284,13 @@ impl Principal {
         }
     }
 
-    pub(crate) fn authorizer(&self) -> &dyn Authorizer {
+    pub(crate) fn authorizer(&self, topology: &Topology) -> &dyn Authorizer {
+        if self
+            .unverified_login()
+            .is_some_and(|login| login.is_outdated(topology))
+        {
+            return &Unconditional(false);
+        }
         &*self.0.authorizer
     }
 }

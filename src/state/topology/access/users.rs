@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use crate::access::keys::{get_keys, put_keys};
+use crate::version::Version;
 use crate::{AccessKey, CodecError, Hashing, KeyCommand, OPERATOR, User, no_vhost, precondition};
 use leveret_base::coding::Reader;
 use leveret_base::limits::KEYS_PER_USER_MAX;
@@ -132,14 +133,17 @@ impl UserTable {
         password_hash: String,
         hashing: Hashing,
         tags: Vec<String>,
-        created_version: u64,
+        version: &mut Version,
     ) {
         if name == OPERATOR {
             return;
         }
+        if self.users.contains_key(&name) {
+            version.bump_access();
+        }
         let user = self.users.entry(name).or_insert_with_key(|name| User {
             name: name.clone(),
-            created_version,
+            created_version: version.all(),
             ..User::default()
         });
         user.password_hash = password_hash;

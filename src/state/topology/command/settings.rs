@@ -113,7 +113,7 @@ impl Topology {
                 tags,
             } => self
                 .users
-                .put_user(name, password_hash, hashing, tags, self.version.all()),
+                .put_user(name, password_hash, hashing, tags, &mut self.version),
             SettingsCommand::SetTopicPermissions {
                 user,
                 vhost,

@@ -17,7 +17,7 @@ use leveret_amqp::value::{table_from_bytes, table_to_bytes};
 use leveret_base::{ChannelId, Clock, ConsumerId, HashMap, Millis, QueueId, SessionId, WallClock};
 use leveret_client::ChannelState;
 use leveret_net::wire::TlsView;
-use leveret_topology::{Principal, Topology};
+use leveret_topology::{Principal, Topology, UnverifiedLogin};
 
 use crate::node::Broker;
 use crate::node::inbox::InboxSender;
@@ -134,6 +134,7 @@ pub struct Client {
     meters: Mutex<Vec<Arc<ChannelMeter>>>,
     /// The creation versions of its user and vhost, which distinguish them from later ones with the same names.
     created_versions: (Option<u64>, u64),
+    unverified_login: Option<Arc<UnverifiedLogin>>,
     command: InboxSender<ConnectionCommand>,
 }
 
@@ -209,7 +210,13 @@ impl Client {
         {
             return Some(format!("user '{}' is deleted", self.user));
         }
-        None
+        let is_outdated = self.unverified_login.as_ref()?.is_outdated(topology);
+        is_outdated.then(|| {
+            format!(
+                "the password or the tags of user '{}' have changed; log in again",
+                self.user
+            )
+        })
     }
 }
 
@@ -297,6 +304,7 @@ impl Broker {
                 is_publisher: AtomicBool::new(false),
                 publishers: AtomicU64::new(0),
                 created_versions: (user_version, settings.created_version),
+                unverified_login: user.unverified_login().cloned(),
                 command,
             });
             // This runs under the topology's lock, so a later deletion of the user or vhost finds the connection in the table.
@@ -451,7 +459,7 @@ impl Clients {
     }
 }
 
-/// Closes the connections of deleted users and vhosts, until the node stops.
+/// Closes the connections of deleted users and vhosts, and those with an outdated login, until the node stops.
 pub async fn watch_access(node: Arc<Broker>) {
     let topology = node.cluster.topology();
     let mut changed = topology.changes();

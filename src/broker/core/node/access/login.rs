@@ -8,8 +8,9 @@ use futures_util::future::BoxFuture;
 
 use leveret_base::{BrokerError, Clock, ErrorCode, SystemClock};
 use leveret_client::Credentials;
+use leveret_cluster::LeaseStatus;
 use leveret_net::wire::TlsView;
-use leveret_topology::Principal;
+use leveret_topology::{Principal, UnverifiedLogin};
 
 use crate::node::Broker;
 
@@ -295,7 +296,14 @@ impl Broker {
     }
 
     async fn authenticate_from(&self, claim: &ClaimedIdentity) -> Result<Principal, LoginError> {
-        let principal = self.authenticate(claim).await?;
+        let unverified = (self.lease_status() != LeaseStatus::Held).then(|| {
+            self.topology()
+                .read(|topology| UnverifiedLogin::of(topology, &claim.user))
+        });
+        let mut principal = self.authenticate(claim).await?;
+        if let Some(login) = unverified.flatten() {
+            principal = principal.with_unverified_login(login);
+        }
         let is_remote = !claim.peer.is_loopback();
         let loopback_users = &self.access.load().loopback_users;
         if is_remote && loopback_users.iter().any(|user| user == principal.name()) {
