@@ -40,6 +40,7 @@ pub struct SharedTopology {
     is_restored: AtomicBool,
     needs_lease: AtomicBool,
     closings: watch::Sender<u64>,
+    closed_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// Read-locked from routing a publish until it is in its outbox.
     publishers: RwLock<()>,
 }
@@ -94,6 +95,13 @@ impl SharedTopology {
         self.closings.subscribe()
     }
 
+    /// Returns the time at which this node learnt that a member was declared failed, unless that member has committed a command since.
+    /// Snapshots do not hold this.
+    #[must_use]
+    pub fn closed_at(&self, node: NodeId) -> Option<Instant> {
+        self.closed_at.lock().get(&node).copied()
+    }
+
     /// Subscribes to changes of [`leveret_topology::MqttState::progress`], which do not change the version.
     #[must_use]
     pub fn mqtt_progress(&self) -> watch::Receiver<(u64, u64, Option<Millis>)> {
@@ -112,7 +120,7 @@ impl SharedTopology {
         self.policies_version.load(Ordering::Acquire)
     }
 
-    /// Changes whenever a user or a vhost is deleted.
+    /// Changes whenever a user is changed or deleted, or a vhost is deleted.
     #[must_use]
     pub fn access_version(&self) -> u64 {
         self.access_version.load(Ordering::Acquire)
@@ -266,6 +274,7 @@ impl TopologyReplica {
                 };
                 if self.is_next(pipe, seq) {
                     self.pipes.insert(pipe.node, (pipe.incarnation, seq));
+                    self.shared.closed_at.lock().remove(&pipe.node);
                     let command = TopologyCommand::decode(&mut Reader::new(bytes))
                         .map_err(|_| BatchError::Unknown)?;
                     if let TopologyCommand::Members(MembersCommand::CloseNode {
@@ -284,10 +293,10 @@ impl TopologyReplica {
                     let reply = {
                         let mut topology = self.shared.topology.write();
                         let reply = topology.apply(meta, command);
+                        self.publish_closings();
                         self.shared.publish_entry(&topology, index);
                         reply
                     };
-                    self.publish_closings();
                     if pipe == self.outbox.pipe() {
                         self.outbox.reply(seq, reply);
                     }
@@ -320,6 +329,17 @@ impl TopologyReplica {
             let next = (pipe.incarnation, value_for_pipe(&self.epochs, pipe) + 1);
             let epoch = self.epochs.entry(pipe.node).or_default();
             *epoch = next.max(*epoch);
+            if self
+                .pipes
+                .get(&pipe.node)
+                .is_none_or(|(newest, _)| *newest <= pipe.incarnation)
+            {
+                self.shared
+                    .closed_at
+                    .lock()
+                    .entry(pipe.node)
+                    .or_insert_with(Instant::now);
+            }
         }
     }
 
@@ -338,6 +358,10 @@ impl TopologyReplica {
                     .retain(|node, _| !topology.members().has_left(*node));
                 self.epochs
                     .retain(|node, _| !topology.members().has_left(*node));
+                self.shared
+                    .closed_at
+                    .lock()
+                    .retain(|node, _| self.epochs.contains_key(node));
             });
         }
     }
@@ -358,6 +382,7 @@ impl TopologyReplica {
         self.shared.clock.store(self.last.0, Ordering::Release);
         self.pipes = get_by_node(&mut reader)?;
         self.epochs.clear();
+        self.shared.closed_at.lock().clear();
         if version >= SNAPSHOT_VERSION_EPOCHS {
             self.epochs = get_by_node(&mut reader)?;
         }
@@ -368,9 +393,9 @@ impl TopologyReplica {
             topology.continue_versions_of(&current);
             *current = topology;
             self.shared.is_restored.store(true, Ordering::Relaxed);
+            self.publish_closings();
         }
         self.shared.read(|topology| self.shared.publish(topology));
-        self.publish_closings();
         // Replies to commands in skipped entries will never arrive.
         let applied = self.last_seq(self.outbox.pipe());
         if applied > 0 {

@@ -203,3 +203,35 @@ fn an_abandoned_change_of_the_topology_is_fenced_and_withdrawn() {
         )
     });
 }
+
+#[test]
+fn a_node_counts_as_closed_until_its_next_command() {
+    let [own, other] = [OWN, OTHER].map(|pipe| Arc::new(Outbox::new(SetId::TOPOLOGY, pipe)));
+    let shared = Arc::new(SharedTopology::default());
+    let mut replica = TopologyReplica::new(Arc::clone(&shared), Arc::clone(&own));
+    let level = || MembersCommand::EnableLevel {
+        level: ClusterLevel::SEVENTH,
+    };
+    let close = |incarnation| MembersCommand::CloseNode {
+        node: OWN.node,
+        incarnation,
+    };
+    let steps = [
+        (&own, level(), false),
+        (&other, close(OWN.incarnation - 1), false),
+        (&other, close(OWN.incarnation), true),
+        // This command is fenced, and is applied when it is sent again.
+        (&own, level(), true),
+    ];
+    let mut pending = Vec::new();
+    for ((outbox, command, is_closed), index) in steps.into_iter().zip(1..) {
+        let mut bytes = BytesMut::new();
+        TopologyCommand::Members(command).encode(&mut bytes);
+        pending.push(outbox.request_opaque(&bytes));
+        replica.apply(index, 1, &outbox.seal(Millis(1)).unwrap());
+        assert_eq!(shared.closed_at(OWN.node).is_some(), is_closed, "{index}");
+    }
+    assert!(own.take_resend());
+    replica.apply(5, 1, &own.unapplied()[0]);
+    assert_eq!(shared.closed_at(OWN.node), None);
+}

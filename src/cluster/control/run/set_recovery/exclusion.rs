@@ -1,8 +1,11 @@
 //! The nodes that a recovery has declared permanently lost. This node exchanges no entries with them, also after a restart.
 //!
-//! The list is a file beside the topology's log, because it must be in force while the topology has no quorum.
+//! The list is a file beside the topology's log, because it must be in force while the topology has no quorum. Each renewal of
+//! a topology lease carries it in both directions, so a node that has missed the recovery has the list before it serves again.
 
 use std::collections::BTreeSet;
+
+use parking_lot::Mutex;
 
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{NodeId, SetId};
@@ -31,20 +34,41 @@ impl Cluster {
     pub fn excluded_nodes(&self) -> BTreeSet<NodeId> {
         self.options().links.excluded_nodes()
     }
+
+    /// Adds a peer's list to this node's. Returns `None` if that peer is excluded itself.
+    pub(crate) async fn adopt_exclusions(&self, peer: NodeId, nodes: Vec<NodeId>) -> Option<()> {
+        let known = self.excluded_nodes();
+        if known.contains(&peer) {
+            return None;
+        }
+        if nodes.iter().any(|node| !known.contains(node))
+            && let Err(error) = exclude(self.options(), nodes).await
+        {
+            tracing::warn!(
+                error,
+                "cannot store the list of the nodes that a recovery has declared lost"
+            );
+        }
+        Some(())
+    }
 }
 
 /// Adds nodes to the list, and stores it.
 pub(super) async fn exclude(options: &ClusterOptions, nodes: Vec<NodeId>) -> Result<(), String> {
-    options.links.exclude_nodes(nodes);
-    let mut bytes = Vec::new();
-    options
-        .links
-        .excluded_nodes()
-        .iter()
-        .for_each(|node| bytes.put_varint(node.0));
+    /// Keeps an older list from replacing a newer one.
+    static WRITING: Mutex<()> = Mutex::new(());
+    let links = options.links.clone();
+    links.exclude_nodes(nodes);
     let files = (options.group)(SetId::TOPOLOGY, options.set_dir(SetId::TOPOLOGY));
-    let written =
-        tokio::task::spawn_blocking(move || write_note(&*files.disk, &files.dir, FILE, &bytes));
+    let written = tokio::task::spawn_blocking(move || {
+        let _writing = WRITING.lock();
+        let mut bytes = Vec::new();
+        links
+            .excluded_nodes()
+            .iter()
+            .for_each(|node| bytes.put_varint(node.0));
+        write_note(&*files.disk, &files.dir, FILE, &bytes)
+    });
     written
         .await
         .map_err(|error| error.to_string())?

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use bytes::BufMut;
 
+use super::recovery::{get_nodes, put_nodes};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{NodeId, PipeId};
 
 /// A request about a topology lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseRequest {
     /// Asks the leader for a [`LeaseGrant`].
     Renew {
@@ -18,15 +19,20 @@ pub enum LeaseRequest {
         applied: u64,
         /// The leader delays its response briefly, until this entry is visible on all nodes.
         awaited: u64,
+        /// The nodes that a recovery has declared lost, as far as the sender knows.
+        excluded: Vec<NodeId>,
     },
     /// Tells the leader that this incarnation of a node has stopped serving clients.
     Return(PipeId),
-    /// Asks whether the recipient holds a lease. If so, the response is `Acknowledged`.
-    Poll,
+    /// Asks whether the recipient holds a lease, or has an answered change that the sender lacks. If so, the response is `Acknowledged`.
+    Poll {
+        /// The last entry that the sender has applied.
+        applied: u64,
+    },
 }
 
 /// A lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseGrant {
     /// The holder must apply this entry before it uses the lease.
     pub required: u64,
@@ -34,21 +40,27 @@ pub struct LeaseGrant {
     pub validity: Duration,
     /// No node can use a lease without having applied this entry.
     pub visible: u64,
+    /// The nodes that a recovery has declared lost.
+    pub excluded: Vec<NodeId>,
 }
 
 impl LeaseRequest {
-    pub(super) fn encode(self, out: &mut Vec<u8>) {
-        let (tag, numbers): (u8, &[u64]) = match self {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let (tag, numbers): (u8, &[u64]) = match *self {
             Self::Renew {
                 node,
                 applied,
                 awaited,
+                ..
             } => (1, &[node.0, applied, awaited]),
             Self::Return(pipe) => (2, &[pipe.node.0, pipe.incarnation]),
-            Self::Poll => (3, &[]),
+            Self::Poll { applied } => (3, &[applied]),
         };
         out.put_u8(tag);
         numbers.iter().for_each(|number| out.put_varint(*number));
+        if let Self::Renew { excluded, .. } = self {
+            put_nodes(out, excluded);
+        }
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
@@ -57,19 +69,22 @@ impl LeaseRequest {
                 node: NodeId(reader.varint()?),
                 applied: reader.varint()?,
                 awaited: reader.varint()?,
+                excluded: get_nodes(reader)?,
             },
             2 => Self::Return(PipeId {
                 node: NodeId(reader.varint()?),
                 incarnation: reader.varint()?,
             }),
-            3 => Self::Poll,
+            3 => Self::Poll {
+                applied: reader.varint()?,
+            },
             _ => return Err(Truncated),
         })
     }
 }
 
 impl LeaseGrant {
-    pub(super) fn encode(self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         for number in [
             self.required,
             self.validity.as_millis() as u64,
@@ -77,6 +92,7 @@ impl LeaseGrant {
         ] {
             out.put_varint(number);
         }
+        put_nodes(out, &self.excluded);
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
@@ -84,6 +100,7 @@ impl LeaseGrant {
             required: reader.varint()?,
             validity: Duration::from_millis(reader.varint()?),
             visible: reader.varint()?,
+            excluded: get_nodes(reader)?,
         })
     }
 }

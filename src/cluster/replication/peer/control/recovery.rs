@@ -47,12 +47,12 @@ pub struct ReplicaSurvey {
     pub voters: Vec<NodeId>,
 }
 
-fn put_nodes(out: &mut Vec<u8>, nodes: &[NodeId]) {
+pub(super) fn put_nodes(out: &mut Vec<u8>, nodes: &[NodeId]) {
     out.put_varint(nodes.len() as u64);
     nodes.iter().for_each(|node| out.put_varint(node.0));
 }
 
-fn get_nodes(reader: &mut Reader<'_>) -> Result<Vec<NodeId>, Truncated> {
+pub(super) fn get_nodes(reader: &mut Reader<'_>) -> Result<Vec<NodeId>, Truncated> {
     (0..reader.varint()?)
         .map(|_| reader.varint().map(NodeId))
         .collect()

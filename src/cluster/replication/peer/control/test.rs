@@ -33,12 +33,13 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
             node: NodeId(3),
             applied: 9,
             awaited: 7,
+            excluded: vec![NodeId(1)],
         }),
         PeerRequest::Lease(LeaseRequest::Return(leveret_base::PipeId {
             node: NodeId(3),
             incarnation: 2,
         })),
-        PeerRequest::Lease(LeaseRequest::Poll),
+        PeerRequest::Lease(LeaseRequest::Poll { applied: 9 }),
         PeerRequest::CheckIn { node: NodeId(3) },
         PeerRequest::Follow {
             set: SetId(2),
@@ -86,6 +87,7 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
             required: 9,
             validity: std::time::Duration::from_secs(3),
             visible: 7,
+            excluded: vec![NodeId(1), NodeId(2)],
         }),
         PeerResponse::Level(ClusterLevel(2)),
         PeerResponse::LastSeen {

@@ -14,11 +14,13 @@ pub(super) struct LeaseGrants {
 }
 
 impl LeaseGrants {
-    /// Assumes that each member holds an earlier leader's lease until `end`.
-    pub fn inherit(term: u64, members: impl Iterator<Item = NodeId>, end: Instant) -> Self {
+    /// Assumes that each member holds an earlier leader's lease until the given time.
+    pub fn inherit(term: u64, members: impl Iterator<Item = (NodeId, Instant)>) -> Self {
         Self {
             term,
-            by_node: members.map(|node| (node, [(0, end)].into())).collect(),
+            by_node: members
+                .map(|(node, end)| (node, [(0, end)].into()))
+                .collect(),
         }
     }
 
@@ -64,7 +66,12 @@ mod test {
     fn silent_or_stuck_holder_delays_a_change_for_one_lease() {
         let (begin, [healthy, stuck, silent]) = (Instant::now(), [1, 2, 3].map(NodeId));
         let at = |seconds| begin + Duration::from_secs(seconds);
-        let mut grants = LeaseGrants::inherit(1, [healthy, stuck, silent].into_iter(), at(3));
+        let mut grants = LeaseGrants::inherit(
+            1,
+            [healthy, stuck, silent]
+                .into_iter()
+                .map(|node| (node, at(3))),
+        );
         grants.grant(stuck, 4, 5, at(4));
         grants.grant(healthy, 9, 9, at(5));
         grants.grant(stuck, 4, 9, at(5));

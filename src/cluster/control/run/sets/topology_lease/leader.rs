@@ -20,15 +20,22 @@ impl Cluster {
                 node,
                 applied,
                 awaited,
-            } => self
-                .grant_lease(node, applied, awaited)
-                .await
-                .map(PeerResponse::Lease),
+                excluded,
+            } => match self.adopt_exclusions(node, excluded).await {
+                Some(()) => self
+                    .grant_lease(node, applied, awaited)
+                    .await
+                    .map(PeerResponse::Lease),
+                None => None,
+            },
             LeaseRequest::Return(pipe) => self
                 .take_lease_back(pipe)
                 .map(|_| PeerResponse::Acknowledged),
-            LeaseRequest::Poll => {
-                (self.lease.status() == LeaseStatus::Held).then_some(PeerResponse::Acknowledged)
+            LeaseRequest::Poll { applied } => {
+                let changed = self.topology.last_change().map_or(0, |(index, _)| index);
+                let has_missed_change = applied < changed.min(*self.lease.visible.borrow());
+                (has_missed_change || self.lease.status() == LeaseStatus::Held)
+                    .then_some(PeerResponse::Acknowledged)
             }
         };
         response
@@ -53,7 +60,11 @@ impl Cluster {
             grants.take_if(|grants| grants.term != term);
             let inherit = || {
                 self.topology.read(|topology| {
-                    LeaseGrants::inherit(term, topology.members().nodes().map(|node| node.id), end)
+                    let ends = topology.members().nodes().map(|node| {
+                        let last_grant = self.topology.closed_at(node.id).unwrap_or(now);
+                        (node.id, last_grant + self.lease.duration_with_drift())
+                    });
+                    LeaseGrants::inherit(term, ends)
                 })
             };
             let grants = grants.get_or_insert_with(inherit);
@@ -95,6 +106,7 @@ impl Cluster {
             required,
             validity,
             visible,
+            excluded: self.excluded_nodes().into_iter().collect(),
         })
     }
 

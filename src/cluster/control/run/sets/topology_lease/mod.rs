@@ -5,6 +5,9 @@
 //!
 //! A lease counts from the leader's last contact with a quorum, and its holder must first apply the leader's whole log. A node can
 //! therefore miss a change only under a lease that began before the change was committed. No change waits longer than one lease.
+//!
+//! A new leader assumes that every member holds a lease, except those that the log has declared failed. Such a member must therefore
+//! commit a command before it uses another lease.
 
 mod grants;
 mod leader;
@@ -34,7 +37,7 @@ pub enum LeaseStatus {
     NoQuorum,
     /// No reachable node has a lease, and no broker set has a quorum among them.
     Isolated,
-    /// The node expects a lease soon, or has yet to ask its peers.
+    /// The node expects a lease soon, has yet to ask its peers, or knows from them that it has missed a change.
     Renewing,
 }
 

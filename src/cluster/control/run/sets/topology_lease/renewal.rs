@@ -41,7 +41,12 @@ impl Cluster {
             return Some(self.handle_lease_request(request).await);
         }
         // Two polls and the pause between them must be shorter than the time for which a poll's result is used.
-        let limit = self.lease.duration / if request == LeaseRequest::Poll { 3 } else { 2 };
+        let limit = self.lease.duration
+            / if matches!(request, LeaseRequest::Poll { .. }) {
+                3
+            } else {
+                2
+            };
         let (links, request) = (&self.options.links, PeerRequest::Lease(request));
         links.ask(&links.address(node)?, request, limit).await.ok()
     }
@@ -49,12 +54,17 @@ impl Cluster {
     async fn keep_lease(&self) {
         let (mut changes, mut leadership) =
             (self.topology.changes(), self.topology_group.leadership());
+        let mut closings = 0;
         loop {
             changes.mark_unchanged();
             if !self.topology.needs_lease() {
                 self.lease.status_changed.notify_waiters();
                 _ = changes.changed().await;
                 continue;
+            }
+            let declared = self.closings();
+            if declared != closings && self.topology_barrier().await.is_ok() {
+                closings = declared;
             }
             let (awaited, begin) = (
                 self.topology.last_change().map_or(0, |(index, _)| index),
@@ -64,7 +74,7 @@ impl Cluster {
             let visible = tokio::select! {
                 biased;
                 _ = leadership.wait_for(|state| state.term != term) => None,
-                visible = timeout(self.lease.duration, self.renew_lease(awaited)) => visible.ok().flatten(),
+                visible = timeout(self.lease.duration, self.renew_lease(awaited, closings)) => visible.ok().flatten(),
             };
             match visible {
                 Some(visible) if visible >= awaited => {
@@ -75,8 +85,14 @@ impl Cluster {
         }
     }
 
-    /// Returns the last entry that is visible on all nodes, unless the renewal has failed.
-    async fn renew_lease(&self, awaited: u64) -> Option<u64> {
+    /// Returns how often the log has declared this node failed.
+    fn closings(&self) -> u64 {
+        *self.topology.closings().borrow()
+    }
+
+    /// Returns the last entry that is visible on all nodes, unless the renewal has failed. This node has committed a command since its
+    /// first `closings`.
+    async fn renew_lease(&self, awaited: u64, closings: u64) -> Option<u64> {
         let (group, lease) = (&self.topology_group, &self.lease);
         group.wait_applied(awaited).await.ok()?;
         let (sent, request) = (
@@ -85,16 +101,19 @@ impl Cluster {
                 node: self.node(),
                 applied: group.applied_index(),
                 awaited,
+                excluded: self.excluded_nodes().into_iter().collect(),
             },
         );
-        let PeerResponse::Lease(grant) = self.send_lease_request(group.leader()?, request).await?
-        else {
+        let leader = group.leader()?;
+        let PeerResponse::Lease(grant) = self.send_lease_request(leader, request).await? else {
             return None;
         };
+        self.adopt_exclusions(leader, grant.excluded).await?;
         lease
             .visible
             .send_modify(|visible| *visible = grant.visible.max(*visible));
         group.wait_applied(grant.required).await.ok()?;
+        (self.closings() == closings).then_some(())?;
         if lease.end() <= Instant::now() && self.lifecycle.is_serving() {
             // The lease has lapsed, so a change of a policy may have been answered without this node.
             self.await_policies_of_local_set().await;
@@ -132,10 +151,11 @@ impl Cluster {
 
     async fn poll_peers(&self) -> LeaseStatus {
         let (nodes, sets) = self.records();
+        let applied = self.topology_group.applied_index();
         let responses = join_all(
             nodes
                 .iter()
-                .map(|node| self.send_lease_request(node.id, LeaseRequest::Poll)),
+                .map(|node| self.send_lease_request(node.id, LeaseRequest::Poll { applied })),
         )
         .await;
         if responses.contains(&Some(PeerResponse::Acknowledged)) {
