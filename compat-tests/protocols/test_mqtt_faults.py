@@ -113,6 +113,14 @@ def test_a_takeover_does_not_need_the_node_of_the_old_connection(sites, topic):
     assert sites[0].received(client, topic) == []
 
 
+@pytest.mark.long
+def test_the_client_of_a_silent_node_is_not_told_of_a_takeover(sites, topic):
+    watcher, client = sites[0].subscriber(topic), sites[2].connect(will=will(topic))
+    with sites[2].broker.frozen():
+        assert watcher.receive().payload == b"gone"
+    assert client.close_reason() == 0x98
+
+
 def test_a_shared_subscription_spans_nodes(sites, topic):
     members, publisher = [site.subscriber(f"$share/g/{topic}") for site in sites], sites[0].connect()
     for payload in [*range(9), *[MARKER] * 30]:

@@ -18,6 +18,9 @@ use leveret_topology::{MqttCommand, MqttWill, Principal, TopologyCommand};
 use crate::MqttServer;
 use crate::session::TAKEN_OVER;
 
+const NODE_WAS_UNREACHABLE: &str =
+    "the cluster could not reach this node, and has ended its connections; connect again";
+
 const WILLS_PER_ROUND_MAX: usize = 256;
 /// The interval at which a node checks whether it has become the leader, while there is work that only the leader does.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,8 +47,10 @@ impl MqttServer {
                 .into_iter()
                 .filter_map(|session| self.broker.clients.get(session))
             {
-                if is_listed || !self.owns_session(&client) {
-                    client.close(TAKEN_OVER);
+                match self.owner_of_session(&client) {
+                    Some(owner) if owner == client.session && !is_listed => {}
+                    None if *topology.closings().borrow() > 0 => client.close(NODE_WAS_UNREACHABLE),
+                    _ => client.close(TAKEN_OVER),
                 }
             }
             if progress.changed().await.is_err() {
@@ -54,7 +59,7 @@ impl MqttServer {
         }
     }
 
-    fn owns_session(&self, client: &Client) -> bool {
+    fn owner_of_session(&self, client: &Client) -> Option<SessionId> {
         let properties = client.properties();
         let client_id = properties
             .inner()
@@ -62,10 +67,8 @@ impl MqttServer {
             .and_then(as_text)
             .unwrap_or_default();
         self.broker.topology().read(|topology| {
-            topology.mqtt().is_owner(
-                &(client.vhost.to_string(), client_id.to_owned()),
-                client.session,
-            )
+            let key = (client.vhost.to_string(), client_id.to_owned());
+            Some(topology.mqtt().session(&key)?.owner?.0)
         })
     }
 
