@@ -1,5 +1,6 @@
 //! Clusters that lose several nodes at once, drain or forget a node, or have only just formed.
 
+mod outdated;
 mod recovery;
 
 use std::collections::BTreeSet;
@@ -96,6 +97,11 @@ async fn fill(url: &str, prefix: &str, count: usize) -> Vec<String> {
         );
     }
     queues
+}
+
+/// Publishes until the message is confirmed. A publish that is on its way during a recovery or a failover is nacked.
+async fn publish_until_confirmed(channel: &Channel, queue: &str, body: &[u8]) {
+    with_timeout(async { while !publish_confirmed(channel, queue, body).await.unwrap() {} }).await;
 }
 
 async fn get_body(channel: &Channel, queue: &str) -> Option<Vec<u8>> {

@@ -9,10 +9,13 @@ fn lose(cluster: &mut TestCluster, nodes: &[usize]) {
     }
 }
 
-/// Recovers a set through the last node, with the options that the preview names. Returns the preview.
+/// Recovers a set through the last running node, with the options that the preview names. Returns the preview.
 fn recover(cluster: &TestCluster, set: &str) -> String {
+    let node = (0..cluster.len())
+        .rfind(|node| cluster.is_running(*node))
+        .unwrap();
     let run = |options: &[&str]| {
-        cluster.run_cluster_command(cluster.len() - 1, &[&["recover", set], options].concat())
+        cluster.run_cluster_command(node, &[&["recover", set], options].concat())
     };
     let options_of = |plan: &str| Some(plan.split_once("add these options: ")?.1.trim().to_owned());
     // On a busy host, a running node may fail to respond, and then counts as lost.
@@ -57,11 +60,6 @@ fn lose_and_recover(cluster: &mut TestCluster, lost: &[usize], sets: &[&str]) {
 
 fn await_topology(cluster: &TestCluster) {
     eventually(TIMEOUT, || group(&status(cluster, cluster.len() - 1)?, 0));
-}
-
-/// Publishes until the message is confirmed. A publish that is on its way during a recovery is nacked.
-async fn publish_until_confirmed(channel: &Channel, queue: &str, body: &[u8]) {
-    with_timeout(async { while !publish_confirmed(channel, queue, body).await.unwrap() {} }).await;
 }
 
 /// Waits until every replica of five nodes has applied as much as the others of its set.
@@ -184,4 +182,22 @@ async fn the_topology_is_recovered_by_nodes_that_are_still_starting() {
     let connection = connect(&cluster.url(4)).await;
     let channel = connection.create_channel().await.unwrap();
     assert_eq!(get_body(&channel, &queue).await.unwrap(), queue.as_bytes());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_was_down_during_a_recovery_excludes_the_lost_nodes_too() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    // The last node does not vote in the topology, and has no replica of set 2.
+    let mut cluster = start(6, &[("leveret.cluster.failover_after", "3600")]);
+    fill(&cluster.url(0), "q", 6).await;
+    lose(&mut cluster, &[5, 1, 2]);
+    recover(&cluster, "2");
+    cluster.spawn(5);
+    let list = |node| std::fs::read(cluster.data_dir(node).join("sets/0/excluded")).ok();
+    assert_eq!(
+        eventually(TIMEOUT, || list(5)),
+        eventually(TIMEOUT, || list(3))
+    );
 }

@@ -6,6 +6,7 @@
 mod effects;
 mod leader_effects;
 pub(crate) mod liveness;
+mod publishes;
 mod reconfigured;
 
 use std::collections::BTreeMap;
@@ -351,88 +352,6 @@ impl SetReplica {
             self.outbox.fenced(epoch);
         } else {
             self.buffer_for_pipe(pipe, index, PipeEvent::Fenced(epoch));
-        }
-    }
-
-    /// Joins a publish to the run before it, or starts a new one.
-    fn publish(
-        &mut self,
-        index: u64,
-        source: Source,
-        publish: &PublishItem<'_>,
-        run: &mut Option<OpenRun>,
-    ) {
-        let mut queues = publish.queues();
-        let Some(queue) = queues.next() else { return };
-        let size_of = |counts_whole| {
-            if counts_whole {
-                publish.whole_size
-            } else {
-                publish.size
-            }
-        };
-        let counts_whole = match run {
-            Some(open) if open.messages.queue == queue => open.counts_whole,
-            _ => self.machine.counts_whole_messages(queue),
-        };
-        let enqueue = Enqueue {
-            queue,
-            first: Position::new(index, publish.slot),
-            count: 1,
-            size: size_of(counts_whole),
-            overhead: publish.whole_size.saturating_sub(size_of(counts_whole)),
-            ttl: publish.ttl,
-            priority: publish.priority,
-            delay: publish.delay,
-            group: publish.group,
-            fair: publish.fair,
-        };
-        if publish.queue_count() == 1 && publish.identity.is_empty() {
-            if let Some(OpenRun { messages: open, .. }) = run {
-                let next = Enqueue {
-                    first: open.first.plus(open.count),
-                    count: 1,
-                    overhead: enqueue.overhead,
-                    ..*open
-                };
-                if next == enqueue {
-                    open.count += 1;
-                    open.overhead = open.overhead.saturating_add(enqueue.overhead);
-                    return;
-                }
-            }
-            self.flush(run);
-            *run = Some(OpenRun {
-                source,
-                messages: enqueue,
-                counts_whole,
-            });
-            return;
-        }
-        self.flush(run);
-        let applied = self.machine.apply(
-            source,
-            Command::publish(enqueue, publish.identity),
-            &mut self.effects,
-        );
-        if applied == Applied::Done {
-            for queue in queues {
-                let size = size_of(self.machine.counts_whole_messages(queue));
-                let enqueue = Enqueue {
-                    queue,
-                    size,
-                    overhead: publish.whole_size.saturating_sub(size),
-                    ..enqueue
-                };
-                self.machine
-                    .enqueue_also(source, enqueue, publish.identity, &mut self.effects);
-            }
-        }
-    }
-
-    fn flush(&mut self, run: &mut Option<OpenRun>) {
-        if let Some(open) = run.take() {
-            self.apply_command(open.source, Command::Enqueue(open.messages));
         }
     }
 

@@ -198,7 +198,7 @@ impl<F: Frontend + 'static> ClientHandle<F> {
             ..
         } = &mut self.connection.io;
         let is_held_up = self.connection.gate.is_paused() || !self.connection.unrouted.is_empty();
-        if !is_held_up && node.lease_status().allows_service() {
+        if !is_held_up && node.lease_status() == LeaseStatus::Held {
             context.continue_run(node, channel, names, &mut |append| offer(frontend, append));
         }
     }

@@ -60,7 +60,7 @@ impl Connection {
         match request {
             ChannelRequest::Publish(publish) => self.publish_each(channel, [publish]),
             ChannelRequest::Publishes(run) => {
-                if !(self.lease.allows_service() && io.context.append_run(channel, &run)) {
+                if !(self.lease == LeaseStatus::Held && io.context.append_run(channel, &run)) {
                     self.publish_each(channel, run.requests());
                 }
             }

@@ -1,7 +1,8 @@
-//! Makes each dead letter wait until this node's copy of the topology is known to be newer than it.
+//! Proves that this node's copy of the topology is newer than a dead letter, before the dead letter is dropped.
 //!
-//! A copy that lags may lack the source queue, its policy or a binding, or may name a target that has been moved or declared again. One
-//! synchronisation with the topology's leader covers all dead letters that their queues had when it began, so a flood of them costs few.
+//! Dead letters are routed under the topology's lease, like publishes. That covers only the changes that have been answered, and a queue can
+//! have dead letters before its declaration or policy has been. One without a route therefore waits for a synchronisation with the
+//! topology's leader, which covers all dead letters that its queue had by then. Below feature level 7, every dead letter waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,20 +34,23 @@ pub(crate) struct TopologyProof {
 }
 
 impl TopologyProof {
-    /// Returns whether a dead letter may be routed now. Otherwise it waits until [`Self::renew`] returns it, and so do the later ones of
-    /// its queue.
-    pub fn admit(
-        &mut self,
-        (set, queue, id): DeadLetterKey,
-        is_up_to_date: impl FnOnce() -> bool,
-    ) -> bool {
-        let source = (set, queue);
-        let is_admitted = !self.waiting.contains_key(&source)
-            && (self.covered.get(&source) >= Some(&id) || is_up_to_date());
+    pub fn covers(&self, (set, queue, id): DeadLetterKey) -> bool {
+        self.covered.get(&(set, queue)) >= Some(&id)
+    }
+
+    /// Returns whether a dead letter may be routed now, and otherwise postpones it. It does not overtake a waiting one of its queue.
+    pub fn admit(&mut self, key: DeadLetterKey, is_current: bool) -> bool {
+        let is_admitted =
+            !self.waiting.contains_key(&(key.0, key.1)) && (is_current || self.covers(key));
         if !is_admitted {
-            self.waiting.entry(source).or_default().insert(id);
+            self.postpone(key);
         }
         is_admitted
+    }
+
+    /// Makes a dead letter wait until [`Self::renew`] returns it.
+    pub fn postpone(&mut self, (set, queue, id): DeadLetterKey) {
+        self.waiting.entry((set, queue)).or_default().insert(id);
     }
 
     pub fn has_waiting(&self) -> bool {
@@ -126,15 +130,15 @@ mod test {
         let (mut proof, set, [backlog, trickle]) =
             (TopologyProof::default(), SetId(1), [1, 2].map(QueueId));
         proof.cover([((set, backlog), 100)].into_iter().collect());
-        assert!(!proof.admit((set, trickle, 1), || false));
-        assert!(proof.admit((set, backlog, 1), || false));
-        assert!(!proof.admit((set, trickle, 2), || true));
+        assert!(!proof.admit((set, trickle, 1), false));
+        assert!(proof.admit((set, backlog, 1), false));
+        assert!(!proof.admit((set, trickle, 2), true));
 
         let released = proof.cover([((set, trickle), 1)].into_iter().collect());
         assert_eq!(released, [(set, trickle, 1), (set, trickle, 2)]);
-        assert!(proof.admit((set, backlog, 2), || false));
+        assert!(proof.admit((set, backlog, 2), false));
         assert_eq!(
-            [1, 2].map(|id| proof.admit((set, trickle, id), || false)),
+            [1, 2].map(|id| proof.admit((set, trickle, id), false)),
             [true, false]
         );
     }
@@ -143,7 +147,7 @@ mod test {
     fn dead_letters_are_released_oldest_first() {
         let (mut proof, set, queue) = (TopologyProof::default(), SetId(1), QueueId(1));
         assert_eq!(
-            [7, 3].map(|id| proof.admit((set, queue, id), || false)),
+            [7, 3].map(|id| proof.admit((set, queue, id), false)),
             [false; 2]
         );
         assert_eq!(

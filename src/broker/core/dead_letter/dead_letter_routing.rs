@@ -51,6 +51,8 @@ pub(crate) enum Prepared {
     Discard,
     /// There is no queue for it.
     Unroutable,
+    /// There is no queue for it in a copy of the topology that may be outdated.
+    NeedsProof,
     /// It cannot be read now.
     Unreadable,
     /// A migration makes the publishers of a target queue wait.
@@ -78,6 +80,9 @@ impl LetterRouter<'_> {
     ) -> Prepared {
         let cluster = &self.node.cluster;
         let target = target_of(record, letter.reason);
+        if target.is_none() && !self.route.may_drop {
+            return Prepared::NeedsProof;
+        }
         let (Some(target), Some(handle)) = (target, cluster.set(set)) else {
             return Prepared::Discard;
         };
@@ -144,6 +149,9 @@ impl LetterRouter<'_> {
             context.send_reply(&record.vhost, &reply);
             context.flush_commands();
             return Prepared::Discard;
+        }
+        if sets.is_empty() && !self.route.may_drop {
+            return Prepared::NeedsProof;
         }
         let trace = message_trace::TracedDeath::new(
             self.node,

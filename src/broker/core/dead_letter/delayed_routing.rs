@@ -64,6 +64,9 @@ impl DelayedRouter {
         if route.blocked {
             return Prepared::Postponed;
         }
+        if (route.publishes.is_empty() || route.too_large.is_some()) && !progress.may_drop {
+            return Prepared::NeedsProof;
+        }
         let mut properties = RawProperties(message.properties.clone());
         let trace = TracedDeath::new(
             node,

@@ -32,9 +32,18 @@ enum RouteStage {
 #[derive(Default)]
 pub(crate) struct LetterRoute {
     stage: RouteStage,
+    /// Whether the topology is known to be newer than the message, so that a missing queue or binding proves that there is none.
+    pub may_drop: bool,
 }
 
 impl LetterRoute {
+    pub fn new(may_drop: bool) -> Self {
+        Self {
+            may_drop,
+            ..Self::default()
+        }
+    }
+
     /// Takes the next slice. Returns the queues after the last one.
     pub fn advance(
         &mut self,

@@ -22,11 +22,11 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use leveret_base::limits::RETAINED_IN_FLIGHT_MAX;
-use leveret_base::{HashMap, QueueId, SetId};
-use leveret_cluster::{Event, SetEffect};
+use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
+use leveret_cluster::{Event, LeaseStatus, SetEffect};
 use leveret_queue::set::{Command, DeadLetter};
 use leveret_runtime::BoxedTask;
-use leveret_topology::{Principal, QueueRecord, TopologyCommand};
+use leveret_topology::{Principal, QueueRecord};
 
 use crate::dead_letter::dead_letter_proof::TopologyProof;
 use crate::dead_letter::dead_letter_routing::{LetterRouter, Prepared};
@@ -38,7 +38,6 @@ use crate::dead_letter::publishing::SentPublish;
 use crate::definitions::delayed_queues::maintain_delayed_queues;
 use crate::node::Broker;
 use crate::node::caller::Caller;
-use crate::node::parts::drop_parts;
 use crate::observe::log_limit::LogLimit;
 use crate::publish::confirms::PublishResult;
 use crate::publish::context::ClientContext;
@@ -72,7 +71,7 @@ pub fn run(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) -> BoxedTask {
 }
 
 async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
-    let worker = Worker {
+    let mut worker = Worker {
         context: ClientContext::new(Caller::new(&node, Principal::operator(), ""), None),
         node,
         in_flight: HashMap::default(),
@@ -91,6 +90,7 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         missing_logged: LogLimit::default(),
         delayed: DelayedRouter::default(),
     };
+    worker.context.publisher.require_queue(true);
     worker.run(effects).await;
 }
 
@@ -135,19 +135,18 @@ struct Worker {
 impl Worker {
     async fn run(mut self, mut effects: mpsc::Receiver<SetEffect>) {
         loop {
-            while let Some((set, letter)) = self.next_ready() {
-                let is_up_to_date = || self.node.cluster.topology_group().is_up_to_date();
-                if self
-                    .proof
-                    .admit((set, letter.queue, letter.id), is_up_to_date)
-                {
-                    self.send(set, letter, LetterRoute::default()).await;
-                }
+            let mut lease = self.node.lease_status();
+            while lease.allows_service()
+                && let Some((set, letter)) = self.next_ready()
+            {
+                self.admit(set, letter).await;
+                lease = self.node.lease_status();
             }
             if let Some(((set, letter), route)) = self.unfinished.pop() {
                 self.send(set, letter, route).await;
             }
-            let has_work = !(self.unfinished.is_empty() && self.ready.is_empty());
+            let has_work =
+                !self.unfinished.is_empty() || (lease.allows_service() && !self.ready.is_empty());
             let cluster = &self.node.cluster;
             let applied = |set| cluster.set(set).map_or(0, |set| set.outbox().applied_seq());
             self.retained.sweep(applied);
@@ -156,18 +155,32 @@ impl Worker {
             tokio::select! {
                 effect = effects.recv() => match effect {
                     Some(SetEffect::DeadLetters(set, queue, id)) => self.add_letters((set, queue, id)),
-                    Some(SetEffect::QueueGone(set, queue)) => self.queue_gone(set, queue).await,
+                    Some(SetEffect::QueueGone(set, queue)) => self.queue_gone(set, queue),
                     None => return,
                 },
                 () = self.context.mailbox.ready() => self.handle_events(),
                 () = tokio::task::yield_now(), if has_work => {}
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => self.retry_due(),
                 waited = self.proof.renew(&self.node, in_progress), if self.proof.has_waiting() => self.resume_first(waited),
-                () = self.node.cluster.topology().changed_since(self.version), if !self.paused.is_empty() => {}
+                () = self.node.cluster.topology().changed_since(self.version), if lease.allows_service() && !self.paused.is_empty() => {}
+                _ = cluster.topology_lease().wait_for(LeaseStatus::allows_service), if !lease.allows_service() => {}
             }
             if effects.is_empty() && self.node.cluster.effects().take_missed() {
-                self.recover_missed_effects().await;
+                self.recover_missed_effects();
             }
+        }
+    }
+
+    /// Sends a dead letter, unless it must wait for a [`TopologyProof`].
+    async fn admit(&mut self, set: SetId, letter: DeadLetter) {
+        let key = (set, letter.queue, letter.id);
+        let has_proof =
+            self.proof.covers(key) || self.node.cluster.topology_group().is_up_to_date();
+        if self
+            .proof
+            .admit(key, has_proof || self.node.level() >= ClusterLevel::SEVENTH)
+        {
+            self.send(set, letter, LetterRoute::new(has_proof)).await;
         }
     }
 
@@ -185,10 +198,10 @@ impl Worker {
     }
 
     /// Reads the pending dead letters from the state machines, and removes the deleted queues, after the channel was full.
-    async fn recover_missed_effects(&mut self) {
+    fn recover_missed_effects(&mut self) {
         let node = Arc::clone(&self.node);
         for (set, queue) in node.cluster.effects().take_gone_queues() {
-            self.queue_gone(set, queue).await;
+            self.queue_gone(set, queue);
         }
         for (set, handle) in node.cluster.sets() {
             let pending = handle.with(|replica| match replica.is_leader() {
@@ -243,22 +256,19 @@ impl Worker {
             .extend(next.into_iter().map(|letter| (set, letter)));
     }
 
-    async fn queue_gone(&mut self, set: SetId, queue: QueueId) {
+    fn queue_gone(&self, set: SetId, queue: QueueId) {
         // An interrupted move may have left a partition behind. Its expiry says nothing about the queue.
         let record = self.node.record_of(queue);
         if record.is_some_and(|record| !record.has_part_in(set)) {
             return;
         }
-        self.node.stats.queues_deleted.inc();
-        drop_parts(&self.node.cluster, queue);
-        let delete = TopologyCommand::DeleteQueue { id: queue };
-        if let Err(error) = self
-            .node
-            .submit_with_events(&delete, &Principal::operator())
-            .await
-        {
-            tracing::warn!(%queue, %error, "failed to remove a deleted queue from the topology");
-        }
+        // This needs the topology's quorum, which the dead letters do not wait for.
+        let caller = self.context.caller.clone();
+        self.node
+            .supervisor
+            .spawn_cancellable("forget queue", async move {
+                caller.forget_queues([queue]).await
+            });
     }
 
     /// Publishes a dead letter to the target queues that have not accepted it yet.
@@ -288,7 +298,8 @@ impl Worker {
                     .prepare(&mut self.context, set, record, &letter)
                     .await
             }
-            None => Prepared::Discard,
+            None if route.may_drop => Prepared::Discard,
+            None => Prepared::NeedsProof,
         };
         let mut flight = InFlightLetter {
             letter,
@@ -304,6 +315,7 @@ impl Worker {
                     warn_of_missing_target(&self.missing_logged, &record);
                 }
             }
+            Prepared::NeedsProof => return self.proof.postpone(key),
             Prepared::Postponed => return self.set_aside(key),
             Prepared::Unfinished => {
                 let vhost = record.map(|record| record.vhost).unwrap_or_default();

@@ -65,6 +65,10 @@ impl Caller {
             let text = format!("{} not empty", record.title());
             return Err(BrokerError::new(ErrorCode::PreconditionFailed, text));
         }
+        self.node
+            .cluster
+            .check_sets_for_deletion(record.sets().collect())
+            .await?;
         // The record goes before the messages, because the topology refuses if the exchange has been declared again.
         self.change_topology(TopologyCommand::DeleteQueue { id: record.id })
             .await?;

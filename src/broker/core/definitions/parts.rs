@@ -2,12 +2,13 @@
 
 use std::borrow::Borrow;
 
+use futures_util::future::try_join_all;
+
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId, SetId};
 use leveret_queue::set::{Command, Reply};
-use leveret_topology::QueueRecord;
+use leveret_topology::{QueueRecord, TopologyCommand};
 
 use crate::node::caller::Caller;
-use crate::node::parts::drop_parts;
 
 impl Caller {
     /// Sends a command to every partition that is not skipped, and returns the replies in partition order.
@@ -80,7 +81,7 @@ impl Caller {
     }
 
     /// Deletes a queue's partitions. With `if_unused` or `if_empty`, it first checks them all and deletes none if one fails. That check is
-    /// not atomic. A partition that is skipped is deleted when its broker set returns.
+    /// not atomic. A partition in a broker set that has stopped is deleted when that set returns.
     pub(super) async fn delete_parts(
         &self,
         record: &QueueRecord,
@@ -122,14 +123,40 @@ impl Caller {
             if_unused: if_unused && !several,
             if_empty: if_empty && !several,
         };
+        if several {
+            self.node
+                .cluster
+                .check_sets_for_deletion(record.sets().collect())
+                .await?;
+        }
+        let deletions = record
+            .sets()
+            .map(|set| self.delete_part(record.id, set, &delete));
         let mut total = 0;
-        for reply in self.request_all_parts(record, &delete).await? {
+        for reply in try_join_all(deletions).await?.into_iter().flatten() {
             match reply {
                 Reply::Count(messages) => total += messages,
                 other => return Ok(other),
             }
         }
         Ok(Reply::Count(total))
+    }
+
+    /// Returns `None` if the deletion may go on without this partition.
+    async fn delete_part(
+        &self,
+        queue: QueueId,
+        set: SetId,
+        delete: &Command,
+    ) -> Result<Option<Reply>, BrokerError> {
+        let mut request = std::pin::pin!(self.set(set)?.request(delete));
+        let is_conditional = *delete != Command::delete(queue);
+        let reply = match self.node.unless_skipped(queue, set, &mut request).await {
+            None if is_conditional => Some(request.await),
+            None => self.node.cluster.await_if_serving_apart(set, request).await,
+            reply => reply,
+        };
+        Ok(reply.transpose()?)
     }
 
     /// Returns the queue in which a migration holds this queue's new messages.
@@ -149,8 +176,11 @@ impl Caller {
         Ok(replies.iter().any(has_waiting))
     }
 
-    /// See [`drop_parts`].
-    pub(crate) fn drop_parts(&self, queue: QueueId) {
-        drop_parts(&self.node.cluster, queue);
+    /// Completes the deletion of a queue that one of its broker sets has deleted.
+    pub(crate) async fn complete_deletion(&self, id: QueueId) -> Result<(), BrokerError> {
+        self.node.cluster.delete_other_partitions(id).await?;
+        self.change_topology(TopologyCommand::DeleteQueue { id })
+            .await
+            .map(drop)
     }
 }

@@ -178,12 +178,7 @@ impl Caller {
                 Some(current) if current.home != record.home => {
                     Box::pin(self.create_queue_parts(&current)).await
                 }
-                _ => {
-                    self.drop_parts(queue);
-                    self.change_topology(TopologyCommand::DeleteQueue { id: queue })
-                        .await?;
-                    Ok(false)
-                }
+                _ => self.complete_deletion(queue).await.map(|()| false),
             };
         }
         tracing::debug!(
@@ -483,14 +478,10 @@ impl Caller {
 
 impl Caller {
     /// Removes auto-deleted queues from the topology.
-    pub(crate) async fn forget_queues(&self, queues: Vec<QueueId>) {
+    pub(crate) async fn forget_queues(&self, queues: impl IntoIterator<Item = QueueId>) {
         for id in queues {
             self.node.stats.queues_deleted.inc();
-            self.drop_parts(id);
-            if let Err(error) = self
-                .change_topology(TopologyCommand::DeleteQueue { id })
-                .await
-            {
+            if let Err(error) = self.complete_deletion(id).await {
                 tracing::warn!(queue = %id, %error, "failed to remove a deleted queue from the topology");
             }
         }

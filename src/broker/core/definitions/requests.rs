@@ -113,6 +113,15 @@ impl Caller {
                 text.to_owned(),
             ));
         }
+        if let TopologyCommand::DeleteVhost { name } = &command {
+            let partitions: Vec<_> = cluster.topology().read(|topology| {
+                let queues = topology.queues().filter(|queue| *queue.vhost == **name);
+                queues
+                    .flat_map(|queue| queue.sets().map(|set| (set, queue.id)))
+                    .collect()
+            });
+            Box::pin(cluster.delete_before_records(&partitions)).await?;
+        }
         let reply = self.node.submit_with_events(&command, &self.user).await?;
         if !matches!(reply, TopologyReply::Failed(_)) {
             crate::node::deadline::record_topology_change();
@@ -156,11 +165,7 @@ impl Caller {
         queue: QueueId,
     ) -> Result<(), SetUnavailable> {
         if let Some(handle) = self.node.cluster.set(set) {
-            let delete = Command::Delete {
-                queue,
-                if_unused: false,
-                if_empty: false,
-            };
+            let delete = Command::delete(queue);
             // If the set is unavailable, its leader deletes the contents later.
             self.node
                 .unless_skipped(queue, set, handle.request(&delete))

@@ -55,11 +55,7 @@ impl Broker {
         let mut ids: Vec<QueueId> = lost.iter().copied().collect();
         ids.sort_unstable();
         for queue in ids {
-            local.push(&Command::Delete {
-                queue,
-                if_unused: false,
-                if_empty: false,
-            });
+            local.push(&Command::delete(queue));
         }
         local.kick();
     }

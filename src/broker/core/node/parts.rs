@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leveret_base::{QueueId, SetId};
-use leveret_cluster::{Cluster, PendingReply};
+use leveret_cluster::PendingReply;
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::QueueRecord;
 
@@ -11,27 +11,6 @@ use crate::node::Broker;
 
 /// The time to wait for the topology to show what happened to a missing partition.
 pub(crate) const TOPOLOGY_UPDATE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Deletes the contents of every partition of a queue that has several, without waiting for the result.
-pub(crate) fn drop_parts(cluster: &Cluster, queue: QueueId) {
-    let sets: Vec<SetId> = cluster.topology().read(|topology| {
-        let record = topology.queue_by_id(queue);
-        record.map_or_else(Vec::new, |record| record.sets().collect())
-    });
-    if sets.len() < 2 {
-        return;
-    }
-    for set in sets {
-        if let Some(handle) = cluster.set(set) {
-            handle.push(&Command::Delete {
-                queue,
-                if_unused: false,
-                if_empty: false,
-            });
-            handle.kick();
-        }
-    }
-}
 
 impl Broker {
     /// Returns the broker sets of a queue's partitions, without those that clients skip because they are unavailable.

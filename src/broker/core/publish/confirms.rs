@@ -23,6 +23,9 @@ pub(crate) enum PublishResult {
     Unknown,
 }
 
+/// One broker set's result of a publish, or `None` if the set has deleted all of its queues.
+type SetResult = Option<PublishResult>;
+
 /// The result of consecutive publishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConfirmOutcome {
@@ -44,6 +47,7 @@ struct PendingRun {
     first_number: u64,
     shared: bool,
     tx: bool,
+    needs_queue: bool,
 }
 
 /// The publishes that wait in the pipe to one set.
@@ -52,7 +56,7 @@ struct PendingInSet {
     set: SetId,
     items: VecDeque<PendingRun>,
     /// The publishes that were not stored, by sequence number, until their batch is reported as applied.
-    failed: BTreeMap<u64, PublishResult>,
+    failed: BTreeMap<u64, SetResult>,
 }
 
 /// The unconfirmed publishes of one connection.
@@ -61,16 +65,18 @@ pub(crate) struct PendingConfirms {
     sets: Vec<PendingInSet>,
     /// For each publish to several sets: the number of outstanding results, and the result so far.
     shared: SharedResults,
+    /// Whether the next publishes count as misrouted if all their queues have been deleted. Otherwise they are dropped and confirmed.
+    pub needs_queue: bool,
 }
 
-type SharedResults = HashMap<(ChannelId, u64), (usize, PublishResult)>;
+type SharedResults = HashMap<(ChannelId, u64), (usize, SetResult)>;
 
 /// Counts one result of a publish to several sets. If it was the last, returns the result of the whole publish.
 fn add_shared_result(
     shared: &mut SharedResults,
     publish: (ChannelId, u64),
-    result: PublishResult,
-) -> Option<PublishResult> {
+    result: SetResult,
+) -> Option<SetResult> {
     let (remaining, worst) = shared.get_mut(&publish)?;
     *remaining -= 1;
     *worst = result.max(*worst);
@@ -110,8 +116,7 @@ impl PendingConfirms {
 
     /// Records that a publish needs results from `sets` sets.
     pub fn expect_sets(&mut self, channel: ChannelId, number: u64, sets: usize) {
-        self.shared
-            .insert((channel, number), (sets, PublishResult::Stored));
+        self.shared.insert((channel, number), (sets, None));
     }
 
     /// Records a publish that waits for `pushed` to be applied in `set`.
@@ -147,7 +152,7 @@ impl PendingConfirms {
                 && last.first_number + count == number
                 && !last.shared
                 && !shared
-                && last.tx == tx
+                && (last.tx, last.needs_queue) == (tx, self.needs_queue)
             {
                 last.last_seq = pushed.seq;
                 return;
@@ -161,14 +166,16 @@ impl PendingConfirms {
             first_number: number,
             shared,
             tx,
+            needs_queue: self.needs_queue,
         });
     }
 
     /// Marks the publish at `seq` as rejected. [`Self::applied`] reports its outcome.
     fn refused(&mut self, set: SetId, seq: u64, why: Refusal) {
         let result = match why {
-            Refusal::ByQueue => PublishResult::Refused,
-            Refusal::Misrouted => PublishResult::Misrouted,
+            Refusal::ByQueue => Some(PublishResult::Refused),
+            Refusal::Misrouted => Some(PublishResult::Misrouted),
+            Refusal::Deleted => None,
         };
         if let Some(waiting) = self.pending_in(set) {
             // A publish to several queues of the set may be refused for both reasons.
@@ -188,7 +195,7 @@ impl PendingConfirms {
         };
         let lost = items.iter().take_while(|item| item.last_seq <= seq);
         let lost = lost.flat_map(|item| item.first_seq..=item.last_seq);
-        failed.extend(lost.map(|seq| (seq, PublishResult::Unknown)));
+        failed.extend(lost.map(|seq| (seq, Some(PublishResult::Unknown))));
     }
 
     /// Reports, in order, the outcomes that are decided now that the pipe to `set` is applied up to `seq`.
@@ -214,7 +221,7 @@ impl PendingConfirms {
             }
             for (offset, at) in (item.first_seq..=item.last_seq).enumerate() {
                 let number = item.first_number + offset as u64;
-                let mut result = failed.remove(&at).unwrap_or(PublishResult::Stored);
+                let mut result = failed.remove(&at).unwrap_or(Some(PublishResult::Stored));
                 if item.shared {
                     let Some(of_all) =
                         add_shared_result(&mut self.shared, (channel, number), result)
@@ -223,6 +230,11 @@ impl PendingConfirms {
                     };
                     result = of_all;
                 }
+                let result = match result {
+                    Some(result) => result,
+                    None if item.needs_queue => PublishResult::Misrouted,
+                    None => PublishResult::Stored,
+                };
                 on_outcome(ConfirmOutcome {
                     channel,
                     numbers: number..=number,
@@ -485,5 +497,27 @@ mod test {
         confirms.forget(ONE);
         confirms.add(SET, pushed(2, 1), ONE, 1, false, false);
         assert_eq!(settle(&mut confirms, SET, 2), [(1, true)]);
+    }
+
+    #[test]
+    fn publish_that_needs_a_queue_fails_only_if_all_its_queues_are_deleted() {
+        for (needs_queue, deleted, is_confirmed) in
+            [(true, 2, false), (true, 1, true), (false, 2, true)]
+        {
+            let mut confirms = PendingConfirms {
+                needs_queue,
+                ..PendingConfirms::default()
+            };
+            confirms.expect_sets(ONE, 1, 2);
+            for set in [SET, OTHER] {
+                confirms.add(set, pushed(1, 1), ONE, 1, true, false);
+            }
+            confirms.needs_queue = !needs_queue;
+            for set in &[SET, OTHER][..deleted] {
+                confirms.refused(*set, 1, Refusal::Deleted);
+            }
+            assert_eq!(settle(&mut confirms, SET, 1), []);
+            assert_eq!(settle(&mut confirms, OTHER, 1), [(1, is_confirmed)]);
+        }
     }
 }

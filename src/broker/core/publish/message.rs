@@ -11,6 +11,7 @@ use leveret_base::{BrokerError, ChannelId, Clock as _, Millis, QueueId, SetId, W
 use leveret_client::{LinkOptions, PublishRequest};
 use leveret_cluster::{Event, LeaseStatus};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
+use leveret_queue::set::Refusal;
 
 use crate::node::replies::{ADDRESS_PREFIX, ReplyMessage};
 use crate::observe::tally::Tally;
@@ -130,6 +131,7 @@ impl ClientContext {
         lease: LeaseStatus,
         message: &MessageRef<'_, Part>,
     ) -> Result<Option<Arc<Route>>, BrokerError> {
+        self.publisher.require_queue(lease != LeaseStatus::Held);
         let route = self.route(message)?;
         let is_reply =
             || message.exchange.is_empty() && message.routing_key.starts_with(ADDRESS_PREFIX);
@@ -278,7 +280,9 @@ impl ClientContext {
         mut report: impl FnMut(&mut Tally, ConfirmOutcome),
     ) {
         match *event {
-            Event::Refused(set, seq, _) => self.record_refused(set, seq),
+            Event::Refused(set, seq, why) if why != Refusal::Deleted => {
+                self.record_refused(set, seq)
+            }
             Event::Applied(set, seq) => self.forget_applied_publishes(set, seq),
             _ => {}
         }

@@ -82,6 +82,8 @@ impl ClientContext {
         let Some(handle) = self.caller.node.cluster.set(set) else {
             return false;
         };
+        // Runs are appended only under the topology's lease.
+        self.publisher.require_queue(false);
         let mut outbox = handle.outbox().lock_for(&self.mailbox);
         messages(&mut |content, confirm| {
             let options = PublishOptions {

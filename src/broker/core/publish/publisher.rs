@@ -72,6 +72,13 @@ impl Publisher {
         self.recent
     }
 
+    /// Sets whether the next messages fail if all their queues have been deleted. A route from an outdated topology needs that, because
+    /// the queues may have been declared again.
+    #[inline]
+    pub fn require_queue(&mut self, is_required: bool) {
+        self.confirms.needs_queue = is_required;
+    }
+
     /// Spreads the messages of many short-lived publishers over a queue's partitions.
     pub fn start_at_random_partition(&mut self) {
         self.rotation = rand::random();

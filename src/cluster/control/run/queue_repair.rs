@@ -124,7 +124,7 @@ pub(super) async fn remove_record(cluster: &Cluster, set: SetId, id: QueueId) {
             .queue_by_id(id)
             .is_some_and(|record| record.home == set)
     };
-    if cluster.topology().read(is_home) {
+    if cluster.topology().read(is_home) && cluster.delete_other_partitions(id).await.is_ok() {
         drop(
             cluster
                 .submit_topology_command(&TopologyCommand::DeleteQueue { id })
@@ -159,10 +159,6 @@ fn repair_command(
         (QueueRepair::Create, Some(record)) => cluster.creation_of(record, set),
         (QueueRepair::Open, _) => change(PartChange::Open),
         (QueueRepair::Release, _) => change(PartChange::Release { active: None }),
-        (QueueRepair::Delete | QueueRepair::Create, _) => Command::Delete {
-            queue,
-            if_unused: false,
-            if_empty: false,
-        },
+        (QueueRepair::Delete | QueueRepair::Create, _) => Command::delete(queue),
     }
 }

@@ -3,6 +3,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod conditions;
+pub(crate) mod deletion;
 pub(crate) mod flush;
 pub(crate) mod handles;
 pub(crate) mod index_budget;

@@ -154,6 +154,7 @@ const RECALLED: u8 = 11;
 const FENCED: u8 = 12;
 const ANNOTATIONS: u8 = 13;
 const MISROUTED: u8 = 14;
+const DELETED: u8 = 15;
 
 impl PipeEvents {
     /// Encodes the events as a frame: the fields, followed by the bodies, which are not copied.
@@ -242,6 +243,7 @@ fn put_event(out: &mut Vec<u8>, event: &PipeEvent) {
             out.put_u8(match why {
                 Refusal::ByQueue => REFUSED,
                 Refusal::Misrouted => MISROUTED,
+                Refusal::Deleted => DELETED,
             });
             out.put_varint(*seq);
         }
@@ -298,6 +300,7 @@ fn get_event(reader: &mut Reader<'_>) -> Result<PipeEvent, Truncated> {
         GAP => PipeEvent::Gap(reader.varint()?),
         FENCED => PipeEvent::Fenced(reader.varint()?),
         REFUSED => PipeEvent::Refused(reader.varint()?, Refusal::ByQueue),
+        DELETED => PipeEvent::Refused(reader.varint()?, Refusal::Deleted),
         MISROUTED => PipeEvent::Refused(reader.varint()?, Refusal::Misrouted),
         DUPLICATE => {
             let seq = reader.varint()?;
@@ -414,6 +417,7 @@ mod test {
             (PipeEvent::Fenced(2), Bytes::new()),
             (PipeEvent::Refused(8, Refusal::ByQueue), Bytes::new()),
             (PipeEvent::Refused(9, Refusal::Misrouted), Bytes::new()),
+            (PipeEvent::Refused(10, Refusal::Deleted), Bytes::new()),
             (
                 PipeEvent::Duplicate(
                     8,

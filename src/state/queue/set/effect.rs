@@ -17,6 +17,9 @@ pub enum Refusal {
     /// The broker set has no partition of the queue that takes publishes. The queue has moved or is still being created, so it may well
     /// accept the message.
     Misrouted,
+    /// The broker set has deleted all the queues that the publish names (from feature level 7 on). The publisher's node decides whether
+    /// the message may be dropped.
+    Deleted,
 }
 
 /// An action that follows from a command.

@@ -18,6 +18,12 @@ impl SetMachine {
             && !self.context.rules.include(OldRule::StreamsCountOnlyBodies)
     }
 
+    /// Returns whether a publish to this queue is dropped without a refusal, because the queue has been deleted.
+    #[must_use]
+    pub fn drops_publishes_to(&self, queue: QueueId) -> bool {
+        !self.has_queue(queue) && self.deleted.contains(&queue) && !self.moved.contains(&queue)
+    }
+
     pub(super) fn enqueue(
         &mut self,
         source: Source,
@@ -34,7 +40,7 @@ impl SetMachine {
         let queue = self.queues.get_mut(&run.queue);
         let sealed = queue.as_ref().is_some_and(|queue| queue.part().is_sealed());
         let Some(queue) = queue.filter(|_| !sealed) else {
-            if sealed || self.moved.contains(&run.queue) || !self.deleted.contains(&run.queue) {
+            if sealed || !self.drops_publishes_to(run.queue) {
                 // The queue has moved or is still being created, so the publish must not be confirmed.
                 let seqs = (skip..run.count).map(|slot| source.seq + u64::from(slot));
                 let sources = seqs.map(|seq| Source { seq, ..source });

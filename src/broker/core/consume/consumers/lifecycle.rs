@@ -7,7 +7,7 @@ use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, QueueId, SetId
 use leveret_client::{ChannelAnswer, ConsumeRequest};
 use leveret_cluster::{Event, PendingReply};
 use leveret_queue::set::{Command, Reply};
-use leveret_topology::{Part, PartState, Permission, TopologyCommand};
+use leveret_topology::{Part, PartState, Permission};
 
 use crate::consume::consumer::{ConsumerSettings, ConsumerStage, LocalConsumer};
 use crate::consume::consumers::Consumers;
@@ -230,12 +230,9 @@ impl Consumers {
                     deleted_queue = deleted_queue.or(deleted);
                 }
             }
-            if let Some(queue) = deleted_queue {
-                caller.drop_parts(queue);
-                let delete = TopologyCommand::DeleteQueue { id: queue };
-                if let Err(error) = caller.change_topology(delete).await {
-                    return Some(Posted::Answer(channel, ChannelAnswer::Failed(error)));
-                }
+            if deleted_queue.is_some() {
+                caller.forget_queues(deleted_queue).await;
+                caller.node.await_visible_changes().await;
             }
             Some(Posted::Consumer(
                 main,

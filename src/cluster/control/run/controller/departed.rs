@@ -74,11 +74,7 @@ impl Controller {
                 continue;
             }
             for queue in unknown.into_iter().filter(is_unknown) {
-                handle.push(&Command::Delete {
-                    queue,
-                    if_unused: false,
-                    if_empty: false,
-                });
+                handle.push(&Command::delete(queue));
             }
             handle.kick();
         }

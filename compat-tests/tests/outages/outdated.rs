@@ -1,0 +1,215 @@
+//! A node that serves without the topology's lease loses no message, and grants no lasting access.
+
+use compat_tests::cluster::{AMQP_PORT, MANAGEMENT_PORT, Net};
+use compat_tests::eventually_async;
+use futures_util::FutureExt;
+
+use super::*;
+use crate::common::site::Site;
+
+/// Starts five nodes whose links can be cut. Also returns a queue whose broker set is on the first three.
+async fn start_with_links(failover_after_s: u32) -> Option<(TestCluster, String)> {
+    if skip_on_external_broker("starting a cluster") {
+        return None;
+    }
+    let spec = ClusterSpec {
+        nodes: 5,
+        settings: vec![
+            ("consumer_disconnected_timeout", "3600000".to_owned()),
+            (
+                "leveret.cluster.failover_after",
+                failover_after_s.to_string(),
+            ),
+        ],
+        ..ClusterSpec::default()
+    };
+    let mut cluster = TestCluster::on(Net::namespaces(5)?, &spec);
+    cluster.start_all();
+    let queue = queue_on(&cluster, &fill(&cluster.url(0), "q", 5).await, [0, 1, 2]);
+    Some((cluster, queue))
+}
+
+fn site(cluster: &TestCluster, node: usize) -> Site {
+    Site::new(&cluster.host(node), AMQP_PORT, MANAGEMENT_PORT)
+}
+
+/// Repeats a change until it succeeds, because an election may take longer than a request.
+fn change(site: &Site, method: &str, path: &str, body: &Value) {
+    eventually(TIMEOUT, || {
+        (site.request(method, path, &body.to_string()).0 < 300).then_some(())
+    });
+}
+
+/// Separates the first two nodes from the others, and waits until the first one serves without the lease.
+fn partition(cluster: &mut TestCluster) {
+    for other in 2..5 {
+        (0..2).for_each(|node| cluster.net().cut(node, other));
+    }
+    // This is answered when the leases of the smaller side have ended.
+    change(&site(cluster, 4), "PUT", "vhosts/during", &json!({}));
+}
+
+async fn next_body(channel: &Channel, queue: &str) -> Vec<u8> {
+    eventually_async(TIMEOUT, || get_body(channel, queue)).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_is_not_deleted_while_its_set_may_confirm_on_the_other_side() {
+    let Some((mut cluster, queue)) = start_with_links(10).await else {
+        return;
+    };
+    let (client, majority) = (site(&cluster, 0).open("other").await, site(&cluster, 4));
+    let path = format!("queues/%2F/{queue}");
+    partition(&mut cluster);
+    eventually(TIMEOUT, || {
+        let (status, text) = majority.request("DELETE", "vhosts/%2F", "");
+        assert_eq!(status, 503, "{text}");
+        text.contains("may still accept messages").then_some(())
+    });
+    // The queue has failed over when the larger side confirms a message.
+    let other_side = majority.open("new").await;
+    publish_until_confirmed(&other_side.channel, &queue, b"larger side").await;
+    assert_eq!(majority.request("DELETE", &path, "").0, 503);
+    publish_until_confirmed(&client.channel, &queue, b"smaller side").await;
+
+    cluster.net().heal();
+    let mut missing = BTreeSet::from([queue.as_bytes(), b"larger side", b"smaller side"]);
+    while !missing.is_empty() {
+        let body = next_body(&other_side.channel, &queue).await;
+        missing.retain(|expected| *expected != body);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_is_deleted_without_a_set_whose_members_are_dead() {
+    let Some((mut cluster, queue)) = start_with_links(10).await else {
+        return;
+    };
+    (0..2).for_each(|node| cluster.kill(node));
+    eventually(TIMEOUT, || {
+        let (status, _) = site(&cluster, 4).request("DELETE", &format!("queues/%2F/{queue}"), "");
+        matches!(status, 204 | 404).then_some(())
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_smaller_side_routes_dead_letters_and_nacks_what_no_queue_has_stored() {
+    let Some((mut cluster, source)) = start_with_links(3600).await else {
+        return;
+    };
+    let target = queue_on(&cluster, &fill(&cluster.url(0), "t", 5).await, [0, 1, 4]);
+    let definition = json!({"dead-letter-exchange": "", "dead-letter-routing-key": target});
+    let minority = site(&cluster, 0);
+    change(
+        &minority,
+        "PUT",
+        "policies/%2F/retry",
+        &json!({"pattern": "^q", "definition": definition}),
+    );
+    for queue in [&source, &target] {
+        change(
+            &minority,
+            "POST",
+            &format!("bindings/%2F/e/amq.fanout/q/{queue}"),
+            &json!({}),
+        );
+    }
+    let (client, deleter) = (minority.open("other").await, minority.open("other").await);
+    let channel = &client.channel;
+    assert_eq!(next_body(channel, &target).await, target.as_bytes());
+    partition(&mut cluster);
+
+    let got = with_timeout(channel.basic_get(source.as_str().into(), Default::default())).await;
+    got.unwrap()
+        .unwrap()
+        .reject(Default::default())
+        .await
+        .unwrap();
+    assert_eq!(next_body(channel, &target).await, source.as_bytes());
+
+    // The broker set deletes the queue, but this side keeps its record.
+    let deletion = deleter
+        .channel
+        .queue_delete(target.as_str().into(), Default::default());
+    let until_nacked = async { while publish_confirmed(channel, &target, b"").await.unwrap() {} };
+    tokio::select! {
+        answer = deletion => panic!("the deletion was answered without a quorum: {answer:?}"),
+        () = with_timeout(until_nacked) => {}
+    }
+    with_timeout(client.publish("amq.fanout", "", &["has another queue".to_owned()])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_missed_a_change_waits_although_the_topology_has_no_quorum() {
+    let Some((mut cluster, old)) = start_with_links(3600).await else {
+        return;
+    };
+    let (client, majority) = (site(&cluster, 0).open("new").await, site(&cluster, 1));
+    let bind = |queue: &str| {
+        change(
+            &majority,
+            "POST",
+            &format!("bindings/%2F/e/amq.fanout/q/{queue}"),
+            &json!({}),
+        )
+    };
+    bind(&old);
+    cluster.net().isolate(0);
+    bind("new");
+    // An answer before the end of a lease shows that the leader has reported all earlier changes as visible.
+    eventually(TIMEOUT, || {
+        let begin = Instant::now();
+        change(
+            &majority,
+            "PUT",
+            "users/any",
+            &json!({"password": "any", "tags": ""}),
+        );
+        (begin.elapsed() < Duration::from_secs(2)).then_some(())
+    });
+    (2..5).for_each(|node| cluster.kill(node));
+    cluster.net().heal();
+
+    let bodies = ["sees the binding".to_owned()];
+    let confirmed = client.publish("amq.fanout", "", &bodies).shared();
+    // This gives the node time to route with its outdated copy. A longer wait on a busy host does no harm.
+    _ = tokio::time::timeout(Duration::from_secs(8), confirmed.clone()).await;
+    cluster.start_all();
+    with_timeout(confirmed).await;
+    assert_eq!(
+        next_body(&client.channel, "new").await,
+        bodies[0].as_bytes()
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_login_with_an_outdated_password_ends_when_the_node_catches_up() {
+    let Some((mut cluster, _)) = start_with_links(3600).await else {
+        return;
+    };
+    let majority = site(&cluster, 4);
+    let set_password = |password| {
+        change(
+            &majority,
+            "PUT",
+            "users/app",
+            &json!({"password": password, "tags": ""}),
+        )
+    };
+    set_password("leaked");
+    change(
+        &majority,
+        "PUT",
+        "permissions/%2F/app",
+        &json!({"configure": ".*", "write": ".*", "read": ".*"}),
+    );
+    let url = cluster.url(0).replace("guest:guest", "app:leaked");
+    // The node knows the user when it has answered a later change.
+    change(&site(&cluster, 0), "PUT", "vhosts/before", &json!({}));
+    partition(&mut cluster);
+    set_password("new");
+    let (outdated, valid) = (connect(&url).await, connect(&cluster.url(0)).await);
+    cluster.net().heal();
+    eventually(TIMEOUT, || (!outdated.status().connected()).then_some(()));
+    with_timeout(channel_with_queue(&valid, "other", FieldTable::default())).await;
+}
