@@ -265,6 +265,11 @@ impl TestCluster {
         self.nodes[node].skew(seconds);
     }
 
+    /// Makes a node's monotonic clock run fast from its next start on. Requires [`TestCluster::enable_clock_skew`].
+    pub fn set_clock_drift(&self, node: usize, percent: u8) {
+        self.nodes[node].set_clock_drift(percent);
+    }
+
     /// Makes the nodes' wall clocks adjustable from their next start.
     ///
     /// # Errors

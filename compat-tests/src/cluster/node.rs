@@ -59,7 +59,7 @@ impl Node {
         }
         std::fs::write(dir.join("conf"), text).expect("the configuration is written");
         File::create(dir.join("log")).expect("a log");
-        std::fs::write(dir.join("skew"), 0_i64.to_ne_bytes()).expect("a skew");
+        std::fs::write(dir.join("skew"), [0; 16]).expect("a skew");
         Self {
             data: data.unwrap_or_else(|| dir.join("data")),
             dir,
@@ -240,13 +240,22 @@ impl Node {
     }
 
     pub(super) fn skew(&self, seconds: i64) {
-        let nanos = seconds * 1_000_000_000;
-        // The file is mapped by the process: it must be written in place.
-        let mut file = OpenOptions::new()
+        self.write_clock_setting(0, seconds * 1_000_000_000);
+    }
+
+    pub(super) fn set_clock_drift(&self, percent: u8) {
+        assert!(self.child.is_none(), "{} runs", self.host);
+        self.write_clock_setting(8, percent.into());
+    }
+
+    /// Writes in place, because the process maps the file.
+    fn write_clock_setting(&self, offset: u64, value: i64) {
+        let file = OpenOptions::new()
             .write(true)
             .open(self.dir.join("skew"))
             .expect("the skew opens");
-        std::io::Write::write_all(&mut file, &nanos.to_ne_bytes()).expect("the clock is moved");
+        std::os::unix::fs::FileExt::write_all_at(&file, &value.to_ne_bytes(), offset)
+            .expect("the clock is changed");
     }
 
     pub(super) fn data_dir(&self) -> &Path {
@@ -264,7 +273,7 @@ impl Node {
     }
 }
 
-/// A library that moves the wall clock of the process that preloads it.
+/// A library that changes the clocks of the process that preloads it.
 pub(super) fn build_skew(dir: &Path) -> Result<PathBuf, String> {
     let (source, library) = (dir.join("skew.c"), dir.join("skew.so"));
     std::fs::write(&source, SKEW_SOURCE).map_err(|error| error.to_string())?;

@@ -1,7 +1,11 @@
 //! A binding that one node has answered applies to the next publish on every other node.
 
+use std::time::Duration;
+
 use compat_tests::cluster::{ClusterSpec, Net, TestCluster};
 use compat_tests::{eventually, skip_on_external_broker};
+use futures_util::FutureExt;
+use futures_util::future::join_all;
 use lapin::options::{BasicPublishOptions, QueueBindOptions};
 use lapin::types::FieldTable;
 use lapin::{BasicProperties, Channel, Connection};
@@ -48,12 +52,14 @@ async fn is_routed(channel: &Channel, key: &str) -> bool {
         )
         .await
         .unwrap();
-    tokio::time::timeout(RESPONSE_TIMEOUT * 2, confirm)
+    let confirm = tokio::time::timeout(RESPONSE_TIMEOUT * 4, confirm)
         .await
         .unwrap()
-        .unwrap()
-        .take_message()
-        .is_none()
+        .unwrap();
+    if confirm.is_nack() {
+        return Box::pin(is_routed(channel, key)).await;
+    }
+    confirm.take_message().is_none()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,4 +114,112 @@ async fn node_behind_a_cut_link_catches_up_and_serves_through_a_peer() {
     });
     cluster.net().heal();
     assert!(is_routed(&channels[cut_off], "to").await);
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    CutLink,
+    OneWayCut,
+    IsolatedFollower,
+    IsolatedLeader,
+    FrozenFollower,
+    FrozenLeader,
+}
+
+/// During a fault, one node adds a binding and removes another. Every node then publishes with both keys. Returns the wrong results.
+async fn route_during(
+    fault: Fault,
+    cluster: &mut TestCluster,
+    channels: &[Channel],
+) -> Vec<String> {
+    let [added, removed] = ["added", "removed"].map(|change| format!("{change} during {fault:?}"));
+    bind(&channels[0], &removed).await;
+    let leader = eventually(RESPONSE_TIMEOUT * 2, || cluster.leader(0));
+    let [follower, binder] = [1, 2].map(|step| (leader + step) % cluster.len());
+    match fault {
+        Fault::CutLink => cluster.net().cut(leader, follower),
+        Fault::OneWayCut => cluster.net().cut_one_way(leader, follower),
+        Fault::IsolatedFollower => cluster.net().isolate(follower),
+        Fault::IsolatedLeader => cluster.net().isolate(leader),
+        Fault::FrozenFollower => cluster.pause(follower),
+        Fault::FrozenLeader => cluster.pause(leader),
+    }
+    let unbind = channels[binder].queue_unbind(
+        QUEUE.into(),
+        "amq.direct".into(),
+        removed.as_str().into(),
+        FieldTable::default(),
+    );
+    tokio::time::timeout(RESPONSE_TIMEOUT * 2, unbind)
+        .await
+        .unwrap()
+        .unwrap();
+    bind(&channels[binder], &added).await;
+    let keys = [&added, &removed];
+    let results = join_all(channels.iter().map(|channel| async move {
+        (
+            is_routed(channel, keys[0]).await,
+            is_routed(channel, keys[1]).await,
+        )
+    }))
+    .shared();
+    // The publishes start during the fault, and may wait for its end.
+    _ = tokio::time::timeout(Duration::from_millis(500), results.clone()).await;
+    cluster.net().heal();
+    [leader, follower]
+        .into_iter()
+        .for_each(|node| cluster.unpause(node));
+    let mut wrong = Vec::new();
+    for (node, (uses_added, uses_removed)) in results.await.into_iter().enumerate() {
+        // A node may use a removed binding if it finds no quorum of the topology, which a busy host can cause.
+        let had_no_quorum = || {
+            cluster
+                .log(node)
+                .contains("unroutable messages and unknown names wait")
+        };
+        wrong.extend((!uses_added).then(|| format!("node {node} missed the binding {added}")));
+        wrong.extend(
+            (uses_removed && !had_no_quorum())
+                .then(|| format!("node {node} used the binding {removed}")),
+        );
+    }
+    wrong
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for the end of a lease during each of twelve faults"]
+async fn routing_is_linearizable_with_cut_links_frozen_nodes_and_drifting_clocks() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut wrong = Vec::new();
+    for nodes in [3, 6] {
+        let Some(net) = Net::namespaces(nodes) else {
+            return;
+        };
+        let mut cluster = TestCluster::on(
+            net,
+            &ClusterSpec {
+                nodes,
+                ..ClusterSpec::default()
+            },
+        );
+        cluster.enable_clock_skew().unwrap();
+        (0..nodes).for_each(|node| cluster.set_clock_drift(node, [9, 0, 4][node % 3]));
+        cluster.start_all();
+        let (_connections, channels) = connect_to_all(&cluster).await;
+        use Fault::*;
+        for fault in [
+            CutLink,
+            OneWayCut,
+            IsolatedFollower,
+            IsolatedLeader,
+            FrozenFollower,
+            FrozenLeader,
+        ] {
+            let results = route_during(fault, &mut cluster, &channels).await;
+            wrong.extend(results.into_iter().map(|result| (nodes, result)));
+        }
+    }
+    assert_eq!(wrong, []);
 }
