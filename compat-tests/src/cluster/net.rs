@@ -183,7 +183,15 @@ impl Net {
 
     /// All links work again.
     pub fn heal(&mut self) {
-        for (from, to) in std::mem::take(&mut self.cuts) {
+        self.heal_between(&Vec::from_iter(0..self.namespaces.len()));
+    }
+
+    /// The links between these nodes work again.
+    pub fn heal_between(&mut self, nodes: &[usize]) {
+        let healed = self
+            .cuts
+            .extract_if(.., |(from, to)| nodes.contains(from) && nodes.contains(to));
+        for (from, to) in healed.collect::<Vec<_>>() {
             let (namespace, to) = (&self.namespaces[from], self.host(to));
             let gone = ip(&["-n", namespace, "neigh", "del", &to, "dev", DEVICE]);
             // The same link may have been cut twice: the second removal finds nothing.

@@ -140,7 +140,7 @@ async fn the_smaller_side_routes_dead_letters_and_nacks_what_no_queue_has_stored
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_has_missed_a_change_waits_although_the_topology_has_no_quorum() {
+async fn a_node_that_has_missed_a_change_waits_although_it_reaches_a_quorum_of_its_set() {
     let Some((mut cluster, old)) = start_with_links(3600).await else {
         return;
     };
@@ -156,30 +156,37 @@ async fn a_node_that_has_missed_a_change_waits_although_the_topology_has_no_quor
     bind(&old);
     cluster.net().isolate(0);
     bind("new");
+    // A leader would pass the change on.
+    let peer = if cluster.leader(0) == Some(1) { 2 } else { 1 };
     // An answer before the end of a lease shows that the leader has reported all earlier changes as visible.
     eventually(TIMEOUT, || {
         let begin = Instant::now();
         change(
-            &majority,
+            &site(&cluster, peer),
             "PUT",
             "users/any",
             &json!({"password": "any", "tags": ""}),
         );
         (begin.elapsed() < Duration::from_secs(2)).then_some(())
     });
-    (2..5).for_each(|node| cluster.kill(node));
-    cluster.net().heal();
+    cluster.net().isolate(peer);
+    cluster.net().heal_between(&[0, peer]);
 
-    let bodies = ["sees the binding".to_owned()];
-    let confirmed = client.publish("amq.fanout", "", &bodies).shared();
+    let publish = || {
+        client.channel.basic_publish(
+            "amq.fanout".into(),
+            "".into(),
+            Default::default(),
+            b"sees the binding",
+            persistent(),
+        )
+    };
+    let confirmed = async { while !publish().await.unwrap().await.unwrap().is_ack() {} }.shared();
     // This gives the node time to route with its outdated copy. A longer wait on a busy host does no harm.
-    _ = tokio::time::timeout(Duration::from_secs(8), confirmed.clone()).await;
-    cluster.start_all();
+    _ = tokio::time::timeout(Duration::from_secs(12), confirmed.clone()).await;
+    cluster.net().heal();
     with_timeout(confirmed).await;
-    assert_eq!(
-        next_body(&client.channel, "new").await,
-        bodies[0].as_bytes()
-    );
+    assert_eq!(next_body(&client.channel, "new").await, b"sees the binding");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
