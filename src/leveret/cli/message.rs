@@ -6,6 +6,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use leveret::config::Config;
+use leveret_api_types::messages::MessagePage;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -184,7 +185,8 @@ pub fn get(
                 lost["set"]
             ));
         }
-        return Err(format!("queue '{queue}' has no ready messages"));
+        let hint = delayed_hint(config, vhost, queue);
+        return Err(format!("queue '{queue}' has no ready messages{hint}"));
     }
     let mut out = io::stdout().lock();
     for message in messages {
@@ -194,6 +196,18 @@ pub fn get(
         written.map_err(|error| format!("standard output: {error}"))?;
     }
     Ok(String::new())
+}
+
+/// Returns the end of a sentence that points to a queue's delayed messages, or nothing if none are found.
+pub fn delayed_hint(config: &Config, vhost: &str, queue: &str) -> &'static str {
+    let path = api_path(&["leveret", "queues", vhost, queue, "messages"])
+        + "?state=delayed&count=1&truncate=0";
+    match api_call::<MessagePage>(config, "GET", &path, &Value::Null) {
+        Ok(page) if !page.items.is_empty() => {
+            "; it has delayed messages, which `leveret peek --state delayed` shows"
+        }
+        _ => "",
+    }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use leveret_api_types::messages::{MessagePage, RewindCopy, RewindResult};
 use serde_json::{Value, json};
 
 use super::ctl::client::api_path;
-use super::message::{api_call, body_of, queue_exists};
+use super::message::{api_call, body_of, delayed_hint, queue_exists};
 use super::redrive::{MessageFilterArgs, TransferArgs};
 
 /// The message states that `peek` can show.
@@ -147,7 +147,7 @@ pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
                 continue;
             }
             writeln!(out, "{}", summary(message)).map_err(failed)?;
-            out.write_all(&body_of(message)).map_err(failed)?;
+            out.write_all(&readable_body(message)).map_err(failed)?;
             out.write_all(b"\n").map_err(failed)?;
         }
         match page.next {
@@ -155,9 +155,30 @@ pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
             None => break,
         }
     }
-    match remaining < args.count {
-        true => Ok(String::new()),
-        false => Err(format!("queue '{}' has no matching messages", args.queue)),
+    if remaining < args.count {
+        return Ok(String::new());
+    }
+    let hint = match args.state {
+        PeekState::Ready => delayed_hint(config, &args.vhost, &args.queue),
+        _ => "",
+    };
+    Err(format!(
+        "queue '{}' has no matching messages{hint}",
+        args.queue
+    ))
+}
+
+/// Returns a message's body. An AMQP 1.0 string loses its section descriptor, type code and length.
+fn readable_body(message: &Value) -> Vec<u8> {
+    let body = body_of(message);
+    match &body[..] {
+        [0x00, 0x53, 0x77, 0xa1, _, text @ ..]
+        | [0x00, 0x53, 0x77, 0xb1, _, _, _, _, text @ ..]
+            if message["properties"]["type"] == "amqp-1.0" =>
+        {
+            text.to_vec()
+        }
+        _ => body,
     }
 }
 
