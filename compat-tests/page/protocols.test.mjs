@@ -39,7 +39,7 @@ async function openStompPage(t) {
   return page;
 }
 
-/** Connects an MQTT 3.1.1 client that subscribes with QoS 0 and QoS 1. */
+/** Connects an MQTT 3.1.1 client that subscribes with QoS 0 and QoS 1, and retains a message at `state/CLIENT_ID`. */
 async function connectMqtt(t, clientId) {
   const text = (value) => [0, value.length, ...Buffer.from(value)];
   const socket = connect(await portOf('mqtt'), '127.0.0.1').on('error', () => {});
@@ -47,6 +47,7 @@ async function connectMqtt(t, clientId) {
   for (const [type, ...body] of [
     [0x10, ...text('MQTT'), 4, 2, 0, 0, ...text(clientId)],
     [0x82, 0, 1, ...text('a'), 0, ...text('b/+'), 1],
+    [0x33, ...text(`state/${clientId}`), 0, 2, ...Buffer.from('<b>on</b>')],
   ]) {
     // eslint-disable-next-line no-restricted-properties -- The rule is meant for `document.write`.
     socket.write(Buffer.from([type, body.length, ...body]));
@@ -124,5 +125,32 @@ describe('clients of other protocols', { skip }, () => {
     assert.equal(await page.getByText('Authentication', { exact: true }).count(), 0);
     assert.equal(await page.getByTestId('section-connection-channels').count(), 0);
     await assertAccessible(page);
+  });
+
+  test('MQTT sessions, subscriptions and retained messages are found, inspected and deleted', async (t) => {
+    await connectMqtt(t, '<i>oven');
+    await connectMqtt(t, 'kettle');
+    const page = await visit(t, '#/mqtt', { base: node.base });
+    const link = (name) => page.getByRole('link', { name, exact: true });
+    const remove = async (list, text) => {
+      const row = page.getByTestId(`table-${list}`).getByRole('row').filter({ hasText: text });
+      await row.getByRole('checkbox').check();
+      await page.getByTestId(`action-${list}`).click();
+      await page.getByTestId('confirm').click();
+      await row.waitFor({ state: 'detached' });
+    };
+    await link('state/<i>oven').click();
+    await page.getByTestId('payload').getByText('<b>on</b>').waitFor();
+    await page.goBack();
+    await link('<i>oven').click();
+    await remove('session-subscriptions', 'b/+');
+    await link('mqtt-subscription-<i>ovenqos0').waitFor();
+    await page.goBack();
+    await link('kettle').waitFor();
+    await page.getByTestId('search-mqtt-sessions').fill('oven');
+    await link('kettle').waitFor({ state: 'detached' });
+    await remove('mqtt-retained', 'oven');
+    await remove('mqtt-sessions', 'oven');
+    assert.equal((await node.api('GET', 'leveret/mqtt/sessions/%2F/kettle')).subscription_count, 2);
   });
 });

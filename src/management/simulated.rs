@@ -30,7 +30,10 @@ pub fn simulated_services(node: &Arc<Broker>) -> Box<dyn ClusterServices> {
         AlarmLimits::new(u64::MAX, 0, PathBuf::new()),
         Vec::new(),
         ApiOptions::default(),
-        Shovels::new(Arc::clone(node), false),
+        (
+            Shovels::new(Arc::clone(node), false),
+            leveret_mqtt::MqttServer::new(Arc::clone(node), Default::default()),
+        ),
         ProcessHandle::new(ProcessInfo::default(), Arc::default()).0,
     );
     cluster_services(&api)

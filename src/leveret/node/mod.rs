@@ -240,13 +240,14 @@ impl Running {
         start_event_exchange(&node, &config, &core);
         let shovels = Shovels::new(Arc::clone(&node), config.shovels_predeclared);
         front.spawn("shovels", shovel::run(Arc::clone(&shovels)));
+        let mqtt = leveret_mqtt::MqttServer::new(Arc::clone(&node), config.protocols.mqtt.clone());
         let api = Api::new(
             (Arc::clone(&node), authentication),
             names.clone(),
             limits.clone(),
             bound_listeners.descriptions(config.cluster.listener),
             config.api.clone(),
-            Arc::clone(&shovels),
+            (Arc::clone(&shovels), mqtt),
             control.host(),
         );
         if cluster.lifecycle().seeded() {

@@ -96,7 +96,7 @@ impl ProtocolServers {
         config: &Config,
         bound: Vec<BoundPlugin>,
     ) -> Self {
-        let mqtt = MqttServer::new(Arc::clone(broker), config.protocols.mqtt.clone());
+        let mqtt = Arc::clone(&api.mqtt);
         broker
             .supervisor
             .spawn_cancellable("MQTT sessions", Arc::clone(&mqtt).maintain_sessions());

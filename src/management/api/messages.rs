@@ -181,7 +181,7 @@ pub async fn get(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
 }
 
 /// How to render message bodies.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct PayloadFormat {
     /// Use base64 even for valid UTF-8.
     pub force_base64: bool,
@@ -189,23 +189,28 @@ pub struct PayloadFormat {
     pub truncate: Option<usize>,
 }
 
-/// Renders a message in the format of RabbitMQ's API.
-pub fn row(got: &FetchedMessage, format: PayloadFormat) -> Value {
-    let end = format.truncate.unwrap_or(usize::MAX).min(got.body.len());
-    let body = got.body.get(..end).unwrap_or_default();
+/// Returns the fields `payload` and `payload_encoding` for a body.
+pub fn encode_payload(whole: &[u8], format: PayloadFormat) -> (String, &'static str) {
+    let end = format.truncate.unwrap_or(usize::MAX).min(whole.len());
+    let body = whole.get(..end).unwrap_or_default();
     let text = match std::str::from_utf8(body) {
         Ok(text) => Some(text),
         // Truncation split a UTF-8 character.
-        Err(error) if error.error_len().is_none() && end < got.body.len() => {
+        Err(error) if error.error_len().is_none() && end < whole.len() => {
             std::str::from_utf8(&body[..error.valid_up_to()]).ok()
         }
         Err(_) => None,
     };
     let text = text.filter(|_| !format.force_base64);
-    let (payload, encoding) = match text {
+    match text {
         Some(text) => (text.to_owned(), "string"),
         None => (STANDARD.encode(body), "base64"),
-    };
+    }
+}
+
+/// Renders a message in the format of RabbitMQ's API.
+pub fn row(got: &FetchedMessage, format: PayloadFormat) -> Value {
+    let (payload, encoding) = encode_payload(&got.body, format);
     json!({
         "payload_bytes": got.body.len(),
         "redelivered": got.redelivered,

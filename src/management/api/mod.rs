@@ -42,6 +42,7 @@ mod logins;
 mod message_actions;
 mod messages;
 mod migration;
+mod mqtt;
 mod no_effect;
 mod node_query;
 mod nodes;
@@ -128,6 +129,7 @@ use leveret_federation::Federation;
 use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::time_limits::{BodyError, TimeLimits, read_body};
 use leveret_http::web::{ClientAddress, WebListener, client_presence};
+use leveret_mqtt::MqttServer;
 use leveret_net::tls::TlsServer;
 use leveret_pubsub::push::PushStats;
 use leveret_shovel::Shovels;
@@ -189,6 +191,8 @@ pub struct Api {
     pub(super) doctor: Doctor,
     pub(super) disk_usages: disk_usage::DiskUsages,
     shovels: Arc<Shovels>,
+    /// The node's MQTT front end, which its listeners share.
+    pub mqtt: Arc<MqttServer>,
     pub(super) federation: Arc<Federation>,
     pub(super) authentication: Arc<Authentication>,
     host: Arc<ProcessHandle>,
@@ -224,7 +228,7 @@ impl Api {
         limits: alarm::AlarmLimits,
         listeners: Vec<Listener>,
         options: ApiOptions,
-        shovels: Arc<Shovels>,
+        (shovels, mqtt): (Arc<Shovels>, Arc<MqttServer>),
         host: Arc<ProcessHandle>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -240,6 +244,7 @@ impl Api {
             samples: Samples::default(),
             doctor: Doctor::default(),
             shovels,
+            mqtt,
             host,
             events: ClusterEvents::default(),
             push_stats: Arc::default(),

@@ -11,8 +11,8 @@ use super::error::ApiError;
 use super::{
     Context, HandlerResult, balance, bindings, configuration, connections, definitions, doctor,
     events, exchanges, federation, health, import, keys, limits, log, logins, message_actions,
-    messages, migration, nodes, overview, peek, permissions, policies, queue_pause, queue_settings,
-    queues, quorum, receipts, sets, shovels, streams, topics, trace, users, vhosts,
+    messages, migration, mqtt, nodes, overview, peek, permissions, policies, queue_pause,
+    queue_settings, queues, quorum, receipts, sets, shovels, streams, topics, trace, users, vhosts,
 };
 
 /// The access that an endpoint requires.
@@ -282,6 +282,16 @@ const TABLE: &[ApiRoute] = table! {
     "leveret/subscriptions/{v}": GET Any topics::list_subscriptions();
     "leveret/subscriptions/{v}/*": GET Any topics::list_for_topic(vhost, topic);
     "leveret/subscriptions/{v}/*/*": GET Any topics::get_subscription(vhost, topic, name);
+    "leveret/mqtt/sessions": GET Monitor mqtt::list_sessions();
+    "leveret/mqtt/sessions/{v}": GET Monitor mqtt::list_sessions();
+    "leveret/mqtt/sessions/{v}/*" "MQTT session {4} in vhost {3}":
+        GET Monitor mqtt::get_session(vhost, id), DELETE Admin "delete" mqtt::delete_session(vhost, id);
+    "leveret/mqtt/sessions/{v}/*/subscriptions/*" "subscription {6} of MQTT session {4} in vhost {3}":
+        DELETE Admin "delete" mqtt::delete_subscription(vhost, id, filter);
+    "leveret/mqtt/retained": GET Admin mqtt::list_retained();
+    "leveret/mqtt/retained/{v}": GET Admin mqtt::list_retained();
+    "leveret/mqtt/retained/{v}/*" "retained message {4} in vhost {3}":
+        GET Admin mqtt::get_retained(vhost, topic), DELETE Admin "delete" mqtt::delete_retained(vhost, topic);
     "leveret/permissions": GET Any permissions::of_caller();
     "leveret/receipts": POST Any "" receipts::settle_by_receipt();
     "leveret/keys" "an access key": GET Any keys::list_all(), POST Any "make" keys::create();

@@ -7,6 +7,7 @@
 mod codec;
 mod flows;
 mod message;
+mod operator;
 mod session;
 mod subscription;
 mod tasks;
@@ -32,6 +33,7 @@ use leveret_transport::{
 };
 
 pub use codec::{ClientPacket, MqttVersion, decode_packet};
+pub use operator::{RetainedView, SessionView, SubscriptionView};
 pub use session::{MqttPeer, MqttSession};
 pub use topic::TopicMapping;
 

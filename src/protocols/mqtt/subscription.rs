@@ -4,8 +4,9 @@ use bytes::{BufMut, Bytes};
 
 use leveret_amqp::value::{as_int, as_text, long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_topology::mqtt_shared_queue_name;
+use leveret_topology::{MqttSessionKey, Topology, mqtt_queue_names, mqtt_shared_queue_name};
 
+use crate::MqttSettings;
 use crate::codec::{MqttVersion, SubscriptionOptions};
 use crate::topic::{KEY_BYTES_MAX, SHARE_PREFIX, TopicMapping, is_valid_filter};
 
@@ -20,6 +21,15 @@ pub enum SessionQueue {
     Own(usize),
     /// The queue of a shared subscription.
     Shared(Box<str>),
+}
+
+impl SessionQueue {
+    pub fn name(&self, client_id: &str) -> String {
+        match self {
+            Self::Own(index) => std::mem::take(&mut mqtt_queue_names(client_id)[*index]),
+            Self::Shared(name) => name.to_string(),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -116,6 +126,26 @@ impl MqttSubscription {
             ]);
         }
         table(arguments.into_iter().filter(|_| !self.is_shared()))
+    }
+
+    /// Returns the stored subscriptions of a session, the shared ones first.
+    pub fn all_of(topology: &Topology, key: &MqttSessionKey, settings: &MqttSettings) -> Vec<Self> {
+        let ((vhost, client_id), exchange) = (key, settings.exchange_name());
+        let shared = topology
+            .mqtt()
+            .session(key)
+            .into_iter()
+            .flat_map(|record| record.shared.values());
+        let mut all: Vec<_> = shared.filter_map(|bytes| Self::decode(bytes)).collect();
+        for (index, name) in mqtt_queue_names(client_id).iter().enumerate() {
+            if let Some(queue) = topology.queue(vhost, name) {
+                let bindings = topology.bindings().between(vhost, &exchange, queue.id);
+                all.extend(bindings.map(|(key, arguments)| {
+                    Self::from_binding(index, key, arguments, settings.mapping)
+                }));
+            }
+        }
+        all
     }
 
     /// Reads a binding of the session's own queue number `queue`.

@@ -278,36 +278,14 @@ impl SessionOwner {
             .mqtt()
             .session(&self.key)
             .filter(|_| topology.mqtt().is_owner(&self.key, self.session))?;
-        let queues = own_queues
-            .each_ref()
-            .map(|name| topology.queue(vhost, name).map(|queue| queue.id));
-        let mut subscriptions: Vec<_> = record
-            .shared
-            .values()
-            .filter_map(|bytes| MqttSubscription::decode(bytes))
-            .collect();
-        for (index, queue) in queues
-            .iter()
-            .enumerate()
-            .filter_map(|(index, queue)| Some((index, (*queue)?)))
-        {
-            let exchange = settings.exchange_name();
-            let bindings = topology.bindings().between(vhost, &exchange, queue);
-            subscriptions.extend(bindings.map(|(key, arguments)| {
-                MqttSubscription::from_binding(index, key, arguments, settings.mapping)
-            }));
-        }
-        let (is_resumed, has_queue, flows) = (
-            record.is_resumed,
-            queues.map(|queue| queue.is_some()),
-            record.flows.clone(),
-        );
         Some((
             OpenedSession {
-                is_resumed,
-                has_queue,
-                subscriptions,
-                flows,
+                is_resumed: record.is_resumed,
+                has_queue: own_queues
+                    .each_ref()
+                    .map(|name| topology.queue(vhost, name).is_some()),
+                subscriptions: MqttSubscription::all_of(topology, &self.key, settings),
+                flows: record.flows.clone(),
             },
             record.earlier_owners.clone(),
             record.shared.keys().cloned().collect(),

@@ -108,6 +108,8 @@ export const to = {
   policy: (vhost, name) => `#/${path`policies/${vhost}/${name}`}`,
   /** @param {string} vhost @param {string} name */
   topic: (vhost, name) => `#/${path`topics/${vhost}/${name}`}`,
+  /** @param {string} vhost @param {string} clientId */
+  mqttSession: (vhost, clientId) => `#/${path`mqtt/sessions/${vhost}/${clientId}`}`,
   /** @param {string} vhost @param {string} topic @param {string} name */
   subscription: (vhost, topic, name) => `#/${path`subscriptions/${vhost}/${topic}/${name}`}`,
 };

@@ -49,7 +49,11 @@ export function mqttSections(page) {
   return async (/** @type {any} */ { vhost, client_properties: client }) => {
     if (new TextEncoder().encode(client.client_id).length > CLIENT_ID_BYTES_MAX) return null;
     const rows = await page.secondary('subscriptions', () => loadSubscriptions(page, vhost, client.client_id));
-    const shared = h('p', { class: 'hint' }, 'Shared subscriptions are not listed. The Consumers page shows their queues.');
+    const hasSessionPage = page.leveret && page.user.can('monitoring');
+    const where = hasSessionPage
+      ? [link(to.mqttSession(vhost, client.client_id), 'The session’s page'), ' has them, and the will and the expiry.']
+      : 'The Consumers page shows their queues.';
+    const shared = h('p', { class: 'hint' }, 'Shared subscriptions are not listed. ', where);
     return section('mqtt-subscriptions', 'Subscriptions', [rows ? list.show(rows) : notLoaded(), shared], { count: rows?.length });
   };
 }

@@ -5,7 +5,6 @@ use leveret_amqp::value::{long_string, table};
 use leveret_base::BrokerError;
 use leveret_client::{BindingRequest, ChannelRequest, ConsumeRequest, QueueDeclaration};
 use leveret_core::SEQUENCE_HEADER_ARGUMENT;
-use leveret_topology::mqtt_queue_names;
 use leveret_transport::SessionRequest;
 
 use super::deliver::SEQUENCE_HEADER;
@@ -23,12 +22,7 @@ fn request(request: ChannelRequest) -> MqttStep {
 
 impl MqttSession {
     fn queue_name(&self, queue: &SessionQueue) -> String {
-        match queue {
-            SessionQueue::Own(index) => {
-                std::mem::take(&mut mqtt_queue_names(&self.client_id)[*index])
-            }
-            SessionQueue::Shared(name) => name.to_string(),
-        }
+        queue.name(&self.client_id)
     }
 
     pub(super) fn binding_step(&self, subscription: &MqttSubscription, binds: bool) -> MqttStep {

@@ -88,7 +88,9 @@ impl MqttSessionRecord {
         self.owner.is_some_and(|(owner, _)| owner == session)
     }
 
-    fn ends_at(&self) -> Option<Millis> {
+    /// Returns the time at which a session without an owner ends, if it ever does.
+    #[must_use]
+    pub fn ends_at(&self) -> Option<Millis> {
         self.expiry
             .map(|expiry| Millis(self.offline_since.0.saturating_add(expiry.0)))
     }
@@ -209,6 +211,12 @@ impl MqttState {
     #[must_use]
     pub fn session(&self, key: &MqttSessionKey) -> Option<&MqttSessionRecord> {
         self.sessions.get(key)
+    }
+
+    /// Returns the client IDs of a vhost's sessions, in order.
+    pub fn client_ids<'a>(&'a self, vhost: &'a str) -> impl Iterator<Item = &'a str> {
+        let from_vhost = self.sessions.range((vhost.to_owned(), String::new())..);
+        from_vhost.map_while(move |((of, id), _)| (of == vhost).then_some(id.as_str()))
     }
 
     /// Returns whether a connection owns a session.

@@ -1,0 +1,172 @@
+// MQTT sessions with their subscriptions, and retained messages.
+import { path } from '../lib/api.js';
+import { args, badge, empty, facts, link, section, to } from '../lib/components.js';
+import { actEach, confirm } from '../lib/dialog.js';
+import { h } from '../lib/dom.js';
+import { age, bytes, date, number, plural } from '../lib/format.js';
+import { payloadView } from '../lib/payload.js';
+import { table } from '../lib/table.js';
+
+/** @typedef {import('../lib/page.js').Page} Page */
+
+/** @type {import('../lib/page.js').PageModule} */
+export default {
+  nav: [{ label: 'MQTT', href: '#/mqtt', group: 'Messages', order: 20, leveret: true, tag: 'monitoring' }],
+  routes: {
+    '#/mqtt': lists,
+    '#/mqtt/sessions/:vhost/:name': session,
+    '#/mqtt/retained/:vhost/:name': retained,
+  },
+};
+
+const NAMES_SHOWN = 8;
+
+/** @typedef {{ noun: string, effect: string, address: (row: any) => string }} Kind */
+
+/** @type {Kind} */
+const SESSION = {
+  noun: 'session',
+  effect: 'A session loses its subscriptions and all its queued messages. Its client is disconnected, and its will is published.',
+  address: (row) => path`leveret/mqtt/sessions/${row.vhost}/${row.name}`,
+};
+
+/** @type {Kind} */
+const RETAINED = {
+  noun: 'retained message',
+  effect: 'New subscribers no longer receive a deleted message. Current subscribers are not told.',
+  address: (row) => path`leveret/mqtt/retained/${row.vhost}/${row.name}`,
+};
+
+/** Deletes objects after a confirmation. @param {Page} page @param {Kind} kind @param {any[]} rows */
+async function remove(page, kind, rows) {
+  const action = `Delete ${plural(rows.length, kind.noun)}`;
+  const text = [
+    rows.slice(0, NAMES_SHOWN).map((row) => h('p', h('code', row.name ?? row.filter))),
+    rows.length > NAMES_SHOWN && h('p', `and ${number(rows.length - NAMES_SHOWN)} more`),
+    h('p', kind.effect),
+  ];
+  if (!(await confirm({ title: `${action}?`, text, action }))) return false;
+  return actEach(
+    rows,
+    (row) => page.api.delete(kind.address(row)),
+    (count) => `${count} deleted.`,
+  );
+}
+
+/** @param {Page} page @param {Kind} kind @returns {import('../lib/table.js').Action[]} */
+const deletion = (page, kind) =>
+  page.user.can('administrator') ? [{ label: 'Delete', danger: true, run: (rows) => remove(page, kind, rows) }] : [];
+
+/** @param {any} row */
+const state = (row) => badge(row.state, row.state === 'connected' ? 'good' : '');
+
+/** @param {Page} page */
+function lists(page) {
+  const vhost = { id: 'vhost', label: 'Virtual host', hidden: page.vhosts.length < 2 || page.vhost !== '' };
+  const expiry = { id: 'expires_at', label: 'Expires', number: true, format: date };
+  const sessions = table(page, {
+    id: 'mqtt-sessions',
+    label: 'sessions',
+    path: () => page.within('leveret/mqtt/sessions'),
+    searchCells: true,
+    fields: { vhost: 'vhost', state: 'state', node: 'node', subscriptions: 'subscription_count', will: 'will.topic' },
+    columns: [
+      vhost,
+      { id: 'name', label: 'Client ID', show: (row) => link(to.mqttSession(row.vhost, row.name), row.name) },
+      { id: 'state', label: 'State', show: state },
+      { id: 'node', label: 'Node' },
+      { id: 'will.topic', label: 'Will topic', sparse: true },
+      { id: 'subscription_count', label: 'Subscriptions', number: true },
+      expiry,
+    ],
+    actions: deletion(page, SESSION),
+    empty: empty('There are no MQTT sessions.'),
+  });
+  const messages = table(page, {
+    id: 'mqtt-retained',
+    label: 'retained messages',
+    path: () => page.within('leveret/mqtt/retained'),
+    searchCells: true,
+    fields: { vhost: 'vhost', qos: 'qos', size: 'payload_bytes' },
+    columns: [
+      vhost,
+      { id: 'name', label: 'Topic', show: (row) => link(`#/${path`mqtt/retained/${row.vhost}/${row.name}`}`, row.name) },
+      { id: 'qos', label: 'QoS', number: true },
+      { id: 'payload_bytes', label: 'Size', number: true, format: bytes },
+      expiry,
+    ],
+    actions: deletion(page, RETAINED),
+    empty: empty('There are no retained messages.'),
+  });
+  return async () => [
+    h('h1', 'MQTT'),
+    section('mqtt-sessions', 'Sessions', await sessions.load()),
+    page.user.can('administrator') && section('mqtt-retained', 'Retained messages', await messages.load()),
+  ];
+}
+
+/** @param {number | null} interval */
+function lifetime(interval) {
+  if (interval === null) return 'Never';
+  return interval === 0 ? 'When its connection ends' : `${age(interval)} after its connection ends`;
+}
+
+/** @param {Page} page */
+function session(page) {
+  const address = SESSION.address(page.params);
+  const actions = deletion(page, {
+    noun: 'subscription',
+    effect: 'The client is not told. It still receives the messages that are already queued.',
+    address: (row) => address + path`/subscriptions/${row.filter}`,
+  });
+  const subscriptions = table(page, {
+    id: 'session-subscriptions',
+    label: 'subscriptions',
+    key: (row) => JSON.stringify([row.filter, row.qos]),
+    columns: [
+      { id: 'filter', label: 'Topic filter', show: (row) => h('code', row.filter) },
+      { id: 'qos', label: 'QoS' },
+      { id: 'queue', label: 'Queue', show: (row) => link(to.queue(page.params.vhost, row.queue), row.queue) },
+    ],
+    actions: actions.map((action) => ({ ...action, allowed: (row) => !row.filter.startsWith('$share/') })),
+    empty: empty('This session has no subscriptions.'),
+  });
+  return async () => {
+    const found = await page.api.get(address);
+    const { will } = found;
+    return [
+      h('h1', `MQTT session ${found.name}`),
+      facts([
+        ['Virtual host', found.vhost],
+        ['State', [state(found), found.node && [' to ', link(to.node(found.node), found.node)]]],
+        ['Expires', found.expires_at ? date(found.expires_at) : lifetime(found.expiry_interval_ms)],
+        [
+          'Will',
+          will ? [h('code', will.topic), will.retain && ', retained', will.delay_ms > 0 && `, after ${age(will.delay_ms)}`] : 'None',
+        ],
+      ]),
+      section('session-subscriptions', 'Subscriptions', subscriptions.show(found.subscriptions), { count: found.subscription_count }),
+    ];
+  };
+}
+
+/** @param {Page} page */
+function retained(page) {
+  /** The view keeps the user's choices until the payload changes. @type {{ payload: string, view: import('../lib/dom.js').Child }} */
+  let shown = { payload: '', view: null };
+  return async () => {
+    const message = await page.api.get(RETAINED.address(page.params));
+    if (shown.payload !== message.payload) shown = { payload: message.payload, view: await payloadView(message, null) };
+    return [
+      h('h1', `Retained message ${message.name}`),
+      facts([
+        ['Virtual host', message.vhost],
+        ['QoS', String(message.qos)],
+        ['Size', bytes(message.payload_bytes)],
+        ['Expires', message.expires_at ? date(message.expires_at) : 'Never'],
+        ['Properties', args(message.properties)],
+      ]),
+      shown.view,
+    ];
+  };
+}
