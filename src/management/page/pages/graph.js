@@ -1,4 +1,4 @@
-// The topology as a graph of exchanges, bindings, queues and consumers, with dead ends highlighted.
+// A graph of exchanges, bindings, queues and consumers, with dead ends highlighted.
 //
 // The columns from left to right are exchanges (by depth), queues and clients. Queues that would be drawn identically are collapsed into
 // one expandable box, so that hundreds of queues stay readable.
@@ -12,7 +12,7 @@ import { applicationName } from './connections.js';
 
 /** @type {import('../lib/page.js').PageModule} */
 export default {
-  nav: [{ label: 'Topology', href: '#/graph', group: 'Messages', order: 90, key: 't' }],
+  nav: [{ label: 'Routing Graph', href: '#/graph', group: 'Messages', order: 90, key: 't' }],
   routes: { '#/graph': graph },
 };
 
@@ -186,7 +186,7 @@ function graph(page) {
     const ends = all.vertices.filter(({ tone }) => tone).length;
     draw();
     return [
-      h('h1', 'Topology'),
+      h('h1', 'Routing Graph'),
       h(
         'div',
         { class: 'table' },
