@@ -1,4 +1,4 @@
-//! A node that serves without the topology's lease loses no message, and grants no lasting access.
+//! Deletions, dead letters, publishes and logins while a node serves without the topology's lease.
 
 use compat_tests::cluster::{AMQP_PORT, MANAGEMENT_PORT, Net};
 use compat_tests::eventually_async;
@@ -106,7 +106,20 @@ async fn the_smaller_side_routes_dead_letters_and_nacks_what_no_queue_has_stored
         "policies/%2F/retry",
         &json!({"pattern": "^q", "definition": definition}),
     );
-    for queue in [&source, &target] {
+    for number in 0..5 {
+        change(
+            &minority,
+            "PUT",
+            &format!("queues/%2F/a{number}"),
+            &json!({"durable": true, "auto_delete": true}),
+        );
+    }
+    let temporary = queue_on(
+        &cluster,
+        &Vec::from_iter((0..5).map(|number| format!("a{number}"))),
+        [0, 1, 4],
+    );
+    for queue in [&source, &temporary] {
         change(
             &minority,
             "POST",
@@ -116,6 +129,13 @@ async fn the_smaller_side_routes_dead_letters_and_nacks_what_no_queue_has_stored
     }
     let (client, deleter) = (minority.open("other").await, minority.open("other").await);
     let channel = &client.channel;
+    let consume = deleter.channel.basic_consume(
+        temporary.as_str().into(),
+        "last".into(),
+        Default::default(),
+        FieldTable::default(),
+    );
+    let _consumer = with_timeout(consume).await.unwrap();
     assert_eq!(next_body(channel, &target).await, target.as_bytes());
     partition(&mut cluster);
 
@@ -130,8 +150,9 @@ async fn the_smaller_side_routes_dead_letters_and_nacks_what_no_queue_has_stored
     // The broker set deletes the queue, but this side keeps its record.
     let deletion = deleter
         .channel
-        .queue_delete(target.as_str().into(), Default::default());
-    let until_nacked = async { while publish_confirmed(channel, &target, b"").await.unwrap() {} };
+        .basic_cancel("last".into(), Default::default());
+    let until_nacked =
+        async { while publish_confirmed(channel, &temporary, b"").await.unwrap() {} };
     tokio::select! {
         answer = deletion => panic!("the deletion was answered without a quorum: {answer:?}"),
         () = with_timeout(until_nacked) => {}
@@ -191,7 +212,7 @@ async fn a_node_that_has_missed_a_change_waits_although_it_reaches_a_quorum_of_i
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_login_with_an_outdated_password_ends_when_the_node_catches_up() {
-    let Some((mut cluster, _)) = start_with_links(3600).await else {
+    let Some((mut cluster, queue)) = start_with_links(3600).await else {
         return;
     };
     let majority = site(&cluster, 4);
@@ -216,7 +237,15 @@ async fn a_login_with_an_outdated_password_ends_when_the_node_catches_up() {
     partition(&mut cluster);
     set_password("new");
     let (outdated, valid) = (connect(&url).await, connect(&cluster.url(0)).await);
+    let channel = outdated.create_channel().await.unwrap();
+    // This gives the request time to reach the node.
+    let deletion = tokio::time::timeout(
+        Duration::from_secs(3),
+        channel.queue_delete(queue.as_str().into(), Default::default()),
+    );
+    assert!(deletion.await.is_err());
     cluster.net().heal();
     eventually(TIMEOUT, || (!outdated.status().connected()).then_some(()));
-    with_timeout(channel_with_queue(&valid, "other", FieldTable::default())).await;
+    let channel = with_timeout(channel_with_queue(&valid, "other", FieldTable::default())).await;
+    assert_eq!(next_body(&channel, &queue).await, queue.as_bytes());
 }

@@ -247,6 +247,10 @@ impl Connection {
         publishes: Vec<PublishRequest>,
         settlements: Vec<Settlement>,
     ) {
+        self.io
+            .context
+            .publisher
+            .require_queue(self.lease != LeaseStatus::Held);
         match self
             .publisher
             .begin_commit(&mut self.io, channel, &publishes)

@@ -178,7 +178,7 @@ impl Caller {
 
     /// Completes the deletion of a queue that one of its broker sets has deleted.
     pub(crate) async fn complete_deletion(&self, id: QueueId) -> Result<(), BrokerError> {
-        self.node.cluster.delete_other_partitions(id).await?;
+        self.node.cluster.delete_other_partitions(id);
         self.change_topology(TopologyCommand::DeleteQueue { id })
             .await
             .map(drop)

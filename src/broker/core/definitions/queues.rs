@@ -414,6 +414,7 @@ impl Caller {
         if_empty: bool,
         has_left: impl Future<Output = ()>,
     ) -> Result<ChannelAnswer, BrokerError> {
+        self.node.await_lease_for_change().await?;
         if if_unused || if_empty {
             // A broker set that the queue has left would report it as empty and unused.
             self.node.cluster.sync_topology().await?;

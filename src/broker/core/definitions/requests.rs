@@ -85,6 +85,7 @@ impl Caller {
         name: String,
         if_unused: bool,
     ) -> Result<ChannelAnswer, BrokerError> {
+        self.node.await_lease_for_change().await?;
         self.authorized(|t| {
             t.access(&self.user)
                 .check_delete_exchange(&self.vhost, &name)

@@ -34,6 +34,18 @@ impl Broker {
         }
     }
 
+    /// Waits for the lease before the permission check of a change. An outdated permission would otherwise take effect when the quorum
+    /// returns.
+    pub(crate) async fn await_lease_for_change(&self) -> Result<(), BrokerError> {
+        while self.lease_status() != LeaseStatus::Held {
+            if self.supervisor.is_stopping() {
+                return Err(self.no_lease_error());
+            }
+            Box::pin(self.await_better_lease(LeaseStatus::NoQuorum)).await;
+        }
+        Ok(())
+    }
+
     /// Returns the error for a request that needs the lease, and cannot wait for it.
     #[must_use]
     pub fn no_lease_error(&self) -> BrokerError {

@@ -124,7 +124,7 @@ pub(super) async fn remove_record(cluster: &Cluster, set: SetId, id: QueueId) {
             .queue_by_id(id)
             .is_some_and(|record| record.home == set)
     };
-    if cluster.topology().read(is_home) && cluster.delete_other_partitions(id).await.is_ok() {
+    if cluster.topology().read(is_home) {
         drop(
             cluster
                 .submit_topology_command(&TopologyCommand::DeleteQueue { id })

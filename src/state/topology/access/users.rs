@@ -192,7 +192,13 @@ mod test {
     fn access_key_goes_with_its_user_or_its_vhost() {
         let mut table = UserTable::default();
         for (id, user, vhost) in [("1", "ann", "a"), ("2", "bob", "a"), ("3", "bob", "b")] {
-            table.put_user(user.into(), String::new(), Hashing::Sha256, Vec::new(), 0);
+            table.put_user(
+                user.into(),
+                String::new(),
+                Hashing::Sha256,
+                Vec::new(),
+                &mut Version::default(),
+            );
             let put = KeyCommand::Put {
                 id: id.into(),
                 user: user.into(),

@@ -99,27 +99,21 @@ impl Cluster {
         Ok(())
     }
 
-    /// Deletes the other partitions of a queue that one set has deleted. The caller then removes the record.
-    ///
-    /// # Errors
-    /// As for [`Self::check_sets_for_deletion`]. The record must stay, and [`crate::run::queue_repair`] completes the deletion later.
-    pub async fn delete_other_partitions(&self, queue: QueueId) -> Result<(), BrokerError> {
-        let partitions: Vec<_> = self.topology.read(|topology| {
+    /// Deletes the other partitions of a queue that its home has deleted. This waits for no set, because that deletion is final.
+    pub fn delete_other_partitions(&self, queue: QueueId) {
+        let sets: Vec<_> = self.topology.read(|topology| {
             let record = topology
                 .queue_by_id(queue)
                 .filter(|record| record.parts.len() > 1);
             record
                 .into_iter()
                 .flat_map(|record| record.sets())
-                .map(|set| (set, queue))
                 .collect()
         });
-        self.delete_before_records(&partitions).await?;
-        for handle in partitions.iter().filter_map(|(set, _)| self.set(*set)) {
+        for handle in sets.into_iter().filter_map(|set| self.set(set)) {
             handle.push(&Command::delete(queue));
             handle.kick();
         }
-        Ok(())
     }
 }
 
