@@ -1,7 +1,7 @@
 //! Proves that this node's copy of the topology is newer than a dead letter, before the dead letter is dropped.
 //!
-//! Dead letters are routed under the topology's lease, like publishes. That covers only the changes that have been answered, and a queue can
-//! have dead letters before its declaration or policy has been. One without a route therefore waits for a synchronisation with the
+//! Dead letters are routed under the topology's lease, like publishes. That covers only the changes that have been answered, and a queue
+//! can have dead letters before its declaration or policy has been. One without a route therefore waits for a synchronisation with the
 //! topology's leader, which covers all dead letters that its queue had by then. Below feature level 7, every dead letter waits.
 
 use std::collections::{BTreeMap, BTreeSet};

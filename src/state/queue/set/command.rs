@@ -247,16 +247,6 @@ impl Command {
     /// The incarnation in [`Self::CloseNode`] for a node that has left the cluster. From feature level 6 on, the set then forgets its pipe.
     pub const ALL_INCARNATIONS: u64 = u64::MAX;
 
-    /// Returns the command that deletes a queue without conditions.
-    #[must_use]
-    pub fn delete(queue: QueueId) -> Self {
-        Self::Delete {
-            queue,
-            if_unused: false,
-            if_empty: false,
-        }
-    }
-
     /// Whether the command is withdrawn when its caller stops waiting for the reply. These commands would harm messages that
     /// arrive in the meantime. All others are harmless when late, or release resources and must run.
     #[must_use]

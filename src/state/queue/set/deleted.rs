@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::command::QueueConfig;
+use super::command::{Command, QueueConfig};
 use super::effect::Reply;
 use super::legacy::OldRule;
 use super::machine::SetMachine;
@@ -79,6 +79,18 @@ impl Stored for RecentDeletions {
             .for_each(|id| deletions.insert(id));
         deletions.forgotten_below = Stored::get(from)?;
         Ok(deletions)
+    }
+}
+
+impl Command {
+    /// Returns the command that deletes a queue without conditions.
+    #[must_use]
+    pub fn delete(queue: QueueId) -> Self {
+        Self::Delete {
+            queue,
+            if_unused: false,
+            if_empty: false,
+        }
     }
 }
 
