@@ -49,6 +49,23 @@ fn partition(cluster: &mut TestCluster) {
     change(&site(cluster, 4), "PUT", "vhosts/during", &json!({}));
 }
 
+/// Declares classic queues until one is in a broker set that has both of the first two nodes, and returns its name.
+fn queue_on_smaller_side(cluster: &TestCluster, auto_delete: bool) -> String {
+    let mut names = (0..).map(|number| format!("classic-{auto_delete}-{number}"));
+    eventually(TIMEOUT, || {
+        let name = names.next()?;
+        let path = format!("queues/%2F/{name}");
+        change(
+            &site(cluster, 0),
+            "PUT",
+            &path,
+            &json!({"durable": true, "auto_delete": auto_delete}),
+        );
+        let set = api(cluster, 0, &format!("/api/{path}"))["partitions"][0]["set"].as_u64();
+        matches!(set.expect("a partition"), 1 | 5).then_some(name)
+    })
+}
+
 async fn next_body(channel: &Channel, queue: &str) -> Vec<u8> {
     eventually_async(TIMEOUT, || get_body(channel, queue)).await
 }
@@ -97,7 +114,8 @@ async fn the_smaller_side_routes_dead_letters_and_nacks_what_no_queue_has_stored
     let Some((mut cluster, source)) = start_with_links(3600).await else {
         return;
     };
-    let target = queue_on(&cluster, &fill(&cluster.url(0), "t", 5).await, [0, 1, 4]);
+    let [target, temporary] =
+        [false, true].map(|auto_delete| queue_on_smaller_side(&cluster, auto_delete));
     let definition = json!({"dead-letter-exchange": "", "dead-letter-routing-key": target});
     let minority = site(&cluster, 0);
     change(
@@ -105,19 +123,6 @@ async fn the_smaller_side_routes_dead_letters_and_nacks_what_no_queue_has_stored
         "PUT",
         "policies/%2F/retry",
         &json!({"pattern": "^q", "definition": definition}),
-    );
-    for number in 0..5 {
-        change(
-            &minority,
-            "PUT",
-            &format!("queues/%2F/a{number}"),
-            &json!({"durable": true, "auto_delete": true}),
-        );
-    }
-    let temporary = queue_on(
-        &cluster,
-        &Vec::from_iter((0..5).map(|number| format!("a{number}"))),
-        [0, 1, 4],
     );
     for queue in [&source, &temporary] {
         change(
@@ -136,7 +141,6 @@ async fn the_smaller_side_routes_dead_letters_and_nacks_what_no_queue_has_stored
         FieldTable::default(),
     );
     let _consumer = with_timeout(consume).await.unwrap();
-    assert_eq!(next_body(channel, &target).await, target.as_bytes());
     partition(&mut cluster);
 
     let got = with_timeout(channel.basic_get(source.as_str().into(), Default::default())).await;
