@@ -12,6 +12,7 @@
 
 mod failure;
 mod probe;
+mod rounds;
 mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,17 +24,14 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::run::sets::ClusterOptions;
-use leveret_base::{ClusterLevel, NodeId, PipeId};
+use leveret_base::{NodeId, PipeId};
 use leveret_replication::peer::NodeIdentity;
 use leveret_replication::peer::control::PeerResponse;
-use leveret_replication::peer::{CONNECTION_REFUSED, PeerHub, PeerLinks};
+use leveret_replication::peer::{PeerHub, PeerLinks};
 use leveret_replication::topology_replica::SharedTopology;
 use leveret_runtime::Supervisor;
 use leveret_topology::{NodeRecord, Topology};
 
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The delay before probing a node again that did not respond.
-const REPROBE_DELAY: Duration = Duration::from_millis(200);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest time that a stopping node spends announcing its shutdown.
 const SHUTDOWN_NOTICE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -268,107 +266,6 @@ impl Neighbours {
         drop(tokio::time::timeout(SHUTDOWN_NOTICE_TIMEOUT, notices).await);
     }
 
-    async fn probe_periodically(&self) {
-        let mut suspected = false;
-        for round in 0.. {
-            let others = self.others();
-            // Nodes of older releases do not report the members that they suspect.
-            let all_report = self.topology.read(Topology::level) >= ClusterLevel::SIXTH;
-            let delay = match all_report && others.len() > schedule::PROBE_ALL_MAX {
-                true => self.probe_scheduled(&others, round, suspected).await,
-                false => self.probe_members(&others, &others).await,
-            };
-            // The short delay limits the rate of rounds, and lets several reports about one failure share a round.
-            tokio::time::sleep(REPROBE_DELAY).await;
-            let report = self.hub.node_suspected.notified();
-            suspected = tokio::time::timeout(delay - REPROBE_DELAY, report)
-                .await
-                .is_ok();
-        }
-    }
-
-    fn healthy_ids(&self) -> BTreeSet<NodeId> {
-        let known = self.known.lock();
-        let healthy = known.iter().filter(|(_, neighbour)| neighbour.is_healthy());
-        healthy.map(|(node, _)| *node).collect()
-    }
-
-    /// Probes the members that are due in `round`, or all of them if one is `suspected`. Returns the delay until the next round.
-    async fn probe_scheduled(
-        &self,
-        others: &[NodeRecord],
-        round: usize,
-        suspected: bool,
-    ) -> Duration {
-        let (healthy, failed) = (self.healthy_ids(), self.links.take_failed_addresses());
-        let ids: Vec<NodeId> = others.iter().map(|node| node.id).collect();
-        let watched = schedule::watched(self.own.node, &healthy);
-        let in_turn = schedule::in_turn(self.own.node, &ids, round);
-        let is_due = |node: &&NodeRecord| {
-            let in_doubt = suspected
-                || !healthy.contains(&node.id)
-                || failed.contains(&node.address)
-                || self.links.relay_to(&node.address).is_some();
-            in_doubt || watched.contains(&node.id) || in_turn == Some(node.id)
-        };
-        let due: Vec<NodeRecord> = others.iter().filter(is_due).cloned().collect();
-        let delay = self.probe_members(others, &due).await;
-        let healthy = self.healthy_ids();
-        if !watched.is_subset(&healthy) {
-            self.hub.node_suspected.notify_one();
-            // A member that misses this report gets one from another watcher, or finds the failure in its own turn.
-            let reports = healthy
-                .iter()
-                .map(|node| self.links.report_suspected_node(*node));
-            drop(
-                tokio::time::timeout(REPROBE_DELAY, futures_util::future::join_all(reports)).await,
-            );
-        }
-        delay
-    }
-
-    /// Probes every other member.
-    pub(super) async fn probe_all(&self) {
-        let others = self.others();
-        self.probe_members(&others, &others).await;
-    }
-
-    /// Probes the members in `due`, forgets those that are not in `others`, and returns the delay until the next round.
-    async fn probe_members(&self, others: &[NodeRecord], due: &[NodeRecord]) -> Duration {
-        let sent_at = Instant::now();
-        let request = due.iter().map(|node| self.probe(node, false));
-        let responses = futures_util::future::join_all(request).await;
-        let mut known = self.known.lock();
-        known.retain(|id, neighbour| {
-            let stays = others.iter().any(|node| node.id == *id);
-            // A node that lost its data rejoins with a new ID and the same name.
-            let named = others.iter().any(|node| node.name == neighbour.name);
-            if !stays && !named && !neighbour.name.is_empty() {
-                tracing::info!(node = neighbour.name, "a node has left the cluster");
-            }
-            stays
-        });
-        let mut next_delay = PROBE_INTERVAL;
-        for (node, (result, reason)) in due.iter().zip(responses) {
-            let neighbour = known.entry(node.id).or_default();
-            neighbour.name.clone_from(&node.name);
-            neighbour.record_silence(&result, sent_at);
-            neighbour.refused_incarnation =
-                (reason == CONNECTION_REFUSED).then_some(node.incarnation);
-            let advice = match result {
-                ProbeResult::Unreachable(advice) => advice,
-                _ => None,
-            };
-            if let Some(change) = neighbour.record_probe(result) {
-                log_status_change(&node.name, &change, &reason, advice);
-            }
-            if neighbour.needs_reprobe() {
-                next_delay = REPROBE_DELAY;
-            }
-        }
-        next_delay
-    }
-
     /// Handles `PeerRequest::Identify`.
     pub(super) fn handle_identify(&self, identity: &NodeIdentity) -> PeerResponse {
         let name = &identity.name;
@@ -407,27 +304,9 @@ impl Neighbours {
     }
 }
 
-fn log_status_change(node: &str, change: &StatusChange, reason: &str, advice: Option<&str>) {
-    match (change, advice) {
-        (StatusChange::Recovered, _) => tracing::info!(node, "a node is reachable again"),
-        (StatusChange::Missing, None) => {
-            tracing::info!(node, reason, "a node is not reachable yet")
-        }
-        (StatusChange::Missing, Some(advice)) => {
-            tracing::warn!(node, reason, "a node cannot be reached: {advice}");
-        }
-        (StatusChange::Lost, _) => {
-            let advice = advice.map_or_else(String::new, |advice| format!(": {advice}"));
-            tracing::warn!(node, reason, "a node has become unreachable{advice}");
-        }
-        (StatusChange::Rejected(problem), _) => {
-            tracing::error!(by = node, "this node cannot rejoin the cluster: {problem}");
-        }
-    }
-}
-
 #[cfg(test)]
 mod test {
+    use super::rounds::PROBE_INTERVAL;
     use super::*;
 
     const UNREACHABLE: ProbeResult = ProbeResult::Unreachable(None);
