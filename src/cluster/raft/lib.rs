@@ -68,7 +68,9 @@ pub use node_heartbeats::NodeHeartbeats;
 pub use options::{ACKNOWLEDGED_UNKNOWN, GroupOptions, OnFatal};
 pub use proposal::{Committed, ProposalReceipt};
 pub use rebuild::mark_for_rebuild;
-pub use rescue::{accept_damage, recorded_members, request_rescue, rescue, rewrite_snapshot};
+pub use rescue::{
+    accept_damage, epoch_of, recorded_members, request_rescue, rescue, rewrite_snapshot,
+};
 pub use room::accept_deleted_messages;
 pub use spill::{Spill, SpillSnapshot, SpillTurn};
 pub use transport::{

@@ -34,7 +34,9 @@ const MARKER_FILE: &str = "recover";
 /// No set has this many elections, so the terms of the old members stay below those of the recovered set.
 const TERMS_PER_EPOCH: u64 = 1_000_000_000;
 
-pub(super) fn epoch_of(term: u64) -> u64 {
+/// Returns the number of recoveries that have preceded a term.
+#[must_use]
+pub fn epoch_of(term: u64) -> u64 {
     term / TERMS_PER_EPOCH
 }
 

@@ -15,7 +15,7 @@ use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, Millis, NodeId, PipeId, SetId};
 use leveret_queue::Meta;
 use leveret_queue::batch::{Batch, BatchError, BatchItem};
-use leveret_raft::{Machine, MachineError};
+use leveret_raft::{Machine, MachineError, epoch_of};
 use leveret_topology::{MembersCommand, Topology, TopologyCommand, TopologyReply};
 
 use super::outbox::Outbox;
@@ -96,7 +96,6 @@ impl SharedTopology {
     }
 
     /// Returns the time at which this node learnt that a member was declared failed, unless that member has committed a command since.
-    /// Snapshots do not hold this.
     #[must_use]
     pub fn closed_at(&self, node: NodeId) -> Option<Instant> {
         self.closed_at.lock().get(&node).copied()
@@ -198,12 +197,16 @@ pub struct TopologyReplica {
     pipes: BTreeMap<NodeId, (u64, u64)>,
     /// (Incarnation, epoch) of each node that the cluster has given up. Batches from earlier epochs are not applied.
     epochs: BTreeMap<NodeId, (u64, u64)>,
+    /// The [`epoch_of`] the last entry, from feature level 7 on.
+    recoveries: u64,
     last: Millis,
 }
 
 const SNAPSHOT_VERSION: u8 = 1;
-/// The version with the epochs of pipes, written from feature level 6 on.
+/// The version with the epochs of pipes, written at feature level 6.
 const SNAPSHOT_VERSION_EPOCHS: u8 = 2;
+/// The version with the number of recoveries and the failed nodes, written from feature level 7 on.
+const SNAPSHOT_VERSION_FAILURES: u8 = 3;
 
 fn put_by_node(out: &mut Vec<u8>, by_node: &BTreeMap<NodeId, (u64, u64)>) {
     out.put_varint(by_node.len() as u64);
@@ -240,6 +243,7 @@ impl TopologyReplica {
             outbox,
             pipes: BTreeMap::new(),
             epochs: BTreeMap::new(),
+            recoveries: 0,
             last: Millis(0),
         }
     }
@@ -324,15 +328,20 @@ impl TopologyReplica {
         self.shared.read(Topology::level) >= ClusterLevel::SIXTH
     }
 
+    fn records_failures(&self) -> bool {
+        self.shared.read(Topology::level) >= ClusterLevel::SEVENTH
+    }
+
     fn advance_epoch(&mut self, pipe: PipeId) {
         if self.has_epochs() {
             let next = (pipe.incarnation, value_for_pipe(&self.epochs, pipe) + 1);
             let epoch = self.epochs.entry(pipe.node).or_default();
             *epoch = next.max(*epoch);
-            if self
-                .pipes
-                .get(&pipe.node)
-                .is_none_or(|(newest, _)| *newest <= pipe.incarnation)
+            if self.records_failures()
+                && self
+                    .pipes
+                    .get(&pipe.node)
+                    .is_none_or(|(newest, _)| *newest <= pipe.incarnation)
             {
                 self.shared
                     .closed_at
@@ -375,17 +384,25 @@ impl TopologyReplica {
     fn restore_from(&mut self, bytes: &[u8]) -> Result<(), Truncated> {
         let mut reader = Reader::new(bytes);
         let version = reader.u8()?;
-        if !(SNAPSHOT_VERSION..=SNAPSHOT_VERSION_EPOCHS).contains(&version) {
+        if !(SNAPSHOT_VERSION..=SNAPSHOT_VERSION_FAILURES).contains(&version) {
             return Err(Truncated);
         }
         self.last = Millis(reader.u64()?);
         self.shared.clock.store(self.last.0, Ordering::Release);
         self.pipes = get_by_node(&mut reader)?;
         self.epochs.clear();
-        self.shared.closed_at.lock().clear();
+        self.recoveries = 0;
         if version >= SNAPSHOT_VERSION_EPOCHS {
             self.epochs = get_by_node(&mut reader)?;
         }
+        let mut closed_at = BTreeMap::new();
+        if version >= SNAPSHOT_VERSION_FAILURES {
+            self.recoveries = reader.varint()?;
+            for _ in 0..reader.varint()? {
+                closed_at.insert(NodeId(reader.varint()?), Instant::now());
+            }
+        }
+        *self.shared.closed_at.lock() = closed_at;
         let mut topology = Topology::new();
         topology.restore(reader.rest()).map_err(|_| Truncated)?;
         {
@@ -426,6 +443,7 @@ pub fn snapshot_for_new_cluster(
     let (mut replica, shared) = open_snapshot(state)?;
     replica.pipes.clear();
     replica.epochs.clear();
+    shared.closed_at.lock().clear();
     let founded = shared
         .topology
         .write()
@@ -439,7 +457,11 @@ pub fn snapshot_for_new_cluster(
 }
 
 impl Machine for TopologyReplica {
-    fn apply(&mut self, index: u64, _term: u64, payload: &Bytes) {
+    fn apply(&mut self, index: u64, term: u64, payload: &Bytes) {
+        if epoch_of(term) != self.recoveries && self.records_failures() {
+            self.recoveries = epoch_of(term);
+            self.shared.topology.write().skip_lost_ids();
+        }
         if let Err(error) = self.apply_batch(index, payload) {
             tracing::error!(index, %error, "a committed topology entry cannot be applied");
             std::process::abort();
@@ -449,7 +471,9 @@ impl Machine for TopologyReplica {
     fn snapshot(&mut self) -> Vec<u8> {
         let mut out = Vec::new();
         let has_epochs = self.has_epochs();
-        out.put_u8(if has_epochs {
+        out.put_u8(if self.records_failures() {
+            SNAPSHOT_VERSION_FAILURES
+        } else if has_epochs {
             SNAPSHOT_VERSION_EPOCHS
         } else {
             SNAPSHOT_VERSION
@@ -458,6 +482,12 @@ impl Machine for TopologyReplica {
         put_by_node(&mut out, &self.pipes);
         if has_epochs {
             put_by_node(&mut out, &self.epochs);
+        }
+        if self.records_failures() {
+            out.put_varint(self.recoveries);
+            let closed_at = self.shared.closed_at.lock();
+            out.put_varint(closed_at.len() as u64);
+            closed_at.keys().for_each(|node| out.put_varint(node.0));
         }
         out.put_slice(&self.shared.topology.read().snapshot());
         out

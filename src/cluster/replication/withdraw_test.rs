@@ -230,8 +230,38 @@ fn a_node_counts_as_closed_until_its_next_command() {
         pending.push(outbox.request_opaque(&bytes));
         replica.apply(index, 1, &outbox.seal(Millis(1)).unwrap());
         assert_eq!(shared.closed_at(OWN.node).is_some(), is_closed, "{index}");
+        let (_, restored) = crate::topology_replica::open_snapshot(&replica.snapshot()).unwrap();
+        assert_eq!(restored.closed_at(OWN.node).is_some(), is_closed, "{index}");
     }
     assert!(own.take_resend());
     replica.apply(5, 1, &own.unapplied()[0]);
     assert_eq!(shared.closed_at(OWN.node), None);
+}
+
+#[test]
+fn each_recovery_skips_the_ids_that_lost_entries_may_have_assigned() {
+    const EPOCH: u64 = 1_000_000_000;
+    let (own, shared) = (
+        Arc::new(Outbox::new(SetId::TOPOLOGY, OWN)),
+        Arc::new(SharedTopology::default()),
+    );
+    let mut replica = TopologyReplica::new(Arc::clone(&shared), Arc::clone(&own));
+    let mut command = BytesMut::new();
+    TopologyCommand::Members(MembersCommand::EnableLevel {
+        level: ClusterLevel::SEVENTH,
+    })
+    .encode(&mut command);
+    for ((term, recoveries), index) in [(1, 0), (2, 0), (EPOCH, 1), (EPOCH + 1, 1), (2 * EPOCH, 2)]
+        .into_iter()
+        .zip(1..)
+    {
+        let _pending = own.request_opaque(&command);
+        replica.apply(index, term, &own.seal(Millis(1)).unwrap());
+        let snapshot = replica.snapshot();
+        replica.restore(&snapshot).unwrap();
+        shared.read(|topology| {
+            assert_eq!(topology.queue_table().next_id().0, (recoveries << 32) + 1);
+            assert_eq!(topology.members().has_left(NodeId(4)), recoveries > 0);
+        });
+    }
 }

@@ -1,11 +1,21 @@
-//! The topology of a cluster that is restored from a backup.
+//! The topology of a cluster that is restored from a backup, or recovered from a replica that may have lagged.
 
 use leveret_base::{BrokerError, ClusterLevel, Millis, NodeId};
 use leveret_queue::Meta;
 
 use super::{MembersCommand, Topology, TopologyCommand};
 
+/// A surviving replica has missed at most this many new queues, and this many new nodes.
+const LOST_QUEUES_MAX: u64 = 1 << 32;
+const LOST_NODES_MAX: u64 = 100;
+
 impl Topology {
+    /// Skips the IDs that the entries lost in a recovery may have assigned. Broker sets may still hold the messages of those queues.
+    pub fn skip_lost_ids(&mut self) {
+        self.queues.skip_ids(LOST_QUEUES_MAX);
+        self.members.skip_node_ids(LOST_NODES_MAX);
+    }
+
     /// Converts this into the topology of a new cluster whose single node holds all broker sets, to restore a backup. This is not a
     /// command, and must not be used on a replicated state machine.
     ///

@@ -13,6 +13,7 @@
 pub(crate) mod exclusion;
 mod give_up;
 mod preview;
+mod probers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
+use self::probers::Probers;
 use crate::run::reconcile::Reconciler;
 use crate::run::sets::Cluster;
 use crate::run::sets::lifecycle::LeaveReason;
@@ -59,6 +61,7 @@ fn title(set: SetId) -> String {
 pub(crate) struct SetRecovery {
     cluster: Arc<Cluster>,
     reconciler: Arc<Reconciler>,
+    probers: Probers,
 }
 
 impl SetRecovery {
@@ -67,22 +70,34 @@ impl SetRecovery {
         let recovery = Arc::new(Self {
             cluster: Arc::clone(cluster),
             reconciler: Arc::clone(reconciler),
+            probers: Probers::new(),
         });
         cluster
             .options()
             .hub
             .set_recovery_handler(Arc::new(move |request| {
-                let recovery = Arc::clone(&recovery);
-                Box::pin(async move { recovery.handle(request).await.encode() })
+                match request {
+                    PeerRequest::Recover(step) => {
+                        let recovery = Arc::clone(&recovery);
+                        return Some(Box::pin(
+                            async move { recovery.handle(step).await.encode() },
+                        ));
+                    }
+                    PeerRequest::Identify(sender) => recovery.probers.record(sender),
+                    _ => {}
+                }
+                None
             }));
     }
 
     async fn handle(&self, RecoveryRequest { set, step }: RecoveryRequest) -> PeerResponse {
         let response = match step {
-            RecoveryStep::Describe => self
-                .plan(set)
-                .await
-                .map(|plan| PeerResponse::Text(preview::describe(&self.cluster, &plan))),
+            RecoveryStep::Describe => match self.plan(set).await {
+                Ok(plan) => Ok(PeerResponse::Text(
+                    preview::describe(&self.cluster, &plan).await,
+                )),
+                Err(reason) => Err(reason),
+            },
             RecoveryStep::Confirm { lost, may_give_up } => self
                 .recover(set, lost.into_iter().collect(), may_give_up)
                 .await
@@ -242,6 +257,15 @@ impl SetRecovery {
         let included = &nodes - &cluster.excluded_nodes();
         let surveys = self.survey(set, &included, &BTreeSet::new()).await;
         self.check_surveys(set, &surveys)?;
+        if set == SetId::TOPOLOGY {
+            let has_left = |node| {
+                cluster
+                    .topology()
+                    .read(|topology| topology.members().has_left(node))
+            };
+            self.probers
+                .check_known(|node| Some(&node) <= nodes.last() || has_left(node))?;
+        }
         let best = best_replica(&surveys);
         let voters = best.map_or(&members, |best| &best.voters);
         let responding: BTreeSet<NodeId> = surveys.iter().map(|survey| survey.node).collect();

@@ -185,6 +185,17 @@ fn get_formation(reader: &mut Reader<'_>) -> Result<Formation, Truncated> {
 }
 
 impl PeerRequest {
+    const IDENTIFY_TAG: u8 = 11;
+
+    /// Decodes a request only if it is a probe or a step of a recovery.
+    pub(super) fn decode_for_recovery(frame: &Bytes) -> Option<Self> {
+        let is_wanted = matches!(
+            frame[..],
+            [VERSION, Self::IDENTIFY_TAG | RecoveryRequest::TAG, ..]
+        );
+        is_wanted.then(|| Self::decode(frame).ok()).flatten()
+    }
+
     /// Encodes the request.
     #[must_use]
     pub fn encode(&self) -> Bytes {
@@ -226,7 +237,7 @@ impl PeerRequest {
                 out.put_varint(node.0);
             }
             Self::Identify(identity) => {
-                out.put_u8(11);
+                out.put_u8(Self::IDENTIFY_TAG);
                 out.put_varint(identity.node.0);
                 put_text(&mut out, &identity.name);
                 out.put_varint(identity.incarnation);
@@ -317,7 +328,7 @@ impl PeerRequest {
             12 => Self::LastSeen {
                 node: NodeId(reader.varint()?),
             },
-            11 => Self::Identify(NodeIdentity {
+            Self::IDENTIFY_TAG => Self::Identify(NodeIdentity {
                 node: NodeId(reader.varint()?),
                 name: reader.text()?,
                 incarnation: reader.varint()?,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
-use super::control::RecoveryRequest;
+use super::control::PeerRequest;
 use crate::clock::SharedLeaderClock;
 use crate::ring::EventRing;
 use crate::set_handle::SetHandle;
@@ -31,8 +31,8 @@ pub struct HostedSet {
 /// Handles an encoded control request and returns the encoded response.
 pub type ControlHandler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
 
-/// Handles a step of a recovery and returns the encoded response.
-pub type RecoveryHandler = Arc<dyn Fn(RecoveryRequest) -> BoxFuture<Bytes> + Send + Sync>;
+/// Sees the steps of a recovery and the probes first, also while the node starts. Returns the encoded response if it handles the request.
+pub type RecoveryHandler = Arc<dyn Fn(PeerRequest) -> Option<BoxFuture<Bytes>> + Send + Sync>;
 
 /// The hosted sets and the control handler that the peer listener dispatches to.
 #[derive(Default)]
@@ -82,8 +82,9 @@ impl PeerHub {
 
     /// Handles an encoded control request. Returns `None` if the node has not installed a handler for it yet.
     pub fn handle_control(&self, request: Bytes) -> Option<BoxFuture<Bytes>> {
-        if let Some(step) = RecoveryRequest::from_frame(&request) {
-            return self.recovery.read().clone().map(|handler| handler(step));
+        let recovery = PeerRequest::decode_for_recovery(&request).zip(self.recovery.read().clone());
+        if let Some(response) = recovery.and_then(|(request, handler)| handler(request)) {
+            return Some(response);
         }
         self.control.read().clone().map(|handler| handler(request))
     }

@@ -328,7 +328,7 @@ fn forget_cluster_node(call: &Invocation) -> Result<CommandOutput, CommandFailur
 fn force_boot(_: &Invocation) -> Result<CommandOutput, CommandFailure> {
     Err(CommandFailure::error(
         exit::SOFTWARE,
-        "a node starts without its peers, but always needs quorum to serve clients; after a permanent loss, see `leveret rescue`",
+        "a node starts without its peers, but always needs quorum to serve clients; after a permanent loss, see `leveret cluster recover`",
     ))
 }
 

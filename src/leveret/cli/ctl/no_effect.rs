@@ -123,7 +123,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         CTL,
         "force_standalone_khepri_boot",
         "",
-        "Not supported: use `leveret rescue`",
+        "Not supported: use `leveret cluster recover`",
     ),
     refused(
         CTL,

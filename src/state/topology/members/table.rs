@@ -118,6 +118,11 @@ impl MemberTable {
         Ok(TopologyReply::Node(id))
     }
 
+    /// Nodes with the skipped IDs count as removed.
+    pub(crate) fn skip_node_ids(&mut self, count: u64) {
+        self.last_node = NodeId(self.last_node.0 + count).min(NodeId::MAX);
+    }
+
     pub(crate) fn set_node_state(
         &mut self,
         version: &mut Version,

@@ -173,13 +173,18 @@ impl QueueTable {
     }
 
     /// Returns the ID that the next queue gets.
-    pub(crate) fn next_id(&self) -> QueueId {
+    #[must_use]
+    pub fn next_id(&self) -> QueueId {
         QueueId(self.last_id.saturating_add(1))
     }
 
     pub(crate) fn allocate_id(&mut self) -> QueueId {
         self.last_id = self.next_id().0;
         QueueId(self.last_id)
+    }
+
+    pub(crate) fn skip_ids(&mut self, count: u64) {
+        self.last_id = self.last_id.saturating_add(count);
     }
 
     /// Returns a queue's record.

@@ -35,10 +35,10 @@ impl Cluster {
         self.options().links.excluded_nodes()
     }
 
-    /// Adds a peer's list to this node's. Returns `None` if that peer is excluded itself.
+    /// Adds a peer's list to this node's. Returns `None` if that peer or this node is excluded.
     pub(crate) async fn adopt_exclusions(&self, peer: NodeId, nodes: Vec<NodeId>) -> Option<()> {
         let known = self.excluded_nodes();
-        if known.contains(&peer) {
+        if known.contains(&peer) || nodes.contains(&self.node()) {
             return None;
         }
         if nodes.iter().any(|node| !known.contains(node))

@@ -7,7 +7,7 @@ use leveret_base::SetId;
 
 const QUEUES_SHOWN: usize = 20;
 
-pub(super) fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
+pub(super) async fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
     let (set, title) = (plan.set, title(plan.set));
     let startable = &plan.lost - &cluster.excluded_nodes();
     let alternative = match startable.is_empty() {
@@ -18,7 +18,10 @@ pub(super) fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
         ),
     };
     let (contents, restart) = match set {
-        SetId::TOPOLOGY => ("Changes of definitions", ", which would restart"),
+        SetId::TOPOLOGY => (
+            "Changes of definitions, and new queues with their messages,",
+            ", which would restart",
+        ),
         _ => ("Confirmed messages and acknowledgements", ""),
     };
     let result = match plan.survivor {
@@ -28,25 +31,28 @@ pub(super) fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
         ),
         None => "No replica is left. All its messages would be lost, and its queues would continue in other sets.".to_owned(),
     };
+    let other_sets = list_other_sets(cluster, plan).await;
     let ids: Vec<String> = plan.lost.iter().map(ToString::to_string).collect();
     let give_up = plan.survivor.map_or(" --give-up", |_| "");
     format!(
         "There is no quorum for {title}.{alternative}\n{result}\n\
-         The nodes {} would be removed from the cluster, and could return only with an empty data directory.\n{}{}\
+         The nodes {} would be removed from the cluster, and could return only with an empty data directory.\n{other_sets}{}\
          Nothing was changed. To go ahead, add these options: --confirm --lost {}{give_up}",
         cluster.names_of(&plan.lost),
-        list_other_sets(cluster, plan),
         list_queues(cluster, set),
         ids.join(","),
     )
 }
 
 /// Lists the other broker sets that have no quorum without the lost nodes.
-fn list_other_sets(cluster: &Cluster, plan: &RecoveryPlan) -> String {
+async fn list_other_sets(cluster: &Cluster, plan: &RecoveryPlan) -> String {
     let (_, sets) = cluster.records();
-    let others = sets
-        .iter()
-        .filter(|other| other.id != plan.set && !has_quorum(&other.members, &plan.lost));
+    // The record of a set that has just been recovered still names the lost nodes.
+    let groups = cluster.group_statuses().await;
+    let has_leader = |set| groups.get(&set).is_some_and(|group| group.has_leader);
+    let others = sets.iter().filter(|other| {
+        other.id != plan.set && !has_quorum(&other.members, &plan.lost) && !has_leader(other.id)
+    });
     let others: Vec<String> = others.map(|other| other.id.to_string()).collect();
     match others.is_empty() {
         true => String::new(),

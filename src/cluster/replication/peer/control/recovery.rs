@@ -61,12 +61,6 @@ pub(super) fn get_nodes(reader: &mut Reader<'_>) -> Result<Vec<NodeId>, Truncate
 impl RecoveryRequest {
     pub(super) const TAG: u8 = 43;
 
-    /// Decodes a control request, if it is a step of a recovery.
-    pub(in crate::peer) fn from_frame(frame: &[u8]) -> Option<Self> {
-        let body = frame.strip_prefix(&[super::VERSION, Self::TAG])?;
-        Self::decode(&mut Reader::new(body)).ok()
-    }
-
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32_le(self.set.0);
         match &self.step {

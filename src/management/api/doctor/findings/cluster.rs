@@ -65,7 +65,10 @@ pub struct ClusterFacts {
 pub fn cluster_findings(facts: &ClusterFacts) -> Vec<Finding> {
     let of_set = |set| quorum_finding(facts, set).or_else(|| too_few_voters(set));
     let sets = facts.sets.iter().filter_map(of_set);
-    let nodes = facts.nodes.iter().filter_map(unreachable);
+    let nodes = facts
+        .nodes
+        .iter()
+        .filter_map(|member| unreachable(facts, member));
     sets.chain(nodes).chain(release(facts)).collect()
 }
 
@@ -77,18 +80,21 @@ pub fn set_title(set: SetId) -> String {
     }
 }
 
-fn unreachable(member: &ClusterMember) -> Option<Finding> {
+fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> {
     let MemberFacts::Unreachable(duration) = &member.response else {
         return None;
     };
     let duration = duration.map_or_else(String::new, |duration| {
         format!(" for {}", format_duration(duration))
     });
-    let next = format!(
-        "Check that the node is running and that its cluster port is reachable, and read its log. If it will not return: \
-         rabbitmqctl forget_cluster_node {}",
-        member.name
-    );
+    let next = match facts.excluded.contains(&member.id) {
+        true => "A recovery has declared it lost, so do not start it. The cluster removes it once all its sets have a leader".to_owned(),
+        false => format!(
+            "Check that the node is running and that its cluster port is reachable, and read its log. If it will not return: \
+             rabbitmqctl forget_cluster_node {}",
+            member.name
+        ),
+    };
     let what = format!("it has been unreachable{duration}");
     Some(Finding::new(Severity::Warning, FindingKind::Node, &member.name, what).next(next))
 }
@@ -172,9 +178,17 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
     let unreachable: Vec<&str> = unreachable.map(|node| node.name.as_str()).collect();
     let what =
         format!("no quorum, only {reachable_members} of {all} members are reachable: {impact}");
+    let is_lost_topology = |other: &SetFacts| {
+        other.id == SetId::TOPOLOGY && other.id != set.id && !facts.has_leader(other)
+    };
+    let order = if facts.sets.iter().any(is_lost_topology) {
+        " (after the topology's recovery)"
+    } else {
+        ""
+    };
     let (missing, recover) = (
         all / 2 + 1 - reachable_members,
-        format!("leveret cluster recover {}", set.id),
+        format!("leveret cluster recover {}{order}", set.id),
     );
     let has_lost_members = set.members.iter().any(|node| facts.excluded.contains(node));
     let next = match has_lost_members && unreachable.len() < missing {
