@@ -40,11 +40,15 @@ fn change(site: &Site, method: &str, path: &str, body: &Value) {
     });
 }
 
-/// Separates the first two nodes from the others, and waits until the first one serves without the lease.
-fn partition(cluster: &mut TestCluster) {
+fn cut_first_two(cluster: &mut TestCluster) {
     for other in 2..5 {
         (0..2).for_each(|node| cluster.net().cut(node, other));
     }
+}
+
+/// Separates the first two nodes from the others, and waits until the first one serves without the lease.
+fn partition(cluster: &mut TestCluster) {
+    cut_first_two(cluster);
     // This is answered when the leases of the smaller side have ended.
     change(&site(cluster, 4), "PUT", "vhosts/during", &json!({}));
 }
@@ -162,6 +166,18 @@ async fn the_smaller_side_routes_dead_letters_and_nacks_what_no_queue_has_stored
         () = with_timeout(until_nacked) => {}
     }
     with_timeout(client.publish("amq.fanout", "", &["has another queue".to_owned()])).await;
+    let late = channel.basic_consume(
+        temporary.as_str().into(),
+        "".into(),
+        Default::default(),
+        FieldTable::default(),
+    );
+    assert!(
+        tokio::time::timeout(Duration::from_secs(2), late)
+            .await
+            .is_err(),
+        "a 404 needs the lease"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -248,8 +264,65 @@ async fn a_login_with_an_outdated_password_ends_when_the_node_catches_up() {
         channel.queue_delete(queue.as_str().into(), Default::default()),
     );
     assert!(deletion.await.is_err());
+    let declarer = connect(&url).await;
+    let declaration = channel_with_queue(&declarer, "forbidden", FieldTable::default());
+    assert!(
+        tokio::time::timeout(Duration::from_secs(2), declaration)
+            .await
+            .is_err()
+    );
     cluster.net().heal();
     eventually(TIMEOUT, || (!outdated.status().connected()).then_some(()));
     let channel = with_timeout(channel_with_queue(&valid, "other", FieldTable::default())).await;
     assert_eq!(next_body(&channel, &queue).await, queue.as_bytes());
+    assert!(
+        site(&cluster, 0)
+            .list("queues")
+            .iter()
+            .all(|queue| queue["name"] != "forbidden")
+    );
+    // The valid login is verified now, so it outlasts a new password like any other.
+    majority.request(
+        "PUT",
+        "users/guest",
+        r#"{"password": "guest", "tags": "administrator"}"#,
+    );
+    with_timeout(channel_with_queue(&valid, "later", FieldTable::default())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_abandoned_deletion_does_not_take_the_messages_confirmed_after_a_failover() {
+    let Some((mut cluster, queue)) = start_with_links(10).await else {
+        return;
+    };
+    let (owner, majority) = (site(&cluster, 0).open("other").await, site(&cluster, 4));
+    let options = lapin::options::QueueDeclareOptions::exclusive();
+    owner
+        .channel
+        .queue_declare("owned".into(), options, FieldTable::default())
+        .await
+        .unwrap();
+    cut_first_two(&mut cluster);
+    // Unless the host is very busy, the node still has its lease, and the queue's broker set deletes the queue.
+    assert_eq!(
+        site(&cluster, 0)
+            .request("DELETE", &format!("queues/%2F/{queue}"), "")
+            .0,
+        503
+    );
+    // The node's requests can no longer take effect once it has been declared failed.
+    eventually(TIMEOUT, || {
+        (majority.request("GET", "queues/%2F/owned", "").0 == 404).then_some(())
+    });
+    let client = majority.open("new").await;
+    publish_until_confirmed(&client.channel, &queue, b"after the failover").await;
+
+    cluster.net().heal();
+    while next_body(&client.channel, &queue).await != b"after the failover" {}
+    // This fails if the queue is deleted.
+    eventually(TIMEOUT, || {
+        api(&cluster, 4, &format!("/api/queues/%2F/{queue}"))["partitions"][1]
+            .is_null()
+            .then_some(())
+    });
 }

@@ -142,12 +142,29 @@ async fn a_node_without_a_replica_continues_with_a_survivor_that_has_lagged() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
-    let mut cluster = start(5, &[("leveret.cluster.failover_after", "3600")]);
+    let mut cluster = start(
+        5,
+        &[
+            ("consumer_disconnected_timeout", "15000"),
+            ("leveret.cluster.failover_after", "3600"),
+        ],
+    );
     let queue = queue_on(&cluster, &fill(&cluster.url(4), "q", 5).await, [0, 1, 2]);
+    let moved = queue_on(
+        &cluster,
+        &fill(&cluster.url(4), "moved", 5).await,
+        [0, 1, 2],
+    );
     let connection = connect(&cluster.url(4)).await;
     let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
     await_equal_replicas(&cluster);
     lose(&mut cluster, &[2]);
+    assert_eq!(get_body(&channel, &moved).await.unwrap(), moved.as_bytes());
+    eventually(TIMEOUT, || {
+        drop(cluster.run_cluster_command(4, &["move", &moved, "3"]));
+        let partitions = api(&cluster, 4, &format!("/api/queues/%2F/{moved}"))["partitions"].take();
+        (partitions[0]["set"] == 3 && partitions[1].is_null()).then_some(())
+    });
     for _ in 0..200 {
         publish_until_confirmed(&channel, &queue, b"not on the survivor").await;
     }
@@ -159,6 +176,11 @@ async fn a_node_without_a_replica_continues_with_a_survivor_that_has_lagged() {
     publish_until_confirmed(&channel, &queue, b"recovered").await;
     assert_eq!(get_body(&channel, &queue).await.unwrap(), queue.as_bytes());
     assert_eq!(get_body(&channel, &queue).await.unwrap(), b"recovered");
+    // The survivor has missed the delivery and the move.
+    assert_eq!(
+        compat_tests::eventually_async(TIMEOUT, || get_body(&channel, &moved)).await,
+        moved.as_bytes()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -200,4 +222,29 @@ async fn a_node_that_was_down_during_a_recovery_excludes_the_lost_nodes_too() {
         eventually(TIMEOUT, || list(5)),
         eventually(TIMEOUT, || list(3))
     );
+}
+
+#[test]
+fn the_topology_is_not_recovered_without_a_running_node_that_joined_later() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = TestCluster::on(
+        compat_tests::cluster::Net::loopback(4),
+        &ClusterSpec::default(),
+    );
+    cluster.start_all();
+    lose(&mut cluster, &[2]);
+    let newer = cluster.add_node(&ClusterSpec::default());
+    cluster.spawn(newer);
+    cluster.wait_ready(newer);
+    lose(&mut cluster, &[0, 1]);
+    cluster.spawn(2);
+    let advice = format!("run the command on {}", cluster.name(newer));
+    eventually(TIMEOUT, || {
+        cluster
+            .run_cluster_command(2, &["recover", "0"])
+            .err()
+            .filter(|error| error.contains(&advice))
+    });
 }

@@ -38,11 +38,9 @@ impl QueueApi {
         denies_existence: fn(&E) -> bool,
     ) -> impl Future<Output = Result<Result<T, E>, RequestTimeout>> + Send {
         let lease = self.node.lease_status();
-        let result = OptionFuture::from(
-            lease
-                .allows_service()
-                .then(|| self.run_action(action, handler)),
-        );
+        let may_start =
+            lease == LeaseStatus::Held || (lease.allows_service() && !changes_definitions(action));
+        let result = OptionFuture::from(may_start.then(|| self.run_action(action, handler)));
         result.map(move |result| {
             let is_doubtful = |result: &Result<T, E>| {
                 lease != LeaseStatus::Held && result.as_ref().is_err_and(denies_existence)
@@ -86,6 +84,14 @@ impl QueueApi {
 fn is_message_action(action: &str) -> bool {
     let action = action.trim_end_matches("Batch");
     action == "Publish" || action.ends_with("Message") || action.ends_with("MessageVisibility")
+}
+
+/// Whether an action may change the topology. With an outdated access key, it would take effect when the quorum returns.
+fn changes_definitions(action: &str) -> bool {
+    let is_read = action.starts_with("Get") || action.starts_with("List");
+    !(is_read
+        || is_message_action(action)
+        || matches!(action, "PurgeQueue" | "ClearQueue" | "RewindQueue"))
 }
 
 /// Dispatches a request to the SQS, SNS or CMQ handler.

@@ -102,17 +102,15 @@ impl SessionOwner {
 
     async fn submit(&self, command: MqttCommand) -> Result<(), BrokerError> {
         let command = TopologyCommand::Mqtt(command);
-        let result = tokio::time::timeout(
-            CHANGE_TIMEOUT,
-            self.broker().change_session_state(&self.user, &command),
-        )
-        .await;
-        result.unwrap_or_else(|_| {
-            Err(BrokerError::new(
-                ErrorCode::InternalError,
-                "the cluster has no quorum for MQTT sessions",
-            ))
-        })
+        with_change_timeout(self.broker().change_session_state(&self.user, &command)).await
+    }
+
+    /// Checks the permissions for a command that follows.
+    async fn authorize(
+        &self,
+        check: impl Fn(&Topology) -> Result<(), BrokerError>,
+    ) -> Result<(), BrokerError> {
+        with_change_timeout(self.broker().authorized_change(&self.user, check)).await
     }
 
     fn check_queue(
@@ -142,7 +140,7 @@ impl SessionOwner {
                 [routing_key],
             )
         };
-        self.broker().authorized(&self.user, check).await
+        self.authorize(check).await
     }
 
     /// Waits for a condition whose changes are not signalled, for at most `limit`.
@@ -209,11 +207,14 @@ impl SessionOwner {
                 .filter(|name| topology.queue(vhost, name).is_some());
             existing.try_for_each(|name| self.check_queue(topology, name, permission))
         };
-        broker.authorized(&self.user, check).await?;
+        self.authorize(check).await?;
         // Another node may publish the will, so the permission is checked now.
         if let Some(routing_key) = will.as_ref().map(|will| will.routing_key.as_bytes())
             && let Err(error) = self.check_publish(routing_key).await
         {
+            if error.code == ErrorCode::InternalError {
+                return Err(error);
+            }
             tracing::warn!(
                 client_id,
                 "the will of an MQTT client is discarded: {}",
@@ -312,10 +313,7 @@ impl SessionOwner {
 
     async fn share(&self, queue: String, subscription: Option<Bytes>) -> Result<(), BrokerError> {
         if subscription.is_some() {
-            self.broker()
-                .authorized(&self.user, |topology| {
-                    self.check_queue(topology, &queue, Permission::Configure)
-                })
+            self.authorize(|topology| self.check_queue(topology, &queue, Permission::Configure))
                 .await?;
         }
         self.submit(self.command(MqttSessionChange::Share {
@@ -414,4 +412,18 @@ pub(crate) fn give_up_session(
             }
         })
     })
+}
+
+async fn with_change_timeout(
+    step: impl Future<Output = Result<(), BrokerError>>,
+) -> Result<(), BrokerError> {
+    let no_quorum = |_| {
+        BrokerError::new(
+            ErrorCode::InternalError,
+            "the cluster has no quorum for MQTT sessions",
+        )
+    };
+    tokio::time::timeout(CHANGE_TIMEOUT, step)
+        .await
+        .map_err(no_quorum)?
 }

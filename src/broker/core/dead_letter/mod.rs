@@ -257,9 +257,12 @@ impl Worker {
     }
 
     fn queue_gone(&self, set: SetId, queue: QueueId) {
-        // An interrupted move may have left a partition behind. Its expiry says nothing about the queue.
+        // An interrupted move or a recovery may have left a partition behind. Its expiry says nothing about the queue.
         let record = self.node.record_of(queue);
-        if record.is_some_and(|record| !record.has_part_in(set)) {
+        if record.is_some_and(|record| {
+            !record.has_part_in(set)
+                || (self.node.level() >= ClusterLevel::SEVENTH && record.home != set)
+        }) {
             return;
         }
         // This needs the topology's quorum, which the dead letters do not wait for.
@@ -351,6 +354,12 @@ impl Worker {
                     return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
                 }
                 flight.remaining = self.publish(key, &ready, flight.retains);
+                let mut targets = ready.sets.iter().flat_map(|(_, queues)| queues);
+                if flight.remaining > 0
+                    && !targets.any(|queue| self.retained.was_accepted_by(key, *queue))
+                {
+                    flight.result = PublishResult::Dropped;
+                }
             }
         }
         if flight.remaining == 0 {
@@ -388,7 +397,7 @@ impl Worker {
         let retains = || self.keeps_refused(key, flight.retains);
         match flight.result {
             PublishResult::Stored => {}
-            PublishResult::Refused | PublishResult::Misrouted
+            PublishResult::Refused | PublishResult::Misrouted | PublishResult::Dropped
                 if self.node.record_of(queue).is_some_and(is_delayed) =>
             {
                 return self.set_aside(key);
@@ -398,7 +407,7 @@ impl Worker {
             PublishResult::Unknown if !retains() => {
                 return self.ready.push_back((set, flight.letter));
             }
-            PublishResult::Misrouted => {
+            PublishResult::Misrouted | PublishResult::Dropped => {
                 // The topology usually shows the target's creation, move or deletion at once.
                 let delay = MISROUTED_RETRY_AFTER * (1 << self.retained.failures(key).min(8));
                 return self

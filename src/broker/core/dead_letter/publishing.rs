@@ -143,7 +143,7 @@ impl Worker {
         let is_finished = flight.remaining == 0;
         let is_settled = match result {
             PublishResult::Stored => true,
-            PublishResult::Unknown => false,
+            PublishResult::Unknown | PublishResult::Dropped => false,
             // No check shows which queue was missed.
             PublishResult::Misrouted if to.len() == count => false,
             // Each queue that is left has stored it or refused it.

@@ -11,6 +11,7 @@ use ::leveret_trace as trace;
 use leveret_amqp::FieldTable;
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId};
 use leveret_client::{self as client, ChannelAnswer};
+use leveret_cluster::LeaseStatus;
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{
     DeclareQueue, Permission, QueueKind, QueueRecord, Resource, Topology, TopologyCommand,
@@ -224,7 +225,7 @@ impl Caller {
         } else {
             request.queue
         };
-        self.authorized(|topology| {
+        self.authorized_change(|topology| {
             let resource = Resource::Queue(&name);
             topology.access(&self.user).check_permission(
                 &self.vhost,
@@ -312,7 +313,10 @@ impl Caller {
             touch: true,
         };
         let replies = self.request_parts(record, |_| &inspect).await?;
-        if replies.contains(&(record.home, Reply::NoQueue)) {
+        let is_missing_in = |set| replies.contains(&(set, Reply::NoQueue));
+        if is_missing_in(record.home)
+            && (is_missing_in(record.set()) || self.node.cluster.ends_with_home(record))
+        {
             // The queue may have moved or been deleted. Otherwise its declaration was interrupted, so complete the second step here.
             self.node.cluster.sync_topology().await?;
             match self.node.record_of(record.id) {
@@ -402,6 +406,12 @@ impl Caller {
                 );
                 Ok(ChannelAnswer::Count(saturating_count(messages)))
             }
+            // The other side of a network partition may have the queue.
+            None if self.node.lease_status() != LeaseStatus::Held => {
+                self.node.await_lease().await?;
+                let current = self.await_queue(&record.name, Permission::Read).await?;
+                Box::pin(self.send_purge(&current, purge)).await
+            }
             None => Err(no_queue(&record.name, &self.vhost)),
         }
     }
@@ -414,7 +424,7 @@ impl Caller {
         if_empty: bool,
         has_left: impl Future<Output = ()>,
     ) -> Result<ChannelAnswer, BrokerError> {
-        self.node.await_lease_for_change().await?;
+        self.node.await_lease().await?;
         if if_unused || if_empty {
             // A broker set that the queue has left would report it as empty and unused.
             self.node.cluster.sync_topology().await?;

@@ -32,7 +32,7 @@ impl Caller {
             .await?;
             return Ok(ChannelAnswer::Done);
         }
-        self.authorized(|t| {
+        self.authorized_change(|t| {
             let (name, limit) = (&request.exchange, self.node.options.objects.exchanges);
             t.access(&self.user)
                 .check_declare_exchange(&self.vhost, &request.kind, name)?;
@@ -85,8 +85,7 @@ impl Caller {
         name: String,
         if_unused: bool,
     ) -> Result<ChannelAnswer, BrokerError> {
-        self.node.await_lease_for_change().await?;
-        self.authorized(|t| {
+        self.authorized_change(|t| {
             t.access(&self.user)
                 .check_delete_exchange(&self.vhost, &name)
         })

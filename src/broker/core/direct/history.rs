@@ -132,8 +132,7 @@ impl Caller {
             arguments: request.arguments,
             session: self.session,
         };
-        self.node.await_lease_for_change().await?;
-        self.authorized(|t| t.access(&self.user).check_bind(&command))
+        self.authorized_change(|t| t.access(&self.user).check_bind(&command))
             .await?;
         self.change_binding(command, bind).await?;
         Ok(ChannelAnswer::Done)

@@ -108,7 +108,9 @@ impl PendingPublishes {
                     let failure = match outcome.result {
                         PublishResult::Stored => return,
                         PublishResult::Refused => PublishFailure::Nack,
-                        PublishResult::Misrouted => PublishFailure::Timeout(MISROUTED.to_owned()),
+                        PublishResult::Misrouted | PublishResult::Dropped => {
+                            PublishFailure::Timeout(MISROUTED.to_owned())
+                        }
                         PublishResult::Unknown => {
                             PublishFailure::Timeout(OUTCOME_UNKNOWN.to_owned())
                         }

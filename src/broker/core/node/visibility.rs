@@ -34,9 +34,8 @@ impl Broker {
         }
     }
 
-    /// Waits for the lease before the permission check of a change. An outdated permission would otherwise take effect when the quorum
-    /// returns.
-    pub(crate) async fn await_lease_for_change(&self) -> Result<(), BrokerError> {
+    /// Waits until this node holds the lease, unless it stops first.
+    pub(crate) async fn await_lease(&self) -> Result<(), BrokerError> {
         while self.lease_status() != LeaseStatus::Held {
             if self.supervisor.is_stopping() {
                 return Err(self.no_lease_error());

@@ -14,6 +14,8 @@ use leveret_queue::set::Refusal;
 /// The result of a publish. For one that went to several broker sets, the greatest value counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PublishResult {
+    /// All its queues have been deleted.
+    Dropped,
     Stored,
     /// A queue has refused it.
     Refused,
@@ -22,9 +24,6 @@ pub(crate) enum PublishResult {
     /// The reply was lost, or the broker set lost its quorum. The message may have been stored.
     Unknown,
 }
-
-/// One broker set's result of a publish, or `None` if the set has deleted all of its queues.
-type SetResult = Option<PublishResult>;
 
 /// The result of consecutive publishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +55,7 @@ struct PendingInSet {
     set: SetId,
     items: VecDeque<PendingRun>,
     /// The publishes that were not stored, by sequence number, until their batch is reported as applied.
-    failed: BTreeMap<u64, SetResult>,
+    failed: BTreeMap<u64, PublishResult>,
 }
 
 /// The unconfirmed publishes of one connection.
@@ -65,18 +64,18 @@ pub(crate) struct PendingConfirms {
     sets: Vec<PendingInSet>,
     /// For each publish to several sets: the number of outstanding results, and the result so far.
     shared: SharedResults,
-    /// Whether the next publishes count as misrouted if all their queues have been deleted. Otherwise they are dropped and confirmed.
+    /// Whether the next publishes can have the result [`PublishResult::Dropped`]. Otherwise that counts as stored.
     pub needs_queue: bool,
 }
 
-type SharedResults = HashMap<(ChannelId, u64), (usize, SetResult)>;
+type SharedResults = HashMap<(ChannelId, u64), (usize, PublishResult)>;
 
 /// Counts one result of a publish to several sets. If it was the last, returns the result of the whole publish.
 fn add_shared_result(
     shared: &mut SharedResults,
     publish: (ChannelId, u64),
-    result: SetResult,
-) -> Option<SetResult> {
+    result: PublishResult,
+) -> Option<PublishResult> {
     let (remaining, worst) = shared.get_mut(&publish)?;
     *remaining -= 1;
     *worst = result.max(*worst);
@@ -116,7 +115,8 @@ impl PendingConfirms {
 
     /// Records that a publish needs results from `sets` sets.
     pub fn expect_sets(&mut self, channel: ChannelId, number: u64, sets: usize) {
-        self.shared.insert((channel, number), (sets, None));
+        self.shared
+            .insert((channel, number), (sets, PublishResult::Dropped));
     }
 
     /// Records a publish that waits for `pushed` to be applied in `set`.
@@ -173,9 +173,9 @@ impl PendingConfirms {
     /// Marks the publish at `seq` as rejected. [`Self::applied`] reports its outcome.
     fn refused(&mut self, set: SetId, seq: u64, why: Refusal) {
         let result = match why {
-            Refusal::ByQueue => Some(PublishResult::Refused),
-            Refusal::Misrouted => Some(PublishResult::Misrouted),
-            Refusal::Deleted => None,
+            Refusal::ByQueue => PublishResult::Refused,
+            Refusal::Misrouted => PublishResult::Misrouted,
+            Refusal::Deleted => PublishResult::Dropped,
         };
         if let Some(waiting) = self.pending_in(set) {
             // A publish to several queues of the set may be refused for both reasons.
@@ -195,7 +195,7 @@ impl PendingConfirms {
         };
         let lost = items.iter().take_while(|item| item.last_seq <= seq);
         let lost = lost.flat_map(|item| item.first_seq..=item.last_seq);
-        failed.extend(lost.map(|seq| (seq, Some(PublishResult::Unknown))));
+        failed.extend(lost.map(|seq| (seq, PublishResult::Unknown)));
     }
 
     /// Reports, in order, the outcomes that are decided now that the pipe to `set` is applied up to `seq`.
@@ -221,7 +221,7 @@ impl PendingConfirms {
             }
             for (offset, at) in (item.first_seq..=item.last_seq).enumerate() {
                 let number = item.first_number + offset as u64;
-                let mut result = failed.remove(&at).unwrap_or(Some(PublishResult::Stored));
+                let mut result = failed.remove(&at).unwrap_or(PublishResult::Stored);
                 if item.shared {
                     let Some(of_all) =
                         add_shared_result(&mut self.shared, (channel, number), result)
@@ -230,11 +230,9 @@ impl PendingConfirms {
                     };
                     result = of_all;
                 }
-                let result = match result {
-                    Some(result) => result,
-                    None if item.needs_queue => PublishResult::Misrouted,
-                    None => PublishResult::Stored,
-                };
+                if !item.needs_queue {
+                    result = result.max(PublishResult::Stored);
+                }
                 on_outcome(ConfirmOutcome {
                     channel,
                     numbers: number..=number,
@@ -260,8 +258,9 @@ impl PendingConfirms {
         let items = self
             .pending_in(set)
             .map(|waiting| std::mem::take(&mut waiting.items));
-        let mut failed = Vec::new();
+        let (mut failed, next_needs_queue) = (Vec::new(), self.needs_queue);
         for item in items.unwrap_or_default() {
+            self.needs_queue = item.needs_queue;
             let Some(channel) = item.channel else {
                 continue;
             };
@@ -313,6 +312,7 @@ impl PendingConfirms {
                 }
             }
         }
+        self.needs_queue = next_needs_queue;
         // The connection may have published to the new sets since the publishes were appended there.
         for waiting in &mut self.sets {
             waiting

@@ -16,7 +16,7 @@ mod error;
 mod failover;
 mod place;
 mod release;
-mod retire;
+pub(super) mod retire;
 mod rules;
 mod switch;
 

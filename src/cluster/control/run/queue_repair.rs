@@ -12,12 +12,13 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::timeout;
 
+use crate::run::moves::retire::has_messages;
 use crate::run::sets::Cluster;
-use leveret_base::{HashMap, QueueId, SetId};
+use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::set_handle::SetHandle;
-use leveret_topology::{Topology, TopologyCommand};
+use leveret_topology::{MembersCommand, Part, PartState, Topology, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -31,6 +32,8 @@ pub(super) enum QueueRepair {
     Open,
     /// The active partition is held, and no older partition is left.
     Release,
+    /// The set has messages of a queue whose record does not name it, because a recovery has undone one side of a move.
+    Attach,
 }
 
 type Repairs = BTreeSet<(QueueId, QueueRepair)>;
@@ -50,6 +53,12 @@ fn differences(topology: &Topology, set: SetId, queues: &Queues) -> Repairs {
         .filter(|id| topology.queue_by_id(**id).is_none());
     let mut repairs: Repairs = deleted.map(|id| (*id, QueueRepair::Delete)).collect();
     for record in topology.queues() {
+        if topology.level() >= ClusterLevel::SEVENTH
+            && !record.has_part_in(set)
+            && queues.contains_key(&record.id)
+        {
+            repairs.insert((record.id, QueueRepair::Attach));
+        }
         if !record.active_sets().any(|active| active == set) {
             continue;
         }
@@ -106,8 +115,12 @@ pub(super) async fn repair(
     epoch: u64,
 ) -> Result<(), SetUnavailable> {
     let requests = repairs.into_iter().map(|(queue, repair)| {
-        let pending = handle.send_request(&repair_command(cluster, set, queue, repair, epoch));
+        let command = repair_command(cluster, set, queue, repair, epoch);
+        let pending = command.map(|command| handle.send_request(&command));
         async move {
+            let Some(pending) = pending else {
+                return attach(cluster, set, queue).await;
+            };
             if pending.reply().await? == Reply::NoQueue && repair == QueueRepair::Create {
                 remove_record(cluster, set, queue).await;
             }
@@ -115,6 +128,33 @@ pub(super) async fn repair(
         }
     });
     try_join_all(requests).await.map(drop)
+}
+
+/// Makes a set's messages of a queue its oldest draining partition.
+async fn attach(cluster: &Cluster, set: SetId, queue: QueueId) -> Result<(), SetUnavailable> {
+    let parts = cluster.topology().read(|topology| {
+        let record = topology.queue_by_id(queue)?;
+        (!record.has_part_in(set)).then(|| record.parts.clone())
+    });
+    if let Some(expected) = parts {
+        let parts = [
+            &[Part {
+                set,
+                state: PartState::Draining,
+            }],
+            &expected[..],
+        ]
+        .concat();
+        let replace = MembersCommand::ReplaceParts {
+            queue,
+            expected,
+            parts,
+        };
+        cluster
+            .submit_topology_command(&TopologyCommand::Members(replace))
+            .await?;
+    }
+    Ok(())
 }
 
 /// Completes the deletion of a queue that `set` has deleted, if that is its home.
@@ -135,18 +175,28 @@ pub(super) async fn remove_record(cluster: &Cluster, set: SetId, id: QueueId) {
 
 /// Returns the repairs that `set` needs, and the epoch for them. `queues` must have been read before the topology.
 pub(super) fn find_repairs(cluster: &Cluster, set: SetId, queues: &Queues) -> (Repairs, u64) {
-    cluster
+    let (mut repairs, epoch) = cluster
         .topology()
-        .read_with_epoch(|topology| differences(topology, set, queues))
+        .read_with_epoch(|topology| differences(topology, set, queues));
+    // A move or a failover creates an empty partition before it changes the record.
+    let is_filled = |queue| {
+        cluster
+            .set(set)
+            .and_then(|handle| has_messages(handle, queue))
+            == Some(true)
+    };
+    repairs.retain(|(queue, repair)| *repair != QueueRepair::Attach || is_filled(*queue));
+    (repairs, epoch)
 }
 
+/// Returns `None` for a repair that changes the topology.
 fn repair_command(
     cluster: &Cluster,
     set: SetId,
     queue: QueueId,
     repair: QueueRepair,
     epoch: u64,
-) -> Command {
+) -> Option<Command> {
     let record = cluster
         .topology()
         .read(|topology| topology.queue_by_id(queue).cloned());
@@ -155,10 +205,11 @@ fn repair_command(
         epoch,
         change,
     };
-    match (repair, &record) {
+    Some(match (repair, &record) {
+        (QueueRepair::Attach, _) => return None,
         (QueueRepair::Create, Some(record)) => cluster.creation_of(record, set),
         (QueueRepair::Open, _) => change(PartChange::Open),
         (QueueRepair::Release, _) => change(PartChange::Release { active: None }),
         (QueueRepair::Delete | QueueRepair::Create, _) => Command::delete(queue),
-    }
+    })
 }

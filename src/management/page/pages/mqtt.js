@@ -33,7 +33,7 @@ const SESSION = {
 /** @type {Kind} */
 const RETAINED = {
   noun: 'retained message',
-  effect: 'New subscribers no longer receive a deleted message. Current subscribers are not told.',
+  effect: 'New subscribers no longer receive a deleted message. Current subscribers are not notified.',
   address: (row) => path`leveret/mqtt/retained/${row.vhost}/${row.name}`,
 };
 
@@ -116,7 +116,7 @@ function session(page) {
   const address = SESSION.address(page.params);
   const actions = deletion(page, {
     noun: 'subscription',
-    effect: 'The client is not told. It still receives the messages that are already queued.',
+    effect: 'The client is not notified. It still receives the messages that are already queued.',
     address: (row) => address + path`/subscriptions/${row.filter}`,
   });
   const subscriptions = table(page, {

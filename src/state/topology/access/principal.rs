@@ -3,6 +3,7 @@
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use leveret_base::Millis;
@@ -95,11 +96,12 @@ struct PrincipalData {
 }
 
 /// The password and tags that a user had in a copy of the topology that may have been outdated. A login from that copy is valid only
-/// while they stay the same.
+/// if a current copy has the same ones.
 pub struct UnverifiedLogin {
     user: String,
     password_hash: String,
     tags: Vec<String>,
+    is_verified: AtomicBool,
 }
 
 impl UnverifiedLogin {
@@ -110,14 +112,24 @@ impl UnverifiedLogin {
             user: user.name.clone(),
             password_hash: user.password_hash.clone(),
             tags: user.tags.clone(),
+            is_verified: AtomicBool::new(false),
         })
+    }
+
+    /// Compares the login with a current copy of the topology. If it is valid there, later changes no longer affect it.
+    pub fn verify(&self, current: &Topology) {
+        self.is_verified
+            .fetch_or(!self.is_outdated(current), Ordering::Relaxed);
     }
 
     /// Returns whether the user has been deleted, or has another password or other tags.
     #[must_use]
     pub fn is_outdated(&self, topology: &Topology) -> bool {
         let user = topology.user_table().user(&self.user);
-        user.is_none_or(|user| user.password_hash != self.password_hash || user.tags != self.tags)
+        !self.is_verified.load(Ordering::Relaxed)
+            && user.is_none_or(|user| {
+                user.password_hash != self.password_hash || user.tags != self.tags
+            })
     }
 }
 

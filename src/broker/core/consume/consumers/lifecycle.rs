@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, QueueId, SetId};
 use leveret_client::{ChannelAnswer, ConsumeRequest};
+use leveret_cluster::LeaseStatus;
 use leveret_cluster::{Event, PendingReply};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{Part, PartState, Permission};
@@ -71,6 +72,13 @@ impl Consumers {
                         .is_none_or(|now| now.home != set)
                 });
                 drop(tokio::time::timeout(TOPOLOGY_UPDATE_TIMEOUT, has_changed).await);
+                return Posted::Consumer(consumer, ConsumerResult::HomeGone(channel));
+            }
+            // The other side of a network partition may have the queue.
+            if reply == Ok(Reply::NoQueue)
+                && node.lease_status() != LeaseStatus::Held
+                && node.await_lease().await.is_ok()
+            {
                 return Posted::Consumer(consumer, ConsumerResult::HomeGone(channel));
             }
             let answer = match reply {

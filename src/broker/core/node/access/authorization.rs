@@ -38,6 +38,20 @@ impl Broker {
         }
     }
 
+    /// Like [`Self::authorized`], before a change of the topology. This always waits for the lease, because an outdated permission would
+    /// otherwise take effect when the quorum returns.
+    ///
+    /// # Errors
+    /// As for [`Self::authorized`].
+    pub async fn authorized_change<T>(
+        &self,
+        user: &Principal,
+        check: impl Fn(&Topology) -> Result<T, BrokerError>,
+    ) -> Result<T, BrokerError> {
+        self.await_lease().await?;
+        self.authorized(user, check).await
+    }
+
     /// Waits until the user's backend has decided about a vhost. Call it before [`crate::ClientHandle::open`].
     pub async fn await_vhost_decision(&self, user: &Principal, vhost: &str) {
         self.await_decisions(user, vhost, &[]).await;
@@ -67,6 +81,14 @@ impl Broker {
 }
 
 impl Caller {
+    /// See [`Broker::authorized_change`].
+    pub(crate) async fn authorized_change<T>(
+        &self,
+        check: impl Fn(&Topology) -> Result<T, BrokerError>,
+    ) -> Result<T, BrokerError> {
+        self.node.authorized_change(&self.user, check).await
+    }
+
     /// See [`Broker::authorized`].
     pub(crate) async fn authorized<T>(
         &self,

@@ -233,6 +233,8 @@ pub struct Clients {
     table: Mutex<Table>,
     /// The number of connections, including those that have not opened a vhost yet.
     accepted: AtomicU32,
+    /// Notified when a connection opens whose login needs to be verified.
+    unverified_opened: tokio::sync::Notify,
     /// The beginnings of the names of protocols whose plugins have been disabled.
     pub(crate) disabled_protocols: Mutex<Vec<&'static str>>,
 }
@@ -309,6 +311,9 @@ impl Broker {
             });
             // This runs under the topology's lock, so a later deletion of the user or vhost finds the connection in the table.
             self.clients.add(&client, user, topology)?;
+            if client.unverified_login.is_some() {
+                self.clients.unverified_opened.notify_one();
+            }
             Ok(client)
         })
     }
@@ -461,6 +466,35 @@ impl Clients {
 
 /// Closes the connections of deleted users and vhosts, and those with an outdated login, until the node stops.
 pub async fn watch_access(node: Arc<Broker>) {
+    tokio::select! {
+        biased;
+        () = close_revoked(&node) => {}
+        () = verify_logins(&node) => {}
+    }
+}
+
+/// Verifies the logins from a time without the topology's lease, as soon as this node has one again.
+async fn verify_logins(node: &Broker) {
+    loop {
+        node.clients.unverified_opened.notified().await;
+        if node.await_lease().await.is_err() {
+            return;
+        }
+        for login in node
+            .clients
+            .all()
+            .iter()
+            .filter_map(|client| client.unverified_login.as_ref())
+        {
+            node.topology().read(|topology| match node.lease_status() {
+                leveret_cluster::LeaseStatus::Held => login.verify(topology),
+                _ => node.clients.unverified_opened.notify_one(),
+            });
+        }
+    }
+}
+
+async fn close_revoked(node: &Broker) {
     let topology = node.cluster.topology();
     let mut changed = topology.changes();
     let mut seen = topology.access_version();

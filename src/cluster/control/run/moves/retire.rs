@@ -40,7 +40,7 @@ fn drains_in(record: &QueueRecord, set: SetId) -> bool {
 }
 
 /// Returns whether a partition has messages, or `None` if this node has no replica of its broker set.
-fn has_messages(handle: &SetHandle, queue: QueueId) -> Option<bool> {
+pub(in crate::run) fn has_messages(handle: &SetHandle, queue: QueueId) -> Option<bool> {
     handle.with(|replica| {
         let stats = replica.machine().queue_stats(queue);
         stats.is_some_and(|stats| {
@@ -146,15 +146,7 @@ impl Mover {
         if !matches!(retired, Reply::Count(_) | Reply::NoQueue) {
             return Ok(());
         }
-        if retired == Reply::NoQueue
-            && set == record.home
-            && self.cluster.topology().read(|topology| topology.level()) >= ClusterLevel::SEVENTH
-            && self
-                .command_set(set, &self.cluster.creation_of(record, set))
-                .await?
-                == Reply::NoQueue
-        {
-            // No other partition may take the place of a home that has deleted the queue.
+        if retired == Reply::NoQueue && set == record.home && self.has_ended(record).await? {
             remove_record(&self.cluster, set, id).await;
             return Err(MoveError::Deleted);
         }
@@ -169,6 +161,24 @@ impl Mover {
         self.replace_parts(record, parts).await?;
         tracing::info!(queue = %record.title(), %set, "removed the drained partition of a queue from its old broker set");
         Ok(())
+    }
+
+    /// Returns whether a queue that is missing in its draining home has been deleted.
+    async fn has_ended(&self, record: &QueueRecord) -> Result<bool, MoveError> {
+        let (cluster, home) = (&self.cluster, record.home);
+        let inspect = Command::Inspect {
+            queue: record.id,
+            touch: false,
+        };
+        Ok(
+            cluster.topology().read(|topology| topology.level()) >= ClusterLevel::SEVENTH
+                && self
+                    .command_set(home, &cluster.creation_of(record, home))
+                    .await?
+                    == Reply::NoQueue
+                && (cluster.ends_with_home(record)
+                    || self.command_set(record.set(), &inspect).await? == Reply::NoQueue),
+        )
     }
 
     /// Returns whether the partition that would become the queue's home has all its consumers. This counts as a use of that partition, so

@@ -14,6 +14,7 @@ use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, NodeFailure};
+use leveret_topology::QueueRecord;
 
 /// The interval at which a waiting deletion checks whether the members of its set have died.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -99,6 +100,14 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns whether a queue ends when its home has deleted it. Otherwise it continues if its active partition exists: it has then failed
+    /// over after an unfinished deletion, and has confirmed messages since.
+    #[must_use]
+    pub fn ends_with_home(&self, record: &QueueRecord) -> bool {
+        record.active_sets().any(|set| set == record.home)
+            || self.config_of(record).deletes_itself()
+    }
+
     /// Deletes the other partitions of a queue that its home has deleted. This waits for no set, because that deletion is final.
     pub fn delete_other_partitions(&self, queue: QueueId) {
         let sets: Vec<_> = self.topology.read(|topology| {
@@ -120,7 +129,7 @@ impl Cluster {
 fn unreachable_error(set: SetId) -> BrokerError {
     let text = format!(
         "cannot delete queues of broker set {set}, which is unreachable and may still accept messages behind a network partition. \
-         Retry when it is back. If it is lost for good, run `leveret cluster recover {set}`."
+         Retry when it is back. If it is permanently lost, run `leveret cluster recover {set}`."
     );
     BrokerError::new(ErrorCode::ResourceError, text)
 }
