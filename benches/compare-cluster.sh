@@ -3,7 +3,7 @@
 # The workload is persistent 1 KiB messages on a quorum queue, with confirms (window 1000) and manual acks (every 100, prefetch 1000).
 # It runs once through the queue's leader and once through another node. CPU time is the sum over all three nodes.
 #
-# Environment variables: SECONDS_EACH, WARMUP, LEVERET, BENCH, RABBITMQ_ROOT, KEEP=1.
+# Environment variables: SECONDS_EACH, WARMUP, LEVERET, BENCH, RABBITMQ_SERVER, RABBITMQ_ROOT, KEEP=1.
 # RABBITMQ_ROOT names a Debian chroot whose RabbitMQ runs instead of the installed one.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -14,6 +14,7 @@ warmup=${WARMUP:-3}
 leveret=${LEVERET:-target/release/leveret}
 bench=${BENCH:-target/release/leveret-bench}
 root=${RABBITMQ_ROOT:-}
+server=${RABBITMQ_SERVER:-/usr/lib/rabbitmq/bin/rabbitmq-server}
 rabbit_port=36710 leveret_port=45710
 dir=$(mktemp -d)
 rabbit_dir=$dir/rabbit
@@ -61,14 +62,14 @@ ready() { # name port
 for i in 1 2 3; do
   mkdir -p "$rabbit_dir/$i" "$dir/rabbit"
   : > "$rabbit_dir/empty.conf"
-  in_rabbit "$i" /usr/lib/rabbitmq/bin/rabbitmq-server > "$dir/rabbit-$i.out" 2>&1 &
+  in_rabbit "$i" "$server" > "$dir/rabbit-$i.out" 2>&1 &
   started+=($!)
   # The first node creates the Erlang cookie that all nodes need.
   ready "rabbitmq $i" $((rabbit_port + i))
   if [ "$i" != 1 ]; then
     for step in stop_app "join_cluster bench$$-1@localhost" start_app; do
       # shellcheck disable=SC2086
-      in_rabbit "$i" /usr/lib/rabbitmq/bin/rabbitmqctl -q $step
+      in_rabbit "$i" "${server%/*}/rabbitmqctl" -q $step
     done
   fi
 done
@@ -114,7 +115,7 @@ compare() { # title rabbit-port leveret-port
 "$bench" --port $((leveret_port + 1)) --count 1 "${options[@]}" >/dev/null
 leads=$(leader)
 other=$((leads % 3 + 1))
-in_rabbit 1 /usr/lib/rabbitmq/bin/rabbitmqctl -q version | sed 's/^/rabbitmq /'
+in_rabbit 1 "${server%/*}/rabbitmqctl" -q version | sed 's/^/rabbitmq /'
 echo "the queue's leader: rabbitmq node 1, leveret node $leads"
 printf '%-38s %12s %12s %10s\n' run rabbitmq leveret ratio
 compare 'client on the leader' $((rabbit_port + 1)) $((leveret_port + leads))

@@ -40,7 +40,7 @@ test('a chart can be pinned to the overview and unpinned', async (t) => {
   const name = await queue(t, 'pinned', { messages: 2 });
   const page = await visit(t, `#/${path`queues/${'/'}/${name}`}`);
   await page.getByTestId('pin-lengths').click();
-  await page.getByTestId('pin-lengths').getByText('Unpin').waitFor();
+  await page.getByTestId('pin-lengths').getByText('Unwatch').waitFor();
   await page.evaluate(() => (location.hash = '#/'));
   const pinned = page.getByTestId('section-pinned');
   await pinned.getByRole('link', { name }).waitFor();

@@ -411,3 +411,32 @@ async fn every_metric_used_by_alerts_and_dashboards_is_exported() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_whose_deliveries_keep_timing_out_is_reported() {
+    if skip_on_external_broker("running the doctor") {
+        return;
+    }
+    let mut cluster = TestCluster::new(&ClusterSpec {
+        nodes: 1,
+        ..ClusterSpec::default()
+    });
+    cluster.start_all();
+    let (connection, mut arguments) = (connect(&cluster.url(0)).await, FieldTable::default());
+    arguments.insert("x-visibility-timeout".into(), 1000.into());
+    let channel = channel_with_queue(&connection, "slow", arguments).await;
+    for _ in 0..5 {
+        assert!(publish_confirmed(&channel, "slow", b"job").await.unwrap());
+    }
+    let consumer = channel.basic_consume(
+        "slow".into(),
+        "".into(),
+        BasicConsumeOptions::default(),
+        FieldTable::default(),
+    );
+    let _consumer = consumer.await.unwrap();
+    eventually(TIMEOUT, || {
+        let (_, text, _) = leveret(&cluster, 0, &["doctor", "--threshold", "1"]);
+        (text.contains("queue 'slow'") && text.contains("deliveries have timed out")).then_some(())
+    });
+}

@@ -28,7 +28,8 @@ pub enum PeekState {
     /// Consumed messages that a rewind would deliver again (requires x-rewind)
     Consumed,
     /// All retained messages, consumed or not (requires x-rewind)
-    Kept,
+    #[value(alias = "kept")]
+    Retained,
 }
 
 /// Options of `leveret peek`.
@@ -119,7 +120,7 @@ pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
         PeekState::Delayed => "delayed",
         PeekState::Dead => "dead",
         PeekState::Consumed => "consumed",
-        PeekState::Kept => "kept",
+        PeekState::Retained => "kept",
     };
     let times = [("since", &args.since), ("until", &args.until)];
     let times = times.into_iter();

@@ -47,10 +47,10 @@ fn parse_state(query: &PeekParameters, since: Millis) -> Result<MessageState, Ap
         "delayed" => MessageState::Delayed,
         "dead" => MessageState::Dead,
         "consumed" => MessageState::Rewindable(since),
-        "kept" => MessageState::Retained(since),
+        "retained" | "kept" => MessageState::Retained(since),
         other => {
             return Err(ApiError::bad_request(format!(
-                "state must be ready, leased, delayed, dead, consumed or kept, not '{other}'"
+                "state must be ready, leased, delayed, dead, consumed or retained, not '{other}'"
             )));
         }
     })

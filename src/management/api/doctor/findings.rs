@@ -117,8 +117,8 @@ pub struct NodeFacts {
 }
 
 /// Formats a duration in a suitable unit.
-fn format_duration(format_duration: Duration) -> String {
-    let s = format_duration.as_secs();
+pub(super) fn format_duration(duration: Duration) -> String {
+    let s = duration.as_secs();
     match s {
         0..120 => format!("{s} s"),
         120..7_200 => format!("{} min", s / 60),

@@ -9,6 +9,7 @@
 
 mod access_keys;
 mod divergence;
+mod expiries;
 mod findings;
 mod links;
 mod placement;
@@ -128,14 +129,18 @@ pub async fn run_periodic_checks(api: &Arc<Api>) {
     }
 }
 
-/// `GET /api/leveret/doctor?patience=SECONDS`
+/// `GET /api/leveret/doctor?threshold=SECONDS`. `patience` is an alias of the parameter.
 pub async fn get_report(context: &Context) -> HandlerResult {
-    let threshold = match context.request.parameter("patience").map(str::parse) {
+    let given = context
+        .request
+        .parameter("threshold")
+        .or_else(|| context.request.parameter("patience"));
+    let threshold = match given.map(str::parse) {
         None => DEFAULT_STALL_THRESHOLD,
         Some(Ok(seconds)) => Duration::from_secs(seconds),
         Some(Err(_)) => {
             return Err(ApiError::bad_request(
-                "patience must be a whole number of seconds",
+                "the threshold must be a whole number of seconds",
             ));
         }
     };
@@ -274,6 +279,7 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
     let facts = collect_node_facts(api, threshold).await;
     let findings = [
         findings::node_findings(&facts),
+        api.doctor.trends.expiries.findings(cluster, threshold),
         links::link_findings(api),
         links::backend_findings(api),
         access_keys::key_findings(api),

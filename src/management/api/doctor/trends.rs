@@ -12,6 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::expiries::LeaseExpiries;
 use leveret_base::{HashMap, Millis, QueueId, SessionId, SetId};
 use leveret_cluster::SetHandle;
 use leveret_queue::set::{QueueCounters, QueueStats};
@@ -125,7 +126,10 @@ struct TrendState {
 
 /// Queue growth, stalled channels and entry apply times on this node.
 #[derive(Debug, Default)]
-pub struct Trends(Mutex<TrendState>);
+pub struct Trends {
+    state: Mutex<TrendState>,
+    pub(super) expiries: LeaseExpiries,
+}
 
 impl Trends {
     /// Starts a scan of all queues. [`TrendScan::finish`] completes it.
@@ -143,7 +147,7 @@ impl Trends {
         queues: impl Iterator<Item = (QueueId, u64)>,
         now: Instant,
     ) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         for (queue, length) in queues.filter(|(_, length)| *length > 0) {
             let growth = state.queues.entry((set, queue));
             growth
@@ -163,7 +167,7 @@ impl Trends {
         if unsettled == 0 {
             return;
         }
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let stalled = state.channels.entry(channel).or_insert(StalledChannel {
             since: now,
             unsettled,
@@ -175,16 +179,17 @@ impl Trends {
 
     /// Records that a broker set has applied entry `index` at time `at` on its leader's clock.
     fn record_applied(&self, set: SetId, index: u64, at: Millis) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.times.entry(set).or_default().record(index, at);
     }
 
     /// Completes a scan, and drops the queues and channels that it did not visit.
     fn finish_scan(&self, now: Instant, oldest: Option<Millis>) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.queues.retain(|_, growth| growth.last_seen == now);
         state.channels.retain(|_, quiet| quiet.last_seen == now);
         state.oldest = oldest;
+        self.expiries.finish_scan(now);
     }
 
     /// Estimates the arrival time of the first ready message in each of these queues of a broker set.
@@ -211,7 +216,7 @@ impl Trends {
     }
 
     fn entry_times(&self, set: SetId, entries: &[Option<u64>]) -> Vec<Option<Millis>> {
-        let state = self.0.lock();
+        let state = self.state.lock();
         let times = state.times.get(&set);
         let entry_times = entries.iter().map(|entry| times?.applied_at((*entry)?));
         entry_times.collect()
@@ -219,12 +224,12 @@ impl Trends {
 
     /// Returns the arrival time of the oldest ready message in the queues that this node leads.
     pub fn oldest(&self) -> Option<Millis> {
-        self.0.lock().oldest
+        self.state.lock().oldest
     }
 
     /// Returns the queues that have grown steadily for `threshold`, with their broker sets.
     pub fn growing(&self, threshold: Duration, now: Instant) -> Vec<(SetId, QueueId, QueueGrowth)> {
-        let state = self.0.lock();
+        let state = self.state.lock();
         let growing = state.queues.iter();
         let growing = growing.filter(|(_, growth)| growth.is_sustained(threshold, now));
         growing
@@ -238,7 +243,7 @@ impl Trends {
         threshold: Duration,
         now: Instant,
     ) -> Vec<((SessionId, u16), StalledChannel)> {
-        let state = self.0.lock();
+        let state = self.state.lock();
         let stalled = state.channels.iter();
         let stalled = stalled.filter(|(_, stalled)| now.duration_since(stalled.since) >= threshold);
         stalled
@@ -279,6 +284,11 @@ impl TrendScan<'_> {
             .map(|(queue, stats, _)| (*queue, length(stats)));
         self.trends.record_queues(set, lengths, self.now);
         if is_leader {
+            for (queue, _, counters) in batch {
+                self.trends
+                    .expiries
+                    .record((set, *queue), counters, self.now);
+            }
             let since = self.trends.oldest_ready_times(set, handle, batch);
             self.oldest = since.into_iter().chain([self.oldest]).flatten().min();
         }
@@ -364,7 +374,7 @@ mod test {
                 "{entry}: {known}"
             );
         }
-        assert!(trends.0.lock().times[&SET].0.len() <= APPLY_TIMES_MAX);
+        assert!(trends.state.lock().times[&SET].0.len() <= APPLY_TIMES_MAX);
         assert_eq!(trends.entry_times(SetId(2), &[Some(1), None]), [None, None]);
     }
 }

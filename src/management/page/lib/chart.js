@@ -285,7 +285,7 @@ export function charts(page, scope, about) {
                   page.refresh();
                 },
               },
-              isPinned(pinned) ? 'Unpin' : 'Pin',
+              isPinned(pinned) ? 'Unwatch' : 'Watch',
             ),
         ),
         h(

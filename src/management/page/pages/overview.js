@@ -113,7 +113,7 @@ function overview(page) {
         ),
       ),
       h('div', { class: 'charts' }, chart.lengths(backlog), chart.rates(stats, RATES)),
-      pinned && pinned.length > 0 && section('pinned', 'Pinned charts', h('div', { class: 'charts' }, pinned), { count: pinned.length }),
+      pinned && pinned.length > 0 && section('pinned', 'Watched charts', h('div', { class: 'charts' }, pinned), { count: pinned.length }),
       canMonitor && section('nodes', 'Nodes', members ? nodes.show(members) : notLoaded(), { count: members?.length }),
       section(
         'churn',
@@ -152,13 +152,13 @@ const pinnedCharts = (page, chart) =>
           {
             class: 'quiet',
             'data-testid': 'unpin',
-            'aria-label': `Unpin ${one.title} of ${one.name}`,
+            'aria-label': `Unwatch ${one.title} of ${one.name}`,
             onclick: () => {
               pin(one);
               page.refresh();
             },
           },
-          'Unpin',
+          'Unwatch',
         ),
       );
       try {
