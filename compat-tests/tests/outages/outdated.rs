@@ -316,6 +316,12 @@ async fn an_abandoned_deletion_does_not_take_the_messages_confirmed_after_a_fail
     });
     let client = majority.open("new").await;
     publish_until_confirmed(&client.channel, &queue, b"after the failover").await;
+    change(
+        &majority,
+        "PUT",
+        "policies/%2F/expiry",
+        &json!({"pattern": "^q", "definition": {"expires": 3_600_000}}),
+    );
 
     cluster.net().heal();
     while next_body(&client.channel, &queue).await != b"after the failover" {}
@@ -324,5 +330,33 @@ async fn an_abandoned_deletion_does_not_take_the_messages_confirmed_after_a_fail
         api(&cluster, 4, &format!("/api/queues/%2F/{queue}"))["partitions"][1]
             .is_null()
             .then_some(())
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_does_not_expire_while_the_other_side_may_have_its_clients() {
+    let Some((mut cluster, _)) = start_with_links(3600).await else {
+        return;
+    };
+    let (majority, path) = (site(&cluster, 4), "queues/%2F/expiring");
+    partition(&mut cluster);
+    for node in 2..5 {
+        eventually(TIMEOUT, || {
+            let nodes = site(&cluster, node).list("nodes");
+            (nodes.iter().filter(|node| node["running"] == false).count() == 2).then_some(())
+        });
+    }
+    change(
+        &majority,
+        "PUT",
+        path,
+        &json!({"durable": true, "arguments": {"x-expires": 20_000}}),
+    );
+    // A longer wait on a busy host does no harm.
+    tokio::time::sleep(Duration::from_secs(25)).await;
+    assert_ne!(majority.request("GET", path, "").0, 404);
+    cluster.net().heal();
+    eventually(TIMEOUT, || {
+        (majority.request("GET", path, "").0 == 404).then_some(())
     });
 }

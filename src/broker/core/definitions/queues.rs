@@ -314,9 +314,7 @@ impl Caller {
         };
         let replies = self.request_parts(record, |_| &inspect).await?;
         let is_missing_in = |set| replies.contains(&(set, Reply::NoQueue));
-        if is_missing_in(record.home)
-            && (is_missing_in(record.set()) || self.node.cluster.ends_with_home(record))
-        {
+        if is_missing_in(record.home) && (is_missing_in(record.set()) || record.ends_with_home()) {
             // The queue may have moved or been deleted. Otherwise its declaration was interrupted, so complete the second step here.
             self.node.cluster.sync_topology().await?;
             match self.node.record_of(record.id) {

@@ -33,5 +33,6 @@ mod recorded_test;
 pub(super) mod runners;
 pub(super) mod set_recovery;
 pub(super) mod sets;
+pub(super) mod split;
 pub(super) mod start;
 pub(super) mod voter_changes;

@@ -9,6 +9,17 @@ use crate::{QueueTable, Topology, precondition};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, QueueId, SetId};
 
+impl QueueRecord {
+    /// Returns whether the queue ends when its home has deleted it. Otherwise it continues if its active partition exists, because it may
+    /// have failed over after an unfinished deletion. A policy's expiry does not count, because it may be newer than that failover.
+    #[must_use]
+    pub fn ends_with_home(&self) -> bool {
+        self.active_sets().any(|set| set == self.home)
+            || self.auto_delete
+            || self.arguments.contains_key("x-expires")
+    }
+}
+
 impl Topology {
     /// Replaces a queue's partitions, if it has the `expected` ones. Repeating the command succeeds.
     pub(crate) fn set_parts(

@@ -176,7 +176,7 @@ impl Mover {
                     .command_set(home, &cluster.creation_of(record, home))
                     .await?
                     == Reply::NoQueue
-                && (cluster.ends_with_home(record)
+                && (record.ends_with_home()
                     || self.command_set(record.set(), &inspect).await? == Reply::NoQueue),
         )
     }

@@ -1,4 +1,4 @@
-//! Starts the probes of each round, and records their results. A round waits for no probe, so a silent member delays no other's.
+//! Starts the probes of each round, and records their results. A round does not wait for the probe of a silent member.
 
 use std::collections::BTreeSet;
 use std::pin::pin;

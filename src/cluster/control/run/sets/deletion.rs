@@ -14,7 +14,6 @@ use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, NodeFailure};
-use leveret_topology::QueueRecord;
 
 /// The interval at which a waiting deletion checks whether the members of its set have died.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -34,11 +33,15 @@ impl Cluster {
         let voters = self.topology_group.members().voters;
         let has_same_voters =
             voters.len() == members.len() && members.iter().all(|node| voters.contains_key(node));
+        !has_same_voters && has_quorum(&members, &self.stopped_nodes())
+    }
+
+    /// Returns the members that are dead or excluded, and therefore serve no clients.
+    pub(in crate::run) fn stopped_nodes(&self) -> BTreeSet<NodeId> {
         let failed = self.failed_nodes().into_iter();
         let dead = failed
             .filter_map(|(node, (_, failure))| (failure == NodeFailure::Dead).then_some(node));
-        let stopped: BTreeSet<NodeId> = dead.chain(self.excluded_nodes()).collect();
-        !has_same_voters && has_quorum(&members, &stopped)
+        dead.chain(self.excluded_nodes()).collect()
     }
 
     /// Waits for a set's reply to a step of a deletion, for as long as the set may serve apart from the topology.
@@ -98,14 +101,6 @@ impl Cluster {
             join_all(deletions).await;
         }
         Ok(())
-    }
-
-    /// Returns whether a queue ends when its home has deleted it. Otherwise it continues if its active partition exists: it has then failed
-    /// over after an unfinished deletion, and has confirmed messages since.
-    #[must_use]
-    pub fn ends_with_home(&self, record: &QueueRecord) -> bool {
-        record.active_sets().any(|set| set == record.home)
-            || self.config_of(record).deletes_itself()
     }
 
     /// Deletes the other partitions of a queue that its home has deleted. This waits for no set, because that deletion is final.

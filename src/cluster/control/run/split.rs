@@ -1,0 +1,56 @@
+//! Keeps queues and MQTT sessions from expiring while both sides of a network partition may serve clients.
+//!
+//! Neither side sees the other's clients, so neither can prove that something is unused. Each leader therefore repeats the
+//! [`resumption`] that follows an outage. A single silent node cannot serve by itself, and stops no expiry.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::run::sets::Cluster;
+use crate::run::sets::placement::has_quorum;
+use leveret_base::{ClusterLevel, NodeId};
+use leveret_queue::batch::resumption;
+use leveret_topology::Topology;
+
+const INTERVAL: Duration = Duration::from_secs(3);
+
+/// Runs until the node stops.
+pub async fn run(cluster: Arc<Cluster>) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        if cluster.topology().read(Topology::level) < ClusterLevel::SEVENTH
+            || !may_be_split(&cluster)
+        {
+            continue;
+        }
+        for (set, group) in cluster.all_groups() {
+            let term = group.leadership().borrow().term;
+            if let Some(stamp) = cluster
+                .options()
+                .hub
+                .hosted(set)
+                .and_then(|hosted| hosted.clock.now())
+            {
+                drop(group.propose_in(term, resumption(stamp)));
+            }
+        }
+    }
+}
+
+/// Returns whether the topology or a broker set could have a quorum among the nodes that this one cannot reach.
+fn may_be_split(cluster: &Cluster) -> bool {
+    let unreachable = cluster.neighbours().unreachable_ids();
+    if unreachable.is_empty() {
+        return false;
+    }
+    let (silent, (nodes, sets)) = (&unreachable - &cluster.stopped_nodes(), cluster.records());
+    let others = &nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>() - &silent;
+    let voters: Vec<NodeId> = cluster
+        .topology_group()
+        .members()
+        .voters
+        .into_keys()
+        .collect();
+    has_quorum(&voters, &others) || sets.iter().any(|set| has_quorum(&set.members, &others))
+}
