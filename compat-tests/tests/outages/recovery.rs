@@ -248,3 +248,33 @@ fn the_topology_is_not_recovered_without_a_running_node_that_joined_later() {
             .filter(|error| error.contains(&advice))
     });
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_consumer_continues_with_a_draining_partition_in_a_recovered_set() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start(5, &[("leveret.cluster.failover_after", "3600")]);
+    let queue = queue_on(&cluster, &fill(&cluster.url(4), "q", 5).await, [0, 1, 2]);
+    let connection = connect(&cluster.url(4)).await;
+    let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
+    publish_until_confirmed(&channel, &queue, b"second").await;
+    eventually(TIMEOUT, || {
+        cluster.run_cluster_command(4, &["move", &queue, "3"]).ok()
+    });
+    publish_until_confirmed(&channel, &queue, b"moved").await;
+    channel.basic_qos(1, Default::default()).await.unwrap();
+    let consume = channel.basic_consume(
+        queue.as_str().into(),
+        "".into(),
+        Default::default(),
+        FieldTable::default(),
+    );
+    let mut consumer = with_timeout(consume).await.unwrap();
+    let mut delivery = with_timeout(consumer.next()).await.unwrap().unwrap();
+    lose_and_recover(&mut cluster, &[0, 1], &["1"]);
+    while delivery.data != b"moved" {
+        delivery.ack(Default::default()).await.unwrap();
+        delivery = with_timeout(consumer.next()).await.unwrap().unwrap();
+    }
+}

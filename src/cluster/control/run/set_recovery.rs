@@ -283,7 +283,7 @@ impl SetRecovery {
         let doubtful = &(&lost & &(&included & &staying)) - &cluster.neighbours().unreachable_ids();
         if !doubtful.is_empty() {
             return Err(format!(
-                "{} did not respond, but may be running; try again",
+                "{} did not respond, but may be running; try again, or first stop any node that has lost its data",
                 cluster.names_of(&doubtful)
             ));
         }

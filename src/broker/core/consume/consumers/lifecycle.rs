@@ -8,7 +8,7 @@ use leveret_client::{ChannelAnswer, ConsumeRequest};
 use leveret_cluster::LeaseStatus;
 use leveret_cluster::{Event, PendingReply};
 use leveret_queue::set::{Command, Reply};
-use leveret_topology::{Part, PartState, Permission};
+use leveret_topology::Permission;
 
 use crate::consume::consumer::{ConsumerSettings, ConsumerStage, LocalConsumer};
 use crate::consume::consumers::Consumers;
@@ -147,7 +147,7 @@ impl Consumers {
                 subscriber.request = None;
                 subscriber.emit_created(io, consumer, tag);
                 consumer.open(&mut io.work);
-                self.attach_to_parts(io, id, |_| true);
+                self.attach_to_parts(io, id);
             }
             // After a hard error, the broker set may or may not have the consumer. Closing the connection removes it either way.
             (ChannelAnswer::Failed(error), _) if !error.code.is_fatal() => self.forget(io, id),
@@ -162,18 +162,13 @@ impl Consumers {
         let version = io.node.cluster.topology().parts_version();
         if std::mem::replace(&mut self.parts_version, version) != version {
             for (consumer, _) in self.queues().collect::<Vec<_>>() {
-                self.attach_to_parts(io, consumer, |_| true);
+                self.attach_to_parts(io, consumer);
             }
         }
     }
 
-    /// Attaches a consumer to the selected partitions of its queue that it is not attached to yet.
-    fn attach_to_parts(
-        &mut self,
-        io: &mut ClientIo,
-        main: ConsumerId,
-        is_wanted: impl Fn(&Part) -> bool,
-    ) {
+    /// Attaches a consumer to the partitions of its queue that it is not attached to yet.
+    fn attach_to_parts(&mut self, io: &mut ClientIo, main: ConsumerId) {
         let consumer = self.all.get_mut(&main).filter(|one| !one.is_cancelling());
         let Some((consumer, subscriber)) = consumer.zip(self.subscribers.get_mut(&main)) else {
             return;
@@ -183,13 +178,9 @@ impl Consumers {
         };
         let (channel, settings) = (consumer.leases().channel(), Arc::clone(consumer.settings()));
         let usable = io.node.usable_sets(&record);
-        let wanted = record
-            .parts
-            .iter()
-            .filter(|part| is_wanted(part))
-            .map(|part| part.set);
-        let missing: Vec<SetId> = wanted
-            .filter(|set| !subscriber.is_attached_to(*set) && usable.contains(set))
+        let missing: Vec<SetId> = usable
+            .into_iter()
+            .filter(|set| !subscriber.is_attached_to(*set))
             .collect();
         let needs_credit = consumer
             .link()
@@ -338,7 +329,7 @@ impl Consumers {
                 .record_of(queue)
                 .is_some_and(|record| record.sets().any(|other| other != set))
         {
-            self.attach_to_parts(io, main, |part| part.state == PartState::Active);
+            self.attach_to_parts(io, main);
         }
         if self
             .subscribers

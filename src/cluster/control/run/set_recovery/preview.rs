@@ -31,13 +31,16 @@ pub(super) async fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
         ),
         None => "No replica is left. All its messages would be lost, and its queues would continue in other sets.".to_owned(),
     };
+    let moves = plan.survivor.map_or("", |_| "A queue that has moved since that entry may get old messages back, or lose its order.\n");
     let other_sets = list_other_sets(cluster, plan).await;
     let ids: Vec<String> = plan.lost.iter().map(ToString::to_string).collect();
     let give_up = plan.survivor.map_or(" --give-up", |_| "");
     format!(
-        "There is no quorum for {title}.{alternative}\n{result}\n\
+        "There is no quorum for {title}.{alternative}\n\
+         These nodes respond: {}. If any other member is running, run the command there.\n{result}\n{moves}\
          The nodes {} would be removed from the cluster, and could return only with an empty data directory.\n{other_sets}{}\
          Nothing was changed. To go ahead, add these options: --confirm --lost {}{give_up}",
+        cluster.names_of(&plan.responding),
         cluster.names_of(&plan.lost),
         list_queues(cluster, set),
         ids.join(","),

@@ -226,7 +226,10 @@ impl Cluster {
             .topology
             .read(|topology| Some(topology.members().node(node)?.name.clone()));
         let name = name.filter(|name| !name.is_empty());
-        name.unwrap_or_else(|| format!("node {node}"))
+        name.unwrap_or_else(|| match self.options().links.address(node) {
+            Some(address) if !self.lifecycle().is_serving() => format!("node {node} at {address}"),
+            _ => format!("node {node}"),
+        })
     }
 
     /// Returns the names of nodes as a list for a message.
