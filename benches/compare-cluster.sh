@@ -80,7 +80,7 @@ leader() { # prints the node that leads the broker set of the only queue
   "$leveret" cluster --config "$dir/leveret/1/conf" --node "127.0.0.11:$((leveret_port + 10))" status | awk '
     /^Broker sets/ { part = 1; next } /^Replicas/ { part = 2; next }
     part == 1 && $4 == 1 { set = $1 }
-    part == 2 && $1 == set && $3 == "leader" { print $2; exit }'
+    part == 2 && $1 == set && $3 == "leader" { print substr($2, length($2)); exit }'
 }
 
 field() { # json name [object]
