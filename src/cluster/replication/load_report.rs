@@ -25,7 +25,8 @@ pub struct NodeResources {
 pub struct SetLoad {
     /// The broker set.
     pub set: SetId,
-    /// The largest of three shares, in percent: time spent applying, time spent writing, and the rate against `set_capacity`.
+    /// The larger of the time spent applying and the rate against `set_capacity`, in percent. In a summary, the disk time and the CPU of
+    /// the set's busiest member count too.
     pub utilisation: u64,
     /// Publishes and deliveries per second.
     pub rate: u64,
@@ -70,6 +71,8 @@ pub struct LoadReport {
     pub sample: Option<LoadSample>,
     /// The time of the newest decision that the sender knows.
     pub last_decision: Millis,
+    /// The share of time in which its replicas write and sync their logs, in percent. It is sent from feature level 7 on.
+    pub disk_busy: Option<u8>,
 }
 
 /// A decision of the controller, with the figures that led to it.
@@ -173,9 +176,31 @@ wire_fields! {
     SetLoad: set, utilisation, rate, commit_micros, live_bytes, log_bytes;
     QueueLoad: queue, rate, has_publishes, has_exclusive_consumer, is_empty;
     LoadSample: sets, sent;
-    LoadReport: node, resources, leads, sample, last_decision;
     Decision: at, text;
     ClusterLoad: mode, waiting, nodes, sets;
+}
+
+/// A report must be the end of its request, because its last field is optional.
+impl LoadCodec for LoadReport {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.node.put(out);
+        self.resources.put(out);
+        self.leads.put(out);
+        self.sample.put(out);
+        self.last_decision.put(out);
+        out.extend(self.disk_busy);
+    }
+
+    fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+        Ok(Self {
+            node: LoadCodec::get(reader)?,
+            resources: LoadCodec::get(reader)?,
+            leads: LoadCodec::get(reader)?,
+            sample: LoadCodec::get(reader)?,
+            last_decision: LoadCodec::get(reader)?,
+            disk_busy: reader.u8().ok(),
+        })
+    }
 }
 
 impl LoadCodec for String {
@@ -264,10 +289,23 @@ mod test {
                 sent: vec![(SetId(1), 77)],
             }),
             last_decision: Millis(1 << 42),
+            disk_busy: Some(90),
         };
         let mut bytes = Vec::new();
         report.put(&mut bytes);
-        assert_eq!(LoadReport::get(&mut Reader::new(&bytes)), Ok(report));
+        assert_eq!(
+            LoadReport::get(&mut Reader::new(&bytes)),
+            Ok(report.clone())
+        );
+        // This is the report of feature level 6.
+        bytes.pop();
+        assert_eq!(
+            LoadReport::get(&mut Reader::new(&bytes)),
+            Ok(LoadReport {
+                disk_busy: None,
+                ..report
+            })
+        );
         for length in 0..bytes.len() {
             assert!(LoadReport::get(&mut Reader::new(&bytes[..length])).is_err());
         }

@@ -8,6 +8,7 @@ mod options;
 mod planner;
 #[cfg(test)]
 mod test;
+mod view;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use tokio::time::Instant;
 use self::damping::Damping;
 pub use self::options::{BalanceMode, BalanceOptions};
 pub(super) use self::planner::{DISK_ALARM, DISK_FULL};
-use self::planner::{QUEUES_PER_STEP, QueueView, Remedy, SetView, Step, View};
+use self::planner::{QUEUES_PER_STEP, Remedy, Step};
+use self::view::{QueueView, SetView, View};
 use crate::run::controller::UNREACHABLE_AFTER;
 use crate::run::load::history::{LoadHistory, SetAverage};
 use crate::run::moves::Mover;
@@ -82,9 +84,14 @@ impl Balancer {
             let averages = history.sets().map(|set| (set.load.set, set));
             let averages: BTreeMap<SetId, SetAverage> =
                 averages.filter(|(set, _)| is_led(set)).collect();
-            (self.cluster.load().summarise(history), averages)
+            (
+                self.cluster.load().summarise(history),
+                averages,
+                history.busy_nodes(now),
+                history.sent(),
+            )
         };
-        let (summary, mut averages) = self
+        let (summary, mut averages, busy_nodes, sent) = self
             .cluster
             .load()
             .with_history(read)
@@ -97,6 +104,7 @@ impl Balancer {
             return None;
         }
         let mut view = View {
+            nodes: busy_nodes,
             knows_load: summary.waiting.is_empty(),
             ..View::default()
         };
@@ -105,16 +113,20 @@ impl Balancer {
                 .iter()
                 .filter(|set| !topology.scheduling().is_unavailable(set.id))
             {
-                view.sets
-                    .extend(averages.remove(&set.id).map(|average| SetView {
+                view.sets.extend(averages.remove(&set.id).map(|average| {
+                    SetView {
                         id: set.id,
-                        replicas: set.members.len(),
+                        members: set.members.clone(),
+                        traffic: sent
+                            .get(&set.id)
+                            .map_or(0, |by_node| by_node.values().sum()),
                         queue_count: topology.queue_table().partitions_in(set.id),
                         disk_used: summary.disk_used(&set.members),
                         is_retiring: topology.members().is_retiring(set.id),
                         average,
                         residents: Vec::new(),
-                    }));
+                    }
+                }));
             }
             self.add_queues(&mut view, topology, |queue| damping.is_paused(queue, now));
         });

@@ -118,13 +118,15 @@ pub async fn run(cluster: Arc<Cluster>) {
     loop {
         let next = Instant::now() + monitor.time_to_next_report();
         monitor.advance_history();
-        if cluster.topology().read(|topology| topology.level()) >= ClusterLevel::SIXTH {
+        let level = cluster.topology().read(|topology| topology.level());
+        if level >= ClusterLevel::SIXTH {
             let report = LoadReport {
                 node: cluster.node(),
                 resources: *monitor.resources.lock(),
                 leads: cluster.led_sets(),
                 sample: sampler.sample_if_due(&cluster, sample_interval),
                 last_decision: monitor.last_decision(),
+                disk_busy: (level >= ClusterLevel::SEVENTH).then_some(sampler.disk_busy),
             };
             monitor.send_report(report).await;
         }
@@ -213,7 +215,8 @@ impl LoadMonitor {
                 input.disk_free.insert(*node, resources.disk_free);
                 input.cpu.insert(*node, resources.cpu);
             }
-            for load in &summary.sets {
+            // Another leader would not relieve the members, so only the load of each set itself counts here.
+            for load in history.sets().map(|set| set.load) {
                 input.set_bytes.insert(load.set, load.log_bytes);
                 input
                     .utilisation
@@ -257,11 +260,27 @@ impl LoadMonitor {
         } else {
             String::new()
         };
+        let (busy, mut sets): (_, Vec<_>) = (
+            history.busy_nodes(Instant::now()),
+            history.sets().map(|set| set.load).collect(),
+        );
+        self.topology.read(|topology| {
+            for load in &mut sets {
+                let members = topology
+                    .members()
+                    .set(load.set)
+                    .into_iter()
+                    .flat_map(|set| &set.members);
+                load.utilisation = members
+                    .filter_map(|node| Some(busy.get(node)?.average))
+                    .fold(load.utilisation, u64::max);
+            }
+        });
         ClusterLoad {
             mode: self.balance.mode.name().to_owned(),
             waiting,
             nodes,
-            sets: history.sets().map(|set| set.load).collect(),
+            sets,
         }
     }
 

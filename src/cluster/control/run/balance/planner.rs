@@ -3,22 +3,19 @@
 //! The planner is pure: it takes a [`View`] of the load, the [`Damping`] of earlier steps and the time, and returns steps. Disk space comes
 //! before load. A set takes part in one step at a time, and then sits out one window, until its average shows the step's effect.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 
 use super::damping::Damping;
-use crate::run::load::history::SetAverage;
-use crate::run::moves::Movable;
+use super::view::{Bottleneck, QueueView, SetView, View};
 use leveret_base::{QueueId, SetId};
 use leveret_replication::load_report::QueueLoad;
 
-/// A set is hot above this utilisation, if that is also 1.25 times the mean.
+/// A resource is hot above this utilisation, if that is also 1.25 times the mean.
 const HOT: u64 = 70;
-/// A move must lower the utilisation of the busier of its two sets by this many points.
+/// A move must lower the utilisation of the busier of its two sets by this many points, if its source causes all of that.
 const GAIN_MIN: u64 = 10;
-/// A spread queue whose partitions together stay below this utilisation is gathered.
-const COOL: u64 = 30;
 /// Above this disk use, a set's queues take their new messages elsewhere.
 pub const DISK_FULL: u8 = 80;
 /// They go to a set below this disk use.
@@ -28,41 +25,6 @@ pub const DISK_ALARM: u8 = 100;
 const STEPS_MAX: usize = 4;
 /// The number of queues that one step takes out of a set.
 pub const QUEUES_PER_STEP: usize = 64;
-
-/// A broker set that has a leader.
-#[derive(Clone, Debug, Default)]
-pub struct SetView {
-    pub id: SetId,
-    pub replicas: usize,
-    pub queue_count: u64,
-    /// The used share of its fullest member's disk.
-    pub disk_used: u8,
-    pub is_retiring: bool,
-    pub average: SetAverage,
-    /// Some of the queues that are active in it, if it is retiring or has a disk alarm.
-    pub residents: Vec<QueueId>,
-}
-
-/// A queue that the controller may place.
-#[derive(Clone, Debug)]
-pub struct QueueView {
-    pub active: Vec<SetId>,
-    pub draining: Vec<SetId>,
-    pub movable: Movable,
-    pub min_parts: usize,
-    /// 1 if the queue must not be spread.
-    pub max_parts: usize,
-}
-
-/// The planner's input.
-#[derive(Clone, Debug, Default)]
-pub struct View {
-    pub sets: Vec<SetView>,
-    /// The busiest queues, the residents and the spread queues, except those that an operator has placed.
-    pub queues: BTreeMap<QueueId, QueueView>,
-    /// Whether the reports are complete enough for decisions by load. Decisions by disk space do not need them all.
-    pub knows_load: bool,
-}
 
 /// The remedy that a step applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,66 +49,6 @@ pub struct Step {
     pub reason: String,
 }
 
-impl SetView {
-    fn utilisation(&self) -> u64 {
-        self.average.load.utilisation
-    }
-
-    /// Returns the points of this set's utilisation that a queue causes.
-    fn share(&self, queue: &QueueLoad) -> u64 {
-        self.utilisation() * queue.rate / self.average.load.rate.max(1)
-    }
-
-    fn load_of(&self, queue: QueueId) -> Option<&QueueLoad> {
-        self.average.queues.iter().find(|load| load.queue == queue)
-    }
-}
-
-impl QueueView {
-    fn has_part_in(&self, set: SetId) -> bool {
-        self.active.contains(&set) || self.draining.contains(&set)
-    }
-
-    /// Returns the active sets with `to` in place of `from`.
-    fn replaced(&self, from: SetId, to: SetId) -> Vec<SetId> {
-        let others = self.active.iter().copied().filter(|set| *set != from);
-        others.chain([to]).collect()
-    }
-
-    fn can_move(&self, load: Option<&QueueLoad>) -> bool {
-        match self.movable {
-            Movable::Always => true,
-            Movable::WhenEmpty => load.is_none_or(|load| load.is_empty),
-            Movable::Never => false,
-        }
-    }
-}
-
-impl View {
-    fn set(&self, id: SetId) -> Option<&SetView> {
-        self.sets.iter().find(|set| set.id == id)
-    }
-
-    /// Returns the utilisation that a queue causes in all its active sets together.
-    fn total_share(&self, id: QueueId, queue: &QueueView) -> u64 {
-        let sets = queue.active.iter().filter_map(|set| self.set(*set));
-        sets.filter_map(|set| Some(set.share(set.load_of(id)?)))
-            .sum()
-    }
-
-    /// Returns the spread queues whose load is low enough for gathering.
-    pub fn cool_queues(&self) -> BTreeSet<QueueId> {
-        let is_cool = |id, queue: &QueueView| {
-            queue.active.len() > queue.min_parts && self.total_share(id, queue) < COOL
-        };
-        let cool = self
-            .queues
-            .iter()
-            .filter(|(id, queue)| self.knows_load && is_cool(**id, queue));
-        cool.map(|(id, _)| *id).collect()
-    }
-}
-
 /// Returns the steps to start now. `running` has the sets `(from, to)` of the steps in progress.
 pub fn plan(view: &View, damping: &Damping, running: &[(SetId, SetId)], now: Instant) -> Vec<Step> {
     let mut planner = Planner {
@@ -158,13 +60,19 @@ pub fn plan(view: &View, damping: &Damping, running: &[(SetId, SetId)], now: Ins
         room: STEPS_MAX.saturating_sub(running.len()),
     };
     let mut sets: Vec<&SetView> = view.sets.iter().collect();
-    sets.sort_by_key(|set| std::cmp::Reverse((set.disk_used == DISK_ALARM, set.utilisation())));
+    sets.sort_by_key(|set| {
+        std::cmp::Reverse((set.disk_used == DISK_ALARM, view.peak(set), set.traffic))
+    });
     for set in &sets {
         planner.add(planner.evacuate(set));
     }
     if view.knows_load {
         for set in &sets {
-            planner.add(planner.relieve(set));
+            planner.add(
+                Bottleneck::ALL
+                    .into_iter()
+                    .find_map(|of| planner.relieve(set, of)),
+            );
         }
         for (id, queue) in &view.queues {
             planner.add(planner.gather(*id, queue));
@@ -202,13 +110,13 @@ impl<'a> Planner<'a> {
 
     /// Returns the sets that may take queues from `from`. A queue never loses replicas by moving.
     fn targets(&self, from: &SetView) -> impl Iterator<Item = &'a SetView> {
-        let (id, replicas) = (from.id, from.replicas);
+        let (id, replicas) = (from.id, from.members.len());
         let sets = self
             .view
             .sets
             .iter()
             .filter(|set| !self.busy.contains(&set.id));
-        sets.filter(move |set| set.id != id && !set.is_retiring && set.replicas >= replicas)
+        sets.filter(move |set| set.id != id && !set.is_retiring && set.members.len() >= replicas)
     }
 
     /// Routes new messages away from a set whose disks are full, and empties a set that is retiring.
@@ -231,7 +139,13 @@ impl<'a> Planner<'a> {
             .targets(from)
             .filter(|set| set.disk_used < limit)
             .collect();
-        targets.sort_by_key(|set| (set.disk_used / 10, set.utilisation() / 10, set.queue_count));
+        targets.sort_by_key(|set| {
+            (
+                set.disk_used / 10,
+                self.view.peak(set) / 10,
+                set.queue_count,
+            )
+        });
         targets.into_iter().find_map(|to| {
             let change = |id: &QueueId| {
                 let queue = self.queue(*id, from.id)?;
@@ -256,33 +170,72 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Moves queues out of a hot set. If no move helps enough, spreads its busiest queue.
-    fn relieve(&self, from: &SetView) -> Option<Step> {
-        let sets = &self.view.sets;
-        let mean = sets.iter().map(SetView::utilisation).sum::<u64>() / sets.len().max(1) as u64;
-        let sustained = from.utilisation().min(from.average.recent);
-        let is_settled = |set: &SetView| self.damping.is_settled(set.id, self.now);
-        if sustained <= HOT || sustained * 4 <= mean * 5 || !is_settled(from) {
+    /// Returns whether the utilisation of a set's resource shows the effect of all steps so far.
+    fn is_settled(&self, set: &SetView, of: Bottleneck) -> bool {
+        let is_quiet = |set: &SetView| {
+            self.damping.is_settled(set.id, self.now) && !self.busy.contains(&set.id)
+        };
+        match of {
+            Bottleneck::StateMachine => is_quiet(set),
+            Bottleneck::Nodes => self
+                .view
+                .sets
+                .iter()
+                .filter(|other| other.shares_a_node_with(set))
+                .all(is_quiet),
+        }
+    }
+
+    /// Returns whether relieving one resource of `from` would add load to a hot resource of the other kind.
+    fn adds_to_hot_resource(&self, from: &SetView, to: &SetView, relieved: Bottleneck) -> bool {
+        match relieved {
+            Bottleneck::Nodes => self.view.utilisation(to, Bottleneck::StateMachine).peak() > HOT,
+            Bottleneck::StateMachine => {
+                let added = to
+                    .members
+                    .iter()
+                    .filter(|node| !from.members.contains(node));
+                added
+                    .filter_map(|node| self.view.nodes.get(node))
+                    .any(|busy| {
+                        busy.peak() > HOT.max(self.view.utilisation(from, Bottleneck::Nodes).peak())
+                    })
+            }
+        }
+    }
+
+    /// Moves queues out of a set with a hot resource. If no move helps enough, spreads its busiest queue.
+    fn relieve(&self, from: &SetView, of: Bottleneck) -> Option<Step> {
+        let (utilisation, mean) = (self.view.utilisation(from, of), self.view.mean(of));
+        let sustained = utilisation.sustained();
+        if sustained <= HOT || sustained * 4 <= mean * 5 || !self.is_settled(from, of) {
             return None;
         }
-        let targets = self
-            .targets(from)
-            .filter(|set| set.disk_used <= DISK_FULL && is_settled(set));
-        let mut targets: Vec<&SetView> = targets.collect();
+        let peak = |set: &SetView| self.view.utilisation(set, of).peak();
+        let mut targets: Vec<&SetView> = self.targets(from).collect();
+        targets.retain(|to| {
+            let has_room =
+                to.disk_used <= DISK_FULL && peak(to) + 2 * GAIN_MIN <= utilisation.average;
+            has_room && !self.adds_to_hot_resource(from, to, of) && self.is_settled(to, of)
+        });
         targets.sort_by_key(|set| (peak(set), set.queue_count));
-        let moved = targets.first().and_then(|to| self.move_queues(from, to));
-        let mut step = moved.or_else(|| self.spread(from, &targets))?;
+        let moved = targets
+            .first()
+            .and_then(|to| self.move_queues(from, to, of));
+        let mut step = moved.or_else(|| self.spread(from, &targets, of))?;
+        let resource = match of {
+            Bottleneck::StateMachine => "set",
+            Bottleneck::Nodes => "a disk or CPU of set",
+        };
         step.reason = format!(
-            "set {} is {} % utilised, against a mean of {mean} %; {}",
-            from.id,
-            from.utilisation(),
-            step.reason
+            "{resource} {} is {} % utilised, against a mean of {mean} %; {}",
+            from.id, utilisation.average, step.reason
         );
         Some(step)
     }
 
     /// Chooses queues one by one, each time the one that lowers the busier set most, until that set is no longer hot.
-    fn move_queues(&self, from: &SetView, to: &SetView) -> Option<Step> {
+    fn move_queues(&self, from: &SetView, to: &SetView, of: Bottleneck) -> Option<Step> {
         let is_candidate = |load: &&QueueLoad| {
             self.queue(load.queue, from.id).is_some_and(|queue| {
                 let is_whole = queue.active.len() == 1 && queue.draining.is_empty();
@@ -293,48 +246,62 @@ impl<'a> Planner<'a> {
         };
         let mut candidates: Vec<&QueueLoad> =
             from.average.queues.iter().filter(is_candidate).collect();
-        let (before, mut moved, mut changes) = (from.utilisation(), 0, Vec::new());
-        let busier = |moved: u64| before.saturating_sub(moved).max(peak(to) + moved);
-        while busier(moved) > HOT || busier(moved) + GAIN_MIN > before {
-            let best =
-                (0..candidates.len()).min_by_key(|at| busier(moved + from.share(candidates[*at])));
-            let Some(at) =
-                best.filter(|at| busier(moved + from.share(candidates[*at])) < busier(moved))
+        let (before, target) = (
+            self.view.utilisation(from, of).average,
+            self.view.utilisation(to, of),
+        );
+        // These figures are points multiplied by the set's rate, because a queue may cause less than one point.
+        let (caused, scale) = (self.view.caused_by(from, of), from.average.load.rate.max(1));
+        let busier = |moved: u64| {
+            (before * scale)
+                .saturating_sub(caused * moved)
+                .max(target.peak() * scale + caused * moved)
+        };
+        let enough = (before - (GAIN_MIN * caused / before).max(1)) * scale;
+        let (mut moved, mut changes) = (0, Vec::new());
+        while busier(moved) > enough.min(HOT * scale) {
+            let with = |at: &usize| busier(moved + candidates[*at].rate);
+            let Some(at) = (0..candidates.len())
+                .min_by_key(with)
+                .filter(|at| with(at) < busier(moved))
             else {
                 break;
             };
             let load = candidates.remove(at);
-            moved += from.share(load);
+            moved += load.rate;
             changes.push((load.queue, vec![to.id]));
         }
-        (busier(moved) + GAIN_MIN <= before).then(|| Step {
+        (busier(moved) <= enough).then(|| Step {
             remedy: Remedy::Move,
             from: from.id,
             to: to.id,
             changes,
             reason: format!(
-                "the move shifts {moved} points to set {}, which is {} % utilised",
+                "the move shifts {} points to set {}, which is {} % utilised",
+                self.view.share(from, moved, of),
                 to.id,
-                to.utilisation()
+                target.average
             ),
         })
     }
 
-    fn spread(&self, from: &SetView, targets: &[&SetView]) -> Option<Step> {
+    fn spread(&self, from: &SetView, targets: &[&SetView], of: Bottleneck) -> Option<Step> {
         let load = from.average.queues.first()?;
         let queue = self.queue(load.queue, from.id)?;
-        let (share, parts) = (from.share(load), queue.active.len());
+        let before = self.view.utilisation(from, of).average;
+        let (share, parts) = (self.view.share(from, load.rate, of), queue.active.len());
         let is_allowed =
             parts < queue.max_parts && queue.draining.is_empty() && !load.has_exclusive_consumer;
-        if share * 2 <= from.utilisation()
+        if share * 2 <= before
             || !is_allowed
             || !self.damping.may_change_parts(load.queue, self.now)
         {
             return None;
         }
         let to = targets.iter().find(|set| !queue.has_part_in(set.id))?;
-        let new_share = self.view.total_share(load.queue, queue) / (parts as u64 + 1);
-        (peak(to) + new_share < from.utilisation()).then(|| Step {
+        let target = self.view.utilisation(to, of);
+        let new_share = self.view.total_share(load.queue, queue, of) / (parts as u64 + 1);
+        (target.peak() + new_share < before).then(|| Step {
             remedy: Remedy::Spread,
             from: from.id,
             to: to.id,
@@ -344,8 +311,7 @@ impl<'a> Planner<'a> {
             )],
             reason: format!(
                 "this queue causes {share} points of that, and set {} is {} % utilised",
-                to.id,
-                to.utilisation()
+                to.id, target.average
             ),
         })
     }
@@ -366,10 +332,10 @@ impl<'a> Planner<'a> {
             .collect::<Option<_>>()?;
         let from = *sets
             .iter()
-            .max_by_key(|set| (set.disk_used > DISK_FULL, set.utilisation()))?;
+            .max_by_key(|set| (set.disk_used > DISK_FULL, self.view.peak(set)))?;
         self.queue(id, from.id)?;
         let (total, staying) = (
-            self.view.total_share(id, queue),
+            self.view.largest_share(id, queue),
             sets.iter().filter(|set| set.id != from.id),
         );
         let added = total / (parts * (parts - 1)) as u64;
@@ -379,9 +345,11 @@ impl<'a> Planner<'a> {
                 queue.max_parts
             )
         } else if self.damping.has_stayed_cool(id, self.now)
-            && staying
-                .clone()
-                .all(|set| peak(set) + added + GAIN_MIN <= HOT)
+            && staying.clone().all(|set| {
+                let applying = self.view.utilisation(set, Bottleneck::StateMachine).peak();
+                applying + added + GAIN_MIN <= HOT
+                    && !self.adds_to_hot_resource(from, set, Bottleneck::StateMachine)
+            })
         {
             format!("its {parts} partitions together cause only {total} % utilisation")
         } else {
@@ -395,9 +363,4 @@ impl<'a> Planner<'a> {
             reason,
         })
     }
-}
-
-/// Returns the higher of a set's average and recent utilisation. A set whose load is rising is a poor target.
-fn peak(set: &SetView) -> u64 {
-    set.utilisation().max(set.average.recent)
 }

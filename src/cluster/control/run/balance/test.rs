@@ -8,10 +8,11 @@ use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 
 use super::damping::Damping;
-use super::planner::{DISK_ALARM, QueueView, Remedy, SetView, Step, View, plan};
+use super::planner::{DISK_ALARM, Remedy, Step, plan};
+use super::view::{QueueView, SetView, View};
 use crate::run::load::history::LoadHistory;
 use crate::run::moves::Movable;
-use leveret_base::{QueueId, SetId};
+use leveret_base::{NodeId, QueueId, SetId};
 use leveret_replication::load_report::{LoadReport, LoadSample, QueueLoad, SetLoad};
 
 const WINDOW: Duration = Duration::from_secs(60);
@@ -26,6 +27,8 @@ struct Model {
     damping: Damping,
     /// Whether steps fail.
     failing: bool,
+    /// The points of disk time on each member for one point of a set's utilisation.
+    disk_cost: u64,
 }
 
 impl Model {
@@ -38,6 +41,7 @@ impl Model {
             history: LoadHistory::new(now, WINDOW),
             damping: Damping::new(WINDOW),
             failing: false,
+            disk_cost: 0,
         }
     }
 
@@ -96,6 +100,25 @@ impl Model {
             .collect()
     }
 
+    /// There is one node for each set, and each set is on three neighbours in a ring.
+    fn members(&self, set: SetId) -> Vec<NodeId> {
+        (0..3)
+            .map(|step| NodeId((u64::from(set.0) - 1 + step) % self.disks.len() as u64 + 1))
+            .collect()
+    }
+
+    /// Returns the disk time that each node needs, which can exceed 100.
+    fn disk_demands(&self) -> BTreeMap<NodeId, u64> {
+        let mut demands = BTreeMap::new();
+        for set in self.disks.keys().filter(|_| self.disk_cost > 0) {
+            for node in self.members(*set) {
+                *demands.entry(node).or_default() +=
+                    self.measure(*set).0.utilisation * self.disk_cost;
+            }
+        }
+        demands
+    }
+
     fn view(&self) -> View {
         let sets = self.history.sets().map(|average| {
             let (id, disk_used) = (average.load.set, self.disks[&average.load.set]);
@@ -106,7 +129,8 @@ impl Model {
             let here: Vec<QueueId> = here.map(|(id, _)| *id).collect();
             SetView {
                 id,
-                replicas: 3,
+                members: self.members(id),
+                traffic: average.load.rate,
                 queue_count: here.len() as u64,
                 disk_used,
                 is_retiring: false,
@@ -120,6 +144,7 @@ impl Model {
         });
         View {
             sets: sets.collect(),
+            nodes: self.history.busy_nodes(self.now),
             queues: self
                 .queues
                 .iter()
@@ -144,6 +169,17 @@ impl Model {
                 ..LoadReport::default()
             };
             self.history.record(report, self.now);
+            for (node, demand) in self.disk_demands() {
+                let disk_busy = Some(demand.min(100) as u8);
+                self.history.record(
+                    LoadReport {
+                        node,
+                        disk_busy,
+                        ..LoadReport::default()
+                    },
+                    self.now,
+                );
+            }
             self.history.advance(&sets, self.now);
             let view = self.view();
             self.damping.observe(&view.cool_queues(), self.now);
@@ -341,4 +377,54 @@ fn with_shifting_hot_spots_the_planner_converges_on_5_to_50_sets() {
         }
     }
     assert!(relieved >= 8, "{relieved}");
+}
+
+#[test]
+fn queues_leave_saturated_disks_only_for_other_disks() {
+    for (nodes, expected) in [(3, [1, 1, 1, 1]), (5, [1, 1, 1, 1]), (6, [1, 1, 4, 4])] {
+        let mut model = Model {
+            disk_cost: 10,
+            ..Model::new(nodes)
+        };
+        let queues = [(); 4].map(|()| model.add(1, 4, Movable::Always, 1));
+        model.run(5);
+        let mut sets = queues.map(|queue| model.sets_of(queue)[0]);
+        sets.sort_unstable();
+        assert_eq!(sets, expected);
+        assert_eq!(model.run(90), []);
+    }
+}
+
+#[test]
+fn with_disks_that_sets_share_the_planner_converges() {
+    let mut relieved = 0;
+    for seed in 0..24 {
+        let (mut rng, nodes) = (
+            StdRng::seed_from_u64(seed),
+            [6, 7, 9, 12][seed as usize % 4],
+        );
+        let mut model = Model {
+            disk_cost: rng.random_range(1..6),
+            ..Model::new(nodes)
+        };
+        for _ in 0..rng.random_range(2..30) {
+            model.add(
+                rng.random_range(1..=2),
+                rng.random_range(1..8),
+                Movable::Always,
+                1,
+            );
+        }
+        let before = model.disk_demands().into_values().max();
+        model.run(70);
+        let after = model.disk_demands().into_values().max();
+        assert!(after <= before, "seed {seed}: from {before:?} to {after:?}");
+        relieved += usize::from(after < before);
+        assert_eq!(
+            model.run(35),
+            [],
+            "seed {seed}: constant load causes no steps"
+        );
+    }
+    assert!(relieved >= 12, "{relieved}");
 }

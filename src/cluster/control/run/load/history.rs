@@ -17,6 +17,8 @@ pub(super) const REPORT_VALID: Duration = Duration::from_secs(3);
 struct NodeHistory {
     resources: NodeResources,
     cpu: Window<u64>,
+    /// The larger of its disk time and its CPU use.
+    busy: Window<u64>,
     sent: Window<Vec<(SetId, u64)>>,
 }
 
@@ -32,6 +34,33 @@ fn trim<T>(samples: &mut Window<T>, now: Instant, window: Duration) {
 fn mean(values: impl ExactSizeIterator<Item = u64>) -> u64 {
     let count = values.len().max(1) as u64;
     values.sum::<u64>() / count
+}
+
+/// The share of time in which a resource is busy, in percent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Utilisation {
+    pub average: u64,
+    /// The average over the last quarter of the window.
+    pub recent: u64,
+}
+
+impl Utilisation {
+    fn of(samples: impl ExactSizeIterator<Item = u64> + DoubleEndedIterator + Clone) -> Self {
+        Self {
+            recent: mean(samples.clone().rev().take(samples.len().div_ceil(4))),
+            average: mean(samples),
+        }
+    }
+
+    /// A resource whose load is rising is a poor target.
+    pub fn peak(self) -> u64 {
+        self.average.max(self.recent)
+    }
+
+    /// A resource whose load is falling needs no relief.
+    pub fn sustained(self) -> u64 {
+        self.average.min(self.recent)
+    }
 }
 
 /// A broker set's load over the window.
@@ -71,6 +100,14 @@ impl LoadHistory {
         let (at, node) = known.or_insert_with(|| (now, NodeHistory::default()));
         (*at, node.resources) = (now, report.resources);
         node.cpu.push_back((now, report.resources.cpu.into()));
+        node.busy.push_back((
+            now,
+            report
+                .resources
+                .cpu
+                .max(report.disk_busy.unwrap_or(0))
+                .into(),
+        ));
         self.led_at
             .extend(report.leads.iter().map(|set| (*set, now)));
         let Some(sample) = report.sample else { return };
@@ -86,6 +123,7 @@ impl LoadHistory {
         let window = self.window;
         self.nodes.retain(|_, (at, node)| {
             trim(&mut node.cpu, now, window);
+            trim(&mut node.busy, now, window);
             trim(&mut node.sent, now, window);
             now - *at < window.max(REPORT_VALID)
         });
@@ -115,6 +153,23 @@ impl LoadHistory {
             ..node.resources
         };
         recent.map(|(id, (_, node))| (*id, average(node))).collect()
+    }
+
+    /// Returns the utilisation of each node's disk or CPU, whichever is busier. It is empty during the first window, which may show only the
+    /// work of a start.
+    pub fn busy_nodes(&self, now: Instant) -> BTreeMap<NodeId, Utilisation> {
+        let nodes = self
+            .nodes
+            .iter()
+            .filter(|_| now - self.since >= self.window);
+        nodes
+            .map(|(id, (_, node))| {
+                (
+                    *id,
+                    Utilisation::of(node.busy.iter().map(|(_, busy)| *busy)),
+                )
+            })
+            .collect()
     }
 
     /// Returns the average bytes per second that each node sends to each broker set.
@@ -152,15 +207,15 @@ fn average(samples: &Window<(SetLoad, Vec<QueueLoad>)>) -> Option<SetAverage> {
         queue.rate /= samples.len() as u64;
     }
     queues.sort_by_key(|queue| Reverse(queue.rate));
-    let recent = loads().rev().take(samples.len().div_ceil(4));
+    let Utilisation { average, recent } = Utilisation::of(loads().map(|load| load.utilisation));
     Some(SetAverage {
         load: SetLoad {
-            utilisation: mean(loads().map(|load| load.utilisation)),
+            utilisation: average,
             rate: mean(loads().map(|load| load.rate)),
             commit_micros: mean(loads().map(|load| load.commit_micros)),
             ..*latest
         },
-        recent: mean(recent.map(|load| load.utilisation)),
+        recent,
         queues,
     })
 }

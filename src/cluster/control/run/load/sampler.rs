@@ -1,4 +1,4 @@
-//! Measures the load of the broker sets that this node leads, from the differences between their counters.
+//! Measures the load of the broker sets that this node leads, and of its disk, from the differences between counters.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,7 +20,6 @@ const BUSIEST_QUEUES: usize = 16;
 struct Counters {
     applied_index: u64,
     applying: Duration,
-    write_micros: u64,
     syncs: u64,
     sync_micros: u64,
     /// The publishes and the deliveries of each queue that has had any.
@@ -32,6 +31,10 @@ pub(super) struct Sampler {
     at: Instant,
     led: BTreeMap<SetId, Counters>,
     sent: BTreeMap<SetId, u64>,
+    /// The time that each replica's log has spent writing and syncing, in microseconds.
+    disk_micros: BTreeMap<SetId, u64>,
+    /// The share of the last interval that they spent together, in percent.
+    pub disk_busy: u8,
 }
 
 fn per_second(count: u64, elapsed: Duration) -> u64 {
@@ -53,6 +56,8 @@ impl Sampler {
             at: now,
             led: BTreeMap::new(),
             sent: BTreeMap::new(),
+            disk_micros: BTreeMap::new(),
+            disk_busy: 0,
         }
     }
 
@@ -84,7 +89,20 @@ impl Sampler {
                 sample.sent.push((set, per_second(sent, elapsed)));
             }
         }
+        self.measure_disk(cluster, elapsed);
         Some(sample)
+    }
+
+    fn measure_disk(&mut self, cluster: &Cluster, elapsed: Duration) {
+        let (before, mut micros) = (std::mem::take(&mut self.disk_micros), 0);
+        for (set, group) in cluster.all_groups() {
+            let stats = group.log().stats();
+            let total = stats.write_micros + stats.sync_micros_sum;
+            micros += before.get(&set).map_or(0, |old| total.saturating_sub(*old));
+            self.disk_micros.insert(set, total);
+        }
+        // The logs wait for one disk at the same time, so their sum can exceed the interval.
+        self.disk_busy = percent(Duration::from_micros(micros), elapsed).min(100) as u8;
     }
 }
 
@@ -120,12 +138,11 @@ impl Counters {
         });
         let stats = log.stats();
         let applying = applying.saturating_sub(std::mem::replace(&mut self.applying, applying));
-        let writing = Duration::from_micros(advance(&mut self.write_micros, stats.write_micros));
         let of_capacity = capacity.map_or(0, |capacity| rate * 100 / capacity.max(1));
         let syncs = advance(&mut self.syncs, stats.syncs);
         let load = SetLoad {
             set: handle.outbox().set(),
-            utilisation: percent(applying.max(writing), elapsed).max(of_capacity),
+            utilisation: percent(applying, elapsed).max(of_capacity),
             rate,
             commit_micros: advance(&mut self.sync_micros, stats.sync_micros_sum) / syncs.max(1),
             live_bytes: totals.ready_bytes + totals.unsettled_bytes,

@@ -145,14 +145,14 @@ struct Choice {
     queues: u64,
 }
 
-/// Returns up to `count` of the sets with the weakest obstacle, and at least one set. Utilisation counts in steps of 10 points, and equal
-/// sets take turns.
+/// Returns up to `count` of the sets with the weakest obstacle, and at least one set. Utilisation counts in steps of 10 points from
+/// 60 % on, because the syncs of light traffic already keep a disk busy for part of the time. Equal sets take turns.
 fn least_loaded(mut sets: Vec<Choice>, count: usize, rotation: usize) -> Vec<SetId> {
     let weakest = sets.iter().map(|choice| choice.obstacle).min();
     sets.retain(|choice| Some(choice.obstacle) == weakest);
     let length = sets.len().max(1);
     sets.rotate_left(rotation % length);
-    sets.sort_by_key(|choice| (choice.utilisation / 10, choice.queues));
+    sets.sort_by_key(|choice| (choice.utilisation.max(50) / 10, choice.queues));
     let chosen = sets.into_iter().take(count.max(1));
     chosen.map(|choice| choice.set).collect()
 }
@@ -199,9 +199,9 @@ mod test {
     fn disk_space_comes_before_utilisation_and_that_before_the_number_of_queues() {
         let sets = [
             (Obstacle::DiskFull, 0, 0),
-            (Obstacle::None, 21, 0),
+            (Obstacle::None, 61, 0),
             (Obstacle::None, 10, 9),
-            (Obstacle::None, 19, 8),
+            (Obstacle::None, 59, 8),
         ];
         let sets = (1..)
             .zip(sets)

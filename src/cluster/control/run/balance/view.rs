@@ -1,0 +1,183 @@
+//! The [planner's](super::planner) input: the broker sets, their queues, and the load that each queue puts on a [`Bottleneck`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::run::load::history::{SetAverage, Utilisation};
+use crate::run::moves::Movable;
+use leveret_base::{NodeId, QueueId, SetId};
+use leveret_replication::load_report::QueueLoad;
+
+/// A spread queue whose partitions together stay below this utilisation is gathered.
+const COOL: u64 = 30;
+
+/// A resource that can limit a broker set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bottleneck {
+    /// The set applies one entry at a time. Any other set can relieve it.
+    StateMachine,
+    /// All sets on a node share its disk and its cores. Only a set on other nodes can relieve them.
+    Nodes,
+}
+
+impl Bottleneck {
+    pub const ALL: [Self; 2] = [Self::Nodes, Self::StateMachine];
+}
+
+/// A broker set that has a leader.
+#[derive(Clone, Debug, Default)]
+pub struct SetView {
+    pub id: SetId,
+    pub members: Vec<NodeId>,
+    /// The bytes per second that it receives.
+    pub traffic: u64,
+    pub queue_count: u64,
+    /// The used share of its fullest member's disk.
+    pub disk_used: u8,
+    pub is_retiring: bool,
+    pub average: SetAverage,
+    /// Some of the queues that are active in it, if it is retiring or has a disk alarm.
+    pub residents: Vec<QueueId>,
+}
+
+/// A queue that the controller may place.
+#[derive(Clone, Debug)]
+pub struct QueueView {
+    pub active: Vec<SetId>,
+    pub draining: Vec<SetId>,
+    pub movable: Movable,
+    pub min_parts: usize,
+    /// 1 if the queue must not be spread.
+    pub max_parts: usize,
+}
+
+/// The planner's input.
+#[derive(Clone, Debug, Default)]
+pub struct View {
+    pub sets: Vec<SetView>,
+    pub nodes: BTreeMap<NodeId, Utilisation>,
+    /// The busiest queues, the residents and the spread queues, except those that an operator has placed.
+    pub queues: BTreeMap<QueueId, QueueView>,
+    /// Whether the reports are complete enough for decisions by load. Decisions by disk space do not need them all.
+    pub knows_load: bool,
+}
+
+impl SetView {
+    pub fn shares_a_node_with(&self, other: &Self) -> bool {
+        self.members.iter().any(|node| other.members.contains(node))
+    }
+
+    pub fn load_of(&self, queue: QueueId) -> Option<&QueueLoad> {
+        self.average.queues.iter().find(|load| load.queue == queue)
+    }
+}
+
+impl QueueView {
+    pub fn has_part_in(&self, set: SetId) -> bool {
+        self.active.contains(&set) || self.draining.contains(&set)
+    }
+
+    /// Returns the active sets with `to` in place of `from`.
+    pub fn replaced(&self, from: SetId, to: SetId) -> Vec<SetId> {
+        let others = self.active.iter().copied().filter(|set| *set != from);
+        others.chain([to]).collect()
+    }
+
+    pub fn can_move(&self, load: Option<&QueueLoad>) -> bool {
+        match self.movable {
+            Movable::Always => true,
+            Movable::WhenEmpty => load.is_none_or(|load| load.is_empty),
+            Movable::Never => false,
+        }
+    }
+}
+
+impl View {
+    pub fn set(&self, id: SetId) -> Option<&SetView> {
+        self.sets.iter().find(|set| set.id == id)
+    }
+
+    fn busiest_member(&self, set: &SetView) -> Option<(Utilisation, NodeId)> {
+        let members = set
+            .members
+            .iter()
+            .filter_map(|node| Some((*self.nodes.get(node)?, *node)));
+        members.max_by_key(|(busy, _)| (busy.peak(), busy.sustained()))
+    }
+
+    pub fn utilisation(&self, set: &SetView, of: Bottleneck) -> Utilisation {
+        match of {
+            Bottleneck::StateMachine => Utilisation {
+                average: set.average.load.utilisation,
+                recent: set.average.recent,
+            },
+            Bottleneck::Nodes => self.busiest_member(set).unwrap_or_default().0,
+        }
+    }
+
+    /// Returns the utilisation of a set's busiest resource.
+    pub fn peak(&self, set: &SetView) -> u64 {
+        Bottleneck::ALL
+            .into_iter()
+            .map(|of| self.utilisation(set, of).peak())
+            .fold(0, u64::max)
+    }
+
+    /// Returns the mean utilisation of all resources of one kind.
+    pub fn mean(&self, of: Bottleneck) -> u64 {
+        let all: Vec<u64> = match of {
+            Bottleneck::StateMachine => self
+                .sets
+                .iter()
+                .map(|set| set.average.load.utilisation)
+                .collect(),
+            Bottleneck::Nodes => self.nodes.values().map(|node| node.average).collect(),
+        };
+        all.iter().sum::<u64>() / all.len().max(1) as u64
+    }
+
+    /// Returns the points of a resource's utilisation that a set causes. The sets of a node share its points by their traffic.
+    pub fn caused_by(&self, set: &SetView, of: Bottleneck) -> u64 {
+        match of {
+            Bottleneck::StateMachine => set.average.load.utilisation,
+            Bottleneck::Nodes => self.busiest_member(set).map_or(0, |(busy, node)| {
+                let hosted = self
+                    .sets
+                    .iter()
+                    .filter(|other| other.members.contains(&node));
+                busy.average * set.traffic / hosted.map(|other| other.traffic).sum::<u64>().max(1)
+            }),
+        }
+    }
+
+    /// Returns the points of a resource's utilisation that this part of a set's message rate causes.
+    pub fn share(&self, set: &SetView, rate: u64, of: Bottleneck) -> u64 {
+        self.caused_by(set, of) * rate / set.average.load.rate.max(1)
+    }
+
+    /// Returns the utilisation that a queue causes in all its active sets together.
+    pub fn total_share(&self, id: QueueId, queue: &QueueView, of: Bottleneck) -> u64 {
+        let sets = queue.active.iter().filter_map(|set| self.set(*set));
+        sets.filter_map(|set| Some(self.share(set, set.load_of(id)?.rate, of)))
+            .sum()
+    }
+
+    /// Like [`Self::total_share`], for the resource that the queue uses most.
+    pub fn largest_share(&self, id: QueueId, queue: &QueueView) -> u64 {
+        Bottleneck::ALL
+            .into_iter()
+            .map(|of| self.total_share(id, queue, of))
+            .fold(0, u64::max)
+    }
+
+    /// Returns the spread queues whose load is low enough for gathering.
+    pub fn cool_queues(&self) -> BTreeSet<QueueId> {
+        let is_cool = |id, queue: &QueueView| {
+            queue.active.len() > queue.min_parts && self.largest_share(id, queue) < COOL
+        };
+        let cool = self
+            .queues
+            .iter()
+            .filter(|(id, queue)| self.knows_load && is_cool(**id, queue));
+        cool.map(|(id, _)| *id).collect()
+    }
+}
