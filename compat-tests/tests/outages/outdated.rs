@@ -350,7 +350,7 @@ async fn a_queue_does_not_expire_while_the_other_side_may_have_its_clients() {
         &majority,
         "PUT",
         path,
-        &json!({"durable": true, "arguments": {"x-expires": 20_000}}),
+        &json!({"durable": true, "arguments": {"x-expires": 15_000}}),
     );
     // A longer wait on a busy host does no harm.
     tokio::time::sleep(Duration::from_secs(25)).await;

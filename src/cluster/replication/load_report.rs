@@ -71,8 +71,8 @@ pub struct LoadReport {
     pub sample: Option<LoadSample>,
     /// The time of the newest decision that the sender knows.
     pub last_decision: Millis,
-    /// The share of time in which its replicas write and sync their logs, in percent. It is sent from feature level 7 on.
-    pub disk_busy: Option<u8>,
+    /// The share of time in which each busy replica writes and syncs its log, in percent. It is empty below feature level 7.
+    pub disk_times: Vec<(SetId, u64)>,
 }
 
 /// A decision of the controller, with the figures that led to it.
@@ -188,7 +188,9 @@ impl LoadCodec for LoadReport {
         self.leads.put(out);
         self.sample.put(out);
         self.last_decision.put(out);
-        out.extend(self.disk_busy);
+        if !self.disk_times.is_empty() {
+            self.disk_times.put(out);
+        }
     }
 
     fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
@@ -198,7 +200,11 @@ impl LoadCodec for LoadReport {
             leads: LoadCodec::get(reader)?,
             sample: LoadCodec::get(reader)?,
             last_decision: LoadCodec::get(reader)?,
-            disk_busy: reader.u8().ok(),
+            disk_times: if reader.is_empty() {
+                Vec::new()
+            } else {
+                LoadCodec::get(reader)?
+            },
         })
     }
 }
@@ -289,7 +295,7 @@ mod test {
                 sent: vec![(SetId(1), 77)],
             }),
             last_decision: Millis(1 << 42),
-            disk_busy: Some(90),
+            disk_times: vec![(SetId(7), 90)],
         };
         let mut bytes = Vec::new();
         report.put(&mut bytes);
@@ -298,11 +304,11 @@ mod test {
             Ok(report.clone())
         );
         // This is the report of feature level 6.
-        bytes.pop();
+        bytes.truncate(bytes.len() - 3);
         assert_eq!(
             LoadReport::get(&mut Reader::new(&bytes)),
             Ok(LoadReport {
-                disk_busy: None,
+                disk_times: Vec::new(),
                 ..report
             })
         );

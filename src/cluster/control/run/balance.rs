@@ -88,10 +88,10 @@ impl Balancer {
                 self.cluster.load().summarise(history),
                 averages,
                 history.busy_nodes(now),
-                history.sent(),
+                history.disk_times(),
             )
         };
-        let (summary, mut averages, busy_nodes, sent) = self
+        let (summary, mut averages, busy_nodes, mut disk_times) = self
             .cluster
             .load()
             .with_history(read)
@@ -113,20 +113,17 @@ impl Balancer {
                 .iter()
                 .filter(|set| !topology.scheduling().is_unavailable(set.id))
             {
-                view.sets.extend(averages.remove(&set.id).map(|average| {
-                    SetView {
+                view.sets
+                    .extend(averages.remove(&set.id).map(|average| SetView {
                         id: set.id,
                         members: set.members.clone(),
-                        traffic: sent
-                            .get(&set.id)
-                            .map_or(0, |by_node| by_node.values().sum()),
+                        disk_times: disk_times.remove(&set.id).unwrap_or_default(),
                         queue_count: topology.queue_table().partitions_in(set.id),
                         disk_used: summary.disk_used(&set.members),
                         is_retiring: topology.members().is_retiring(set.id),
                         average,
                         residents: Vec::new(),
-                    }
-                }));
+                    }));
             }
             self.add_queues(&mut view, topology, |queue| damping.is_paused(queue, now));
         });

@@ -126,7 +126,11 @@ pub async fn run(cluster: Arc<Cluster>) {
                 leads: cluster.led_sets(),
                 sample: sampler.sample_if_due(&cluster, sample_interval),
                 last_decision: monitor.last_decision(),
-                disk_busy: (level >= ClusterLevel::SEVENTH).then_some(sampler.disk_busy),
+                disk_times: if level >= ClusterLevel::SEVENTH {
+                    sampler.disk_times.clone()
+                } else {
+                    Vec::new()
+                },
             };
             monitor.send_report(report).await;
         }

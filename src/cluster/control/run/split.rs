@@ -17,11 +17,20 @@ const INTERVAL: Duration = Duration::from_secs(3);
 
 /// Runs until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {
+    let mut was_split = false;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        if cluster.topology().read(Topology::level) < ClusterLevel::SEVENTH
-            || !may_be_split(&cluster)
-        {
+        let is_split = cluster.topology().read(Topology::level) >= ClusterLevel::SEVENTH
+            && may_be_split(&cluster);
+        if std::mem::replace(&mut was_split, is_split) != is_split {
+            let state = if is_split {
+                "is suspended, because the unreachable nodes may have a quorum"
+            } else {
+                "has resumed"
+            };
+            tracing::info!("the expiry of queues and MQTT sessions {state}");
+        }
+        if !is_split {
             continue;
         }
         for (set, group) in cluster.all_groups() {

@@ -16,6 +16,8 @@ use leveret_replication::load_report::QueueLoad;
 const HOT: u64 = 70;
 /// A move must lower the utilisation of the busier of its two sets by this many points, if its source causes all of that.
 const GAIN_MIN: u64 = 10;
+/// If other sets cause a part of it, a smaller gain is enough, down to this.
+const SHARED_GAIN_MIN: u64 = 3;
 /// Above this disk use, a set's queues take their new messages elsewhere.
 pub const DISK_FULL: u8 = 80;
 /// They go to a set below this disk use.
@@ -61,7 +63,11 @@ pub fn plan(view: &View, damping: &Damping, running: &[(SetId, SetId)], now: Ins
     };
     let mut sets: Vec<&SetView> = view.sets.iter().collect();
     sets.sort_by_key(|set| {
-        std::cmp::Reverse((set.disk_used == DISK_ALARM, view.peak(set), set.traffic))
+        std::cmp::Reverse((
+            set.disk_used == DISK_ALARM,
+            view.peak(set),
+            set.average.load.rate,
+        ))
     });
     for set in &sets {
         planner.add(planner.evacuate(set));
@@ -257,7 +263,7 @@ impl<'a> Planner<'a> {
                 .saturating_sub(caused * moved)
                 .max(target.peak() * scale + caused * moved)
         };
-        let enough = (before - (GAIN_MIN * caused / before).max(1)) * scale;
+        let enough = (before - (GAIN_MIN * caused / before).max(SHARED_GAIN_MIN)) * scale;
         let (mut moved, mut changes) = (0, Vec::new());
         while busier(moved) > enough.min(HOT * scale) {
             let with = |at: &usize| busier(moved + candidates[*at].rate);

@@ -120,6 +120,7 @@ impl Model {
     }
 
     fn view(&self) -> View {
+        let mut disk_times = self.history.disk_times();
         let sets = self.history.sets().map(|average| {
             let (id, disk_used) = (average.load.set, self.disks[&average.load.set]);
             let here = self
@@ -130,7 +131,7 @@ impl Model {
             SetView {
                 id,
                 members: self.members(id),
-                traffic: average.load.rate,
+                disk_times: disk_times.remove(&id).unwrap_or_default(),
                 queue_count: here.len() as u64,
                 disk_used,
                 is_retiring: false,
@@ -169,12 +170,22 @@ impl Model {
                 ..LoadReport::default()
             };
             self.history.record(report, self.now);
-            for (node, demand) in self.disk_demands() {
-                let disk_busy = Some(demand.min(100) as u8);
+            for node in self.disk_demands().into_keys() {
+                let hosted = sets
+                    .iter()
+                    .filter(|set| self.members(**set).contains(&node));
+                let disk_times = hosted
+                    .map(|set| {
+                        (
+                            *set,
+                            (self.measure(*set).0.utilisation * self.disk_cost).min(100),
+                        )
+                    })
+                    .collect();
                 self.history.record(
                     LoadReport {
                         node,
-                        disk_busy,
+                        disk_times,
                         ..LoadReport::default()
                     },
                     self.now,
@@ -427,4 +438,17 @@ fn with_disks_that_sets_share_the_planner_converges() {
         );
     }
     assert!(relieved >= 12, "{relieved}");
+}
+
+#[test]
+fn a_queue_that_keeps_a_disk_busy_by_itself_stays() {
+    let mut model = Model {
+        disk_cost: 10,
+        ..Model::new(6)
+    };
+    model.add(2, 12, Movable::Always, 1);
+    for set in 1..=6 {
+        model.add(set, 1, Movable::Never, 1);
+    }
+    assert_eq!(model.run(90), []);
 }

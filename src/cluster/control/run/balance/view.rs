@@ -28,8 +28,8 @@ impl Bottleneck {
 pub struct SetView {
     pub id: SetId,
     pub members: Vec<NodeId>,
-    /// The bytes per second that it receives.
-    pub traffic: u64,
+    /// The disk time of its replicas, in percent.
+    pub disk_times: BTreeMap<NodeId, u64>,
     pub queue_count: u64,
     /// The used share of its fullest member's disk.
     pub disk_used: u8,
@@ -135,16 +135,13 @@ impl View {
         all.iter().sum::<u64>() / all.len().max(1) as u64
     }
 
-    /// Returns the points of a resource's utilisation that a set causes. The sets of a node share its points by their traffic.
+    /// Returns the points of a resource's utilisation that a set causes. The sets of a node share its points by their disk time.
     pub fn caused_by(&self, set: &SetView, of: Bottleneck) -> u64 {
         match of {
             Bottleneck::StateMachine => set.average.load.utilisation,
             Bottleneck::Nodes => self.busiest_member(set).map_or(0, |(busy, node)| {
-                let hosted = self
-                    .sets
-                    .iter()
-                    .filter(|other| other.members.contains(&node));
-                busy.average * set.traffic / hosted.map(|other| other.traffic).sum::<u64>().max(1)
+                let time_of = |set: &SetView| set.disk_times.get(&node).copied().unwrap_or(0);
+                busy.average * time_of(set) / self.sets.iter().map(time_of).sum::<u64>().max(1)
             }),
         }
     }

@@ -19,6 +19,7 @@ struct NodeHistory {
     cpu: Window<u64>,
     /// The larger of its disk time and its CPU use.
     busy: Window<u64>,
+    disk_times: Window<Vec<(SetId, u64)>>,
     sent: Window<Vec<(SetId, u64)>>,
 }
 
@@ -100,14 +101,16 @@ impl LoadHistory {
         let (at, node) = known.or_insert_with(|| (now, NodeHistory::default()));
         (*at, node.resources) = (now, report.resources);
         node.cpu.push_back((now, report.resources.cpu.into()));
-        node.busy.push_back((
-            now,
-            report
-                .resources
-                .cpu
-                .max(report.disk_busy.unwrap_or(0))
-                .into(),
-        ));
+        // The logs wait for one disk at the same time, so their sum can exceed 100.
+        let disk_time = report
+            .disk_times
+            .iter()
+            .map(|(_, share)| share)
+            .sum::<u64>()
+            .min(100);
+        node.busy
+            .push_back((now, disk_time.max(report.resources.cpu.into())));
+        node.disk_times.push_back((now, report.disk_times));
         self.led_at
             .extend(report.leads.iter().map(|set| (*set, now)));
         let Some(sample) = report.sample else { return };
@@ -124,6 +127,7 @@ impl LoadHistory {
         self.nodes.retain(|_, (at, node)| {
             trim(&mut node.cpu, now, window);
             trim(&mut node.busy, now, window);
+            trim(&mut node.disk_times, now, window);
             trim(&mut node.sent, now, window);
             now - *at < window.max(REPORT_VALID)
         });
@@ -174,11 +178,28 @@ impl LoadHistory {
 
     /// Returns the average bytes per second that each node sends to each broker set.
     pub fn sent(&self) -> BTreeMap<SetId, BTreeMap<NodeId, u64>> {
+        self.by_set_and_node(|node| &node.sent)
+    }
+
+    /// Returns the average disk time of each replica of each broker set, in percent.
+    pub fn disk_times(&self) -> BTreeMap<SetId, BTreeMap<NodeId, u64>> {
+        self.by_set_and_node(|node| &node.disk_times)
+    }
+
+    fn by_set_and_node(
+        &self,
+        samples_of: impl Fn(&NodeHistory) -> &Window<Vec<(SetId, u64)>>,
+    ) -> BTreeMap<SetId, BTreeMap<NodeId, u64>> {
         let mut all: BTreeMap<SetId, BTreeMap<NodeId, u64>> = BTreeMap::new();
         for (id, (_, node)) in &self.nodes {
-            for (set, bytes) in node.sent.iter().flat_map(|(_, sent)| sent) {
-                *all.entry(*set).or_default().entry(*id).or_default() +=
-                    bytes / node.sent.len() as u64;
+            let (samples, mut totals) = (samples_of(node), BTreeMap::<SetId, u64>::new());
+            for (set, value) in samples.iter().flat_map(|(_, values)| values) {
+                *totals.entry(*set).or_default() += value;
+            }
+            for (set, total) in totals {
+                all.entry(set)
+                    .or_default()
+                    .insert(*id, total / samples.len() as u64);
             }
         }
         all

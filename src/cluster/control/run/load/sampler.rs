@@ -33,8 +33,8 @@ pub(super) struct Sampler {
     sent: BTreeMap<SetId, u64>,
     /// The time that each replica's log has spent writing and syncing, in microseconds.
     disk_micros: BTreeMap<SetId, u64>,
-    /// The share of the last interval that they spent together, in percent.
-    pub disk_busy: u8,
+    /// The share of the last interval that each spent, in percent, unless it is 0.
+    pub disk_times: Vec<(SetId, u64)>,
 }
 
 fn per_second(count: u64, elapsed: Duration) -> u64 {
@@ -57,7 +57,7 @@ impl Sampler {
             led: BTreeMap::new(),
             sent: BTreeMap::new(),
             disk_micros: BTreeMap::new(),
-            disk_busy: 0,
+            disk_times: Vec::new(),
         }
     }
 
@@ -94,15 +94,16 @@ impl Sampler {
     }
 
     fn measure_disk(&mut self, cluster: &Cluster, elapsed: Duration) {
-        let (before, mut micros) = (std::mem::take(&mut self.disk_micros), 0);
+        let before = std::mem::take(&mut self.disk_micros);
+        self.disk_times.clear();
         for (set, group) in cluster.all_groups() {
             let stats = group.log().stats();
             let total = stats.write_micros + stats.sync_micros_sum;
-            micros += before.get(&set).map_or(0, |old| total.saturating_sub(*old));
+            let micros = before.get(&set).map_or(0, |old| total.saturating_sub(*old));
+            let share = percent(Duration::from_micros(micros), elapsed);
+            self.disk_times.extend((share > 0).then_some((set, share)));
             self.disk_micros.insert(set, total);
         }
-        // The logs wait for one disk at the same time, so their sum can exceed the interval.
-        self.disk_busy = percent(Duration::from_micros(micros), elapsed).min(100) as u8;
     }
 }
 

@@ -145,14 +145,16 @@ struct Choice {
     queues: u64,
 }
 
-/// Returns up to `count` of the sets with the weakest obstacle, and at least one set. Utilisation counts in steps of 10 points from
-/// 60 % on, because the syncs of light traffic already keep a disk busy for part of the time. Equal sets take turns.
+/// Returns up to `count` of the sets with the weakest obstacle, and at least one set. Equal sets take turns.
+///
+/// Utilisation only weights the number of queues, and only from 60 % on, because the syncs of light traffic already keep a disk busy. A set
+/// at 100 % gets half as many queues as an idle one.
 fn least_loaded(mut sets: Vec<Choice>, count: usize, rotation: usize) -> Vec<SetId> {
     let weakest = sets.iter().map(|choice| choice.obstacle).min();
     sets.retain(|choice| Some(choice.obstacle) == weakest);
     let length = sets.len().max(1);
     sets.rotate_left(rotation % length);
-    sets.sort_by_key(|choice| (choice.utilisation.max(50) / 10, choice.queues));
+    sets.sort_by_key(|choice| (choice.utilisation.max(50) / 10) * (choice.queues + 1));
     let chosen = sets.into_iter().take(count.max(1));
     chosen.map(|choice| choice.set).collect()
 }
@@ -196,10 +198,10 @@ mod test {
     }
 
     #[test]
-    fn disk_space_comes_before_utilisation_and_that_before_the_number_of_queues() {
+    fn disk_space_comes_first_and_utilisation_weights_the_number_of_queues() {
         let sets = [
             (Obstacle::DiskFull, 0, 0),
-            (Obstacle::None, 61, 0),
+            (Obstacle::None, 100, 5),
             (Obstacle::None, 10, 9),
             (Obstacle::None, 59, 8),
         ];
