@@ -159,8 +159,8 @@ impl LoadHistory {
         recent.map(|(id, (_, node))| (*id, average(node))).collect()
     }
 
-    /// Returns the utilisation of each node's disk or CPU, whichever is busier. It is empty during the first window, which may show only the
-    /// work of a start.
+    /// Returns the utilisation of each node's disk or CPU, whichever is busier. It is empty during the first window, which may show only
+    /// the work of a start.
     pub fn busy_nodes(&self, now: Instant) -> BTreeMap<NodeId, Utilisation> {
         let nodes = self
             .nodes
