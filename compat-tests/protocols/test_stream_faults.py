@@ -75,7 +75,9 @@ def test_a_confirmed_message_and_a_stored_offset_are_known_on_every_node(nodes, 
 @pytest.mark.long
 def test_the_partitions_of_a_super_stream_are_spread_over_nodes(nodes, streams):
     streams.name += "-super"
-    assert len({placement(nodes, partition)[0] for partition in streams.create_super_stream(5)}) >= 3
+    # This compares the members, because one node can lead several broker sets after an election.
+    placements = [placement(nodes, partition) for partition in streams.create_super_stream(5)]
+    assert len({frozenset([leader, *followers]) for leader, followers, _ in placements}) >= 3
 
 
 def read_stream_protocol(streams, node, count):

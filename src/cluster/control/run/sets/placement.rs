@@ -1,5 +1,5 @@
-//! Chooses the broker sets for a new durable queue: among those with a quorum and disk space, the least utilised, and then
-//! those with the fewest queues.
+//! Chooses the broker sets for a new durable queue: among those with a quorum and disk space, the ones with the fewest queues, weighted by
+//! their utilisation.
 //!
 //! A set can lose its quorum while the topology keeps its own only in a cluster with more nodes than a set has replicas.
 //! There a set must answer a probe before the queue's record names it. Once the record exists, clients may publish to the
@@ -148,13 +148,16 @@ struct Choice {
 /// Returns up to `count` of the sets with the weakest obstacle, and at least one set. Equal sets take turns.
 ///
 /// Utilisation only weights the number of queues, and only from 60 % on, because the syncs of light traffic already keep a disk busy. A set
-/// at 100 % gets half as many queues as an idle one.
+/// at 90 % gets a little over half as many queues as an idle one, so the first queues are spread evenly under any load.
 fn least_loaded(mut sets: Vec<Choice>, count: usize, rotation: usize) -> Vec<SetId> {
     let weakest = sets.iter().map(|choice| choice.obstacle).min();
     sets.retain(|choice| Some(choice.obstacle) == weakest);
     let length = sets.len().max(1);
     sets.rotate_left(rotation % length);
-    sets.sort_by_key(|choice| (choice.utilisation.max(50) / 10) * (choice.queues + 1));
+    sets.sort_by_key(|choice| {
+        let weight = choice.utilisation.clamp(50, 90) / 10;
+        (weight * choice.queues, weight)
+    });
     let chosen = sets.into_iter().take(count.max(1));
     chosen.map(|choice| choice.set).collect()
 }
@@ -201,7 +204,7 @@ mod test {
     fn disk_space_comes_first_and_utilisation_weights_the_number_of_queues() {
         let sets = [
             (Obstacle::DiskFull, 0, 0),
-            (Obstacle::None, 100, 5),
+            (Obstacle::None, 100, 6),
             (Obstacle::None, 10, 9),
             (Obstacle::None, 59, 8),
         ];
