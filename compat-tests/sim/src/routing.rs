@@ -61,7 +61,7 @@ async fn serves_without_quorum(world: &World, at: usize) {
             services.node.lease_status()
         })
     };
-    while status().await != Some(LeaseStatus::NoQuorum) {
+    while !status().await.is_some_and(LeaseStatus::serves_last_copy) {
         sleep(Duration::from_millis(5)).await;
     }
 }

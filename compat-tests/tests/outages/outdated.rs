@@ -54,8 +54,8 @@ fn partition(cluster: &mut TestCluster) {
 }
 
 /// Declares classic queues until one is in a broker set that has both of the first two nodes, and returns its name.
-fn queue_on_smaller_side(cluster: &TestCluster, auto_delete: bool) -> String {
-    let mut names = (0..).map(|number| format!("classic-{auto_delete}-{number}"));
+fn queue_on_smaller_side(cluster: &TestCluster, prefix: &str, auto_delete: bool) -> String {
+    let mut names = (0..).map(|number| format!("{prefix}-{auto_delete}-{number}qos1"));
     eventually(TIMEOUT, || {
         let name = names.next()?;
         let path = format!("queues/%2F/{name}");
@@ -119,7 +119,7 @@ async fn the_smaller_side_routes_dead_letters_and_nacks_what_no_queue_has_stored
         return;
     };
     let [target, temporary] =
-        [false, true].map(|auto_delete| queue_on_smaller_side(&cluster, auto_delete));
+        [false, true].map(|auto_delete| queue_on_smaller_side(&cluster, "classic", auto_delete));
     let definition = json!({"dead-letter-exchange": "", "dead-letter-routing-key": target});
     let minority = site(&cluster, 0);
     change(
@@ -359,4 +359,56 @@ async fn a_queue_does_not_expire_while_the_other_side_may_have_its_clients() {
     eventually(TIMEOUT, || {
         (majority.request("GET", path, "").0 == 404).then_some(())
     });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiting_deletion_checks_its_condition_again_after_a_failover() {
+    let Some((mut cluster, _)) = start_with_links(10).await else {
+        return;
+    };
+    let queue = queue_on_smaller_side(&cluster, "classic", false);
+    let deleter = site(&cluster, 0).open("other").await;
+    cut_first_two(&mut cluster);
+    let options = lapin::options::QueueDeleteOptions {
+        if_empty: true,
+        ..Default::default()
+    };
+    let deletion = deleter.channel.queue_delete(queue.as_str().into(), options);
+    let failover = async {
+        let client = site(&cluster, 4).open("new").await;
+        publish_until_confirmed(&client.channel, &queue, b"after the failover").await;
+        cluster.net().heal();
+        client
+    };
+    let (answer, client) = tokio::join!(with_timeout(deletion), failover);
+    assert!(answer.is_err(), "{answer:?}");
+    assert_eq!(
+        next_body(&client.channel, &queue).await,
+        b"after the failover"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_smaller_side_confirms_nothing_for_a_session_that_the_other_side_can_end() {
+    let Some((mut cluster, ordinary)) = start_with_links(3600).await else {
+        return;
+    };
+    let session = queue_on_smaller_side(&cluster, "mqtt-subscription", false);
+    let client = site(&cluster, 0).open("other").await;
+    partition(&mut cluster);
+    let waiting = publish_until_confirmed(&client.channel, &session, b"waits").shared();
+    assert!(
+        tokio::time::timeout(Duration::from_secs(1), waiting.clone())
+            .await
+            .is_err()
+    );
+    publish_until_confirmed(&client.channel, &ordinary, b"continues").await;
+    assert!(
+        tokio::time::timeout(Duration::from_secs(3), waiting.clone())
+            .await
+            .is_err()
+    );
+    cluster.net().heal();
+    waiting.await;
+    assert_eq!(next_body(&client.channel, &session).await, b"waits");
 }

@@ -57,8 +57,15 @@ impl Topology {
                 Ok(TopologyReply::Removed(removed))
             }
             TopologyCommand::DeclareQueue(declare) => self.declare_queue(now, declare),
-            TopologyCommand::DeleteQueue { id } => {
+            TopologyCommand::DeleteQueue { id } | TopologyCommand::CompleteDeletion { id, .. } => {
                 if let Some(queue) = self.queue_by_id(id) {
+                    if matches!(&command, TopologyCommand::CompleteDeletion { sets, .. } if queue.continues_without(sets))
+                    {
+                        return Ok(TopologyReply::Queue {
+                            record: Box::new(queue.clone()),
+                            created: false,
+                        });
+                    }
                     self.check_queue_deletable(queue)?;
                 }
                 let mut removed = Removed::default();

@@ -164,6 +164,8 @@ pub enum TopologyCommand {
     DeclareQueue(DeclareQueue),
     /// Reply: `Removed`.
     DeleteQueue { id: QueueId },
+    /// Removes the record of a queue that these broker sets have deleted. Reply: `Removed`, or `Queue` if it continues in another set.
+    CompleteDeletion { id: QueueId, sets: Vec<SetId> },
     /// Reports that a broker set has no dead letters left of these deleted queues. Reply: `Done`.
     ForgetDeletedQueues { set: SetId, queues: Vec<QueueId> },
     /// Creates a vhost, or updates its default queue type. An empty type means classic. Reply: `Done`.

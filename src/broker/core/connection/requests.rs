@@ -175,8 +175,7 @@ impl Connection {
     /// Lets a publish without a route wait by itself, if that is possible.
     #[cold]
     fn set_aside(&mut self, channel: ChannelId, publish: &PublishRequest) -> bool {
-        let may_wait =
-            self.lease == LeaseStatus::NoQuorum && !self.io.node.supervisor.is_stopping();
+        let may_wait = self.lease.serves_last_copy() && !self.io.node.supervisor.is_stopping();
         let is_added = may_wait && self.unrouted.add(channel, publish);
         self.await_lease_for_unrouted();
         is_added

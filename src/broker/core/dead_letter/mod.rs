@@ -332,6 +332,10 @@ impl Worker {
                     .retry_at(key, Instant::now() + READ_RETRY_AFTER);
             }
             Prepared::Routed(ready) => {
+                let targets = ready.sets.iter().flat_map(|(_, queues)| queues).copied();
+                if self.node.may_have_ended(self.node.lease_status(), targets) {
+                    return self.proof.postpone(key);
+                }
                 let topology = Arc::clone(self.node.cluster.topology());
                 let _publishing = topology.publishing();
                 if ready.switching || topology.parts_version() != self.parts_version {

@@ -136,6 +136,7 @@ impl Caller {
         for reply in try_join_all(deletions).await?.into_iter().flatten() {
             match reply {
                 Reply::Count(messages) => total += messages,
+                Reply::NoQueue => {}
                 other => return Ok(other),
             }
         }
@@ -179,7 +180,11 @@ impl Caller {
     /// Completes the deletion of a queue that one of its broker sets has deleted.
     pub(crate) async fn complete_deletion(&self, id: QueueId) -> Result<(), BrokerError> {
         self.node.cluster.delete_other_partitions(id);
-        self.change_topology(TopologyCommand::DeleteQueue { id })
+        let removal = self
+            .node
+            .record_of(id)
+            .map(|record| record.removal(self.node.level()));
+        self.change_topology(removal.unwrap_or(TopologyCommand::DeleteQueue { id }))
             .await
             .map(drop)
     }

@@ -460,18 +460,31 @@ impl Caller {
             };
             record = Arc::new(current);
         }
-        let messages = match self.delete_parts(&record, if_unused, if_empty).await? {
-            Reply::Count(messages) => messages,
-            Reply::InUse => {
-                let text = format!("{} in use", record.title());
-                return Err(channel_error(ErrorCode::PreconditionFailed, text));
+        let mut messages = 0;
+        loop {
+            messages += match self.delete_parts(&record, if_unused, if_empty).await? {
+                Reply::Count(messages) => messages,
+                Reply::InUse => {
+                    let text = format!("{} in use", record.title());
+                    return Err(channel_error(ErrorCode::PreconditionFailed, text));
+                }
+                Reply::NotEmpty => {
+                    let text = format!("{} not empty", record.title());
+                    return Err(channel_error(ErrorCode::PreconditionFailed, text));
+                }
+                _ => 0,
+            };
+            match self
+                .change_topology(record.removal(self.node.level()))
+                .await?
+            {
+                // The queue has moved or failed over meanwhile, so the conditions must hold for its new partition too.
+                TopologyReply::Queue {
+                    record: current, ..
+                } => record = current.into(),
+                _ => break,
             }
-            Reply::NotEmpty => {
-                let text = format!("{} not empty", record.title());
-                return Err(channel_error(ErrorCode::PreconditionFailed, text));
-            }
-            _ => 0,
-        };
+        }
         self.node.stats.queues_deleted.inc();
         tracing::debug!(
             vhost = &*record.vhost,
@@ -479,8 +492,6 @@ impl Caller {
             messages,
             "queue deleted"
         );
-        self.change_topology(TopologyCommand::DeleteQueue { id: record.id })
-            .await?;
         Ok(ChannelAnswer::Count(saturating_count(messages)))
     }
 }

@@ -3,8 +3,9 @@
 //!
 //! While the topology has no quorum, an operation may start without the lease. If it does not find what it needs, it waits for the lease.
 
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId};
 use leveret_cluster::LeaseStatus;
+use leveret_topology::QueueRecord;
 
 use crate::node::Broker;
 
@@ -21,10 +22,23 @@ impl Broker {
         self.cluster.topology_lease().status()
     }
 
+    /// Returns whether the other side of a network partition may have removed one of these queues, so that it must confirm no message.
+    pub(crate) fn may_have_ended(
+        &self,
+        lease: LeaseStatus,
+        queues: impl Iterator<Item = QueueId>,
+    ) -> bool {
+        lease == LeaseStatus::CutOff
+            && self.topology().read(|topology| {
+                let mut records = queues.filter_map(|queue| topology.queue_by_id(queue));
+                records.any(QueueRecord::can_end_without_its_sets)
+            })
+    }
+
     /// Waits for a status that allows more than `insufficient` does, or until the node stops.
     pub(crate) async fn await_better_lease(&self, insufficient: LeaseStatus) {
         let is_better: fn(LeaseStatus) -> bool = match insufficient {
-            LeaseStatus::NoQuorum => |status| status == LeaseStatus::Held,
+            LeaseStatus::NoQuorum | LeaseStatus::CutOff => |status| status == LeaseStatus::Held,
             _ => LeaseStatus::allows_service,
         };
         tokio::select! {

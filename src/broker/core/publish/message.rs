@@ -136,7 +136,12 @@ impl ClientContext {
         let is_reply =
             || message.exchange.is_empty() && message.routing_key.starts_with(ADDRESS_PREFIX);
         let is_usable = lease == LeaseStatus::Held
-            || (lease == LeaseStatus::NoQuorum && (!route.unroutable || is_reply()));
+            || (lease.serves_last_copy()
+                && (!route.unroutable || is_reply())
+                && !self
+                    .caller
+                    .node
+                    .may_have_ended(lease, route.target_queues()));
         Ok(is_usable.then_some(route))
     }
 

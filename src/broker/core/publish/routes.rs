@@ -87,7 +87,7 @@ impl Route {
         self.limits.accepts(publish.size) && !(self.counts_hops && publish.is_federated())
     }
 
-    fn target_queues(&self) -> impl Iterator<Item = QueueId> + Clone + '_ {
+    pub fn target_queues(&self) -> impl Iterator<Item = QueueId> + Clone + '_ {
         let queues = self.sets.iter().flat_map(|(_, queues)| queues);
         let partitioned = self.partitioned.iter().map(|(queue, _)| queue);
         queues.chain(partitioned).copied()

@@ -159,17 +159,14 @@ async fn attach(cluster: &Cluster, set: SetId, queue: QueueId) -> Result<(), Set
 
 /// Completes the deletion of a queue that `set` has deleted, if that is its home.
 pub(super) async fn remove_record(cluster: &Cluster, set: SetId, id: QueueId) {
-    let is_home = |topology: &Topology| {
-        topology
+    let removal = cluster.topology().read(|topology| {
+        let record = topology
             .queue_by_id(id)
-            .is_some_and(|record| record.home == set)
-    };
-    if cluster.topology().read(is_home) {
-        drop(
-            cluster
-                .submit_topology_command(&TopologyCommand::DeleteQueue { id })
-                .await,
-        );
+            .filter(|record| record.home == set)?;
+        Some(record.removal(topology.level()))
+    });
+    if let Some(removal) = removal {
+        drop(cluster.submit_topology_command(&removal).await);
     }
 }
 

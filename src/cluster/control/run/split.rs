@@ -2,6 +2,9 @@
 //!
 //! Neither side sees the other's clients, so neither can prove that something is unused. Each leader therefore repeats the
 //! [`resumption`] that follows an outage. A single silent node cannot serve by itself, and stops no expiry.
+//!
+//! The side with the topology's quorum can create queues and sessions, so it waits only for [`SUSPENSION_MAX`]. The clients of the other
+//! side then count as absent.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,23 +17,32 @@ use leveret_queue::batch::resumption;
 use leveret_topology::Topology;
 
 const INTERVAL: Duration = Duration::from_secs(3);
+const SUSPENSION_MAX: Duration = Duration::from_secs(600);
 
 /// Runs until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {
-    let mut was_split = false;
+    let (mut was_suspended, mut split_for) = (false, Duration::ZERO);
     loop {
         tokio::time::sleep(INTERVAL).await;
         let is_split = cluster.topology().read(Topology::level) >= ClusterLevel::SEVENTH
             && may_be_split(&cluster);
-        if std::mem::replace(&mut was_split, is_split) != is_split {
-            let state = if is_split {
+        split_for = if is_split {
+            split_for + INTERVAL
+        } else {
+            Duration::ZERO
+        };
+        let is_suspended = is_split
+            && (split_for <= SUSPENSION_MAX
+                || cluster.topology_lease().status().serves_last_copy());
+        if std::mem::replace(&mut was_suspended, is_suspended) != is_suspended {
+            let state = if is_suspended {
                 "is suspended, because the unreachable nodes may have a quorum"
             } else {
                 "has resumed"
             };
             tracing::info!("the expiry of queues and MQTT sessions {state}");
         }
-        if !is_split {
+        if !is_suspended {
             continue;
         }
         for (set, group) in cluster.all_groups() {

@@ -225,6 +225,11 @@ impl TopologyCommand {
             Self::Bind(bind) | Self::Unbind(bind) => bind.encode(out),
             Self::DeclareQueue(declare) => declare.encode(out),
             Self::DeleteQueue { id } => out.put_varint(id.0),
+            Self::CompleteDeletion { id, sets } => {
+                out.put_varint(id.0);
+                out.put_varint(sets.len() as u64);
+                sets.iter().for_each(|set| out.put_u32_le(set.0));
+            }
             Self::ForgetDeletedQueues { set, queues } => {
                 out.put_u32_le(set.0);
                 out.put_varint(queues.len() as u64);
@@ -306,6 +311,7 @@ impl TopologyCommand {
             Self::Scheduling(_) => 80,
             Self::Mqtt(_) => 81,
             Self::ForgetDeletedQueues { .. } => 82,
+            Self::CompleteDeletion { .. } => 83,
         }
     }
 
@@ -319,7 +325,9 @@ impl TopologyCommand {
             Self::DeclareExchange(declare) if declare.name == crate::EVENT_EXCHANGE => {
                 ClusterLevel::SIXTH
             }
-            Self::ForgetDeletedQueues { .. } => ClusterLevel::SEVENTH,
+            Self::ForgetDeletedQueues { .. } | Self::CompleteDeletion { .. } => {
+                ClusterLevel::SEVENTH
+            }
             _ => ClusterLevel::FIRST,
         }
     }
@@ -400,6 +408,12 @@ impl TopologyCommand {
                 }
                 Self::ForgetDeletedQueues { set, queues }
             }
+            83 => Self::CompleteDeletion {
+                id: QueueId(reader.varint()?),
+                sets: (0..reader.varint()?)
+                    .map(|_| reader.u32().map(SetId))
+                    .collect::<Result<_, _>>()?,
+            },
             other => return Err(CodecError::UnknownTag(other)),
         })
     }

@@ -170,6 +170,11 @@ fn queue_name(prefix: &str, name: &str, suffix: &str) -> String {
 const SESSION_QUEUE_PREFIX: &str = "mqtt-subscription-";
 const SHARED_QUEUE_PREFIX: &str = "mqtt-shared-";
 
+/// Returns whether the queue with this name is deleted when its sessions end.
+pub(crate) fn ends_with_sessions(queue: &str) -> bool {
+    queue.starts_with(SESSION_QUEUE_PREFIX) || queue.starts_with(SHARED_QUEUE_PREFIX)
+}
+
 /// Returns whether the queue with this name serves subscriptions that can have QoS 2.
 pub(crate) fn may_deliver_at_qos_2(queue: &str) -> bool {
     queue.starts_with(SHARED_QUEUE_PREFIX)

@@ -2,14 +2,25 @@
 
 use bytes::BufMut;
 
-use crate::command::{CodecError, TopologyReply};
+use crate::command::{CodecError, TopologyCommand, TopologyReply};
 use crate::legacy::TopologyRule;
 use crate::queue::record::{Part, PartState, QueueRecord};
 use crate::{QueueTable, Topology, precondition};
 use leveret_base::coding::{Reader, Writer};
-use leveret_base::{BrokerError, QueueId, SetId};
+use leveret_base::{BrokerError, ClusterLevel, QueueId, SetId};
 
 impl QueueRecord {
+    /// Returns whether the topology can remove this durable queue while one of its broker sets is unreachable. Any other deletion waits
+    /// for the sets.
+    #[must_use]
+    pub fn can_end_without_its_sets(&self) -> bool {
+        let deletes_itself =
+            || self.auto_delete || self.min_of_argument_and_policy("expires").is_some();
+        !self.is_local()
+            && (crate::mqtt::ends_with_sessions(&self.name)
+                || (self.parts.len() > 1 && deletes_itself()))
+    }
+
     /// Returns whether the queue ends when its home has deleted it. Otherwise it continues if its active partition exists, because it may
     /// have failed over after an unfinished deletion. A policy's expiry does not count, because it may be newer than that failover.
     #[must_use]
@@ -17,6 +28,25 @@ impl QueueRecord {
         self.active_sets().any(|set| set == self.home)
             || self.auto_delete
             || self.arguments.contains_key("x-expires")
+    }
+
+    /// Returns whether the queue has moved or failed over since its deletion in `sets`, and may have confirmed further messages.
+    pub(crate) fn continues_without(&self, sets: &[SetId]) -> bool {
+        let has_ended = sets.contains(&self.home) && self.ends_with_home();
+        !has_ended && self.sets().any(|set| !sets.contains(&set))
+    }
+
+    /// Returns the command that removes this record after its broker sets have deleted the queue.
+    #[must_use]
+    pub fn removal(&self, level: ClusterLevel) -> TopologyCommand {
+        let id = self.id;
+        match level >= ClusterLevel::SEVENTH {
+            true => TopologyCommand::CompleteDeletion {
+                id,
+                sets: self.sets().collect(),
+            },
+            false => TopologyCommand::DeleteQueue { id },
+        }
     }
 }
 

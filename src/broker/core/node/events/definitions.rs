@@ -153,7 +153,7 @@ fn command_events(topology: &Topology, command: &TopologyCommand) -> Vec<BrokerE
         TopologyCommand::DeleteExchange { vhost, name, .. } => {
             return unbound(vhost, Resource::Exchange(name));
         }
-        TopologyCommand::DeleteQueue { id } => {
+        TopologyCommand::DeleteQueue { id } | TopologyCommand::CompleteDeletion { id, .. } => {
             return topology
                 .queue_by_id(*id)
                 .map(|queue| unbound(&queue.vhost, Resource::Queue(&queue.name)))

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{PeerRequest, PeerResponse};
-use crate::peer::PeerLinks;
+use crate::peer::{CONNECTION_REFUSED, PeerLinks};
 use leveret_raft::TransportError;
 
 /// The reason that a control request has no usable response.
@@ -18,6 +18,14 @@ pub enum ControlError {
     /// The node has responded in a form that this release does not know.
     #[error("unexpected response")]
     UnknownResponse,
+}
+
+impl ControlError {
+    /// Returns whether the node's host has refused the connection, so that the node is not running.
+    #[must_use]
+    pub fn is_refusal(&self) -> bool {
+        matches!(self, Self::Transport(error) if error.0 == CONNECTION_REFUSED)
+    }
 }
 
 impl PeerLinks {

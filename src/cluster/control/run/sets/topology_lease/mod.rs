@@ -35,6 +35,8 @@ pub enum LeaseStatus {
     Held,
     /// No reachable node has a lease, but a broker set has a quorum among them. The node serves what it knows to exist.
     NoQuorum,
+    /// The same, but the topology may have had a quorum among silent nodes since the lease ended.
+    CutOff,
     /// No reachable node has a lease, and no broker set has a quorum among them.
     Isolated,
     /// The node expects a lease soon, has yet to ask its peers, or knows from them that it has missed a change.
@@ -46,7 +48,14 @@ impl LeaseStatus {
     #[must_use]
     #[inline]
     pub fn allows_service(self) -> bool {
-        matches!(self, Self::Held | Self::NoQuorum)
+        self == Self::Held || self.serves_last_copy()
+    }
+
+    /// Returns whether the node serves without a lease.
+    #[must_use]
+    #[inline]
+    pub fn serves_last_copy(self) -> bool {
+        matches!(self, Self::NoQuorum | Self::CutOff)
     }
 }
 

@@ -14,7 +14,7 @@ use super::LeaseStatus;
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
 use leveret_base::NodeId;
-use leveret_replication::peer::control::{LeaseRequest, PeerRequest, PeerResponse};
+use leveret_replication::peer::control::{ControlError, LeaseRequest, PeerRequest, PeerResponse};
 
 const RENEWALS_PER_LEASE: u32 = 4;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -36,9 +36,9 @@ impl Cluster {
         &self,
         node: NodeId,
         request: LeaseRequest,
-    ) -> Option<PeerResponse> {
+    ) -> Option<Result<PeerResponse, ControlError>> {
         if node == self.node() {
-            return Some(self.handle_lease_request(request).await);
+            return Some(Ok(self.handle_lease_request(request).await));
         }
         // Two polls and the pause between them must be shorter than the time for which a poll's result is used.
         let limit = self.lease.duration
@@ -48,7 +48,7 @@ impl Cluster {
                 2
             };
         let (links, request) = (&self.options.links, PeerRequest::Lease(request));
-        links.ask(&links.address(node)?, request, limit).await.ok()
+        Some(links.ask(&links.address(node)?, request, limit).await)
     }
 
     async fn keep_lease(&self) {
@@ -105,7 +105,7 @@ impl Cluster {
             },
         );
         let leader = group.leader()?;
-        let PeerResponse::Lease(grant) = self.send_lease_request(leader, request).await? else {
+        let Ok(PeerResponse::Lease(grant)) = self.send_lease_request(leader, request).await? else {
             return None;
         };
         self.adopt_exclusions(leader, grant.excluded).await?;
@@ -128,13 +128,14 @@ impl Cluster {
 
     async fn poll_without_lease(&self) {
         let (lease, mut logged) = (&self.lease, LeaseStatus::Held);
+        let mut cut_off_after = None;
         loop {
             // A node that has never held a lease is still starting.
             if lease.status() != LeaseStatus::Held
                 && (lease.end() > lease.begin || self.lifecycle.is_serving())
             {
                 let until = Instant::now() + lease.duration;
-                let status = self.poll_peers().await;
+                let status = self.poll_peers(&mut cut_off_after).await;
                 *lease.polled.lock() =
                     Some((status, until)).filter(|_| lease.end() <= Instant::now());
                 lease.status_changed.notify_waiters();
@@ -149,26 +150,39 @@ impl Cluster {
         }
     }
 
-    async fn poll_peers(&self) -> LeaseStatus {
-        let (nodes, sets) = self.records();
+    /// `cut_off_after` remembers the end of the last lease after which the topology may have had a quorum elsewhere.
+    async fn poll_peers(&self, cut_off_after: &mut Option<Instant>) -> LeaseStatus {
+        let ((nodes, sets), lease_end) = (self.records(), self.lease.end());
         let applied = self.topology_group.applied_index();
-        let responses = join_all(
-            nodes
-                .iter()
-                .map(|node| self.send_lease_request(node.id, LeaseRequest::Poll { applied })),
-        )
-        .await;
-        if responses.contains(&Some(PeerResponse::Acknowledged)) {
-            return LeaseStatus::Renewing;
-        }
-        let silent = nodes
+        let polls = nodes
             .iter()
-            .zip(responses)
-            .filter(|(_, response)| response.is_none());
-        let silent: BTreeSet<NodeId> = silent.map(|(node, _)| node.id).collect();
-        match sets.iter().any(|set| has_quorum(&set.members, &silent)) {
-            true => LeaseStatus::NoQuorum,
-            false => LeaseStatus::Isolated,
+            .map(|node| self.send_lease_request(node.id, LeaseRequest::Poll { applied }));
+        let (mut unreachable, mut without_lease, mut is_behind) =
+            (BTreeSet::new(), BTreeSet::new(), false);
+        for (node, response) in nodes.iter().zip(join_all(polls).await) {
+            unreachable.extend((!matches!(response, Some(Ok(_)))).then_some(node.id));
+            match response {
+                Some(Ok(PeerResponse::Acknowledged)) => is_behind = true,
+                Some(Ok(_)) => _ = without_lease.insert(node.id),
+                Some(Err(error)) if error.is_refusal() => _ = without_lease.insert(node.id),
+                _ => {}
+            }
+        }
+        let voters: Vec<NodeId> = self.topology_group.members().voters.into_keys().collect();
+        if has_quorum(&voters, &without_lease) {
+            *cut_off_after = Some(lease_end);
+        }
+        if is_behind {
+            LeaseStatus::Renewing
+        } else if !sets
+            .iter()
+            .any(|set| has_quorum(&set.members, &unreachable))
+        {
+            LeaseStatus::Isolated
+        } else if *cut_off_after == Some(lease_end) {
+            LeaseStatus::CutOff
+        } else {
+            LeaseStatus::NoQuorum
         }
     }
 
@@ -202,6 +216,9 @@ fn log_status(status: LeaseStatus) {
         LeaseStatus::Held => tracing::info!("this node's definitions are up to date again"),
         LeaseStatus::NoQuorum => tracing::info!(
             "this node cannot confirm its definitions; unroutable messages and unknown names wait"
+        ),
+        LeaseStatus::CutOff => tracing::info!(
+            "this node may be cut off from the topology's quorum; unroutable messages, unknown names and messages for MQTT sessions wait"
         ),
         LeaseStatus::Isolated | LeaseStatus::Renewing => {
             tracing::info!("this node cannot confirm its definitions; its clients wait")
