@@ -93,7 +93,9 @@ async fn moving_queue_is_deleted_with_its_last_consumer_and_not_before() {
         .unwrap();
     let move_to = |name: &str, set| {
         eventually(3 * RESPONSE_TIMEOUT, || {
-            cluster.run_cluster_command(0, &["move", name, set]).ok()
+            cluster
+                .run_cluster_command(0, &["move", "--leave-messages", name, set])
+                .ok()
         })
     };
     for name in ["a", "b", "c", "d", "e", "f"] {

@@ -198,6 +198,7 @@ impl Operator {
             queue: queue.name.clone(),
             sets,
             parts: count as u32,
+            leaves_messages: self.world.random_in(0..3) == 0,
         });
     }
 

@@ -1,4 +1,4 @@
-//! A queue keeps its guarantees when it moves to another broker set, or the move is refused.
+//! A queue keeps its guarantees when it moves to another broker set without its messages, or the move is refused.
 
 use compat_tests::cluster::TestCluster;
 use compat_tests::skip_on_external_broker;
@@ -26,7 +26,7 @@ async fn publish(channel: &Channel, queue: &str, numbers: std::ops::Range<u8>) {
 }
 
 fn move_to(cluster: &TestCluster, queue: &str, set: u32) -> Result<String, String> {
-    cluster.run_cluster_command(0, &["move", queue, &set.to_string()])
+    cluster.run_cluster_command(0, &["move", "--leave-messages", queue, &set.to_string()])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -103,7 +103,7 @@ async fn a_pause_survives_a_move_a_backup_a_failover_and_a_restart() {
     let channel = channel_with_queue(&connection, "orders", FieldTable::default()).await;
     let move_to = |set: u32| {
         cluster
-            .run_cluster_command(0, &["move", "orders", &set.to_string()])
+            .run_cluster_command(0, &["move", "--leave-messages", "orders", &set.to_string()])
             .unwrap()
     };
     move_to(sets[0]);

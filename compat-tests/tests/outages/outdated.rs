@@ -395,6 +395,7 @@ async fn the_smaller_side_confirms_nothing_for_a_session_that_the_other_side_can
     };
     let session = queue_on_smaller_side(&cluster, "mqtt-subscription", false);
     let client = site(&cluster, 0).open("other").await;
+    let other = site(&cluster, 0).open("other").await;
     partition(&mut cluster);
     let waiting = publish_until_confirmed(&client.channel, &session, b"waits").shared();
     assert!(
@@ -402,7 +403,7 @@ async fn the_smaller_side_confirms_nothing_for_a_session_that_the_other_side_can
             .await
             .is_err()
     );
-    publish_until_confirmed(&client.channel, &ordinary, b"continues").await;
+    publish_until_confirmed(&other.channel, &ordinary, b"continues").await;
     assert!(
         tokio::time::timeout(Duration::from_secs(3), waiting.clone())
             .await

@@ -260,7 +260,9 @@ async fn a_consumer_continues_with_a_draining_partition_in_a_recovered_set() {
     let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
     publish_until_confirmed(&channel, &queue, b"second").await;
     eventually(TIMEOUT, || {
-        cluster.run_cluster_command(4, &["move", &queue, "3"]).ok()
+        cluster
+            .run_cluster_command(4, &["move", "--leave-messages", &queue, "3"])
+            .ok()
     });
     publish_until_confirmed(&channel, &queue, b"moved").await;
     channel.basic_qos(1, Default::default()).await.unwrap();

@@ -18,6 +18,7 @@ pub mod pages;
 pub mod peer;
 pub mod peer_replicas;
 pub mod proposer;
+pub mod queue_uses;
 pub mod registry;
 pub mod remote;
 pub mod replica;

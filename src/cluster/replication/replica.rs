@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SetId};
 use leveret_queue::Meta;
-use leveret_queue::batch::{Batch, BatchError, BatchItem, PublishItem};
+use leveret_queue::batch::{self, Batch, BatchError, BatchItem, PublishItem};
 use leveret_queue::set::{
     Applied, Command, Delivery, Effect, Effects, Enqueue, MemoryPages, Pages, Reply, SetMachine,
     Source, receiver_of,
@@ -283,6 +283,21 @@ impl SetReplica {
     }
 
     fn apply_batch(&mut self, index: u64, payload: &Bytes) -> Result<(), BatchError> {
+        if let Some(step) = batch::transfer_step(payload)? {
+            let now = batch::stamp(payload).unwrap_or_default();
+            self.machine.begin(Meta { index, now }, &mut self.effects);
+            self.machine.apply_transfer_step(&step);
+        } else {
+            self.apply_commands(index, payload)?;
+        }
+        self.run_effects(index);
+        self.wake_last_consumer();
+        self.ring.applied(index);
+        self.deadline.set(self.machine.next_deadline());
+        Ok(())
+    }
+
+    fn apply_commands(&mut self, index: u64, payload: &Bytes) -> Result<(), BatchError> {
         let mut batch = Batch::new(payload)?;
         let meta = Meta {
             index,
@@ -339,10 +354,6 @@ impl SetReplica {
                 }
             }
         }
-        self.run_effects(index);
-        self.wake_last_consumer();
-        self.ring.applied(index);
-        self.deadline.set(self.machine.next_deadline());
         Ok(())
     }
 
@@ -359,6 +370,7 @@ impl SetReplica {
         let applied = match command {
             Command::Create { queue, .. }
             | Command::Declare { queue, .. }
+            | Command::Transfer(queue, _)
             | Command::ConfigureAt { queue, .. }
             | Command::Configure { queue, .. } => self.apply_configuration(queue, source, command),
             _ => self.machine.apply(source, command, &mut self.effects),
@@ -499,7 +511,7 @@ impl Machine for SetReplica {
     }
 
     fn slot_extractor(&self) -> leveret_raft::ExtractSlots {
-        leveret_queue::batch::extract
+        batch::extract
     }
 
     fn allows_blocks(&self) -> bool {

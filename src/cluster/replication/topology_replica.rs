@@ -11,8 +11,9 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::queue_uses::{QueueUse, QueueUses};
 use leveret_base::coding::{Reader, Truncated, Writer};
-use leveret_base::{ClusterLevel, Millis, NodeId, PipeId, SetId};
+use leveret_base::{ClusterLevel, Millis, NodeId, PipeId, QueueId, SetId};
 use leveret_queue::Meta;
 use leveret_queue::batch::{Batch, BatchError, BatchItem};
 use leveret_raft::{Machine, MachineError, epoch_of};
@@ -43,6 +44,7 @@ pub struct SharedTopology {
     closed_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// Read-locked from routing a publish until it is in its outbox.
     publishers: RwLock<()>,
+    uses: QueueUses,
 }
 
 impl SharedTopology {
@@ -58,7 +60,8 @@ impl SharedTopology {
         self.read(|topology| (read(topology), clock + topology.version()))
     }
 
-    /// A publisher holds this guard from routing until its message is in the outbox, without an await in between.
+    /// A publisher holds this guard from routing until its message is in the outbox, without an await in between. So does a
+    /// connection from the lookup of a queue until its use has begun.
     pub fn publishing(&self) -> RwLockReadGuard<'_, ()> {
         self.publishers.read()
     }
@@ -67,6 +70,31 @@ impl SharedTopology {
     pub async fn publishers_flushed(&self) {
         while self.publishers.try_write_for(PUBLISHERS_WAIT).is_none() {
             tokio::task::yield_now().await;
+        }
+    }
+
+    /// Returns this node's uses of queues.
+    #[must_use]
+    pub fn uses(&self) -> &QueueUses {
+        &self.uses
+    }
+
+    /// Begins a use of a queue, unless it is in a handover. The caller must read its placement afterwards.
+    pub fn try_use(&self, queue: QueueId) -> Option<QueueUse> {
+        Some(self.uses.begin(queue))
+            .filter(|_| !self.read(|topology| topology.transfers().is_in_handover(queue)))
+    }
+
+    /// Like [`Self::try_use`], but waits for the end of the handover.
+    pub async fn use_queue(&self, queue: QueueId) -> QueueUse {
+        loop {
+            match self.try_use(queue) {
+                Some(begun) => return begun,
+                None => {
+                    Box::pin(self.until(|topology| !topology.transfers().is_in_handover(queue)))
+                        .await
+                }
+            }
         }
     }
 

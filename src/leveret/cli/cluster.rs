@@ -79,12 +79,15 @@ pub enum ClusterCommand {
         #[arg(long, requires = "confirm")]
         give_up: bool,
     },
-    /// Move a queue to another broker set, and keep it there until it is released
+    /// Move a queue with its messages to another broker set, and keep it there until it is released
     Move {
         /// The queue name
         queue: String,
-        /// The id of the target broker set
+        /// The id of the target broker set. The queue's present set cancels a move in progress
         set: u32,
+        /// Leave the stored messages in the old broker set until they are consumed
+        #[arg(long)]
+        leave_messages: bool,
         /// The queue's virtual host
         #[arg(short = 'p', long, default_value = "/")]
         vhost: String,
@@ -146,11 +149,17 @@ impl ClusterCommand {
                     false => RecoveryStep::Describe,
                 },
             }),
-            Self::Move { queue, set, vhost } => PeerRequest::Place {
+            Self::Move {
+                queue,
+                set,
+                leave_messages,
+                vhost,
+            } => PeerRequest::Place {
                 vhost,
                 queue,
                 sets: vec![SetId(set)],
                 parts: 1,
+                leaves_messages: leave_messages,
             },
             Self::Release { queue, vhost } => PeerRequest::Release { vhost, queue },
             Self::Spread { queue, sets, vhost } => PeerRequest::Place {
@@ -158,6 +167,7 @@ impl ClusterCommand {
                 queue,
                 sets: Vec::new(),
                 parts: sets,
+                leaves_messages: false,
             },
         }
     }

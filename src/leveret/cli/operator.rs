@@ -74,7 +74,7 @@ pub fn render(text: &str, request: &PeerRequest, json: bool) -> String {
 const DECISIONS_SHOWN: usize = 20;
 
 /// The kinds of status lines, with their titles and the names of their fields in JSON.
-const SECTIONS: [(&str, &str, &[&str]); 10] = [
+const SECTIONS: [(&str, &str, &[&str]); 11] = [
     ("node", "Nodes", &["id", "name", "address", "state", "here"]),
     ("zone", "Zones and roles", &["node", "zone", "role"]),
     (
@@ -100,6 +100,11 @@ const SECTIONS: [(&str, &str, &[&str]); 10] = [
         "queue",
         "Queues in more than one broker set",
         &["vhost", "name", "parts"],
+    ),
+    (
+        "move",
+        "Moving queues",
+        &["vhost", "name", "from", "to", "copied bytes", "total bytes"],
     ),
     ("pin", "Pinned queues", &["vhost", "name", "parts"]),
     ("balance", "Scheduling", &["mode", "waiting"]),
@@ -177,6 +182,8 @@ fn heading(name: &str) -> &str {
         "commit micros" => "commit time",
         "message bytes" => "messages",
         "log bytes" => "log",
+        "copied bytes" => "copied",
+        "total bytes" => "size",
         "time" => "time (UTC)",
         "text" => "decision",
         _ => name,
@@ -189,7 +196,10 @@ fn cell_text(name: &str, field: &str) -> String {
         ("utilisation" | "cpu" | "disk used", Ok(percent)) => format!("{percent} %"),
         ("rate", Ok(rate)) => format!("{rate}/s"),
         ("commit micros", Ok(micros)) => format!("{:.1} ms", micros as f64 / 1e3),
-        ("message bytes" | "log bytes" | "disk headroom", Ok(bytes)) => match bytes >> 30 {
+        (
+            "message bytes" | "log bytes" | "copied bytes" | "total bytes" | "disk headroom",
+            Ok(bytes),
+        ) => match bytes >> 30 {
             0 => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
             _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
         },

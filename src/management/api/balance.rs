@@ -120,6 +120,12 @@ pub fn add_to_queue_row(
         )
     });
     row["partitions"] = json!(partitions);
+    if let Some(transfer) = cluster
+        .topology()
+        .read(|topology| topology.transfers().get(record.id))
+    {
+        row["move"] = json!({"to": transfer.to.0, "copied_bytes": transfer.copied_bytes, "total_bytes": transfer.total_bytes});
+    }
     row["pinned"] = json!(pinned);
     row["failover"] = json!(failover_name(scheduling.failover));
 }

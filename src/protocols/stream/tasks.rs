@@ -170,13 +170,12 @@ async fn run(
             }
             StreamTaskResult::Streams(found)
         }
-        StreamTask::Track(stream, name, action, waits) => {
-            let result = broker.track_stream(&stream, &name, action);
-            match if waits {
-                result.await
-            } else {
-                Ok(TrackingResult::Done)
-            } {
+        StreamTask::Track(stream, name, action, false) => {
+            broker.send_tracking(&stream, &name, action).await;
+            StreamTaskResult::Tracked(None)
+        }
+        StreamTask::Track(stream, name, action, true) => {
+            match broker.track_stream(&stream, &name, action).await {
                 Ok(TrackingResult::Found(number)) => StreamTaskResult::Tracked(Some(number)),
                 Ok(TrackingResult::Refused) if matches!(action, TrackingAction::Join(..)) => {
                     StreamTaskResult::Failed(code::PRECONDITION_FAILED)

@@ -119,6 +119,7 @@ impl Topology {
             TopologyCommand::PauseQueue(command) => {
                 Ok(self.queues.pause(&mut self.version, command))
             }
+            TopologyCommand::Transfer(change) => self.change_transfer(change),
             TopologyCommand::Scheduling(command) => {
                 Ok(self
                     .scheduling

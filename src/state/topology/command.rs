@@ -205,6 +205,8 @@ pub enum TopologyCommand {
     PauseQueue(PauseQueue),
     /// Changes the state that the controller schedules by.
     Scheduling(SchedulingCommand),
+    /// Starts, changes or ends the move of a queue with its messages.
+    Transfer(super::TransferChange),
     /// Changes an MQTT session or a retained message.
     Mqtt(super::MqttCommand),
     /// Sets a vhost's account number. Reply: `Done` or `Failed`.

@@ -81,6 +81,7 @@ pub use command::settings::{LimitKind, Parameter, SettingsCommand};
 pub use queue::deleted::DeletedQueues;
 pub use queue::table::QueueTable;
 pub use queue::traces::TraceMode;
+pub use queue::transfers::{QueueTransfer, TransferChange, TransferPhase, TransferTable};
 pub use scheduling::{FailoverMode, Scheduling, SchedulingCommand};
 pub use vhost::VhostSettings;
 pub use vhost::binding_list::BindingList;

@@ -86,6 +86,7 @@ impl Topology {
             if self.level >= ClusterLevel::SEVENTH {
                 self.deleted.encode(&mut out);
                 self.queues.encode_homes(&mut out);
+                self.queues.transfers.encode(&mut out);
             }
             self.mqtt.encode(&mut out);
         }
@@ -156,6 +157,7 @@ impl Topology {
             if version == VERSION {
                 topology.deleted = DeletedQueues::decode(reader, &topology)?;
                 topology.queues.decode_homes(reader)?;
+                topology.queues.transfers.decode(reader)?;
             }
             topology.mqtt = super::MqttState::decode(reader)?;
         }

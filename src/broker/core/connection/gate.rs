@@ -134,6 +134,16 @@ impl Gate {
         self.paused = Some(Box::new((request, when)));
     }
 
+    /// Makes further requests wait until the connection next resumes.
+    pub fn pause_next_request(&mut self) {
+        if !self.is_paused() {
+            self.pause(
+                PausedRequest::new(ChannelId(0), Vec::new()),
+                ResumeWhen::Now,
+            );
+        }
+    }
+
     /// Returns the list of the requests behind the paused one.
     #[inline]
     pub fn later(&mut self) -> Option<&mut Vec<(ChannelId, ChannelRequest)>> {

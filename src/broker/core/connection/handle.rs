@@ -286,7 +286,7 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     /// Returns whether deliveries or answers wait only for [`Frontend::has_room`].
     #[inline]
     pub fn has_pending_output(&self) -> bool {
-        self.connection.io.work.has_output()
+        self.connection.io.work.has_output() && self.connection.suspension.is_none()
     }
 
     /// Passes pending confirms, answers and deliveries to the front end, as far as it has room.

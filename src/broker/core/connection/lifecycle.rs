@@ -80,7 +80,10 @@ impl Connection {
         self.on_user_changed();
         for (consumer, queue) in revoked {
             self.io.frontend.revoke_consumer(consumer, &queue);
-            self.receivers.consumers.stop(&mut self.io, consumer);
+            match &mut self.suspension {
+                Some(suspension) => suspension.revoked.push(consumer),
+                None => self.receivers.consumers.stop(&mut self.io, consumer),
+            }
         }
         Ok(())
     }
@@ -112,6 +115,10 @@ impl Connection {
 
     /// Releases all of the session's resources. Its close or close-ok is sent afterwards.
     pub(super) fn close_all(&mut self) {
+        if let Some(suspension) = &mut self.suspension {
+            suspension.is_closing = true;
+            return;
+        }
         let node = (!self.exclusive.is_empty()).then(|| std::sync::Arc::clone(&self.io.node));
         let release = self.release();
         self.io.tasks.spawn(async move {
@@ -142,6 +149,7 @@ impl Connection {
 
     /// Cleans up after the socket has closed. The requests in progress finish, unless they cannot do so soon.
     pub(super) async fn clean_up(&mut self) {
+        Box::pin(self.await_end_of_suspension()).await;
         let (cluster, context) = (&self.io.node.cluster, &mut self.io.context);
         for (set, seqs) in context.publisher.confirms().unconfirmed() {
             // The client has no confirm for these, so it will publish them again elsewhere.

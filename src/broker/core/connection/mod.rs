@@ -15,6 +15,7 @@ pub(crate) mod authorization;
 mod definitions;
 mod gate;
 pub(crate) mod handle;
+pub(crate) mod handover;
 mod lifecycle;
 mod publisher;
 mod registration;
@@ -53,6 +54,9 @@ pub(crate) struct Connection<F: ?Sized = dyn Frontend> {
     receivers: Receivers,
     gate: Gate,
     unrouted: UnroutedPublishes,
+    suspension: Option<Box<handover::Suspension>>,
+    /// The placement version at which it last looked for a handover.
+    parts_version: u64,
     /// The status of the topology's lease when the current request began.
     lease: LeaseStatus,
     registration: Registration,
@@ -78,6 +82,8 @@ impl<F> Connection<F> {
             receivers: Receivers::new(node),
             gate: Gate::default(),
             unrouted: UnroutedPublishes::default(),
+            suspension: None,
+            parts_version: 0,
             lease: LeaseStatus::Renewing,
             registration: Registration::new(endpoints),
             authorization: AuthorizationState::default(),
@@ -100,15 +106,24 @@ impl<F> Connection<F> {
 impl Connection {
     /// Passes pending confirms, answers and deliveries to the front end, and retries a paused request.
     fn drain(&mut self) {
+        if self.suspension.is_some() && !self.try_end_suspension() {
+            return;
+        }
         self.take_events();
         self.receivers.consumers.follow_placement(&mut self.io);
         self.process_work_queue();
         self.resume();
+        if self.parts_version != self.io.node.topology().parts_version() {
+            self.suspend_if_awaited();
+        }
     }
 
     /// Sends the connection's commands to their broker sets.
     fn flush(&mut self) {
         self.io.context.flush_commands();
+        if self.suspension.is_some() {
+            return;
+        }
         // The local set applies commands at once, so it may have produced results already.
         self.take_events();
         self.process_work_queue();
@@ -224,6 +239,9 @@ impl Connection {
 
     /// Waits for the next event. This is cancel-safe: nothing is awaited after an event has been taken.
     async fn ready(&mut self) {
+        if self.suspension.is_some() {
+            return Box::pin(self.await_end_of_suspension()).await;
+        }
         let deadlines = [
             self.receivers.consumers.deadline(),
             self.io.context.routes.valid_until,

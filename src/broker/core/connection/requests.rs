@@ -8,7 +8,9 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use leveret_base::{BrokerError, ChannelId, ClusterLevel, ErrorCode};
-use leveret_client::{ChannelAnswer, ChannelRequest, FailedOperation, PublishRequest, Settlement};
+use leveret_client::{
+    ChannelAnswer, ChannelRequest, ConsumeRequest, FailedOperation, PublishRequest, Settlement,
+};
 use leveret_cluster::LeaseStatus;
 
 use crate::connection::Connection;
@@ -93,11 +95,7 @@ impl Connection {
                 receivers.consumers.limit_channel(io, channel, prefetch);
                 io.frontend.answer_channel(channel, ChannelAnswer::Done);
             }
-            ChannelRequest::Consume(request) => {
-                if let Err(error) = receivers.consumers.subscribe(io, channel, &request) {
-                    self.fail_or_retry(channel, error, ChannelRequest::Consume(request));
-                }
-            }
+            ChannelRequest::Consume(request) => self.consume(channel, request),
             ChannelRequest::ConsumeReplies { tag } => {
                 receivers.replies.subscribe(io, channel, &tag)
             }
@@ -134,7 +132,26 @@ impl Connection {
         }
     }
 
+    fn consume(&mut self, channel: ChannelId, request: ConsumeRequest) {
+        let topology = Arc::clone(self.io.node.cluster.topology());
+        let _starting = topology.publishing();
+        if let Some(when) = self.wait_for_handover(&request.queue) {
+            self.retry(channel, ChannelRequest::Consume(request), when);
+        } else if let Err(error) =
+            self.receivers
+                .consumers
+                .subscribe(&mut self.io, channel, &request)
+        {
+            self.fail_or_retry(channel, error, ChannelRequest::Consume(request));
+        }
+    }
+
     pub(super) fn get(&mut self, channel: ChannelId, queue: String, no_ack: bool) {
+        let topology = Arc::clone(self.io.node.cluster.topology());
+        let _starting = topology.publishing();
+        if let Some(when) = self.wait_for_handover(&queue) {
+            return self.retry(channel, ChannelRequest::Get { queue, no_ack }, when);
+        }
         if let Err(error) = self
             .receivers
             .gets
@@ -176,7 +193,14 @@ impl Connection {
     #[cold]
     fn set_aside(&mut self, channel: ChannelId, publish: &PublishRequest) -> bool {
         let may_wait = self.lease.serves_last_copy() && !self.io.node.supervisor.is_stopping();
-        let is_added = may_wait && self.unrouted.add(channel, publish);
+        // Later publishes could overtake one that has a route, in one of its queues.
+        let has_route = may_wait
+            && self
+                .io
+                .context
+                .route(&publish.into())
+                .is_ok_and(|route| !route.unroutable);
+        let is_added = may_wait && !has_route && self.unrouted.add(channel, publish);
         self.await_lease_for_unrouted();
         is_added
     }

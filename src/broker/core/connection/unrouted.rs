@@ -1,4 +1,4 @@
-//! Publishes that have no route, or one to a queue that may have ended, while the topology has no quorum.
+//! Publishes that have no route while the topology has no quorum.
 //!
 //! A newer topology may have a route for them, so they must be neither dropped nor returned. They wait here for the topology's lease, and
 //! the connection goes on with its other publishes, its acknowledgements and its heartbeats. They are routed before any publish that

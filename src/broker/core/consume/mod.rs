@@ -63,6 +63,13 @@ impl Receivers {
         }
     }
 
+    pub fn uses(&self, queue: QueueId) -> bool {
+        self.consumers
+            .leases()
+            .chain(self.gets.leases())
+            .any(|leases| leases.queue() == queue)
+    }
+
     /// Handles `basic.cancel`.
     pub fn cancel(&mut self, io: &mut ClientIo, channel: ChannelId, consumer: ConsumerId) {
         if self.replies.cancel(io, consumer) || !self.consumers.cancel(io, channel, consumer) {

@@ -115,7 +115,11 @@ impl LetterRouter<'_> {
             queue: &record.name,
             reason: letter.reason,
             now,
-            receives: receive_history(record, letter.reason, &payload),
+            receives: receive_history(
+                record,
+                letter.reason,
+                batch::published_at(&payload, position.slot()),
+            ),
         };
         let mut death_headers = DeadLetterProperties::record_death(&message, &death);
         let headers = RawProperties(message.properties.clone()).headers();

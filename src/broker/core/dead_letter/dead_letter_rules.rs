@@ -2,11 +2,10 @@
 //!
 //! RabbitMQ drops a dead letter that is unroutable or that would form a cycle. These APIs never drop one.
 
-use bytes::Bytes;
 use tokio::time::Instant;
 
 use leveret_amqp::value::as_int;
-use leveret_queue::batch;
+use leveret_base::Millis;
 use leveret_queue::set::DeathReason;
 use leveret_topology::{DeadLetterTarget, QueueRecord};
 
@@ -42,17 +41,17 @@ pub(super) fn target_of(record: &QueueRecord, reason: DeathReason) -> Option<Dea
     record.dead_letter_for(reason).cloned()
 }
 
-/// Returns the history of a message that has passed the receive limit. `payload` is its log entry.
+/// Returns the history of a message that has passed the receive limit.
 pub(super) fn receive_history(
     record: &QueueRecord,
     reason: DeathReason,
-    payload: &Bytes,
+    published: Option<Millis>,
 ) -> Option<ReceiveHistory> {
     let applies = reason == DeathReason::DeliveryLimit && has_dead_letter_queue(record);
     let limit = record.setting("receive-limit").filter(|_| applies)?;
     Some(ReceiveHistory {
         count: u64::try_from(as_int(limit)?).ok()?,
-        sent: batch::stamp(payload).filter(|stamp| stamp.0 > 0 && !record.has_groups()),
+        sent: published.filter(|stamp| stamp.0 > 0 && !record.has_groups()),
     })
 }
 

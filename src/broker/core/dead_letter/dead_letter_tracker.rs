@@ -48,6 +48,8 @@ struct QueueProgress {
     is_fetch_postponed: bool,
     /// The pipe sequence number of the last command that releases a dead letter from the state machine.
     release_seq: u64,
+    /// Whether a dead letter up to `last` was missing. A transfer may have taken it away, and another may bring it back.
+    had_missing: bool,
 }
 
 impl QueueProgress {
@@ -161,9 +163,18 @@ impl DeadLetterTracker {
         }
     }
 
+    /// Records that the state machine no longer has the dead letter.
+    pub fn finish_missing(&mut self, key @ (set, queue, _): DeadLetterKey) {
+        self.queues
+            .entry((set, queue))
+            .and_modify(|progress| progress.had_missing = true);
+        self.finish(key, 0);
+    }
+
     /// Removes idle queues once their release commands have been applied. `applied` returns how far the pipe to a broker set has been
-    /// applied.
-    pub fn sweep(&mut self, applied: impl Fn(SetId) -> u64) {
+    /// applied. Returns those that must be fetched again from their start.
+    pub fn sweep(&mut self, applied: impl Fn(SetId) -> u64) -> Vec<(SetId, QueueId)> {
+        let mut incomplete = Vec::new();
         while let Some((set, queue, release_seq)) = self.idle.front().copied()
             && applied(set) >= release_seq
         {
@@ -172,9 +183,15 @@ impl DeadLetterTracker {
             if progress
                 .is_some_and(|progress| progress.is_idle() && progress.release_seq == release_seq)
             {
-                self.queues.remove(&(set, queue));
+                let removed = self.queues.remove(&(set, queue));
+                incomplete.extend(
+                    removed
+                        .filter(|progress| progress.had_missing)
+                        .map(|_| (set, queue)),
+                );
             }
         }
+        incomplete
     }
 
     /// Schedules a retry of the dead letter.

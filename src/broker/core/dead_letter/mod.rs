@@ -102,6 +102,7 @@ struct InFlightLetter {
     remaining: usize,
     /// The worst result so far.
     result: PublishResult,
+    _use: leveret_cluster::QueueUse,
 }
 
 struct Worker {
@@ -118,7 +119,7 @@ struct Worker {
     ready: VecDeque<(SetId, DeadLetter)>,
     /// Dead letters that wait for room in this target set. Later ones wait behind them.
     held: BTreeMap<SetId, VecDeque<(SetId, DeadLetter)>>,
-    /// To be sent when their target queue has been switched to another set.
+    /// To be sent when their source or target queue has been switched to another set.
     paused: VecDeque<(SetId, DeadLetter)>,
     /// Those whose routing needs more slices. They count as in flight.
     unfinished: UnfinishedRoutes<(SetId, DeadLetter)>,
@@ -145,11 +146,14 @@ impl Worker {
             if let Some(((set, letter), route)) = self.unfinished.pop() {
                 self.send(set, letter, route).await;
             }
+            let cluster = &self.node.cluster;
+            let applied = |set| cluster.set(set).map_or(0, |set| set.outbox().applied_seq());
+            for (set, queue) in self.retained.sweep(applied) {
+                self.add_letters((set, queue, u64::MAX));
+            }
             let has_work =
                 !self.unfinished.is_empty() || (lease.allows_service() && !self.ready.is_empty());
             let cluster = &self.node.cluster;
-            let applied = |set| cluster.set(set).map_or(0, |set| set.outbox().applied_seq());
-            self.retained.sweep(applied);
             let due = self.retained.next_retry();
             let in_progress = |set, queue| self.retained.is_in_progress(set, queue);
             tokio::select! {
@@ -277,6 +281,19 @@ impl Worker {
     /// Publishes a dead letter to the target queues that have not accepted it yet.
     async fn send(&mut self, set: SetId, letter: DeadLetter, mut route: LetterRoute) {
         let key = (set, letter.queue, letter.id);
+        let Some(source_use) = self.node.topology().try_use(letter.queue) else {
+            return self.paused.push_back((set, letter));
+        };
+        let has_moved = self
+            .node
+            .cluster
+            .set(set)
+            .and_then(|handle| handle.with(|replica| replica.machine().has_moved(&letter)));
+        if has_moved != Some(false) {
+            return self
+                .retained
+                .retry_at(key, Instant::now() + MISROUTED_RETRY_AFTER);
+        }
         let (record, retains) = self.node.topology().read(|topology| {
             match topology.queue_table().governing_queue(letter.queue) {
                 Some(record) => (Some(record.clone()), retains(record)),
@@ -309,6 +326,7 @@ impl Worker {
             retains,
             remaining: 0,
             result: PublishResult::Stored,
+            _use: source_use,
         };
         match prepared {
             Prepared::Discard => {}
@@ -481,7 +499,7 @@ impl Worker {
                 self.retained.retry_at(key, Instant::now() + RETRY_AFTER)
             }
             Some((Ok(None), _)) | None => {
-                self.retained.finish(key, 0);
+                self.retained.finish_missing(key);
                 return false;
             }
         }

@@ -9,6 +9,7 @@ use leveret_queue::set::{Command, Reply};
 use leveret_topology::{QueueRecord, TopologyCommand};
 
 use crate::node::caller::Caller;
+use crate::rules::answers::channel_error;
 
 impl Caller {
     /// Sends a command to every partition that is not skipped, and returns the replies in partition order.
@@ -27,6 +28,7 @@ impl Caller {
         record: &QueueRecord,
         command_for: impl Fn(SetId) -> C,
     ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
+        let (_use, record) = &self.node.use_queue(record).await;
         let mut pending = Vec::new();
         for set in self.node.usable_sets(record) {
             pending.push(self.set(set)?.send_request(command_for(set).borrow()));
@@ -80,9 +82,47 @@ impl Caller {
         Err(BrokerError::new(ErrorCode::ResourceError, text))
     }
 
+    /// Deletes a queue in its broker sets, and then its record. Returns the number of ready messages. If the queue moves or fails over
+    /// meanwhile, the conditions must hold for its new partition too.
+    pub(super) async fn delete_everywhere(
+        &self,
+        mut record: QueueRecord,
+        if_unused: bool,
+        if_empty: bool,
+    ) -> Result<u64, BrokerError> {
+        let (mut messages, mut done) = (0, Vec::new());
+        loop {
+            let mut rest = record.clone();
+            rest.parts.retain(|part| !done.contains(&part.set));
+            let refusal = |cause| {
+                let mut text = format!("{} {cause}", record.title());
+                if messages > 0 {
+                    text += &format!(
+                        "; its broker set had already deleted {messages} messages when the queue failed over"
+                    );
+                }
+                channel_error(ErrorCode::PreconditionFailed, text)
+            };
+            match self.delete_parts(&rest, if_unused, if_empty).await? {
+                Reply::InUse => return Err(refusal("in use")),
+                Reply::NotEmpty => return Err(refusal("not empty")),
+                Reply::Count(count) => {
+                    (messages, done) = (messages + count, record.sets().collect());
+                    self.change_topology(record.removal(self.node.level()))
+                        .await?;
+                }
+                _ => self.node.cluster.topology_barrier().await?,
+            }
+            match self.node.record_of(record.id) {
+                Some(current) => record = current,
+                None => return Ok(messages),
+            }
+        }
+    }
+
     /// Deletes a queue's partitions. With `if_unused` or `if_empty`, it first checks them all and deletes none if one fails. That check is
     /// not atomic. A partition in a broker set that has stopped is deleted when that set returns.
-    pub(super) async fn delete_parts(
+    async fn delete_parts(
         &self,
         record: &QueueRecord,
         if_unused: bool,
@@ -129,6 +169,7 @@ impl Caller {
                 .check_sets_for_deletion(record.sets().collect())
                 .await?;
         }
+        let (_use, record) = &self.node.use_queue(record).await;
         let deletions = record
             .sets()
             .map(|set| self.delete_part(record.id, set, &delete));
@@ -153,7 +194,8 @@ impl Caller {
         let mut request = std::pin::pin!(self.set(set)?.request(delete));
         let is_conditional = *delete != Command::delete(queue);
         let reply = match self.node.unless_skipped(queue, set, &mut request).await {
-            None if is_conditional => Some(request.await),
+            // This set alone can no longer check the condition, because the queue has failed over.
+            None if is_conditional => Some(Ok(Reply::Late)),
             None => self.node.cluster.await_if_serving_apart(set, request).await,
             reply => reply,
         };

@@ -312,7 +312,13 @@ impl Caller {
             queue: record.id,
             touch: true,
         };
-        let replies = self.request_parts(record, |_| &inspect).await?;
+        let mut replies = self.request_parts(record, |_| &inspect).await?;
+        let has_skipped_home =
+            record.parts.len() > 1 && replies.iter().all(|(set, _)| *set != record.home);
+        if has_skipped_home && self.node.queue_config(record).deletes_itself() {
+            // Behind a network partition, the home may have deleted the queue.
+            replies.push((record.home, self.set(record.home)?.request(&inspect).await?));
+        }
         let is_missing_in = |set| replies.contains(&(set, Reply::NoQueue));
         if is_missing_in(record.home) && (is_missing_in(record.set()) || record.ends_with_home()) {
             // The queue may have moved or been deleted. Otherwise its declaration was interrupted, so complete the second step here.
@@ -460,31 +466,9 @@ impl Caller {
             };
             record = Arc::new(current);
         }
-        let mut messages = 0;
-        loop {
-            messages += match self.delete_parts(&record, if_unused, if_empty).await? {
-                Reply::Count(messages) => messages,
-                Reply::InUse => {
-                    let text = format!("{} in use", record.title());
-                    return Err(channel_error(ErrorCode::PreconditionFailed, text));
-                }
-                Reply::NotEmpty => {
-                    let text = format!("{} not empty", record.title());
-                    return Err(channel_error(ErrorCode::PreconditionFailed, text));
-                }
-                _ => 0,
-            };
-            match self
-                .change_topology(record.removal(self.node.level()))
-                .await?
-            {
-                // The queue has moved or failed over meanwhile, so the conditions must hold for its new partition too.
-                TopologyReply::Queue {
-                    record: current, ..
-                } => record = current.into(),
-                _ => break,
-            }
-        }
+        let messages = self
+            .delete_everywhere(QueueRecord::clone(&record), if_unused, if_empty)
+            .await?;
         self.node.stats.queues_deleted.inc();
         tracing::debug!(
             vhost = &*record.vhost,

@@ -26,6 +26,7 @@ impl DirectClient {
         let attempts = &self.0.node.attempts;
         let name = (queue.id, attempt.to_owned());
         if let Some(batch) = attempts.find(&name, Instant::now())
+            && let _use = self.0.node.topology().use_queue(queue.id).await
             && self.renew(&batch, options).await?
         {
             return self.read_again(queue, &batch).await;

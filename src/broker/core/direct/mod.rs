@@ -374,6 +374,7 @@ impl DirectClient {
     ) -> Result<Vec<FetchedMessage>, BrokerError> {
         let no_ack = settlement == SettleOutcome::Ack;
         let (mut messages, mut bytes, mut holders) = (Vec::new(), 0, Vec::new());
+        let (_use, record) = &self.0.node.use_queue(record).await;
         self.0.node.touch_parts(record);
         for set in self.0.node.usable_sets(record) {
             let mut holder = LeaseHolder::new(&self.0, set)?;

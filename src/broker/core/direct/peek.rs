@@ -212,7 +212,7 @@ impl PageReader<'_> {
             Err(_) => return Ok(None),
         };
         let message = batch::message(&payload, seen.first.slot());
-        let published = batch::stamp(&payload).unwrap_or_default();
+        let published = batch::published_at(&payload, seen.first.slot()).unwrap_or_default();
         self.bytes_read += message
             .as_ref()
             .map_or(0, |message| message.properties.len() + message.body.len());

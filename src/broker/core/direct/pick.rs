@@ -113,6 +113,7 @@ impl DirectClient {
             let indices: Vec<usize> = indices.collect();
             for chunk in indices.chunks(BATCH_SIZE) {
                 let positions = chunk.iter().map(|at| locations[*at].1).collect();
+                let _use = self.0.node.topology().use_queue(record.id).await;
                 let done = self.apply_to_batch(record, set, positions, action).await?;
                 record_progress();
                 for at in chunk {

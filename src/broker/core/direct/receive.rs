@@ -19,7 +19,7 @@ use leveret_client::Lease;
 use leveret_cluster::{PendingReply, SetHandle, SetUnavailable};
 use leveret_queue::batch;
 use leveret_queue::set::{
-    Command, Delivery, EndedLease, Outcome, ReceiptClaim, ReceiveOptions, ReceivedRun, Reply,
+    Command, Delivery, EndedLease, ReceiptClaim, ReceiveOptions, ReceivedRun, Reply,
 };
 use leveret_topology::{Permission, QueueKind, QueueRecord};
 
@@ -28,11 +28,11 @@ use crate::direct::{DirectClient, FetchedMessage};
 use crate::node::Broker;
 use crate::node::attempts::ReceivedBatch;
 use crate::node::polls::LongPoll;
-use crate::node::receipt::{Receipt, receipt_command};
+use crate::node::receipt::Receipt;
 use crate::observe::stats::QueueType;
 use crate::rules::answers::{channel_error, saturating_count, settle_command};
 use crate::rules::death::{EARLIER_RECEIVES, FIRST_SENT};
-use crate::rules::headers::with_count_headers;
+use crate::rules::headers::{first_location, with_count_headers};
 use crate::rules::stream::check_not_stream;
 
 /// The parameters of a receive.
@@ -55,7 +55,7 @@ pub struct ReceivedMessage {
     pub receipt: String,
     /// The message.
     pub message: FetchedMessage,
-    /// The message's broker set and position.
+    /// The broker set and the position at which the message was first stored.
     pub location: (SetId, Position),
     /// The time at which it entered the queue.
     pub published: Millis,
@@ -113,7 +113,7 @@ impl ReceivedMessage {
 pub enum ReceiptResult {
     /// The lease was settled or extended.
     Done,
-    /// No effect: the lease has ended. The message has not been delivered since, so [`Outcome::Delete`] would still delete it.
+    /// No effect: the lease has ended. The message has not been delivered since, so `Outcome::Delete` would still delete it.
     Expired,
     /// No effect: the lease has ended, and the message has been delivered again since. This is also the result for any ended lease of an
     /// AMQP consumer, where nothing more is known.
@@ -123,7 +123,7 @@ pub enum ReceiptResult {
 }
 
 impl ReceiptResult {
-    fn from_reply(reply: &Reply) -> Self {
+    pub(super) fn from_reply(reply: &Reply) -> Self {
         match reply {
             Reply::Done => Self::Done,
             Reply::EndedLease(EndedLease::Requeued) => Self::Expired,
@@ -323,6 +323,7 @@ impl DirectClient {
         poll: Option<&LongPoll>,
     ) -> Result<ReceiveRound, BrokerError> {
         let node = &self.0.node;
+        let (_use, record) = node.use_queue(&record).await;
         let mut round = ReceiveRound::default();
         let default_visibility = || record.visibility_timeout(&node.options.queue_defaults);
         let mut bytes = request.bytes_max;
@@ -424,7 +425,8 @@ impl DirectClient {
             }
         };
         // Older releases did not timestamp a batch that was in flight to a leader that failed.
-        let published = batch::stamp(&payload).filter(|stamp| stamp.0 > 0);
+        let published =
+            batch::published_at(&payload, delivery.first.slot()).filter(|stamp| stamp.0 > 0);
         let published = published.unwrap_or(run.first);
         let (counts, redelivered) = (record.kind == QueueKind::Quorum, delivery.redelivered);
         let mut received = Vec::with_capacity(delivery.count as usize);
@@ -461,7 +463,7 @@ impl DirectClient {
                     body: message.body,
                     remaining: saturating_count(ready),
                 },
-                location: (set, position),
+                location: first_location(&payload, set, position),
                 published,
                 first_received: run.first,
                 at,
@@ -473,58 +475,5 @@ impl DirectClient {
         node.stats
             .record_get(kind, false, redelivered, received.len() as u64);
         received
-    }
-
-    /// Settles or extends several leases by their receipts, and returns the results in the same order. If `queue` is set, a receipt for
-    /// another queue is refused. The commands have already been sent when this function returns.
-    pub fn settle_by_receipts(
-        &self,
-        queue: Option<&str>,
-        receipts: &[(&str, Outcome)],
-    ) -> impl Future<Output = Vec<Result<ReceiptResult, BrokerError>>> + use<> {
-        let expected_queue = queue.map(|queue| self.0.find_queue(queue, Permission::Read));
-        let expected_queue = expected_queue
-            .map(|found| found.map(|record| record.id))
-            .transpose();
-        let (caller, mut sets) = (&self.0, Vec::new());
-        let mut submit = |receipt: &str, outcome| -> Result<_, BrokerError> {
-            let Some((set, command)) = receipt_command(
-                &caller.node,
-                &caller.user,
-                receipt.as_bytes(),
-                expected_queue.clone()?,
-                outcome,
-            )?
-            else {
-                return Ok(None);
-            };
-            if !sets.contains(&set) {
-                sets.push(set);
-            }
-            Ok(Some(caller.set(set)?.outbox().enqueue_request(&command)))
-        };
-        let pending: Vec<_> = receipts
-            .iter()
-            .map(|(receipt, outcome)| submit(receipt, *outcome))
-            .collect();
-        sets.into_iter()
-            .flat_map(|set| caller.set(set))
-            .for_each(SetHandle::kick);
-        async move {
-            let mut results = Vec::with_capacity(pending.len());
-            // Await the last reply first. The earlier ones have arrived by then, so the task wakes only once.
-            for pending in pending.into_iter().rev() {
-                results.push(match pending {
-                    Ok(Some(answer)) => answer
-                        .await
-                        .map(|reply| ReceiptResult::from_reply(&reply))
-                        .map_err(|_| SetUnavailable.into()),
-                    Ok(None) => Ok(ReceiptResult::MessageGone),
-                    Err(error) => Err(error),
-                });
-            }
-            results.reverse();
-            results
-        }
     }
 }

@@ -1,9 +1,10 @@
 //! The partitions of a queue, and how to wait for one whose broker set may be unavailable.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use leveret_base::{QueueId, SetId};
-use leveret_cluster::PendingReply;
+use leveret_cluster::{PendingReply, QueueUse};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::QueueRecord;
 
@@ -28,6 +29,33 @@ impl Broker {
     pub(crate) fn record_of(&self, queue: QueueId) -> Option<QueueRecord> {
         self.topology()
             .read(|topology| topology.queue_by_id(queue).cloned())
+    }
+
+    /// Keeps a queue from being transferred until the returned use is dropped. Also returns its record, which is read again if the queue
+    /// has left its broker set. An operation must not begin a second use of the same queue, because that would wait for the first.
+    pub(crate) async fn use_queue<'a>(
+        &self,
+        record: &'a QueueRecord,
+    ) -> (QueueUse, Cow<'a, QueueRecord>) {
+        let begun = self.topology().use_queue(record.id).await;
+        let has_left = |now: &&QueueRecord| !record.sets().any(|set| now.has_part_in(set));
+        let moved = self
+            .topology()
+            .read(|topology| topology.queue_by_id(record.id).filter(has_left).cloned());
+        (begun, moved.map_or(Cow::Borrowed(record), Cow::Owned))
+    }
+
+    /// Returns the broker set that now has what a queue had in `set`.
+    pub(crate) fn present_set(&self, queue: QueueId, set: SetId) -> SetId {
+        let moved = self.topology().read(|topology| {
+            Some(
+                topology
+                    .queue_by_id(queue)
+                    .filter(|record| !record.has_part_in(set))?
+                    .home,
+            )
+        });
+        moved.unwrap_or(set)
     }
 
     /// Restarts the `x-expires` timer of every partition of a queue that a client reads. The client may need only one of them, but the

@@ -23,10 +23,22 @@ fn format_sets(sets_in_state: &[SetId]) -> String {
     names.collect::<Vec<_>>().join(", ")
 }
 
+fn record_move(node: &Broker, record: &QueueRecord, from: &[SetId], to: &[SetId]) {
+    node.trace.record(Kind::Moved, None, |fields| {
+        fields.text(Field::Vhost, &*record.vhost);
+        fields.text(Field::Queue, &record.name);
+        fields.text(
+            Field::Reason,
+            format!("from {} to {}", format_sets(from), format_sets(to)),
+        );
+    });
+}
+
 /// Records queue moves until the node stops.
 pub async fn trace_queue_moves(node: Arc<Broker>) {
     let topology = node.cluster.topology();
     let mut changed = topology.changes();
+    let mut transfers = node.cluster.completed_transfers().subscribe();
     let mut last_version = None;
     // The draining queues and their destinations. Every node tracks them, so that a new topology leader does not record a move again.
     let mut moving: BTreeMap<QueueId, Vec<SetId>> = BTreeMap::new();
@@ -47,19 +59,19 @@ pub async fn trace_queue_moves(node: Arc<Broker>) {
                 if already_recorded || !node.leads_topology() {
                     continue;
                 }
-                let from = format_sets(&sets_in_state(&record, PartState::Draining));
-                node.trace.record(Kind::Moved, None, |fields| {
-                    fields.text(Field::Vhost, &*record.vhost);
-                    fields.text(Field::Queue, &record.name);
-                    fields.text(
-                        Field::Reason,
-                        format!("from {from} to {}", format_sets(&to)),
-                    );
-                });
+                record_move(
+                    &node,
+                    &record,
+                    &sets_in_state(&record, PartState::Draining),
+                    &to,
+                );
             }
         }
         tokio::select! {
             result = changed.changed() => if result.is_err() { return },
+            Ok(transfer) = transfers.recv() => if let Some(record) = node.record_of(transfer.queue).filter(QueueRecord::is_traced) {
+                record_move(&node, &record, &[transfer.from], &[transfer.to]);
+            },
             () = node.supervisor.stopping() => return,
         }
     }

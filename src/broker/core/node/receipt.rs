@@ -16,7 +16,9 @@ use bytes::Bytes;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MAX;
-use leveret_base::{BrokerError, ConsumerId, ErrorCode, Millis, Position, QueueId, SetId};
+use leveret_base::{
+    BrokerError, ClusterLevel, ConsumerId, ErrorCode, Millis, Position, QueueId, SetId,
+};
 use leveret_client::Lease;
 use leveret_cluster::Cluster;
 use leveret_queue::set::{Command, Outcome, ReceiptClaim};
@@ -58,6 +60,28 @@ impl Receipt {
             queue,
             lease,
             claim: None,
+        }
+    }
+
+    /// Returns the broker set that holds the lease, and the command that settles or extends it.
+    pub fn command(self, node: &Broker, outcome: Outcome) -> (SetId, Command) {
+        let Self {
+            set,
+            queue,
+            lease: Lease { consumer, no },
+            claim,
+        } = self;
+        let command = Command::SettleByReceipt {
+            consumer,
+            no,
+            outcome,
+            claim,
+        };
+        match node.present_set(queue, set) {
+            present if present != set && node.level() >= ClusterLevel::SEVENTH => {
+                (present, command.after_move_from(set, queue))
+            }
+            _ => (set, command),
         }
     }
 
@@ -150,17 +174,15 @@ pub fn parse_outcome(action: &str, visibility: Option<i64>) -> Result<Outcome, S
     }
 }
 
-/// Returns the broker set that holds a receipt's lease, and the command that settles or extends it. Returns `None` if the queue no longer
-/// exists.
+/// Returns a receipt that the user may use, or `None` if its queue no longer exists.
 ///
 /// If `expected_queue` is set, the caller has already checked read permission on it, and a receipt for any other queue is refused.
-pub(crate) fn receipt_command(
+pub(crate) fn check_receipt(
     node: &Broker,
     user: &Principal,
     receipt: &[u8],
     expected_queue: Option<QueueId>,
-    outcome: Outcome,
-) -> Result<Option<(SetId, Command)>, BrokerError> {
+) -> Result<Option<Receipt>, BrokerError> {
     let receipt = parse_receipt(node, receipt)?;
     if expected_queue.is_some_and(|queue| queue != receipt.queue) {
         let text = "this receipt handle is another queue's".to_owned();
@@ -177,13 +199,7 @@ pub(crate) fn receipt_command(
                 .check_permission(&record.vhost, queue, Permission::Read)
                 .map(|()| true)
         })?;
-    let command = Command::SettleByReceipt {
-        consumer: receipt.lease.consumer,
-        no: receipt.lease.no,
-        outcome,
-        claim: receipt.claim,
-    };
-    Ok(queue_exists.then_some((receipt.set, command)))
+    Ok(queue_exists.then_some(receipt))
 }
 
 /// Decodes and verifies a receipt.

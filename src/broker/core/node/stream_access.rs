@@ -7,6 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, NodeId, SetId};
+use leveret_cluster::PendingReply;
 use leveret_queue::set::{Command, Reply, StreamQuery, StreamView, TrackingAction};
 use leveret_topology::QueueRecord;
 
@@ -79,7 +80,7 @@ impl Broker {
             reader.flag().ok()?,
         );
         let view = self
-            .view_own_replica(set, &StreamQuery::decode(reader)?, waits)
+            .view_own_replica(set, &StreamQuery::decode(reader.rest())?, waits)
             .await
             .flatten();
         Some(view.map(|view| view.encode().into()).unwrap_or_default())
@@ -121,6 +122,8 @@ impl Broker {
     pub async fn view_stream(&self, set: SetId, query: &StreamQuery) -> Option<StreamView> {
         const ATTEMPTS: usize = 6;
         for attempt in 0..ATTEMPTS {
+            drop(self.topology().use_queue(query.queue).await);
+            let set = self.present_set(query.queue, set);
             if let Some(view) = self.try_view_stream(set, query, false, attempt).await {
                 return Some(view);
             }
@@ -129,33 +132,41 @@ impl Broker {
         None
     }
 
-    /// Sends a tracking action to a stream's broker set at once, behind this node's earlier commands. The future returns its result.
-    pub fn track_stream(
+    /// Sends a tracking action to a stream's broker set, behind this node's earlier commands. Returns `None` if that set is unknown.
+    pub async fn send_tracking(
         &self,
         stream: &QueueRecord,
         name: &str,
         action: TrackingAction,
-    ) -> impl Future<Output = Result<TrackingResult, BrokerError>> + use<> {
+    ) -> Option<PendingReply> {
+        let (_use, stream) = self.use_queue(stream).await;
         let command = Command::TrackStream {
             queue: stream.id,
             change: Box::new((name.to_owned(), action)),
         };
-        let reply = self
-            .cluster
-            .set(stream.set())
-            .map(|handle| handle.send_request(&command));
-        async move {
-            let Some(reply) = reply else {
-                return Ok(TrackingResult::NoStream);
-            };
-            Ok(
-                match reply.reply().await.map_err(|_| BrokerError::shutdown())? {
-                    Reply::Done => TrackingResult::Done,
-                    Reply::Count(number) => TrackingResult::Found(number),
-                    Reply::NoQueue => TrackingResult::NoStream,
-                    _ => TrackingResult::Refused,
-                },
-            )
-        }
+        Some(self.cluster.set(stream.set())?.send_request(&command))
+    }
+
+    /// Like [`Self::send_tracking`], and waits for the result.
+    ///
+    /// # Errors
+    /// The reply was lost.
+    pub async fn track_stream(
+        &self,
+        stream: &QueueRecord,
+        name: &str,
+        action: TrackingAction,
+    ) -> Result<TrackingResult, BrokerError> {
+        let Some(reply) = self.send_tracking(stream, name, action).await else {
+            return Ok(TrackingResult::NoStream);
+        };
+        Ok(
+            match reply.reply().await.map_err(|_| BrokerError::shutdown())? {
+                Reply::Done => TrackingResult::Done,
+                Reply::Count(number) => TrackingResult::Found(number),
+                Reply::NoQueue => TrackingResult::NoStream,
+                _ => TrackingResult::Refused,
+            },
+        )
     }
 }

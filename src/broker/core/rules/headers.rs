@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use leveret_amqp::value::table_from_bytes;
 use leveret_amqp::{AMQPValue, RawProperties};
-use leveret_base::Position;
+use leveret_base::{Position, SetId};
 use leveret_client::SourceSequence;
 use leveret_queue::batch;
 use leveret_queue::batch::Message;
@@ -33,12 +33,18 @@ pub(crate) fn with_annotations(properties: Bytes, annotations: Option<&Annotatio
 }
 
 /// Returns the properties with `x-published-at` added, so that a consumer of retained messages can resume from that time.
-pub(crate) fn with_publish_time(message: &Message, payload: &Bytes) -> Bytes {
-    let published = batch::stamp(payload).unwrap_or_default().0;
+pub(crate) fn with_publish_time(message: &Message, payload: &Bytes, slot: u32) -> Bytes {
+    let published = batch::published_at(payload, slot).unwrap_or_default().0;
     let published = AMQPValue::LongLongInt(i64::try_from(published).unwrap_or(i64::MAX));
     RawProperties(message.properties.clone())
         .with_headers_set(&[("x-published-at", published)])
         .0
+}
+
+/// Returns the place that identifies a stored message. A transfer of its queue does not change it.
+pub(crate) fn first_location(payload: &[u8], set: SetId, position: Position) -> (SetId, Position) {
+    batch::first_place(payload, position.slot())
+        .map_or((set, position), |first| (first.set, first.position))
 }
 
 /// Returns whether [`with_count_headers`] adds any header.

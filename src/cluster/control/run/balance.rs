@@ -25,7 +25,7 @@ use self::view::{QueueView, SetView, View};
 use crate::run::controller::UNREACHABLE_AFTER;
 use crate::run::load::history::{LoadHistory, SetAverage};
 use crate::run::moves::Mover;
-use crate::run::moves::{Movable, QueueRules};
+use crate::run::moves::{Movable, QueueRules, StoredMessages};
 use crate::run::sets::Cluster;
 use leveret_base::{QueueId, SetId};
 use leveret_topology::{QueueRecord, Topology};
@@ -164,7 +164,10 @@ impl Balancer {
         topology: &Topology,
         record: &QueueRecord,
     ) -> Option<(QueueId, QueueView)> {
-        if topology.scheduling().is_pinned(record.id) || record.incoming().is_some() {
+        if topology.scheduling().is_pinned(record.id)
+            || record.incoming().is_some()
+            || topology.transfers().get(record.id).is_some()
+        {
             return None;
         }
         let rules = QueueRules::of(
@@ -175,7 +178,7 @@ impl Balancer {
         let min_parts = QueueRecord::requested_parts(&record.arguments);
         let queue = QueueView {
             draining: record.sets().filter(|set| !active.contains(set)).collect(),
-            movable: rules.movable(active.len()),
+            movable: rules.movable(record, topology.level()),
             min_parts,
             max_parts: rules.one_part.map_or(record.max_parts(), |_| min_parts),
             active,
@@ -208,8 +211,24 @@ impl Balancer {
         self.cluster
             .load()
             .log_decision(format!("is {action}: {reason}"));
+        let stored = match step.remedy {
+            _ if self
+                .cluster
+                .topology()
+                .read(|topology| topology.members().is_retiring(*from)) =>
+            {
+                StoredMessages::Take
+            }
+            // A backlog that has filled one set's disks would fill the next set's too.
+            Remedy::Evacuate => StoredMessages::PreferLeaving,
+            _ => StoredMessages::TakeIfFew,
+        };
         let changes = step.changes.iter().map(|(queue, sets)| async move {
-            let error = self.mover.schedule_queue(*queue, sets).await.err()?;
+            let error = self
+                .mover
+                .schedule_queue(*queue, sets, stored)
+                .await
+                .err()?;
             Some((*queue, error))
         });
         let failed: Vec<_> = futures_util::future::join_all(changes)

@@ -1,7 +1,9 @@
 //! Moves a queue to another broker set, spreads it over several, or gathers it into one again.
 //!
-//! The topology's leader coordinates, with one change per queue at a time. Each step starts from the queue's record, so a new leader
-//! resumes where the old one stopped. From feature level 6 on, a move from one broker set to another keeps the message order:
+//! A [`transfer`] takes the queue's messages along. All other changes leave them where they are, and only redirect new messages.
+//!
+//! The topology's leader coordinates those, with one change per queue at a time. Each step starts from the queue's record, so a new leader
+//! resumes where the old one stopped. From feature level 6 on, a redirection from one broker set to another keeps the message order:
 //!
 //! 1. [`place`] checks the request, creates the new partition and marks it *incoming*. Publishers to the queue now wait.
 //! 2. [`switch`] holds the new partition, waits until every node's earlier publishes are stored, seals the old partition and copies the
@@ -19,6 +21,7 @@ mod release;
 pub(super) mod retire;
 mod rules;
 mod switch;
+mod transfer;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 pub(super) use self::error::MoveError;
+pub(super) use self::place::StoredMessages;
 pub use self::rules::Movable;
 pub(super) use self::rules::QueueRules;
 use crate::run::sets::Cluster;
@@ -85,6 +89,7 @@ pub async fn run(mover: Arc<Mover>) {
     tokio::join!(
         retire,
         release::run(&mover),
+        Box::pin(transfer::run(&mover)),
         failover::run(&mover),
         failover::reroute(&mover)
     );

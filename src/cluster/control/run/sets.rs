@@ -34,7 +34,8 @@ use leveret_queue::set::{Command, Reply};
 use leveret_raft::{Group, GroupOptions, RaftError};
 use leveret_runtime::Supervisor;
 use leveret_topology::{
-    Formation, InitialDefinitions, MembersCommand, QueueDefaults, TopologyCommand, TopologyReply,
+    Formation, InitialDefinitions, MembersCommand, QueueDefaults, QueueTransfer, TopologyCommand,
+    TopologyReply,
 };
 
 use crate::run::balance::BalanceOptions;
@@ -137,6 +138,7 @@ pub struct Cluster {
     registry: Arc<Registry>,
     effects: SetEffects,
     reroutes: Reroutes,
+    completed_transfers: tokio::sync::broadcast::Sender<QueueTransfer>,
     placement: Placement,
     neighbours: Arc<Neighbours>,
     presence: Presence,
@@ -186,6 +188,7 @@ impl Cluster {
             registry: Arc::new(Registry::new(pipe)),
             effects,
             reroutes: Reroutes::default(),
+            completed_transfers: tokio::sync::broadcast::Sender::new(64),
             placement: Placement::new(pipe.node),
             neighbours,
             presence: Presence::new(options.timeouts.leases),
@@ -399,6 +402,12 @@ impl Cluster {
     pub async fn try_sync_topology(&self) -> bool {
         let synced = tokio::time::timeout(SYNC_TIMEOUT, self.sync_topology());
         matches!(synced.await, Ok(Ok(())))
+    }
+
+    /// Returns the channel for the transfers that this node completes as the topology's leader.
+    #[must_use]
+    pub fn completed_transfers(&self) -> &tokio::sync::broadcast::Sender<QueueTransfer> {
+        &self.completed_transfers
     }
 
     /// The topology's Raft group.

@@ -21,17 +21,17 @@ const SUSPENSION_MAX: Duration = Duration::from_secs(600);
 
 /// Runs until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {
-    let (mut was_suspended, mut split_for) = (false, Duration::ZERO);
+    let (mut was_suspended, mut silent, mut split_for) = (false, BTreeSet::new(), Duration::ZERO);
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let is_split = cluster.topology().read(Topology::level) >= ClusterLevel::SEVENTH
-            && may_be_split(&cluster);
-        split_for = if is_split {
+        let earlier = std::mem::replace(&mut silent, silent_nodes(&cluster));
+        split_for = if silent.is_subset(&earlier) {
             split_for + INTERVAL
         } else {
             Duration::ZERO
         };
-        let is_suspended = is_split
+        let is_suspended = cluster.topology().read(Topology::level) >= ClusterLevel::SEVENTH
+            && may_be_split(&cluster, &silent)
             && (split_for <= SUSPENSION_MAX
                 || cluster.topology_lease().status().serves_last_copy());
         if std::mem::replace(&mut was_suspended, is_suspended) != is_suspended {
@@ -59,14 +59,17 @@ pub async fn run(cluster: Arc<Cluster>) {
     }
 }
 
-/// Returns whether the topology or a broker set could have a quorum among the nodes that this one cannot reach.
-fn may_be_split(cluster: &Cluster) -> bool {
-    let unreachable = cluster.neighbours().unreachable_ids();
-    if unreachable.is_empty() {
+fn silent_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
+    &cluster.neighbours().unreachable_ids() - &cluster.stopped_nodes()
+}
+
+/// Returns whether the topology or a broker set could have a quorum among the silent nodes.
+fn may_be_split(cluster: &Cluster, silent: &BTreeSet<NodeId>) -> bool {
+    if silent.is_empty() {
         return false;
     }
-    let (silent, (nodes, sets)) = (&unreachable - &cluster.stopped_nodes(), cluster.records());
-    let others = &nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>() - &silent;
+    let (nodes, sets) = cluster.records();
+    let others = &nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>() - silent;
     let voters: Vec<NodeId> = cluster
         .topology_group()
         .members()

@@ -6,6 +6,7 @@ mod recovery;
 mod release;
 #[cfg(test)]
 mod test;
+mod transfer;
 
 use bytes::{BufMut, Bytes};
 
@@ -13,6 +14,7 @@ pub use self::call::ControlError;
 pub use self::lease::{LeaseGrant, LeaseRequest};
 pub use self::recovery::{RecoveryRequest, RecoveryStep, ReplicaSurvey};
 pub use self::release::ReleaseRequest;
+pub use self::transfer::{SourceReport, TransferCall, TransferRequest};
 use super::NodeIdentity;
 use crate::load_report::{ClusterLoad, Decision, LoadCodec, LoadReport};
 use leveret_base::coding::{Reader, Truncated, Writer};
@@ -92,7 +94,11 @@ pub enum PeerRequest {
         sets: Vec<SetId>,
         /// The number of partitions, if `sets` is empty.
         parts: u32,
+        /// Whether the stored messages stay in their broker set. Releases up to 0.3.0 ignore this, and always leave them.
+        leaves_messages: bool,
     },
+    /// See `run::moves::transfer`.
+    Transfer(TransferRequest),
     /// From the coordinator of a queue move: catch up with the topology, then with this broker set. The response is `Acknowledged`.
     Flush {
         /// The set that the queue leaves.
@@ -140,6 +146,8 @@ pub enum PeerResponse {
     Lease(LeaseGrant),
     /// The response to [`RecoveryStep::Survey`].
     Survey(ReplicaSurvey),
+    /// The response of a transfer's source.
+    Source(SourceReport),
     /// The response to `Level`.
     Level(ClusterLevel),
     /// The response to `LastSeen`.
@@ -258,12 +266,18 @@ impl PeerRequest {
                 queue,
                 sets,
                 parts,
+                leaves_messages,
             } => {
                 out.put_u8(6);
                 put_text(&mut out, vhost);
                 put_text(&mut out, queue);
                 put_sets(&mut out, sets);
                 out.put_u32_le(*parts);
+                out.extend(leaves_messages.then_some(1));
+            }
+            Self::Transfer(request) => {
+                out.put_u8(44);
+                request.encode(&mut out);
             }
             Self::Flush { set } => {
                 out.put_u8(40);
@@ -350,6 +364,7 @@ impl PeerRequest {
                     queue,
                     sets,
                     parts: reader.u32()?,
+                    leaves_messages: !reader.is_empty(),
                 }
             }
             32 => Self::Stats(Bytes::copy_from_slice(reader.blob()?)),
@@ -359,6 +374,7 @@ impl PeerRequest {
                 queue: reader.text()?,
             },
             41 => Self::AwaitPolicies,
+            44 => Self::Transfer(TransferRequest::decode(&mut reader)?),
             RecoveryRequest::TAG => Self::Recover(RecoveryRequest::decode(&mut reader)?),
             42 => Self::Lease(LeaseRequest::decode(&mut reader)?),
             40 => Self::Flush {
@@ -399,6 +415,10 @@ impl PeerResponse {
                 put_formation(&mut out, formation);
             }
             Self::Acknowledged => out.put_u8(5),
+            Self::Source(report) => {
+                out.put_u8(44);
+                report.encode(&mut out);
+            }
             Self::Survey(survey) => {
                 out.put_u8(43);
                 survey.encode(&mut out);
@@ -481,6 +501,7 @@ impl PeerResponse {
                 LoadCodec::get(&mut reader)?,
             ),
             5 => Self::Acknowledged,
+            44 => Self::Source(SourceReport::decode(&mut reader)?),
             43 => Self::Survey(ReplicaSurvey::decode(&mut reader)?),
             42 => Self::Lease(LeaseGrant::decode(&mut reader)?),
             41 => Self::Sets(get_sets(&mut reader)?),

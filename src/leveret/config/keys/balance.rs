@@ -45,6 +45,16 @@ pub(super) const KEYS: &[ConfigKey] = &[
         },
     ),
     set(
+        "leveret.cluster.move_rate",
+        "bytes",
+        "64MiB",
+        "amount per second that a broker set copies of a moving queue's backlog, at least 256 KiB",
+        |d, _, v| {
+            d.config.balance.move_rate = value::within(value::own_bytes(v), 1 << 18, u64::MAX)?;
+            Ok(None)
+        },
+    ),
+    set(
         "leveret.cluster.failover_after",
         "seconds",
         "10",

@@ -12,6 +12,9 @@ const FAILOVER = {
   wait: 'publishers wait until the broker set returns',
 };
 
+/** @param {any} move */
+const moveProgress = (move) => `to set ${move.to}, ${Math.floor((100 * move.copied_bytes) / Math.max(move.total_bytes, 1))}% copied`;
+
 /** Marks a queue whose message counts are incomplete. @param {any} queue */
 export const partialBadge = (queue) => queue.counts_partial && badge('partial counts', 'warn', PARTIAL);
 
@@ -69,6 +72,7 @@ export function partitionsSection(page) {
             queue.pinned ? 'pinned by an operator' : 'automatic',
             'The controller does not move a pinned queue for load or disk space. The command “leveret cluster release” removes the pin.',
           ],
+          ['Move', queue.move && moveProgress(queue.move), 'To cancel it, move the queue to its present broker set.'],
           ['Failover', `${queue.failover}: ${FAILOVER[queue.failover]}`, 'What happens when its broker set loses its quorum.'],
         ]),
       ],

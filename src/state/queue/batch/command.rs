@@ -2,7 +2,9 @@
 
 use bytes::{BufMut, BytesMut};
 
-use crate::set::{Command, IfMissing, NodeFailure, Outcome, ReceiptClaim, ReceiveOptions, Rewind};
+use crate::set::{
+    Command, IfMissing, NodeFailure, Outcome, ReceiptClaim, ReceiveOptions, Rewind, TransferAction,
+};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, SessionId};
 
@@ -305,6 +307,11 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(*incarnation);
             out.put_flag(*failure == NodeFailure::Dead);
         }
+        Command::Transfer(queue, action) => {
+            out.put_u8(TRANSFER);
+            out.put_varint(queue.0);
+            out.put_blob(&action.encode());
+        }
         Command::NodeReturned => out.put_u8(NODE_RETURNED),
         Command::EnableLevel { level } => {
             out.put_u8(ENABLE_LEVEL);
@@ -532,6 +539,10 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
                 NodeFailure::Silent
             },
         },
+        TRANSFER => {
+            let queue = get_queue(reader)?;
+            TransferAction::decode(reader.blob()?)?.on(queue)
+        }
         NODE_RETURNED => Command::NodeReturned,
         ENABLE_LEVEL => Command::EnableLevel {
             level: ClusterLevel(reader.u8()?),

@@ -12,9 +12,9 @@ use super::{HEADER_SIZE, MAGIC_BATCH, MAGIC_COMPACTED, VERSION};
 /// Unwanted messages between wanted ones are read too if they take about this much, because that is cheaper than another read.
 const GAP_BYTES_MAX: usize = 512;
 
-struct CompactedEntry {
-    out: Vec<u8>,
-    directory: Vec<(u32, u32)>,
+pub(super) struct CompactedEntry {
+    pub out: Vec<u8>,
+    pub directory: Vec<(u32, u32)>,
 }
 
 impl CompactedEntry {
@@ -41,7 +41,7 @@ impl CompactedEntry {
         Some(())
     }
 
-    fn finish(mut self) -> Option<Bytes> {
+    pub fn finish(mut self) -> Option<Bytes> {
         let count = u32::try_from(self.directory.len()).ok()?;
         let offset = u32::try_from(self.out.len()).ok()?;
         self.out[16..20].copy_from_slice(&count.to_le_bytes());

@@ -7,7 +7,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use leveret_base::Millis;
 use leveret_base::coding::{Reader, Truncated};
 
-use super::{HEADER_SIZE, MAGIC_BATCH, MAGIC_COMPACTED, VERSION};
+use super::transfer::{FIRST_PLACE_SIZE, HAS_MOVED};
+use super::{HEADER_SIZE, MAGIC_BATCH, MAGIC_COMPACTED, MAGIC_TRANSFER, VERSION};
 
 /// Flags that the broker stores with a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -154,7 +155,7 @@ pub(super) fn encode(
 
 /// Returns the CRC of a record. `crc32fast::hash` would detect the CPU's features again for every message.
 #[inline]
-fn checksum(bytes: &[u8]) -> u32 {
+pub(super) fn checksum(bytes: &[u8]) -> u32 {
     static HASHER: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
     let mut hasher = HASHER.clone();
     hasher.update(bytes);
@@ -206,6 +207,9 @@ fn long<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
 fn decode<'a>(payload: &'a Bytes, mut reader: Reader<'a>) -> Result<MessageView<'a>, Truncated> {
     let short = |reader: &mut Reader<'a>| reader.u8().and_then(|len| reader.bytes(len.into()));
     let flags = reader.u8()?;
+    if flags & HAS_MOVED != 0 {
+        reader.bytes(FIRST_PLACE_SIZE)?;
+    }
     let (exchange, routing_key) = (short(&mut reader)?, short(&mut reader)?);
     let bcc_count = if flags & 2 == 0 { 0 } else { reader.u32()? };
     let rest = reader.rest();
@@ -257,7 +261,7 @@ pub(super) fn find_record(payload: &[u8], slot: u32) -> Option<usize> {
     };
     match magic {
         MAGIC_BATCH if slot < slots => word(slot as usize).map(|offset| offset as usize),
-        MAGIC_COMPACTED => {
+        MAGIC_COMPACTED | MAGIC_TRANSFER => {
             // The slots are usually consecutive.
             let guess = slot.checked_sub(word(0)?)?;
             if guess < slots && word(guess as usize * 2)? == slot {

@@ -4,7 +4,7 @@
 //!
 //! | Offset | Size | Field |
 //! | --- | --- | --- |
-//! | 0 | 1 | Magic: 0xB1 for a batch, 0xB2 for a compacted entry |
+//! | 0 | 1 | Magic: 0xB1 for a batch, 0xB2 for a compacted entry, 0xB3 for a step of a [`transfer`] |
 //! | 1 | 1 | Version, 1 |
 //! | 2 | 2 | Reserved, 0 |
 //! | 4 | 4 | Number of chunks (0 if compacted) |
@@ -26,7 +26,8 @@
 //! A message record is a CRC-32 u32 and a length u32, each covering everything after it. They are followed by flags u8, exchange (u8
 //! length), routing key (u8 length), the `BCC` keys if flag 2 is set (u32 count, then a u32 length each), properties (u32 length) and body.
 //! Flag 1 means that the broker wrote the `x-death` headers, flag 4 that `CC` is ignored, and flag 8 that the message is traced. The CRC is
-//! verified whenever a message is read for delivery. The body is written once and never copied again.
+//! verified whenever a message is read for delivery. The body is written once and copied again only by a transfer. That sets
+//! flag 16, and inserts the [first place](FirstPlace) after the flags: stamp u64, broker set u32 and position u64.
 
 mod annotations;
 mod command;
@@ -38,6 +39,7 @@ mod opcodes;
 mod part;
 mod reader;
 mod tracking;
+mod transfer;
 mod writer;
 
 pub use annotations::{get_annotations, put_annotations};
@@ -49,6 +51,7 @@ pub use message::{
 };
 pub use part::{get_part_status, get_window, put_part_status, put_window};
 pub use reader::{Batch, BatchError, BatchItem, Chunk, ChunkItems, PublishItem};
+pub use transfer::{FirstPlace, TransferEntry, first_place, published_at, transfer_step};
 pub use writer::{
     BatchBuilder, PublishOptions, detach_payload, restamp, restamped, resumption, rewrite,
     set_epoch, withdraw,
@@ -56,6 +59,7 @@ pub use writer::{
 
 const MAGIC_BATCH: u8 = 0xB1;
 const MAGIC_COMPACTED: u8 = 0xB2;
+const MAGIC_TRANSFER: u8 = 0xB3;
 const VERSION: u8 = 1;
 const HEADER_SIZE: usize = 32;
 const CHUNK_HEADER_SIZE: usize = 32;

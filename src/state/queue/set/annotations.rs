@@ -68,6 +68,16 @@ impl AnnotatedMessages {
             .collect()
     }
 
+    pub(super) fn move_queue(&mut self, queue: QueueId, to: &mut Self) {
+        self.messages.retain(|&(position, of), annotations| {
+            if of == queue {
+                self.bytes -= size_of(annotations);
+                to.merge(queue, position, std::mem::take(annotations));
+            }
+            of != queue
+        });
+    }
+
     fn remove_oldest_if(&mut self, is_removed: impl Fn(Position) -> bool) -> bool {
         let oldest = self
             .messages

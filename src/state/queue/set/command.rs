@@ -69,6 +69,8 @@ pub enum Command {
         epoch: u64,
         change: PartChange,
     },
+    /// Acts on a queue that moves with its messages. From [`ClusterLevel::SEVENTH`] on.
+    Transfer(QueueId, Box<super::TransferAction>),
     /// Reads the state of a queue partition (from [`ClusterLevel::SIXTH`] on). [`Reply::Part`] or [`Reply::NoQueue`].
     InspectPart { queue: QueueId },
     /// Reads the next [`limits::DEDUPLICATION_KEYS_PER_COMMAND`] keys of a queue's deduplication window (from [`ClusterLevel::SIXTH`] on).

@@ -243,7 +243,12 @@ impl SetMachine {
     }
 
     fn dead_letters_of(&self, queue: QueueId) -> Option<&DeadLetters> {
-        let existing = self.queues.get(&queue).map(|queue| queue.dead_letters());
+        let owner = self
+            .transfers
+            .frozen
+            .get(&queue)
+            .map_or(self, |frozen| &frozen.state);
+        let existing = owner.queues.get(&queue).map(|queue| queue.dead_letters());
         existing.or_else(|| self.orphaned.get(&queue))
     }
 

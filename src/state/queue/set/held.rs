@@ -32,30 +32,28 @@ impl SetMachine {
             .collect()
     }
 
-    /// The nodes that have a consumer, lease or channel limit here, with their last incarnation. O(nodes).
+    /// The nodes that have a consumer, lease or channel limit here, with the oldest incarnation that has one. O(nodes).
     #[must_use]
     pub fn holders(&self) -> Vec<(NodeId, u64)> {
-        let pipes = self.pipes.iter();
-        let holding = pipes.filter(|(node, _)| {
-            let from = |node: u64| {
-                let pipe = PipeId {
-                    node: NodeId(node),
-                    incarnation: 0,
-                };
-                (pipe, SessionId(0))
+        let first_from = |node: u64| {
+            let pipe = PipeId {
+                node: NodeId(node),
+                incarnation: 0,
             };
-            let mut held = self.opened.range(from(node.0)..from(node.0 + 1));
-            held.next().is_some()
-        });
-        holding
-            .map(|(node, pipe)| (*node, pipe.incarnation))
-            .collect()
+            let (pipe, _) = self.opened.range((pipe, SessionId(0))..).next()?;
+            Some((pipe.node, pipe.incarnation))
+        };
+        std::iter::successors(first_from(0), |(node, _)| {
+            first_from(node.0.checked_add(1)?)
+        })
+        .collect()
     }
 
     /// The messages held by the consumers of `pipe`, by session. O(consumers of the broker set + their leases).
     #[must_use]
     pub fn held(&self, pipe: PipeId) -> BTreeMap<(SessionId, ConsumerId), HeldMessages> {
-        let consumers = self.context.consumers.iter();
+        let states = self.transfers.frozen_states().chain([self]);
+        let consumers = states.flat_map(|state| &state.context.consumers);
         let own = consumers.filter(|(_, consumer)| consumer.pipe == pipe);
         own.map(|(id, consumer)| ((consumer.session, *id), consumer.held(*id)))
             .collect()
@@ -64,26 +62,33 @@ impl SetMachine {
 
 impl Consumer {
     fn held(&self, id: ConsumerId) -> HeldMessages {
-        let mut deliveries: Vec<Delivery> = Vec::new();
-        if self.cursor.is_none() && !self.read_only {
-            let leases = self.leases.all();
-            deliveries.extend(leases.map(|(no, lease)| lease.piece.delivery(id, no)));
-            let mut no = self.next_no - self.in_flight.messages();
-            // The message of a get comes only with its reply.
-            for piece in self.in_flight.iter().filter(|_| !self.is_get_holder) {
-                deliveries.push(piece.delivery(id, no));
-                no += u64::from(piece.run.count);
-            }
-            deliveries.sort_unstable_by_key(|delivery| delivery.first_no);
-            // The state does not record which leases are read-ahead. The node enforces its client's prefetch.
-            for delivery in &mut deliveries {
-                delivery.read_ahead = self.read_ahead > 0;
-            }
-        }
         HeldMessages {
             attached: self.attached || self.is_get_holder,
             next_no: self.next_no,
-            deliveries,
+            deliveries: match self.cursor.is_none() && !self.read_only {
+                true => self.deliveries(id),
+                false => Vec::new(),
+            },
         }
+    }
+
+    /// Returns its leased and unsent messages by number, without their offsets.
+    pub fn deliveries(&self, id: ConsumerId) -> Vec<Delivery> {
+        let leases = self.leases.all();
+        let mut deliveries: Vec<_> = leases
+            .map(|(no, lease)| lease.piece.delivery(id, no))
+            .collect();
+        let mut no = self.next_no - self.in_flight.messages();
+        // The message of a get comes only with its reply.
+        for piece in self.in_flight.iter().filter(|_| !self.is_get_holder) {
+            deliveries.push(piece.delivery(id, no));
+            no += u64::from(piece.run.count);
+        }
+        deliveries.sort_unstable_by_key(|delivery| delivery.first_no);
+        // The state does not record which leases are read-ahead. The node enforces its client's prefetch.
+        for delivery in &mut deliveries {
+            delivery.read_ahead = self.read_ahead > 0 || self.leased_ahead() > 0;
+        }
+        deliveries
     }
 }

@@ -8,9 +8,12 @@ use std::collections::BinaryHeap;
 
 use leveret_base::{LiveRun, Position, PositionRun, QueueId};
 
+use super::lease::Consumer;
 use super::machine::SetMachine;
 use super::page_access::PageContext;
 use super::pages::Run;
+use super::queue::Queue;
+use super::sorted::SortedRuns;
 use super::{LiveMap, PageError};
 
 /// The reason why the live messages are unknown. Any message may then be live.
@@ -36,7 +39,7 @@ fn lane(queue: QueueId, level: usize) -> u64 {
 }
 
 /// Splits overlapping runs, so that each message occurs once. The lane of a message in several queues is the sum of theirs.
-fn merge(mut found: Vec<LiveRun>) -> Vec<LiveRun> {
+pub(super) fn merge(mut found: Vec<LiveRun>) -> Vec<LiveRun> {
     // Most of the input is in sorted sequences, which this sort only merges.
     found.sort_by_key(|live| live.run.first);
     let mut merged = Vec::new();
@@ -103,6 +106,65 @@ impl FoundRuns {
     }
 }
 
+/// Passes the messages of each kind of index to `each`. It reads the pages that may hold some of entries `from..=to`.
+struct LiveSearch<'a> {
+    from: u64,
+    to: u64,
+    store: &'a mut PageContext,
+    each: &'a mut dyn FnMut(u64, PositionRun, u32),
+}
+
+fn in_lane(each: &mut dyn FnMut(u64, PositionRun, u32), lane: u64) -> impl FnMut(&Run) {
+    move |&Run {
+              first, count, size, ..
+          }| each(lane, PositionRun { first, count }, size)
+}
+
+impl LiveSearch<'_> {
+    fn add_sorted(&mut self, lane: u64, runs: &SortedRuns) {
+        let mut add = in_lane(self.each, lane);
+        runs.visit(
+            self.store,
+            |_, page| page.overlaps(self.from, self.to),
+            |piece| add(&piece.run),
+        );
+    }
+
+    fn add_consumer(&mut self, consumer: &Consumer) {
+        for (_, lease) in consumer.leases.all() {
+            in_lane(self.each, lane(lease.queue, 0))(&lease.piece.run);
+        }
+        // These are about to be released.
+        consumer
+            .in_flight
+            .iter()
+            .map(|piece| &piece.run)
+            .for_each(in_lane(self.each, 0));
+    }
+
+    fn add_waiting(&mut self, queue: &Queue) {
+        let (from, to, first_lane) = (self.from, self.to, lane(queue.id(), 0));
+        let pooled = queue.pool().into_iter().flat_map(|pool| pool.messages());
+        pooled.for_each(|piece| in_lane(self.each, first_lane)(&piece.run));
+        if let Some(stream) = queue.stream() {
+            stream.visit(from, to, self.store, in_lane(self.each, first_lane));
+        }
+        for (number, level) in queue.backlog().levels().iter().enumerate() {
+            let lane = lane(queue.id(), number);
+            self.add_sorted(lane, &level.returned);
+            level
+                .ready
+                .visit(from, to, self.store, in_lane(self.each, lane));
+            if let Some(history) = &level.history {
+                history
+                    .retained
+                    .visit(from, to, self.store, in_lane(self.each, lane));
+            }
+        }
+        self.add_sorted(first_lane, queue.delayed().runs());
+    }
+}
+
 impl SetMachine {
     /// Returns the live messages of entries `from_index..=to_index`, each once and in position order. Reads only the pages that may hold
     /// some, but walks all messages whose index is in memory.
@@ -154,6 +216,12 @@ impl SetMachine {
             .context
             .purged_pages
             .iter()
+            .chain(
+                self.transfers
+                    .arrivals
+                    .values()
+                    .flat_map(|arrival| arrival.index_pages()),
+            )
             .filter(|page| page.overlaps(from, to))
         {
             let runs = store.read(page.id);
@@ -172,54 +240,57 @@ impl SetMachine {
         store: &mut PageContext,
         each: &mut dyn FnMut(u64, PositionRun, u32),
     ) {
-        let mut add =
-            |lane: u64,
-             &Run {
-                 first, count, size, ..
-             }: &Run| each(lane, PositionRun { first, count }, size);
-        for (id, letters) in self.all_dead_letters() {
-            letters.runs().visit(
-                store,
-                |_, page| page.overlaps(from, to),
-                |piece| add(lane(id, 0), &piece.run),
-            );
+        let mut search = LiveSearch {
+            from,
+            to,
+            store,
+            each,
+        };
+        for state in self.transfers.frozen_states().chain([self]) {
+            state
+                .all_dead_letters()
+                .for_each(|(id, letters)| search.add_sorted(lane(id, 0), letters.runs()));
+            state
+                .context
+                .consumers
+                .values()
+                .for_each(|consumer| search.add_consumer(consumer));
+            state
+                .queues
+                .values()
+                .for_each(|queue| search.add_waiting(queue));
         }
-        for consumer in self.context.consumers.values() {
-            for (_, lease) in consumer.leases.all() {
-                add(lane(lease.queue, 0), &lease.piece.run);
+        for (id, arrival) in &self.transfers.arrivals {
+            for page in arrival.copied.iter().filter(|page| page.overlaps(from, to)) {
+                search
+                    .store
+                    .read(page.id)
+                    .iter()
+                    .for_each(in_lane(search.each, lane(*id, 0)));
             }
-            // These are about to be released.
-            consumer
-                .in_flight
-                .iter()
-                .for_each(|piece| add(0, &piece.run));
         }
-        for (id, queue) in &self.queues {
-            let first_lane = lane(*id, 0);
-            let pooled = queue.pool().into_iter().flat_map(|pool| pool.messages());
-            pooled.for_each(|piece| add(first_lane, &piece.run));
-            if let Some(stream) = queue.stream() {
-                stream.visit(from, to, store, |run| add(first_lane, run));
-            }
-            for (number, level) in queue.backlog().levels().iter().enumerate() {
-                let mut add = |run: &Run| add(lane(*id, number), run);
-                level.returned.visit(
-                    store,
-                    |_, page| page.overlaps(from, to),
-                    |piece| add(&piece.run),
-                );
-                level.ready.visit(from, to, store, &mut add);
-                if let Some(history) = &level.history {
-                    history.retained.visit(from, to, store, &mut add);
-                }
-            }
-            let delayed = queue.delayed().runs();
-            delayed.visit(
-                store,
-                |_, page| page.overlaps(from, to),
-                |piece| add(first_lane, &piece.run),
-            );
-        }
+    }
+
+    /// Like [`Self::visit_live`], for one queue and its consumers.
+    pub(super) fn visit_queue(
+        &self,
+        queue: &Queue,
+        (from, to): (u64, u64),
+        store: &mut PageContext,
+        each: &mut dyn FnMut(u64, PositionRun, u32),
+    ) {
+        let mut search = LiveSearch {
+            from,
+            to,
+            store,
+            each,
+        };
+        search.add_sorted(0, queue.dead_letters().runs());
+        let consumers = self.context.consumers.iter();
+        let own =
+            consumers.filter(|(id, one)| one.queue == queue.id() || queue.holders().contains(id));
+        own.for_each(|(_, consumer)| search.add_consumer(consumer));
+        search.add_waiting(queue);
     }
 
     /// Returns the first position and the length of each maximal run of live messages in these entries.

@@ -21,6 +21,7 @@ use super::legacy::{OldRule, Rules};
 use super::page_access::PageAccess;
 use super::queue::QueueTimer;
 use super::queue::{Queue, QueueContext};
+use super::transfer::Transfers;
 use super::unfinished::UnfinishedSettlements;
 use super::{
     Command, Effect, Effects, Enqueue, LiveMap, PageError, Pages, PublishIdentity, QueueConfig,
@@ -79,6 +80,7 @@ pub struct SetMachine {
     pub(super) forwarded: ForwardedMessages,
     /// The last entry of the replay after a [rescue](super::rescue).
     pub(super) rescued_until: Option<u64>,
+    pub(super) transfers: Transfers,
     pub(super) context: QueueContext,
 }
 
@@ -110,6 +112,7 @@ impl SetMachine {
             epochs: BTreeMap::new(),
             forwarded: ForwardedMessages::default(),
             rescued_until: None,
+            transfers: Transfers::default(),
             context: QueueContext {
                 rules: Rules::INITIAL,
                 now: Millis(0),
@@ -301,12 +304,19 @@ impl SetMachine {
             .iter()
             .flat_map(|stream| stream.pages());
         let purged = self.context.purged_pages.iter().map(|page| page.id);
-        let of_queues = self.queues.values().flat_map(|queue| queue.page_ids());
+        let of_queues = self
+            .queues
+            .values()
+            .flat_map(|queue| queue.pages())
+            .map(|page| page.id);
         let dead = self
             .all_dead_letters()
             .flat_map(|(_, letters)| letters.runs().pages());
         let others = garbage.map(|page| page.id).chain(dead.map(|page| page.id));
-        of_queues.chain(others).chain(purged)
+        of_queues
+            .chain(others)
+            .chain(purged)
+            .chain(self.transfers.page_ids())
     }
 
     /// See [`Command::RequireEpoch`].

@@ -47,6 +47,7 @@ mod stream_view;
 mod test;
 mod totals;
 mod tracking;
+mod transfer;
 mod unfinished;
 
 pub use annotations::{AnnotatedMessages, Annotations};
@@ -77,3 +78,4 @@ pub use rescue::{QueueLoss, RescuedState};
 pub use stream_view::{ReadFrom, StreamQuery, StreamRun, StreamView};
 pub use totals::{QueueCounters, QueueStats, SetTotals};
 pub use tracking::{TrackingAction, stream_publisher_source};
+pub use transfer::{CopyProgress, PendingTransfer, TransferAction, TransferPlan, TransferStep};

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::ops::Range;
 
-use super::stored::{In, Out, PutLen, Stored};
-use leveret_base::coding::{Reader, Truncated};
+use super::stored::{Decoder, In, Out, PutLen, Stored};
+use leveret_base::coding::Truncated;
 
 /// The size at which a leaf is split.
 const LEAF_BYTES_MAX: usize = 448;
@@ -43,7 +43,8 @@ impl<T: Keyed> Leaf<T> {
 
     fn runs_from(&self, mut offset: usize) -> impl Iterator<Item = LocatedRun<T>> + '_ {
         std::iter::from_fn(move || {
-            let mut reader = Reader::new(self.bytes.get(offset..).filter(|rest| !rest.is_empty())?);
+            let mut reader =
+                Decoder::new(self.bytes.get(offset..).filter(|rest| !rest.is_empty())?);
             let run = T::get(&mut reader)
                 .unwrap_or_else(|Truncated| unreachable!("a run in memory is invalid"));
             let start = offset;

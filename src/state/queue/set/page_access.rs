@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use super::pages::{self, PageError, PageRef, Pages, Run};
+use super::stored::Decoder;
 use super::stream::PageCache;
-use leveret_base::coding::{Reader, Truncated};
+use leveret_base::coding::Truncated;
 
 /// The page storage, the next free page ID, and a cache of decoded stream pages.
 pub(super) struct PageContext {
@@ -48,11 +49,11 @@ impl PageContext {
     pub fn read_with<T>(
         &mut self,
         id: u64,
-        complete: impl Fn(Run, &mut Reader<'_>) -> Result<T, Truncated>,
+        complete: impl Fn(Run, &mut Decoder<'_>) -> Result<T, Truncated>,
     ) -> Vec<T> {
         let items = self.pages.read(id).and_then(|bytes| {
             let (runs, details) = pages::decode(id, &bytes)?;
-            let mut details = Reader::new(details);
+            let mut details = Decoder::new(details);
             let items = runs.into_iter().map(|run| complete(run, &mut details));
             items
                 .collect::<Result<_, _>>()

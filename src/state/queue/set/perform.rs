@@ -56,6 +56,7 @@ impl SetMachine {
                 outcome,
                 claim,
             } => {
+                let claim = claim.map(|claim| self.current_claim(consumer, no, claim));
                 let reply = self.settle_by_receipt(consumer, no, outcome, claim, effects);
                 if reply != Reply::Done {
                     // A client that settles by publishing a receipt waits for a confirm, so it must get a nack.
@@ -148,6 +149,16 @@ impl SetMachine {
             Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => Reply::Late,
             Command::ConfigureAt { queue, config, .. } => {
                 return self.perform(source, skip, Command::Configure { queue, config }, effects);
+            }
+            Command::Transfer(queue, action) => {
+                return self.perform_transfer(source, queue, *action, effects);
+            }
+            Command::Declare { queue, .. }
+            | Command::Create { queue, .. }
+            | Command::Delete { queue, .. }
+                if self.transfers.contains(queue) =>
+            {
+                Reply::Late
             }
             Command::Declare {
                 queue,

@@ -42,6 +42,7 @@ use super::page_access::PageAccess;
 use super::pages::{NEVER, PageRef};
 use super::stream::StreamIndex;
 use super::tracking::StreamTracking;
+use super::transfer::TransferHistory;
 use super::unfinished::UnfinishedSettlements;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
 use delays::Delays;
@@ -162,6 +163,7 @@ pub(super) struct Queue {
     /// The messages that are reserved for one node. `backlog` does not count them.
     pool: Option<Box<Pool>>,
     tracking: Option<Box<StreamTracking>>,
+    transfer_history: Option<Box<TransferHistory>>,
 }
 
 impl Queue {
@@ -191,6 +193,7 @@ impl Queue {
             part: PartFlags::default(),
             pool: None,
             tracking: None,
+            transfer_history: None,
         }
     }
 

@@ -18,6 +18,7 @@
 //! | | | Per queue, the pages of delayed and returned messages; the purged pages; the growth of the indexes; the required epoch |
 //! | | | The unfinished settlements; the queues whose last consumer has just left |
 //! | | | The shares of the index budget; per queue, the average overhead of a message |
+//! | | | The frozen and the arriving queues; per queue, the receipts from before a transfer |
 //! | Only after a [rescue](super::rescue) | | The last entry of its replay, and the queues that have lost messages |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
@@ -31,9 +32,10 @@ use super::legacy::Rules;
 use super::machine::{SetMachine, SnapshotError};
 use super::pages::Pages;
 use super::queue::{Queue, QueueSection};
-use super::stored::{In, Out, PutLen, Stored};
+use super::stored::{Decoder, In, Out, PutLen, Stored};
 use super::stream::StreamIndex;
-use leveret_base::coding::{Reader, Truncated};
+use super::transfer::Relocation;
+use leveret_base::coding::Truncated;
 use leveret_base::{ClusterLevel, ConsumerId, QueueId};
 
 const MAGIC: &[u8; 4] = b"LVQM";
@@ -132,13 +134,22 @@ impl SetMachine {
     /// # Errors
     /// [`SnapshotError::Version`] for an unknown version, and [`SnapshotError::Damaged`] for anything else.
     pub fn restore(bytes: &[u8], pages: Box<dyn Pages>) -> Result<Self, SnapshotError> {
+        Self::restore_relocated(bytes, pages, None)
+    }
+
+    pub(super) fn restore_relocated(
+        bytes: &[u8],
+        pages: Box<dyn Pages>,
+        relocation: Option<&Relocation>,
+    ) -> Result<Self, SnapshotError> {
         let (body, crc) = bytes
             .split_last_chunk::<4>()
             .ok_or(SnapshotError::Damaged)?;
         if !body.starts_with(MAGIC) || crc32fast::hash(body) != u32::from_le_bytes(*crc) {
             return Err(SnapshotError::Damaged);
         }
-        let mut from = Reader::new(&body[MAGIC.len()..]);
+        let mut from = Decoder::new(&body[MAGIC.len()..]);
+        from.relocation = relocation;
         let version = from.u8().map_err(|_| SnapshotError::Damaged)?;
         if !(FIRST..=VERSION).contains(&version) {
             return Err(SnapshotError::Version { version });
@@ -355,6 +366,8 @@ impl SetMachine {
         self.put_queues(QueueSection::Abandoned, out);
         self.budget_shares.put(out);
         self.put_queues(QueueSection::Overhead, out);
+        self.transfers.put(out);
+        self.put_queues(QueueSection::Transferred, out);
     }
 
     fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -379,7 +392,9 @@ impl SetMachine {
         self.context.unfinished = Stored::get(from)?;
         self.get_queues(QueueSection::Abandoned, from)?;
         self.budget_shares = u32::get(from)?.max(super::IndexBudget::SHARES_MIN);
-        self.get_queues(QueueSection::Overhead, from)
+        self.get_queues(QueueSection::Overhead, from)?;
+        self.transfers = Stored::get(from)?;
+        self.get_queues(QueueSection::Transferred, from)
     }
 
     fn get_rescued(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {

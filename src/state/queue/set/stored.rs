@@ -4,7 +4,10 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
+
+use bytes::Bytes;
 
 use super::backlog::history::{History, Replay};
 use super::backlog::level::PriorityLevel;
@@ -20,15 +23,49 @@ use super::pages::{PageRef, Run, get_run, put_run};
 use super::pause::PauseState;
 use super::sorted::{AT_ONCE, SortedRuns};
 use super::stream::{OffsetRun, StreamPage};
+use super::transfer::Relocation;
 use leveret_base::coding::{Reader, Truncated, Writer};
-use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId};
+use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId, SetId};
 
 /// Flags in the encoded priority level of a [`Piece`].
 const HAS_HISTORY_OFFSET: u16 = 256;
 const HAS_RECEIVES: u16 = 512;
 
 pub(super) type Out = Vec<u8>;
-pub(super) type In<'a, 'b> = &'a mut Reader<'b>;
+pub(super) type In<'a, 'b> = &'a mut Decoder<'b>;
+
+/// A reader of stored values. For a queue from another broker set, it translates every position and page.
+pub(super) struct Decoder<'a> {
+    reader: Reader<'a>,
+    pub relocation: Option<&'a Relocation>,
+}
+
+impl<'a> Decoder<'a> {
+    pub fn new(bytes: &'a [u8]) -> Self {
+        Self {
+            reader: Reader::new(bytes),
+            relocation: None,
+        }
+    }
+
+    fn relocated(&self, page: PageRef) -> Result<PageRef, Truncated> {
+        self.relocation.map_or(Ok(page), |to| to.page(page.id))
+    }
+}
+
+impl<'a> Deref for Decoder<'a> {
+    type Target = Reader<'a>;
+
+    fn deref(&self) -> &Reader<'a> {
+        &self.reader
+    }
+}
+
+impl DerefMut for Decoder<'_> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.reader
+    }
+}
 
 /// A value that can be stored in a snapshot.
 pub(super) trait Stored: Sized {
@@ -57,8 +94,27 @@ macro_rules! newtype {
     )*};
 }
 newtype!(
-    Millis, Position, QueueId, ConsumerId, SessionId, NodeId, PauseState
+    Millis, SetId, QueueId, ConsumerId, SessionId, NodeId, PauseState
 );
+
+impl Stored for Position {
+    fn put(&self, out: &mut Out) {
+        self.0.put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let position = Self(Stored::get(from)?);
+        Ok(from.relocation.map_or(position, |to| to.position(position)))
+    }
+}
+
+impl Stored for Bytes {
+    fn put(&self, out: &mut Out) {
+        out.put_blob(self);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        from.blob().map(Self::copy_from_slice)
+    }
+}
 
 /// Encodes the listed fields in order. Fields after `+` are stored in another section, or not at all.
 macro_rules! fields {
@@ -161,13 +217,22 @@ fields!(DelayedRetry {
     min,
     max
 });
-fields!(PageRef {
-    id,
-    messages,
-    bytes,
-    index_min,
-    index_max
-});
+impl Stored for PageRef {
+    fn put(&self, out: &mut Out) {
+        (self.id, self.messages, self.bytes).put(out);
+        (self.index_min, self.index_max).put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let ((id, messages, bytes), (index_min, index_max)) = Stored::get(from)?;
+        from.relocated(Self {
+            id,
+            messages,
+            bytes,
+            index_min,
+            index_max,
+        })
+    }
+}
 fields!(LeasedRun {
     queue,
     piece,
@@ -211,16 +276,25 @@ fields!(History {
 });
 fields!(StreamRules { max_age, max_bytes });
 fields!(OffsetRun { offset, run });
-fields!(StreamPage {
-    id,
-    offset,
-    messages,
-    bytes,
-    since,
-    until,
-    index_min,
-    index_max
-});
+impl Stored for StreamPage {
+    fn put(&self, out: &mut Out) {
+        (self.id, self.offset, self.messages).put(out);
+        (self.bytes, self.since, self.until).put(out);
+        (self.index_min, self.index_max).put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let ((id, offset, messages), (bytes, since, until), (index_min, index_max)) =
+            Stored::get(from)?;
+        let page = from.relocated(PageRef {
+            id,
+            messages,
+            bytes,
+            index_min,
+            index_max,
+        })?;
+        Ok(Self::new(page, offset, (since, until)))
+    }
+}
 
 impl Stored for bool {
     fn put(&self, out: &mut Out) {
@@ -245,7 +319,8 @@ impl Stored for Run {
         put_run(out, self, &mut 0);
     }
     fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        get_run(from, &mut 0)
+        let run = get_run(from, &mut 0)?;
+        from.relocation.map_or(Ok(run), |to| to.run(run))
     }
 }
 

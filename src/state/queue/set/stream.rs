@@ -55,6 +55,31 @@ pub(super) struct StreamPage {
     pub index_max: u64,
 }
 
+impl StreamPage {
+    pub fn new(page: PageRef, offset: u64, (since, until): (Millis, Millis)) -> Self {
+        Self {
+            id: page.id,
+            offset,
+            messages: page.messages,
+            bytes: page.bytes,
+            since,
+            until,
+            index_min: page.index_min,
+            index_max: page.index_max,
+        }
+    }
+
+    pub fn page(&self) -> PageRef {
+        PageRef {
+            id: self.id,
+            messages: self.messages,
+            bytes: self.bytes,
+            index_min: self.index_min,
+            index_max: self.index_max,
+        }
+    }
+}
+
 /// The messages of a stream, or the retained messages of a priority level.
 #[derive(Default)]
 pub(super) struct StreamIndex {
@@ -196,23 +221,9 @@ impl StreamIndex {
             return;
         };
         let runs: Vec<Run> = spans.iter().map(|span| span.run).collect();
-        let PageRef {
-            id,
-            messages,
-            bytes,
-            index_min,
-            index_max,
-        } = store.write(&runs, &[]);
-        self.middle.push_back(StreamPage {
-            id,
-            offset: first.offset,
-            messages,
-            bytes,
-            since: first.since(),
-            until: last.since(),
-            index_min,
-            index_max,
-        });
+        let (page, times) = (store.write(&runs, &[]), (first.since(), last.since()));
+        self.middle
+            .push_back(StreamPage::new(page, first.offset, times));
     }
 
     /// Moves the tail to pages, except for the newest runs, which most readers need next.
@@ -370,21 +381,7 @@ impl StreamIndex {
             .drain(..)
             .chain(self.tail.drain(..))
             .for_each(|span| each(span.run));
-        let page_ref = |StreamPage {
-                            id,
-                            messages,
-                            bytes,
-                            index_min,
-                            index_max,
-                            ..
-                        }| PageRef {
-            id,
-            messages,
-            bytes,
-            index_min,
-            index_max,
-        };
-        self.middle.drain(..).map(page_ref).collect()
+        self.middle.drain(..).map(|page| page.page()).collect()
     }
 
     /// Gives the runs of entries `from ..= to` to `each`; reads only pages that may hold some.

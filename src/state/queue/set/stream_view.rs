@@ -6,8 +6,8 @@ use super::command::StreamStart;
 use super::machine::SetMachine;
 use super::page_access::PageContext;
 use super::pages::PageError;
-use super::stored::{In, Out, Stored, fields};
-use leveret_base::coding::{Reader, Truncated};
+use super::stored::{Decoder, In, Out, Stored, fields};
+use leveret_base::coding::Truncated;
 use leveret_base::{ConsumerId, Millis, Position, QueueId};
 
 /// The bounds of one read. A run is never split.
@@ -93,8 +93,8 @@ impl StreamQuery {
 
     /// Reads the output of [`Self::encode`].
     #[must_use]
-    pub fn decode(reader: &mut Reader<'_>) -> Option<Self> {
-        Self::get(reader).ok()
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        Self::get(&mut Decoder::new(bytes)).ok()
     }
 }
 
@@ -110,7 +110,7 @@ impl StreamView {
     /// Reads the output of [`Self::encode`].
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        Self::get(&mut Reader::new(bytes)).ok()
+        Self::get(&mut Decoder::new(bytes)).ok()
     }
 }
 
@@ -134,11 +134,11 @@ impl SetMachine {
         }) {
             let entry = stream
                 .find(last_run, store)
-                .map(|span| span.run.first.index());
+                .map(|span| (span.run.first.index(), span.since()));
             while last_run > stream.first()
                 && let Some(span) = stream
                     .find(last_run - 1, store)
-                    .filter(|span| Some(span.run.first.index()) == entry)
+                    .filter(|span| Some((span.run.first.index(), span.since())) == entry)
             {
                 last_run = span.offset;
             }

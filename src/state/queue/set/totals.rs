@@ -130,7 +130,49 @@ pub struct QueueCounters {
     pub leases_expired: u64,
 }
 
+impl super::queue::QueueContext {
+    /// Returns the sums over all queues.
+    pub(super) fn gauges(&mut self) -> [&mut u64; 8] {
+        let [
+            queues,
+            consumers,
+            ready,
+            ready_bytes,
+            unsettled,
+            unsettled_bytes,
+            ..,
+        ] = self.totals.words();
+        [
+            queues,
+            consumers,
+            ready,
+            ready_bytes,
+            unsettled,
+            unsettled_bytes,
+            &mut self.retained,
+            &mut self.retained_bytes,
+        ]
+    }
+}
+
 impl Queue {
+    /// Returns this queue's share of the gauges of its broker set.
+    pub(super) fn gauges(&self) -> [u64; 8] {
+        let (stats, levels) = (self.stats(), self.backlog().levels().iter());
+        let retained = levels.filter_map(|level| Some(level.history.as_ref()?.retained.size()));
+        let (count, bytes) = retained.fold((0, 0), |sum, size| (sum.0 + size.0, sum.1 + size.1));
+        [
+            1,
+            stats.consumers.into(),
+            stats.ready,
+            stats.ready_bytes,
+            stats.unsettled,
+            stats.unsettled_bytes,
+            count,
+            bytes,
+        ]
+    }
+
     fn stored_bytes(&self) -> u64 {
         let overhead = self.overhead_bytes();
         let size = |(count, bytes): (u64, u64)| bytes + count * overhead;

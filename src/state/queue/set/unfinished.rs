@@ -101,6 +101,10 @@ impl UnfinishedSettlements {
         !self.is_empty() && self.of_queue(queue).any(RemainingLeases::is_requeue)
     }
 
+    pub fn has_queue(&self, queue: QueueId) -> bool {
+        self.of_queue(queue).next().is_some()
+    }
+
     pub fn overlaps(&self, key: (QueueId, ConsumerId), first: u64, last: u64) -> bool {
         let mut waiting = self.by_consumer.get(&key).into_iter().flatten();
         waiting.any(|remaining| remaining.first <= last && first <= remaining.last)
@@ -254,7 +258,7 @@ impl SetMachine {
     }
 
     fn complete_settlements(&mut self, queue: QueueId, effects: &mut Effects) {
-        while self.context.unfinished.of_queue(queue).next().is_some() {
+        while self.context.unfinished.has_queue(queue) {
             self.continue_settlements(Some(queue), effects);
         }
     }

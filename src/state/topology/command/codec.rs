@@ -225,6 +225,7 @@ impl TopologyCommand {
             Self::Bind(bind) | Self::Unbind(bind) => bind.encode(out),
             Self::DeclareQueue(declare) => declare.encode(out),
             Self::DeleteQueue { id } => out.put_varint(id.0),
+            Self::Transfer(change) => change.encode(out),
             Self::CompleteDeletion { id, sets } => {
                 out.put_varint(id.0);
                 out.put_varint(sets.len() as u64);
@@ -312,6 +313,7 @@ impl TopologyCommand {
             Self::Mqtt(_) => 81,
             Self::ForgetDeletedQueues { .. } => 82,
             Self::CompleteDeletion { .. } => 83,
+            Self::Transfer(_) => 84,
         }
     }
 
@@ -325,9 +327,9 @@ impl TopologyCommand {
             Self::DeclareExchange(declare) if declare.name == crate::EVENT_EXCHANGE => {
                 ClusterLevel::SIXTH
             }
-            Self::ForgetDeletedQueues { .. } | Self::CompleteDeletion { .. } => {
-                ClusterLevel::SEVENTH
-            }
+            Self::ForgetDeletedQueues { .. }
+            | Self::CompleteDeletion { .. }
+            | Self::Transfer(_) => ClusterLevel::SEVENTH,
             _ => ClusterLevel::FIRST,
         }
     }
@@ -408,6 +410,7 @@ impl TopologyCommand {
                 }
                 Self::ForgetDeletedQueues { set, queues }
             }
+            84 => Self::Transfer(crate::TransferChange::decode(reader)?),
             83 => Self::CompleteDeletion {
                 id: QueueId(reader.varint()?),
                 sets: (0..reader.varint()?)

@@ -161,6 +161,9 @@ impl Topology {
             return;
         };
         self.scheduling.forget_queue(id);
+        if self.queues.transfers.remove(id) {
+            self.version.bump_parts();
+        }
         if let Some(vhost) = self.vhosts.get_mut(&record.vhost) {
             vhost.remove_queue(&record, removed);
         }

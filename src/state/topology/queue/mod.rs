@@ -12,3 +12,4 @@ pub(crate) mod record;
 pub(crate) mod settings;
 pub(crate) mod table;
 pub(crate) mod traces;
+pub(crate) mod transfers;

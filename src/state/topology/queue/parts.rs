@@ -58,6 +58,18 @@ impl Topology {
         expected: Option<&[Part]>,
         parts: Vec<Part>,
     ) -> Result<TopologyReply, BrokerError> {
+        if self.transfers().get(queue).is_some() {
+            return Err(precondition("it is being moved already".to_owned()));
+        }
+        self.replace_parts(queue, expected, parts)
+    }
+
+    pub(super) fn replace_parts(
+        &mut self,
+        queue: QueueId,
+        expected: Option<&[Part]>,
+        parts: Vec<Part>,
+    ) -> Result<TopologyReply, BrokerError> {
         let known = parts
             .iter()
             .all(|part| self.members.set(part.set).is_some());

@@ -38,6 +38,7 @@ pub struct QueueTable {
     loads: HashMap<SetId, u64>,
     features: FeatureIndex,
     settings_changes: RecentChanges,
+    pub(crate) transfers: crate::TransferTable,
 }
 
 /// The queues that have each [`QueueFeature`].
@@ -228,10 +229,11 @@ impl QueueTable {
     /// Whether publishers to a queue must wait, because it is being switched to another broker set.
     #[must_use]
     pub fn is_switching(&self, queue: QueueId) -> bool {
-        self.is_moving(queue)
-            && self
-                .get(queue)
-                .is_some_and(|record| record.incoming().is_some())
+        self.transfers.is_in_handover(queue)
+            || (self.is_moving(queue)
+                && self
+                    .get(queue)
+                    .is_some_and(|record| record.incoming().is_some()))
     }
 
     /// Whether any of these queues deduplicates publishes.

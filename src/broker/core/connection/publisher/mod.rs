@@ -88,7 +88,7 @@ impl ChannelPublisher {
             .confirm
             .map(|number| ConfirmTicket::new(channel, number));
         if publish.exchange == RECEIPTS_EXCHANGE.as_bytes() {
-            return receipts::publish(io, publish, ticket).map(|()| None);
+            return receipts::publish(io, publish, ticket);
         }
         let Some(route) = io
             .context

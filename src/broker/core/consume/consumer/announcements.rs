@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use leveret_base::ConsumerId;
+use leveret_base::{ConsumerId, SetId};
 use leveret_client::CreditReport;
 use leveret_queue::set::{Command, Delivery, Reply};
 
@@ -47,6 +47,17 @@ impl Announcements {
             epoch,
             ..Self::default()
         }
+    }
+
+    pub fn epoch_in(io: &ClientIo, set: SetId) -> u64 {
+        io.node
+            .cluster
+            .set(set)
+            .map_or(0, |handle| handle.outbox().epoch())
+    }
+
+    pub fn set_epoch(&mut self, epoch: u64) {
+        self.epoch = epoch;
     }
 
     pub fn covers(&self, delivery: &Delivery) -> bool {

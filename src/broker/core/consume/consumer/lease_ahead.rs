@@ -47,6 +47,15 @@ impl LeaseAhead {
         self.is_active
     }
 
+    pub fn recall_seq(&self) -> Option<u64> {
+        self.recall_seq
+    }
+
+    /// Drops the buffered deliveries, because they will be reported again.
+    pub fn clear(&mut self) {
+        self.buffered.clear();
+    }
+
     pub fn has_buffered(&self) -> bool {
         !self.buffered.is_empty()
     }

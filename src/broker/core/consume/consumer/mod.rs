@@ -3,6 +3,7 @@
 //! Invariant: deliveries reach the client in the order of their numbers. While one is held, the later ones are held behind it.
 
 mod announcements;
+mod handover;
 mod lease_ahead;
 mod link_progress;
 mod prefetch;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use leveret_base::{ClusterLevel, ConsumerId};
+use leveret_base::{ClusterLevel, ConsumerId, SetId};
 use leveret_client::{CreditReport, Settlement};
 use leveret_cluster::{PendingReply, SetHandle};
 use leveret_queue::set::{Command, Delivery, StreamStart, StreamView};
@@ -82,6 +83,8 @@ pub(super) struct LocalConsumer {
     is_revoked: bool,
     /// The sequence number of the command that attaches it.
     attach_seq: u64,
+    /// That of the command which repeats its deliveries after a transfer, until that is applied.
+    resume_seq: Option<u64>,
     flow: Flow,
     /// The number of messages that were sent and not settled.
     unsettled: u64,
@@ -112,16 +115,16 @@ impl LocalConsumer {
             FlowKind::Link => Flow::Link(LinkProgress::default()),
             FlowKind::Cursor => Flow::Cursor(Box::new(StreamCursor::new(leases.id()))),
         };
-        let handle = io.node.cluster.set(leases.set());
         Self {
             main: main.unwrap_or(leases.id()),
             stage: main.map_or(ConsumerStage::Opening, |_| ConsumerStage::Open),
-            announcements: Announcements::new(handle.map_or(0, |set| set.outbox().epoch())),
+            announcements: Announcements::new(Announcements::epoch_in(io, leases.set())),
             leases,
             settings,
             is_cancelling: false,
             is_revoked: false,
             attach_seq: 0,
+            resume_seq: None,
             flow,
             unsettled: 0,
             held: Vec::new(),
@@ -492,9 +495,10 @@ impl LocalConsumer {
         self.prefetch()?.ahead.recall_at(now)
     }
 
-    /// Returns a delivery from the broker set, unless it was leased ahead and is buffered.
-    pub fn intercept(&mut self, delivery: HeldDelivery) -> Option<HeldDelivery> {
+    /// Returns a delivery from a broker set, unless it is buffered, or is reported again after a transfer.
+    pub fn intercept(&mut self, set: SetId, delivery: HeldDelivery) -> Option<HeldDelivery> {
         match &mut self.flow {
+            _ if set != self.leases.set() || self.resume_seq.is_some() => None,
             Flow::Prefetch(flow) => flow.ahead.intercept(delivery),
             _ => Some(delivery),
         }
@@ -532,6 +536,7 @@ impl LocalConsumer {
         };
         let may_claim = may_claim
             && self.stage == ConsumerStage::Open
+            && self.resume_seq.is_none()
             && !(self.is_cancelling || self.is_revoked);
         let room = if may_claim {
             flow.room(self.unsettled)
@@ -553,8 +558,21 @@ impl LocalConsumer {
         }
     }
 
-    /// Completes a recall whose command is among those up to `applied`.
+    /// Completes the oldest of the commands after which its deliveries are new.
+    pub fn on_recalled(&mut self) {
+        let recall_seq = self.prefetch().and_then(|flow| flow.ahead.recall_seq());
+        self.end_recall(
+            recall_seq
+                .into_iter()
+                .chain(self.resume_seq)
+                .min()
+                .unwrap_or(0),
+        );
+    }
+
+    /// Completes those of these commands that are applied.
     pub fn end_recall(&mut self, applied: u64) {
+        self.resume_seq.take_if(|seq| *seq <= applied);
         if let Flow::Prefetch(flow) = &mut self.flow {
             flow.ahead.end_recall(applied);
         }

@@ -16,7 +16,8 @@ use crate::consume::leases::{TraceSubject, TracedDeliveries};
 use crate::observe::stats::QueueType;
 use crate::rules::answers::settle_command;
 use crate::rules::headers::{
-    needs_count_headers, with_annotations, with_count_headers, with_publish_time, with_sequence,
+    first_location, needs_count_headers, with_annotations, with_count_headers, with_publish_time,
+    with_sequence,
 };
 use crate::rules::stream::matches_stream_filter;
 use crate::work::{ClientIo, Work};
@@ -44,8 +45,8 @@ enum RunEnd {
 struct RunHeaders {
     annotations: BTreeMap<Position, Annotations>,
     has_counts: bool,
-    /// The ID of the partition as a source, if the messages carry their position.
-    source: Option<u128>,
+    /// Whether the messages carry their source and position.
+    has_sequence: bool,
 }
 
 impl LocalConsumer {
@@ -103,7 +104,7 @@ impl LocalConsumer {
         let (no_ack, redelivered) = (self.settings.config.no_ack, delivery.redelivered);
         let (mut allowed, mut knows_offsets) = (credit.map_or(u64::MAX, u64::from), false);
         if let Flow::Cursor(cursor) = &self.flow {
-            let stored_at = batch::stamp(payload).unwrap_or_default();
+            let stored_at = batch::published_at(payload, delivery.first.slot()).unwrap_or_default();
             knows_offsets = io.frontend.begin_stream_run(main, stored_at, cursor.end());
             // Without leases, the connection applies the prefetch itself.
             if self.settings.prefetch > 0 {
@@ -240,7 +241,7 @@ impl LocalConsumer {
         rewrites.then(|| RunHeaders {
             annotations: annotations.unwrap_or_default(),
             has_counts,
-            source: has_sequence.then(|| io.node.source_id(queue, set)),
+            has_sequence,
         })
     }
 
@@ -256,12 +257,19 @@ impl LocalConsumer {
         message.properties =
             with_annotations(message.properties, headers.annotations.get(&delivery.first));
         let mut properties = if self.settings.config.read_only {
-            with_publish_time(&message, view.payload)
+            with_publish_time(&message, view.payload, delivery.first.slot())
         } else {
             with_count_headers(&message, headers.has_counts, delivery)
         };
-        if let Some((header, source)) = self.settings.sequence_header.as_ref().zip(headers.source) {
-            properties = with_sequence(RawProperties(properties), header, source, delivery.first).0;
+        if let Some(header) = self
+            .settings
+            .sequence_header
+            .as_ref()
+            .filter(|_| headers.has_sequence)
+        {
+            let (set, position) = first_location(view.payload, self.leases.set(), delivery.first);
+            let source = io.node.source_id(self.leases.queue(), set);
+            properties = with_sequence(RawProperties(properties), header, source, position).0;
         }
         self.leases
             .with_receipt(&io.node, delivery.first_no, properties)

@@ -81,6 +81,11 @@ impl StreamCursor {
         self.move_to(ReadFrom::Offset(offset), RELOAD_DELAY);
     }
 
+    /// Ignores the read in progress, and goes back to the first unsent message if there is one.
+    pub fn restart(&mut self, unsent: Option<u64>) {
+        self.move_to(unsent.map_or(self.from, ReadFrom::Offset), Duration::ZERO);
+    }
+
     fn move_to(&mut self, from: ReadFrom, delay: Duration) {
         self.from = from;
         self.delay = delay;

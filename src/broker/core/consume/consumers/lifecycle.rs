@@ -81,6 +81,10 @@ impl Consumers {
             {
                 return Posted::Consumer(consumer, ConsumerResult::HomeGone(channel));
             }
+            // A handover does not wait for a node that counts as failed.
+            if reply == Ok(Reply::NoQueue) && node.present_set(record.id, set) != set {
+                return Posted::Consumer(consumer, ConsumerResult::HomeGone(channel));
+            }
             let answer = match reply {
                 Ok(Reply::Subscribed) => ChannelAnswer::Consuming {
                     consumer,

@@ -3,6 +3,7 @@
 //! [`lifecycle`] attaches and detaches consumers, and [`credit`] shares a client's link credit among the partitions.
 
 mod credit;
+mod handover;
 mod lifecycle;
 mod recovery;
 mod subscriber;
@@ -41,8 +42,8 @@ pub(crate) struct Consumers {
     may_drop: bool,
     /// Whether any channel has its own prefetch limit.
     has_channel_limit: bool,
-    /// Whether any consumer has been leased messages ahead.
-    leases_ahead: bool,
+    /// Whether any consumer has been leased messages ahead, or has followed a transfer.
+    intercepts: bool,
     /// The deadline for reporting messages that were sent to no-ack consumers.
     report_sent_at: Option<Instant>,
     /// The next time to check for buffered messages that must be recalled.
@@ -122,12 +123,12 @@ impl Consumers {
         body: Option<Bytes>,
     ) {
         let consumer = self
-            .leases_ahead
+            .intercepts
             .then(|| self.all.get_mut(&delivery.consumer));
         let Some(consumer) = consumer.flatten() else {
             return work.push(Work::Deliver(set, delivery, body));
         };
-        if let Some((delivery, body)) = consumer.intercept((delivery, body)) {
+        if let Some((delivery, body)) = consumer.intercept(set, (delivery, body)) {
             work.push(Work::Deliver(set, delivery, body));
         } else {
             self.recall_at
@@ -208,7 +209,7 @@ impl Consumers {
             return false;
         };
         consumer.settle(io, settlement, self.has_channel_limit);
-        self.leases_ahead |= consumer.leases_ahead();
+        self.intercepts |= consumer.leases_ahead();
         if consumer.is_finished() {
             self.forget(io, settlement.consumer);
         }
@@ -272,7 +273,7 @@ impl Consumers {
 
     pub fn on_recalled(&mut self, consumer: ConsumerId) {
         if let Some(consumer) = self.all.get_mut(&consumer) {
-            consumer.end_recall(u64::MAX);
+            consumer.on_recalled();
         }
     }
 
@@ -312,7 +313,10 @@ impl Consumers {
             }
             (ConsumerResult::Cancelled, _) => self.on_cancelled(io, id),
             (ConsumerResult::Unreadable(set, delivery), consumer) => {
-                io.requeue(set, &delivery);
+                io.requeue(
+                    consumer.as_ref().map_or(set, |one| one.leases().set()),
+                    &delivery,
+                );
                 if let Some((main, link)) = consumer.and_then(|one| Some((one.main(), one.link()?)))
                 {
                     link.unreadable -= u64::from(delivery.count);

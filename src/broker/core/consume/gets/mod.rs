@@ -15,7 +15,7 @@ use leveret_base::{
 use leveret_client::{ChannelAnswer, SettleOutcome, Settlement};
 use leveret_queue::batch::{Message, MessageFlags};
 use leveret_queue::set::{Command, Reply};
-use leveret_topology::{Permission, QueueKind, QueueRecord};
+use leveret_topology::{Permission, QueueKind, QueueRecord, QueueTransfer};
 
 use crate::consume::ChannelScope;
 use crate::consume::leases::{DeliveryTrace, HeldLeases, TraceSubject, TracedDeliveries};
@@ -93,8 +93,9 @@ impl Gets {
         let first = requests
             .first()
             .map(|(handle, get)| handle.send_request(get));
-        let caller = io.caller();
+        let (caller, queue_use) = (io.caller(), io.node.topology().uses().begin(queue));
         io.tasks.spawn_abandonable(async move {
+            let _use = queue_use;
             let mut taken = get_from_partitions((&caller.node, queue), &requests, first).await;
             if !rejected.is_empty() && matches!(taken, Some((_, Some(Reply::GotNothing)))) {
                 // The client may be looking for the messages that it has just rejected.
@@ -149,7 +150,9 @@ impl Gets {
                 None => {
                     let (caller, handle, record) =
                         (caller.clone(), handle.clone(), Arc::clone(record));
+                    let queue_use = io.node.topology().uses().begin(queue);
                     io.tasks.spawn_abandonable(async move {
+                        let _use = queue_use;
                         let payload = handle.load(delivery.run()).await;
                         let answer =
                             caller.get_ok((&handle, payload), (&delivery, ready), &record, no_ack);
@@ -289,6 +292,23 @@ impl Gets {
             queue: record.name.clone(),
         });
         true
+    }
+
+    pub fn suspend(&mut self, io: &ClientIo, transfer: &QueueTransfer) {
+        self.holders
+            .values_mut()
+            .for_each(|holder| holder.leases.suspend(&io.node, transfer));
+    }
+
+    /// Follows a committed transfer.
+    pub fn follow(&mut self, transfer: &QueueTransfer) {
+        for (id, holder) in &mut self.holders {
+            if holder.leases.follow(transfer) {
+                let key = |set| (holder.leases.channel(), transfer.queue, set);
+                self.ids.remove(&key(transfer.from));
+                self.ids.insert(key(transfer.to), *id);
+            }
+        }
     }
 
     pub(super) fn leases(&self) -> impl Iterator<Item = &HeldLeases> {

@@ -9,8 +9,9 @@ use leveret_amqp::FieldTable;
 use leveret_amqp::value::{table, table_to_bytes};
 use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Millis, QueueId, SetId};
 use leveret_client::{FailedOperation, Lease, SettleOutcome, Settlement};
+use leveret_cluster::QueueUse;
 use leveret_queue::set::Command;
-use leveret_topology::QueueRecord;
+use leveret_topology::{QueueRecord, QueueTransfer};
 use leveret_trace::Kind;
 
 use crate::node::Broker;
@@ -36,6 +37,7 @@ pub(crate) struct HeldLeases {
     receipts: Option<Box<ReceiptTags>>,
     /// Set from the first traced delivery on.
     trace: Option<Box<DeliveryTrace>>,
+    queue_use: QueueUse,
 }
 
 impl HeldLeases {
@@ -60,6 +62,7 @@ impl HeldLeases {
             next_no: 1,
             receipts: has_receipts.then(Box::default),
             trace: None,
+            queue_use: io.node.topology().uses().begin(record.id),
         }
     }
 
@@ -69,6 +72,23 @@ impl HeldLeases {
             trace.record_ended(io, (0, u64::MAX), Kind::Released);
         }
         io.node.cluster.registry().unregister(self.id);
+    }
+
+    /// Lets a handover go ahead, if it concerns this queue.
+    pub(super) fn suspend(&mut self, node: &Broker, transfer: &QueueTransfer) {
+        if self.queue == transfer.queue {
+            self.close_pool(node);
+            self.queue_use.suspend(transfer.handover);
+        }
+    }
+
+    /// Follows a committed transfer. Returns whether it has moved these leases.
+    pub(super) fn follow(&mut self, transfer: &QueueTransfer) -> bool {
+        let has_moved = (self.queue, self.set) == (transfer.queue, transfer.from);
+        if has_moved {
+            self.set = transfer.to;
+        }
+        has_moved
     }
 
     pub fn id(&self) -> ConsumerId {

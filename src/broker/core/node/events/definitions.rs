@@ -37,6 +37,11 @@ impl Broker {
         let reply = self.cluster.submit_topology_command(command).await?;
         match &reply {
             TopologyReply::Failed(_) => events.clear(),
+            TopologyReply::Queue { .. }
+                if matches!(command, TopologyCommand::CompleteDeletion { .. }) =>
+            {
+                events.clear()
+            }
             TopologyReply::Queue {
                 record,
                 created: true,

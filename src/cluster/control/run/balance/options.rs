@@ -1,4 +1,4 @@
-//! The settings of load-based scheduling and failover. Only those of the current controller have an effect.
+//! The settings of load-based scheduling and failover. The current controller decides by its own.
 
 use std::time::Duration;
 
@@ -36,6 +36,8 @@ pub struct BalanceOptions {
     pub set_capacity: Option<u64>,
     /// The time without a leader after which a broker set's queues get new partitions elsewhere. Default 10 seconds.
     pub failover_after: Option<Duration>,
+    /// The bytes per second at which a broker set that this node leads copies a moving queue's backlog. Default 64 MiB.
+    pub move_rate: u64,
 }
 
 impl Default for BalanceOptions {
@@ -45,6 +47,7 @@ impl Default for BalanceOptions {
             window: Duration::from_secs(60),
             set_capacity: None,
             failover_after: Some(Duration::from_secs(10)),
+            move_rate: 64 << 20,
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::run::membership::state_name;
 use crate::run::sets::Cluster;
 use crate::run::sets::conditions::SetCondition;
 use leveret_base::NodeId;
-use leveret_topology::{NodeProfile, NodeRole, PartState, QueueRecord, Topology};
+use leveret_topology::{NodeProfile, NodeRole, PartState, QueueRecord, QueueTransfer, Topology};
 
 /// Precedes the two hexadecimal digits of a control character. It is a control character itself, so that all other text stays unchanged.
 const ESCAPE: char = '\u{10}';
@@ -65,7 +65,24 @@ fn placement_lines(topology: &Topology) -> String {
         format!("set\t{}\t{members}\t{}\t{queues}\n", set.id, set.leader)
     });
     let spread = topology.queues().filter(|queue| queue.parts.len() > 1);
+    let transfers = topology.transfers().all().filter_map(|transfer| {
+        let QueueTransfer {
+            queue,
+            from,
+            to,
+            copied_bytes,
+            total_bytes,
+            ..
+        } = transfer;
+        let (vhost, name) = topology
+            .queue_by_id(queue)
+            .map(|queue| (escape(&queue.vhost), escape(&queue.name)))?;
+        Some(format!(
+            "move\t{vhost}\t{name}\t{from}\t{to}\t{copied_bytes}\t{total_bytes}\n"
+        ))
+    });
     sets.chain(spread.map(|queue| queue_line("queue", queue)))
+        .chain(transfers)
         .chain(
             topology
                 .scheduling()

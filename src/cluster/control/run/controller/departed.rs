@@ -124,9 +124,10 @@ impl Controller {
         reported.retain(|(_, node, failure)| failed.get(node) == Some(failure));
         for (set, handle) in self.led_sets().take_while(|_| !failed.is_empty()) {
             let holders = handle.with(|replica| replica.machine().holders());
-            for (node, _) in holders.unwrap_or_default() {
+            for (node, holding) in holders.unwrap_or_default() {
                 if let Some(&(incarnation, failure)) = failed.get(&node)
-                    && reported.insert((set, node, (incarnation, failure)))
+                    // A transfer can bring further consumers of a dead node.
+&& (reported.insert((set, node, (incarnation, failure))) || (failure == NodeFailure::Dead && holding <= incarnation))
                 {
                     match failure {
                         NodeFailure::Dead => {

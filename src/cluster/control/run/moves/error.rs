@@ -15,15 +15,17 @@ pub(in crate::run) enum MoveError {
     Starting,
     #[error("exclusive and transient queues stay on the node that declared them")]
     Local,
-    #[error("a stream stays in its broker set, which assigns its offsets")]
+    #[error("a stream keeps all its messages in one broker set, which assigns its offsets")]
     Stream,
-    #[error("a queue with message groups stays in its broker set, which keeps each group in order")]
+    #[error(
+        "a queue with message groups keeps all its messages in one broker set, which orders each group"
+    )]
     Groups,
     #[error("it has {0}, which cannot be guaranteed across several broker sets")]
     NotSpreadable(&'static str),
     #[error("it has {0}, which only an ordered move keeps; finish the upgrade of all nodes first")]
     NotUpgraded(&'static str),
-    #[error("it has {0}, so it can move only while it stores no messages")]
+    #[error("it has {0}, so it cannot leave its stored messages behind")]
     NotEmpty(&'static str),
     #[error(
         "it has a single active consumer and delayed messages; try again when they are delivered"
@@ -50,6 +52,20 @@ pub(in crate::run) enum MoveError {
         "the request timed out, and the move may still complete; `leveret cluster status` shows its progress"
     )]
     TimedOut,
+    #[error("broker set {set} needs {} MiB for it, but has only {} MiB until a disk alarm", needed >> 20, free >> 20)]
+    NoSpace { set: SetId, needed: u64, free: u64 },
+    #[error("no member of broker set {0} can read its messages")]
+    Unreadable(SetId),
+    #[error("node {0} does not respond, or has not finished an operation on the queue")]
+    NodeBusy(String),
+    #[error("it has a consumer on an unreachable node, or is still requeueing messages")]
+    InUse,
+    #[error(
+        "the move was cancelled; `leveret cluster status` or the log of the leader of broker set {0} has the reason"
+    )]
+    RolledBack(SetId),
+    #[error("copying its {} MiB would take longer than the load is likely to last", .0 >> 20)]
+    TooLarge(u64),
     #[error("no other broker set has a quorum")]
     NoHealthySet,
     #[error("{0}")]

@@ -251,6 +251,7 @@ impl Mover {
             .collect();
         if mode == FailoverMode::Wait
             || record.incoming().is_some()
+            || self.transfer_of(id).is_some()
             || active.len() == record.active_sets().count()
         {
             return Err(MoveError::Superseded);

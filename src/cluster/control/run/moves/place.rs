@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{MoveError, QueueRules, QueueSnapshot};
+use super::rules::can_transfer;
+use super::{Movable, MoveError, QueueRules, QueueSnapshot};
 use crate::run::moves::Mover;
 use leveret_base::{QueueId, SetId};
 use leveret_queue::set::{PartChange, PartStatus, Reply};
@@ -20,6 +21,22 @@ const FORWARD_MARGIN: Duration = Duration::from_secs(3);
 /// A move back to a draining partition waits this long for the last acknowledgements there.
 const TARGET_DRAINS_WITHIN: Duration = Duration::from_secs(5);
 const TARGET_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// An operator waits this long for a transfer, which then continues in the background.
+const TRANSFER_WAIT: Duration = Duration::from_secs(20);
+/// The scheduler starts no transfer for load that would take more load windows than this.
+const COPY_WINDOWS_MAX: u32 = 10;
+
+/// What a move does with the messages that a queue already has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::run) enum StoredMessages {
+    Take,
+    Leave,
+    /// They stay if the queue's features allow that.
+    PreferLeaving,
+    /// Like `Take` if they can be copied within one load window, and otherwise like `PreferLeaving`.
+    TakeIfFew,
+}
 
 /// Returns the partitions of `record` other than `targets`, all draining and oldest first, followed by `targets` as the active ones.
 pub(super) fn with_active(record: &QueueRecord, targets: &[SetId]) -> Vec<Part> {
@@ -41,6 +58,7 @@ impl Mover {
             queue,
             sets,
             parts,
+            leaves_messages,
         } = &request
         else {
             return PeerResponse::Refused("the request does not name a queue to move".to_owned());
@@ -63,9 +81,17 @@ impl Mover {
             Ok(None) => {}
             Err(_) => return refused(MoveError::TimedOut),
         }
-        let placed = self.place_locally(vhost, queue, sets.clone(), *parts as usize);
+        let stored = if *leaves_messages {
+            StoredMessages::Leave
+        } else {
+            StoredMessages::Take
+        };
+        let placed = self.place_locally((vhost, queue), sets.clone(), *parts as usize, stored);
         match tokio::time::timeout(PLACE_TIMEOUT, placed).await {
-            Ok(Ok(sets)) => {
+            Ok(Ok(None)) => PeerResponse::Text(format!(
+                "{title} is being copied; `leveret cluster status` shows its progress"
+            )),
+            Ok(Ok(Some(sets))) => {
                 let noun = if sets.len() > 1 { "sets" } else { "set" };
                 let sets: Vec<String> = sets.iter().map(SetId::to_string).collect();
                 let shortfall = match sets.len() < *parts as usize {
@@ -128,14 +154,16 @@ impl Mover {
         PeerResponse::decode(&response.ok()?).ok()
     }
 
-    /// Places a queue in `sets`, or in `count` sets of this node's choice if none is named. Returns the sets.
+    /// Places a queue in `sets`, or in `count` sets of this node's choice if none is named. Returns the sets, unless a transfer is
+    /// still in progress.
     async fn place_locally(
         &self,
-        vhost: &str,
-        name: &str,
+        (vhost, name): (&str, &str),
         mut sets: Vec<SetId>,
         count: usize,
-    ) -> Result<Vec<SetId>, MoveError> {
+        stored: StoredMessages,
+    ) -> Result<Option<Vec<SetId>>, MoveError> {
+        let deadline = Instant::now() + TRANSFER_WAIT;
         if !self.cluster.lifecycle().is_serving() {
             return Err(MoveError::Starting);
         }
@@ -145,18 +173,30 @@ impl Mover {
             .topology()
             .read(|topology| Some(topology.queue(vhost, name)?.id));
         let queue = queue.ok_or(MoveError::NoSuchQueue)?;
-        let _lock = self.locks.begin(queue).await;
+        let lock = self.locks.begin(queue).await;
         // An interrupted move is finished first.
         self.switch(queue).await?;
-        let record = self.queue_snapshot(queue)?.record;
         if sets.is_empty() {
-            sets = self.choose_sets(&record, count.max(1));
+            sets = self.choose_sets(&self.queue_snapshot(queue)?.record, count.max(1));
         }
-        self.place_in(&record, &sets).await?;
+        self.check_sets_exist(&sets)?;
+        if let Some(other) = self
+            .transfer_of(queue)
+            .filter(|other| sets != [other.to] || stored == StoredMessages::Leave)
+        {
+            self.cancel_transfer(other).await?;
+            self.await_transfer(queue, &[]).await?;
+        }
+        if self.transfer_of(queue).is_none() {
+            self.place_in(&self.queue_snapshot(queue)?.record, &sets, stored)
+                .await?;
+        }
         self.pin(queue, true)
             .await
             .map_err(|_| MoveError::NoTopology)?;
-        Ok(sets)
+        drop(lock);
+        let ended = tokio::time::timeout_at(deadline, self.await_transfer(queue, &sets)).await;
+        Ok(ended.ok().transpose()?.map(|()| sets))
     }
 
     /// Places a queue in `sets` for the scheduler, unless an operator has placed it meanwhile.
@@ -164,10 +204,12 @@ impl Mover {
         &self,
         queue: QueueId,
         sets: &[SetId],
+        stored: StoredMessages,
     ) -> Result<(), MoveError> {
-        let _lock = self.locks.begin(queue).await;
+        let lock = self.locks.begin(queue).await;
         let record = self.queue_snapshot(queue)?.record;
         if record.incoming().is_some()
+            || self.transfer_of(queue).is_some()
             || self
                 .cluster
                 .topology()
@@ -175,27 +217,72 @@ impl Mover {
         {
             return Err(MoveError::Superseded);
         }
-        self.place_in(&record, sets).await
+        self.check_sets_exist(sets)?;
+        self.place_in(&record, sets, stored).await?;
+        drop(lock);
+        self.await_transfer(queue, sets).await
     }
 
-    /// Makes `sets` the queue's active sets. The caller holds the queue's lock.
-    async fn place_in(&self, record: &QueueRecord, sets: &[SetId]) -> Result<(), MoveError> {
+    fn check_sets_exist(&self, sets: &[SetId]) -> Result<(), MoveError> {
+        let unknown = self.cluster.topology().read(|topology| {
+            sets.iter()
+                .find(|set| topology.members().set(**set).is_none())
+        });
+        unknown.map_or(Ok(()), |set| Err(MoveError::NoSuchSet(*set)))
+    }
+
+    /// Returns the bytes to copy, if a move of this queue should be a transfer.
+    async fn bytes_to_transfer(
+        &self,
+        record: &QueueRecord,
+        rules: &QueueRules,
+        stored: StoredMessages,
+    ) -> Result<Option<u64>, MoveError> {
+        let can_stay = rules.redirectable(1) == Movable::Always;
+        let is_possible = can_transfer(
+            record,
+            self.cluster.topology().read(|topology| topology.level()),
+        );
+        if !is_possible
+            || stored == StoredMessages::Leave
+            || (stored == StoredMessages::PreferLeaving && can_stay)
+        {
+            return Ok(None);
+        }
+        let (bytes, options) = (
+            self.stored_bytes(record).await?,
+            self.cluster.options().balance,
+        );
+        let duration = Duration::from_secs(bytes / options.move_rate);
+        match stored {
+            StoredMessages::TakeIfFew if duration > options.window && can_stay => Ok(None),
+            StoredMessages::TakeIfFew if duration > options.window * COPY_WINDOWS_MAX => {
+                Err(MoveError::TooLarge(bytes))
+            }
+            _ => Ok(Some(bytes)),
+        }
+    }
+
+    /// Makes `sets` the queue's active sets, or starts the transfer that does. The caller holds the queue's lock.
+    async fn place_in(
+        &self,
+        record: &QueueRecord,
+        sets: &[SetId],
+        stored: StoredMessages,
+    ) -> Result<(), MoveError> {
         let config = self.cluster.config_of(record);
         let rules = QueueRules::of(record, &config);
-        if let Some(error) = rules.fixed {
-            return Err(error);
-        }
-        let is_unknown = |set: &&SetId| {
-            self.cluster
-                .topology()
-                .read(|topology| topology.members().set(**set).is_none())
-        };
-        if let Some(set) = sets.iter().find(is_unknown) {
-            return Err(MoveError::NoSuchSet(*set));
-        }
         let active: Vec<SetId> = record.active_sets().collect();
         if active.len() == sets.len() && sets.iter().all(|set| active.contains(set)) {
             return Ok(());
+        }
+        if let [target] = sets
+            && let Some(bytes) = self.bytes_to_transfer(record, &rules, stored).await?
+        {
+            return self.begin_transfer(record, *target, bytes).await;
+        }
+        if let Some(error) = rules.fixed {
+            return Err(error);
         }
         match (&active[..], sets, rules.one_part) {
             ([_], [target], _) if self.supports_ordered_moves() => {
@@ -233,7 +320,7 @@ impl Mover {
                 .command_set(set, &self.cluster.creation_of(record, set))
                 .await?
             {
-                // The set's leader knows a newer topology.
+                // The set's leader knows a newer topology, or has yet to discard what a transfer has left.
                 Reply::Late => self.catch_up_topology().await?,
                 Reply::NoQueue => return Err(MoveError::Deleted),
                 _ => return Ok(()),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::MoveError;
+use super::{MoveError, QueueSnapshot};
 use crate::run::moves::Mover;
 use crate::run::queue_repair::remove_record;
 use leveret_base::{ClusterLevel, HashMap, NodeId, QueueId, SetId};
@@ -133,19 +133,9 @@ impl Mover {
         {
             return Ok(());
         }
-        if self.supports_ordered_moves() {
-            match self.change_part(&queue, set, PartChange::Seal).await {
-                // An earlier attempt removed it from the set.
-                Ok(_) | Err(MoveError::Deleted) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        let retired = self
-            .command_set(set, &Command::Retire { queue: id })
-            .await?;
-        if !matches!(retired, Reply::Count(_) | Reply::NoQueue) {
+        let Some(retired) = self.seal_and_retire(&queue, set).await? else {
             return Ok(());
-        }
+        };
         if retired == Reply::NoQueue && set == record.home && self.has_ended(record).await? {
             remove_record(&self.cluster, set, id).await;
             return Err(MoveError::Deleted);
@@ -161,6 +151,30 @@ impl Mover {
         self.replace_parts(record, parts).await?;
         tracing::info!(queue = %record.title(), %set, "removed the drained partition of a queue from its old broker set");
         Ok(())
+    }
+
+    /// Removes a partition from its set, and returns the set's reply. Returns `None` if the partition is not empty.
+    pub(super) async fn seal_and_retire(
+        &self,
+        queue: &QueueSnapshot,
+        set: SetId,
+    ) -> Result<Option<Reply>, MoveError> {
+        if self.supports_ordered_moves() {
+            match self.change_part(queue, set, PartChange::Seal).await {
+                // An earlier attempt removed it from the set.
+                Ok(_) | Err(MoveError::Deleted) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let retired = self
+            .command_set(
+                set,
+                &Command::Retire {
+                    queue: queue.record.id,
+                },
+            )
+            .await?;
+        Ok(matches!(retired, Reply::Count(_) | Reply::NoQueue).then_some(retired))
     }
 
     /// Returns whether a queue that is missing in its draining home has been deleted.

@@ -1,6 +1,7 @@
 //! The features of a queue that limit how it can be placed. Operators' requests, the scheduler and failover all follow these rules.
 
 use super::MoveError;
+use leveret_base::ClusterLevel;
 use leveret_queue::set::QueueConfig;
 use leveret_topology::{FailoverMode, QueueKind, QueueRecord};
 
@@ -14,7 +15,7 @@ pub enum Movable {
 
 /// The limits on a queue's placement. Each has the name of the feature that causes it.
 pub(in crate::run) struct QueueRules {
-    /// The reason why the queue stays in its broker set in any case.
+    /// The reason why the queue can never have a second partition.
     pub(in crate::run) fixed: Option<MoveError>,
     /// A feature that requires all stored messages to be in one partition.
     pub one_backlog: Option<&'static str>,
@@ -26,6 +27,11 @@ pub(in crate::run) struct QueueRules {
     /// Whether one partition can decide to delete the whole queue.
     deletes_itself: bool,
     failover: FailoverMode,
+}
+
+/// Returns whether a queue can move with its messages. No feature prevents that.
+pub(super) fn can_transfer(record: &QueueRecord, level: ClusterLevel) -> bool {
+    level >= ClusterLevel::SEVENTH && record.parts.len() == 1 && !record.is_local()
 }
 
 impl QueueRules {
@@ -69,8 +75,16 @@ impl QueueRules {
         }
     }
 
-    /// Returns whether the controller may move one of the queue's `active` partitions.
-    pub fn movable(&self, active: usize) -> Movable {
+    /// Returns whether the controller may move one of the queue's active partitions, in either way.
+    pub fn movable(&self, record: &QueueRecord, level: ClusterLevel) -> Movable {
+        match can_transfer(record, level) {
+            true => Movable::Always,
+            false => self.redirectable(record.active_sets().count()),
+        }
+    }
+
+    /// Returns whether one of the queue's `active` partitions may leave its messages behind.
+    pub fn redirectable(&self, active: usize) -> Movable {
         if self.fixed.is_some() || self.retains || (active > 1 && self.one_part.is_some()) {
             Movable::Never
         } else if self.one_backlog.is_some() {
@@ -84,7 +98,7 @@ impl QueueRules {
     /// window cannot be read. It could also count as unused when it returns, and delete the queue with the messages confirmed meanwhile.
     pub fn failover(&self, active: usize) -> FailoverMode {
         match self.failover {
-            _ if self.movable(active) != Movable::Always
+            _ if self.redirectable(active) != Movable::Always
                 || self.deduplicates
                 || self.deletes_itself =>
             {

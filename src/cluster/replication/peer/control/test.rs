@@ -62,6 +62,7 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
             node: "rabbit@a".into(),
         },
         PeerRequest::Place {
+            leaves_messages: false,
             vhost: "/".into(),
             queue: "q".into(),
             sets: vec![SetId(2), SetId(1)],

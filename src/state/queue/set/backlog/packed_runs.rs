@@ -140,7 +140,7 @@ mod test {
             packed.put(&mut bytes);
             deque.put(&mut expected);
             prop_assert_eq!(&bytes, &expected);
-            prop_assert!(PackedRuns::get(&mut Reader::new(&bytes)).unwrap().iter().eq(deque));
+            prop_assert!(PackedRuns::get(&mut crate::set::stored::Decoder::new(&bytes)).unwrap().iter().eq(deque));
         }
     }
 }

@@ -66,6 +66,14 @@ impl ReadyIndex {
         self.head.iter().chain(self.tail.iter())
     }
 
+    /// Returns the tombstones of the messages in pages.
+    pub fn paged_tombstones(&self) -> BTreeSet<Position> {
+        let in_memory = self
+            .in_memory()
+            .flat_map(|run| self.tombstones.range(run.first..run.first.plus(run.count)));
+        &self.tombstones - &in_memory.copied().collect()
+    }
+
     /// Computes [`Self::messages`] from the runs and pages. O(pages).
     pub fn count_messages(&self) -> u64 {
         let in_memory: u64 = self.in_memory().map(|run| u64::from(run.count)).sum();

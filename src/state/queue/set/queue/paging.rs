@@ -1,6 +1,7 @@
 //! The indexes of a queue that can move to pages, for the [budget](crate::set::index_budget).
 
 use crate::set::page_access::PageContext;
+use crate::set::pages::PageRef;
 use crate::set::queue::{Queue, QueueContext};
 use crate::set::rescue::{LostPages, QueueLoss};
 use crate::set::sorted::DueKey;
@@ -85,7 +86,7 @@ impl Queue {
             .give_up_pages(lost, context.store.get_mut());
         self.is_rescued |= messages > 0;
         let (ready, retained) = (self.backlog.len(), self.backlog.retained_count());
-        if self.page_ids().any(|id| lost.contains(&id)) {
+        if self.pages().any(|page| lost.contains(&page.id)) {
             self.is_rescued = true;
             if self.backlog.history_needs(lost) {
                 self.discard_history(context);
@@ -130,8 +131,13 @@ impl Queue {
         self.dispatch(context, effects);
     }
 
-    /// Returns the IDs of the queue's pages, except those of its dead letters.
-    pub fn page_ids(&self) -> impl Iterator<Item = u64> + '_ {
+    pub fn all_pages(&self) -> impl Iterator<Item = PageRef> + '_ {
+        self.pages()
+            .chain(self.dead_letters.runs().pages().copied())
+    }
+
+    /// Returns the queue's pages, except those of its dead letters.
+    pub fn pages(&self) -> impl Iterator<Item = PageRef> + '_ {
         let levels = self.backlog.levels().iter();
         let of_levels = levels
             .clone()
@@ -141,8 +147,6 @@ impl Queue {
             .chain(self.stream())
             .flat_map(|stream| stream.pages());
         let others = of_levels.chain(self.delayed.runs().pages());
-        others
-            .map(|page| page.id)
-            .chain(of_streams.map(|page| page.id))
+        others.copied().chain(of_streams.map(|page| page.page()))
     }
 }

@@ -5,6 +5,7 @@ use crate::set::effect::{Effects, Reply};
 use crate::set::part::{ConsumerChannel, PartChange, PartStatus};
 use crate::set::queue::{Queue, QueueContext};
 use crate::set::stored::{In, Out, Stored, fields};
+use crate::set::transfer::TransferHistory;
 use leveret_base::ConsumerId;
 use leveret_base::coding::Truncated;
 
@@ -27,6 +28,10 @@ fields!(PartFlags {
 });
 
 impl PartFlags {
+    pub fn epoch(self) -> u64 {
+        self.epoch
+    }
+
     pub fn is_sealed(self) -> bool {
         self.sealed
     }
@@ -41,6 +46,19 @@ impl PartFlags {
 }
 
 impl Queue {
+    /// Refuses the delayed commands of this epoch and of earlier ones from now on.
+    pub fn end_epoch(&mut self, epoch: u64) {
+        self.part.epoch = self.part.epoch.max(epoch.saturating_add(1));
+    }
+
+    pub fn transfer_history(&self) -> Option<&TransferHistory> {
+        self.transfer_history.as_deref()
+    }
+
+    pub fn transfer_history_mut(&mut self) -> &mut TransferHistory {
+        self.transfer_history.get_or_insert_default()
+    }
+
     pub fn change_part(
         &mut self,
         epoch: u64,

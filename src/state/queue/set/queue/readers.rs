@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::set::Credit;
 use crate::set::command::StreamStart;
 use crate::set::effect::Effects;
 use crate::set::lease::Piece;
@@ -71,6 +72,45 @@ impl Queue {
 
     /// Lets a reader go on after it has received credit.
     pub fn resume_reader(&mut self, id: ConsumerId) {
+        self.readers.runnable.insert(id);
+    }
+
+    /// Takes back the deliveries from number `first` on of a reader that has no leases, so that it reads those messages again.
+    pub fn move_reader_back(&mut self, id: ConsumerId, first: u64, context: &mut QueueContext) {
+        let Some((offsets, consumer)) = self
+            .readers
+            .offsets
+            .get_mut(&id)
+            .zip(context.consumers.get_mut(&id))
+        else {
+            return;
+        };
+        let count = u32::try_from(consumer.next_no.saturating_sub(first)).unwrap_or(0);
+        consumer.next_no -= u64::from(count);
+        if let Credit::Window(window) = &mut consumer.credit {
+            *window = window.saturating_add(count);
+        }
+        for _ in 0..count {
+            let previous = offsets.iter_mut().rev().filter_map(|(level, offset)| {
+                let history = self
+                    .backlog
+                    .levels()
+                    .get(usize::from(*level))?
+                    .history
+                    .as_ref()?;
+                Some((
+                    history
+                        .retained
+                        .find(offset.checked_sub(1)?, context.store.get_mut())?
+                        .since(),
+                    offset,
+                ))
+            });
+            if let Some((_, offset)) = previous.max_by_key(|(since, _)| *since) {
+                *offset -= 1;
+            }
+        }
+        self.readers.waiting.remove(&id);
         self.readers.runnable.insert(id);
     }
 

@@ -20,6 +20,7 @@ mod purge;
 mod queue;
 mod read_ahead;
 mod tracking;
+mod transfers;
 
 use observed::ObservedEffects;
 pub(super) use observed::split_runs;

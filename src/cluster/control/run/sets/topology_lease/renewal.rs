@@ -128,13 +128,20 @@ impl Cluster {
 
     async fn poll_without_lease(&self) {
         let (lease, mut logged) = (&self.lease, LeaseStatus::Held);
-        let mut cut_off_after = None;
+        let (mut cut_off_after, mut polled_at) = (None, Instant::now());
         loop {
             // A node that has never held a lease is still starting.
             if lease.status() != LeaseStatus::Held
                 && (lease.end() > lease.begin || self.lifecycle.is_serving())
             {
-                let until = Instant::now() + lease.duration;
+                let (until, previous) = (
+                    Instant::now() + lease.duration,
+                    std::mem::replace(&mut polled_at, Instant::now()),
+                );
+                if previous.max(lease.end()) + lease.duration < polled_at {
+                    // This process was suspended, and cannot know what has happened meanwhile.
+                    cut_off_after = Some(lease.end());
+                }
                 let status = self.poll_peers(&mut cut_off_after).await;
                 *lease.polled.lock() =
                     Some((status, until)).filter(|_| lease.end() <= Instant::now());

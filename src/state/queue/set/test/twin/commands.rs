@@ -175,6 +175,7 @@ impl ReferenceModel {
                     Reply::Done
                 }
             },
+            Command::Transfer(..) => unreachable!("clients must not notice a transfer"),
             Command::NodeFailed {
                 node,
                 incarnation,

@@ -20,6 +20,7 @@ struct Pair {
     effects: Vec<Effect>,
     /// The messages leased by HTTP receives so far.
     received: Vec<Delivery>,
+    second: super::transfers::SecondSet,
 }
 
 /// Points a command with a claim at a message that was really received.
@@ -91,14 +92,17 @@ impl Pair {
                     None => self.model.orphaned.get_mut(queue).unwrap(),
                 };
                 let same = |d: &(Message, DeathReason)| {
-                    (d.0.position, d.1) == (letter.position, letter.reason)
+                    (d.0.position, d.1) == (self.second.first(letter.position), letter.reason)
                 };
                 dead.remove(dead.iter().position(same).unwrap());
             }
         }
         assert_eq!(
-            self.machine
-                .apply(source, command.clone(), &mut self.effects),
+            self.machine.apply(
+                source,
+                self.second.translate_command(command.clone()),
+                &mut self.effects
+            ),
             Applied::Done
         );
         self.model.apply(source, command);
@@ -137,6 +141,9 @@ impl Pair {
     }
 
     fn compare(&mut self) {
+        self.effects
+            .iter_mut()
+            .for_each(|effect| self.second.translate_effect(effect));
         self.received.extend(received(&self.effects));
         let mut seen = ObservedEffects::of(&self.effects);
         self.effects.clear();
@@ -158,11 +165,12 @@ impl Pair {
             assert_eq!(kept.len(), dead.len(), "deleted queue {queue}");
         }
         for ModelLease { queue, message, .. } in &self.model.leases {
+            let position = self.second.current(*queue, message.position);
             let stored = self
                 .machine
                 .annotations()
-                .of(*queue, message.position, 1)
-                .remove(&message.position)
+                .of(*queue, position, 1)
+                .remove(&position)
                 .unwrap_or_default();
             assert!(
                 message
@@ -339,6 +347,7 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
         now: 1000,
         effects: Vec::new(),
         received: Vec::new(),
+        second: super::transfers::SecondSet::new(),
     };
     pair.begin(0);
     pair.apply(0, Command::OpenPipe);
@@ -354,7 +363,17 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
             },
         );
     }
+    let has_transfers = level >= ClusterLevel::SEVENTH && !steps.len().is_multiple_of(3);
     for (mut command, wait, roll, node, other) in steps {
+        if has_transfers && roll % 3 == 1 {
+            pair.second
+                .interfere(&mut pair.machine, QueueId(other), wait);
+            pair.index = pair.machine.index;
+        }
+        if let (true, Command::ChangePart { epoch, .. }) = (has_transfers, &mut command) {
+            // A handover ends all earlier epochs.
+            *epoch = pair.index * 10 + 5;
+        }
         pair.begin(match (roll, wait) {
             (1, 13) => limits::RECALL_WAIT_MS,
             (1, _) => wait * 10,

@@ -1,0 +1,201 @@
+"""Queues move with their messages between the broker sets of five nodes, and their clients notice nothing."""
+
+import contextlib
+import itertools
+import json
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pika
+import pytest
+
+from nodes import cluster, is_replicated
+from processes import DEADLINE, wait_for
+
+pytestmark = pytest.mark.long
+
+FEATURES = {
+    "length limit": {"x-max-length": 1_000_000},
+    "priorities": {"x-max-priority": 5},
+    "expiry": {"x-expires": 3_600_000},
+    "message TTL": {"x-message-ttl": 3_600_000},
+    "single active consumer": {"x-single-active-consumer": True},
+    "deduplication": {"x-deduplication": 3_600_000},
+    "groups": {"x-message-groups": True},
+    "fair queuing": {"x-fair-queuing": True},
+    "rewind": {"x-rewind": 3_600_000},
+}
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    settings = {"leveret.snapshot_every": "1MiB", "leveret.cluster.move_rate": "512KiB", "leveret.cluster.failover_after": 0}
+    with cluster(tmp_path_factory.mktemp("cluster"), 5, settings | {"leveret.cluster.balance": "off"}) as started:
+        yield started
+
+
+class MovingQueue:
+    def __init__(self, node, arguments=None):
+        self.node, self.name, self.published = node, uuid.uuid4().hex, 0
+        self.connection = node.connect("guest", "guest")
+        self.channel = self.connection.channel()
+        self.channel.confirm_delivery()
+        self.channel.queue_declare(self.name, durable=True, arguments=arguments)
+
+    def close(self):
+        self.channel.queue_delete(self.name)
+        self.connection.close()
+
+    def publish(self, count, size=0):
+        for number in range(self.published, self.published + count):
+            properties = pika.BasicProperties(message_id=str(number), headers={"x-group-id": "one"})
+            self.channel.basic_publish("", self.name, b"%d" % number + b" " * size, properties)
+            self.published += 1
+
+    def details(self):
+        return wait_for(lambda: (answer := self.node.request("GET", f"queues/%2F/{self.name}"))[0] == 200 and answer[1], "the queue")
+
+    def sets(self):
+        return [partition["set"] for partition in self.details()["partitions"]]
+
+    def next_set(self):
+        return (self.sets()[0] + 1) % 5 + 1
+
+    def request_move(self, target):
+        return self.node.cli("cluster", "move", self.name, str(target))
+
+    def move(self, target=None):
+        target = target or self.next_set()
+        wait_for(lambda: self.request_move(target)[0] == 0 and self.sets() == [target], "the queue to move")
+
+
+def expect(deliveries, number):
+    method, _, body = next(deliveries)
+    assert (body and int(body), method and method.redelivered) == (number, False)
+    return method.delivery_tag
+
+
+@pytest.mark.parametrize("pair", list(itertools.combinations(FEATURES, 2)), ids=" and ".join)
+def test_every_pair_of_features_moves_with_a_backlog_and_an_unacknowledged_delivery(nodes, pair):
+    try:
+        queue = MovingQueue(nodes[0], FEATURES[pair[0]] | FEATURES[pair[1]])
+    except pika.exceptions.ChannelClosedByBroker as refusal:
+        pytest.skip(refusal.reply_text)
+    with contextlib.closing(queue):
+        queue.publish(3)
+        queue.channel.basic_qos(prefetch_count=1)
+        deliveries = queue.channel.consume(queue.name, inactivity_timeout=DEADLINE)
+        held = expect(deliveries, 0)
+        queue.move()
+        queue.published -= "deduplication" in pair
+        queue.publish(2)
+        queue.channel.basic_ack(held)
+        for number in range(1, queue.published):
+            queue.channel.basic_ack(expect(deliveries, number))
+
+
+def gets(channel, queue, auto_ack):
+    while True:
+        yield wait_for(lambda: (got := channel.basic_get(queue, auto_ack))[0] and got, "a message")
+
+
+# The queue's arguments, the prefetch or None for basic.get, automatic acknowledgement, and the consumer's arguments.
+RECEIVERS = {
+    "prefetch 1": ({}, 1, False, {}),
+    "prefetch 100": ({"x-queue-type": "quorum"}, 100, False, {}),
+    "no prefetch": ({}, 0, False, {}),
+    "no acknowledgements": ({}, 0, True, {}),
+    "get": ({}, None, False, {}),
+    "get without acknowledgements": ({}, None, True, {}),
+    "stream": ({"x-queue-type": "stream"}, 10, False, {"x-stream-offset": "first"}),
+    "reader": (FEATURES["rewind"], 10, False, {"x-rewind-to": "1h"}),
+    "reader without acknowledgements": (FEATURES["rewind"], 0, True, {"x-rewind-to": "1h"}),
+}
+
+
+@pytest.mark.parametrize("receiver", RECEIVERS)
+def test_every_message_arrives_once_and_in_order_while_the_queue_passes_through_all_sets(nodes, receiver):
+    arguments, prefetch, auto_ack, consumer_arguments = RECEIVERS[receiver]
+
+    def receive(connection):
+        channel = connection.channel()
+        channel.basic_qos(prefetch_count=prefetch or 0)
+        consumed = channel.consume(queue.name, auto_ack, arguments=consumer_arguments, inactivity_timeout=DEADLINE)
+        for number, (method, _, body) in enumerate(gets(channel, queue.name, auto_ack) if prefetch is None else consumed):
+            assert (body, method and method.redelivered) in [(b"%d" % number, False), (b"end", False)]
+            if not auto_ack:
+                channel.basic_ack(method.delivery_tag)
+            if body == b"end":
+                return number
+        return None
+
+    with contextlib.closing(MovingQueue(nodes[0], arguments)) as queue, ThreadPoolExecutor() as threads:
+        queue.publish(50)
+        with nodes[3].connect("guest", "guest") as connection:
+            received, moved = threads.submit(receive, connection), threads.submit(lambda: [queue.move() for _ in range(6)])
+            while not moved.done():
+                queue.publish(1)
+            queue.channel.basic_publish("", queue.name, b"end")
+            moved.result()
+            assert received.result() == queue.published
+        # The close would have requeued a message whose acknowledgement was lost.
+        assert queue.channel.queue_declare(queue.name, passive=True).method.message_count == (queue.published + 1) * bool(consumer_arguments)
+
+
+@pytest.mark.parametrize("auto_ack", [False, True])
+def test_a_client_that_does_not_read_its_socket_misses_nothing(nodes, auto_ack):
+    with contextlib.closing(MovingQueue(nodes[0])) as queue, nodes[2].connect("guest", "guest") as connection:
+        queue.publish(1)
+        deliveries = connection.channel().consume(queue.name, auto_ack, inactivity_timeout=DEADLINE)
+        expect(deliveries, 0)
+        queue.publish(60, 100_000)
+        queue.move()
+        for number in range(1, queue.published):
+            expect(deliveries, number)
+
+
+def test_delayed_messages_and_pending_dead_letters_move(nodes):
+    target = uuid.uuid4().hex
+    arguments = {"x-queue-type": "quorum", "x-dead-letter-exchange": "", "x-dead-letter-routing-key": target, "x-message-ttl": 0}
+    arguments |= {"x-dead-letter-strategy": "at-least-once", "x-overflow": "reject-publish"}
+    with contextlib.closing(MovingQueue(nodes[0], arguments)) as queue:
+        queue.publish(3)
+        queue.channel.basic_publish("", queue.name, b"3", pika.BasicProperties(headers={"x-delay": 2000}))
+        first = queue.sets()[0]
+        queue.move()
+        queue.move(first)
+        queue.channel.queue_declare(target, durable=True)
+        missing, letters = {0, 1, 2, 3}, gets(queue.channel, target, True)
+        while missing:
+            missing.discard(int(next(letters)[2]))
+
+
+@pytest.mark.parametrize("interruption", ["cancellation", "source", "target", "topology"])
+def test_an_interrupted_move_loses_nothing(nodes, interruption):
+    def leader_of(number):
+        replicas = (status := json.loads(nodes[0].cli("cluster", "status", "--json")[1]))["replicas"]
+        leaders = [one["node"] for one in replicas if (one["set"], one["role"]) == (number, "leader")]
+        names = [one["name"] for one in status["nodes"] if one["id"] in leaders]
+        return next((node for node in nodes if node.environment["RABBITMQ_NODENAME"] in names), None)
+
+    queue = MovingQueue(nodes[0])
+    queue.publish(30, 100_000)
+    queue.connection.close()
+    [source], target = queue.sets(), queue.next_set()
+    with ThreadPoolExecutor() as threads:
+        request = threads.submit(queue.request_move, target)
+        wait_for(lambda: request.done() or queue.details().get("move", {}).get("copied_bytes"), "the progress of the move")
+        if interruption == "cancellation":
+            target = source
+        else:
+            node = wait_for(lambda: leader_of({"source": source, "target": target, "topology": 0}[interruption]), "a leader")
+            node.stop()
+            node.start()
+        queue.move(target)
+    wait_for(lambda: is_replicated(nodes[0], 5), "every node to be back")
+    with nodes[1].connect("guest", "guest") as connection:
+        channel = connection.channel()
+        assert channel.queue_declare(queue.name, passive=True).method.message_count == 30
+        deliveries = channel.consume(queue.name, True, inactivity_timeout=DEADLINE)
+        for number in range(30):
+            expect(deliveries, number)

@@ -1,0 +1,68 @@
+//! The steps of a connection's consumers in a [handover](crate::connection::handover).
+
+use leveret_base::{ConsumerId, QueueId};
+use leveret_topology::QueueTransfer;
+
+use crate::consume::consumer::ConsumerStage;
+use crate::consume::consumers::Consumers;
+use crate::observe::stats::QueueType;
+use crate::work::ClientIo;
+
+impl Consumers {
+    /// Returns whether a consumer of this queue has yet to send the last deliveries before its `cancel-ok`.
+    pub fn is_cancelling(&self, queue: QueueId) -> bool {
+        self.all.values().any(|one| {
+            one.leases().queue() == queue
+                && one.is_cancelling()
+                && one.stage() != ConsumerStage::Cancelled
+        })
+    }
+
+    pub fn suspend(&mut self, io: &ClientIo, transfer: &QueueTransfer) {
+        self.all
+            .values_mut()
+            .for_each(|one| one.suspend(&io.node, transfer));
+    }
+
+    /// Returns the consumers that a committed transfer has moved.
+    pub fn follow(&mut self, transfer: &QueueTransfer, adoption_seq: u64) -> Vec<ConsumerId> {
+        self.intercepts = true;
+        let mut moved = Vec::new();
+        for (id, consumer) in &mut self.all {
+            if !consumer.follow(transfer, adoption_seq) {
+                continue;
+            }
+            moved.push(*id);
+            if let Some(subscriber) = self.subscribers.get_mut(&consumer.main())
+                && subscriber.remove_part(*id).is_some()
+            {
+                subscriber.add_part(transfer.to, *id);
+            }
+        }
+        moved
+    }
+
+    /// Lets the consumers of a queue continue after its handover.
+    pub fn continue_after(&mut self, io: &mut ClientIo, queue: QueueId, moved: Vec<ConsumerId>) {
+        for id in moved {
+            match self.all.get_mut(&id) {
+                // It has subscribed below feature level 6, and its leases do not record their offsets.
+                Some(one)
+                    if one.leases().queue_type() == QueueType::Stream && !one.has_cursor() =>
+                {
+                    self.stop(io, id)
+                }
+                Some(one) => one.repeat_unsent(io),
+                None => {}
+            }
+        }
+        // A front end may have granted credit while the queue was frozen.
+        for (main, _) in self
+            .queues()
+            .filter(|(_, of)| *of == queue)
+            .collect::<Vec<_>>()
+        {
+            self.request_leases(io, main, None);
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! The target's leader copies a queue step by step, and then makes the handover. Each set takes one queue at a time, the smallest first.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::try_join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::run::moves::{CHECK_INTERVAL, MoveError, Mover, STEP_TIMEOUT};
+use leveret_base::NodeId;
+use leveret_queue::batch;
+use leveret_queue::set::{CopyProgress, Reply, SetMachine, TransferAction};
+use leveret_replication::peer::control::{
+    PeerResponse, SourceReport, TransferCall, TransferRequest,
+};
+use leveret_topology::{QueueTransfer, TransferPhase};
+
+/// The time that the nodes get to stop using a queue, and then the source to freeze it. Its clients wait meanwhile.
+const SUSPEND_TIMEOUT: Duration = Duration::from_secs(3);
+/// A transfer is cancelled after this many failures without progress.
+const FAILURES_MAX: u32 = 5;
+/// The pause after the first failure. It doubles with each further one.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs until the node stops.
+pub(super) async fn run(mover: &Mover) {
+    let (cluster, mut changes) = (&mover.cluster, mover.cluster.topology().changes());
+    let (mut busy, mut copies) = (BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        let mut waiting: Vec<QueueTransfer> = cluster
+            .topology()
+            .read(|topology| topology.transfers().all().collect());
+        waiting.sort_by_key(|transfer| {
+            (
+                transfer.phase == TransferPhase::Copying,
+                transfer.total_bytes,
+            )
+        });
+        for &transfer in &waiting {
+            if cluster.led_sets().contains(&transfer.to) && busy.insert(transfer.to) {
+                copies.push(async move {
+                    QueueCopy::new(mover, transfer).run().await;
+                    transfer.to
+                });
+            }
+        }
+        tokio::select! {
+            biased;
+            Some(set) = copies.next() => drop(busy.remove(&set)),
+            _ = changes.changed() => {}
+            () = sleep(CHECK_INTERVAL), if !waiting.is_empty() => {}
+        }
+    }
+}
+
+/// This node's work on one transfer.
+struct QueueCopy<'a> {
+    mover: &'a Mover,
+    transfer: QueueTransfer,
+    /// The source's first report. The rate limit applies to the entries that it had then, so that the copy can catch up with publishers.
+    start: Option<SourceReport>,
+    copied_bytes: u64,
+    reported_at: Instant,
+    failures: u32,
+}
+
+impl<'a> QueueCopy<'a> {
+    fn new(mover: &'a Mover, transfer: QueueTransfer) -> Self {
+        Self {
+            mover,
+            transfer,
+            start: None,
+            copied_bytes: transfer.copied_bytes,
+            reported_at: Instant::now(),
+            failures: 0,
+        }
+    }
+
+    /// Runs until the transfer has ended, or another node leads the target.
+    async fn run(mut self) {
+        let (
+            mover,
+            QueueTransfer {
+                queue,
+                id,
+                from,
+                to,
+                ..
+            },
+        ) = (self.mover, self.transfer);
+        while let Some(current) = mover
+            .transfer_of(queue)
+            .filter(|current| current.id == id && mover.cluster.led_sets().contains(&to))
+        {
+            self.transfer = current;
+            let result = match current.phase {
+                TransferPhase::Copying => self.copy_backlog().await,
+                TransferPhase::HandingOver => self.hand_over().await,
+                _ => {
+                    self.await_turn().await;
+                    continue;
+                }
+            };
+            let Err(error) = result else { continue };
+            self.failures += 1;
+            let name = mover.cluster.load().describe_queues(&[queue]);
+            if self.failures > FAILURES_MAX
+                || matches!(error, MoveError::NoSpace { .. } | MoveError::Deleted)
+            {
+                tracing::warn!(queue = name, %from, %to, %error, "queue move cancelled; the queue stays in its broker set");
+                drop(mover.cancel_transfer(current).await);
+            } else {
+                tracing::info!(queue = name, %from, %to, %error, "a step of a queue move has failed; retrying");
+                if current.phase == TransferPhase::HandingOver {
+                    drop(mover.enter_phase(current, TransferPhase::Reverting).await);
+                }
+            }
+            let has_ended = mover.cluster.topology().until(|topology| {
+                topology
+                    .transfers()
+                    .get(queue)
+                    .is_none_or(|now| now.id != id)
+            });
+            drop(
+                timeout(
+                    RETRY_DELAY * (1 << (self.failures.min(FAILURES_MAX) - 1)),
+                    has_ended,
+                )
+                .await,
+            );
+        }
+    }
+
+    /// Waits briefly for the end of any queue's handover.
+    async fn await_turn(&self) {
+        let is_free = self
+            .mover
+            .cluster
+            .topology()
+            .until(|topology| topology.transfers().handover().is_none());
+        drop(timeout(CHECK_INTERVAL, is_free).await);
+    }
+
+    fn read_target<T>(&self, read: impl FnOnce(&SetMachine) -> T) -> Result<T, MoveError> {
+        let value = self
+            .mover
+            .cluster
+            .set(self.transfer.to)
+            .and_then(|handle| handle.with(|replica| read(replica.machine())));
+        value.ok_or(MoveError::SetUnavailable(self.transfer.to))
+    }
+
+    /// Copies one step from the member that `turn` selects, and returns its report.
+    async fn copy_step(&mut self, turn: usize) -> Result<SourceReport, MoveError> {
+        let (
+            mover,
+            QueueTransfer {
+                queue,
+                id,
+                from,
+                to,
+                ..
+            },
+        ) = (self.mover, self.transfer);
+        let start = match &self.start {
+            Some(start) => start,
+            None => self.start.insert(
+                mover
+                    .ask_source(queue, from, TransferCall::Measure, turn)
+                    .await?,
+            ),
+        };
+        let first = CopyProgress {
+            transfer: id,
+            source_epoch: start.epoch,
+            ..CopyProgress::default()
+        };
+        let progress = |machine: &SetMachine| {
+            machine
+                .copy_progress(queue)
+                .filter(|progress| progress.transfer == id)
+        };
+        let after = self.read_target(progress)?.unwrap_or(first);
+        let report = mover
+            .ask_source(queue, from, TransferCall::Read(after), turn)
+            .await?;
+        // Every replica would abort on an entry that it cannot decode.
+        batch::transfer_step(&report.entry)
+            .ok()
+            .flatten()
+            .ok_or(MoveError::Unreadable(from))?;
+        let commit = async {
+            let hosted = mover.cluster.options().hub.hosted(to)?;
+            let entry = batch::restamped(&report.entry, hosted.clock.now()?);
+            hosted.group?.propose(entry).ok()?.await.ok()
+        };
+        timeout(STEP_TIMEOUT, commit)
+            .await
+            .ok()
+            .flatten()
+            .ok_or(MoveError::SetUnavailable(to))?;
+        self.read_target(progress)?
+            .ok_or(MoveError::TargetNotEmpty(to))?;
+        self.copied_bytes += report.entry.len() as u64;
+        Ok(report)
+    }
+
+    /// Copies one step while the source serves the queue. After the last one, it begins the handover.
+    async fn copy_backlog(&mut self) -> Result<(), MoveError> {
+        let (mover, transfer, begin) = (self.mover, self.transfer, Instant::now());
+        mover.check_space(transfer.to, 0)?;
+        let report = self.copy_step(self.failures as usize).await?;
+        let next_index = self
+            .read_target(|machine| machine.copy_progress(transfer.queue))?
+            .map(|progress| progress.next_index);
+        if !report.is_last && next_index <= self.start.as_ref().map(|start| start.applied) {
+            self.failures = 0;
+            let rate = mover.cluster.options().balance.move_rate;
+            sleep_until(begin + Duration::from_secs_f64(report.entry.len() as f64 / rate as f64))
+                .await;
+        }
+        let (copied_bytes, total_bytes) =
+            (self.copied_bytes, report.queue_bytes.max(self.copied_bytes));
+        let mut next = QueueTransfer {
+            copied_bytes,
+            total_bytes,
+            ..transfer
+        };
+        if report.is_last {
+            // A node that may still serve clients would hold up the handover, and with it all other clients.
+            let failed = mover.cluster.failed_nodes();
+            if let Some(node) = mover
+                .cluster
+                .neighbours()
+                .unreachable_ids()
+                .iter()
+                .find(|node| !failed.contains_key(node))
+            {
+                return Err(MoveError::NodeBusy(mover.cluster.names_of([node])));
+            }
+            self.await_turn().await;
+            (next.phase, next.handover) = mover
+                .cluster
+                .topology()
+                .read_with_epoch(|_| TransferPhase::HandingOver);
+        } else if self.reported_at.elapsed() < REPORT_INTERVAL {
+            return Ok(());
+        }
+        self.reported_at = Instant::now();
+        match mover.change_transfer(Some(transfer), Some(next)).await {
+            // Another queue has taken the turn.
+            Err(MoveError::Superseded) => Ok(()),
+            changed => changed,
+        }
+    }
+
+    async fn hand_over(&mut self) -> Result<(), MoveError> {
+        let (
+            mover,
+            QueueTransfer {
+                queue,
+                from,
+                handover,
+                ..
+            },
+        ) = (self.mover, self.transfer);
+        let (absent, deadline) = (
+            self.suspend_nodes().await?,
+            Instant::now() + SUSPEND_TIMEOUT,
+        );
+        let freeze = TransferAction::Freeze { handover, absent }.on(queue);
+        loop {
+            match mover.command_set(from, &freeze).await? {
+                Reply::Done => break,
+                Reply::NoQueue => return Err(MoveError::Deleted),
+                Reply::InUse if Instant::now() < deadline => sleep(Duration::from_millis(10)).await,
+                _ => return Err(MoveError::InUse),
+            }
+        }
+        let has_state = |machine: &SetMachine| {
+            machine
+                .pending_transfers()
+                .any(|one| (one.queue, one.handover) == (queue, Some(handover)))
+        };
+        let mut turn = 0;
+        while !self.read_target(has_state)? {
+            if mover.transfer_of(queue).map(QueueTransfer::stage) != Some(self.transfer.stage()) {
+                return Err(MoveError::Superseded);
+            }
+            // A member that has nothing more to copy, but sends no state, has not applied the freeze yet.
+            turn += usize::from(self.copy_step(turn).await?.is_last);
+        }
+        mover
+            .enter_phase(self.transfer, TransferPhase::Committed)
+            .await
+    }
+
+    /// Waits until no node uses the queue. Returns the failed nodes, which are not asked.
+    async fn suspend_nodes(&self) -> Result<Vec<NodeId>, MoveError> {
+        let (
+            mover,
+            QueueTransfer {
+                queue,
+                from,
+                handover,
+                ..
+            },
+        ) = (self.mover, self.transfer);
+        let (nodes, failed) = (mover.cluster.records().0, mover.cluster.failed_nodes());
+        let request = TransferRequest {
+            queue,
+            set: from,
+            call: TransferCall::Suspend(handover),
+        };
+        let suspensions = nodes
+            .iter()
+            .filter(|node| !failed.contains_key(&node.id))
+            .map(|node| async move {
+                match timeout(
+                    SUSPEND_TIMEOUT,
+                    mover.send_transfer_request(node.id, request),
+                )
+                .await
+                {
+                    Ok(Some(PeerResponse::Acknowledged)) => Ok(()),
+                    _ => Err(MoveError::NodeBusy(node.name.clone())),
+                }
+            });
+        try_join_all(suspensions).await?;
+        Ok(failed.into_keys().collect())
+    }
+}

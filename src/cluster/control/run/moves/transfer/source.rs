@@ -1,0 +1,169 @@
+//! Asks and answers the requests about a queue that leaves its broker set.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{sleep, timeout};
+
+use crate::run::moves::{MoveError, Mover, STEP_TIMEOUT};
+use leveret_base::{NodeId, PositionRun, QueueId, SetId};
+use leveret_queue::batch::TransferEntry;
+use leveret_queue::set::{CopyProgress, TransferPlan};
+use leveret_replication::peer::control::{
+    PeerRequest, PeerResponse, SourceReport, TransferCall, TransferRequest,
+};
+use leveret_replication::set_handle::SetHandle;
+
+/// A step takes the messages of no further entry once it has this size.
+const STEP_BYTES: usize = 1 << 20;
+const USE_CHECK_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Reads the messages of a plan. Returns `None` if one is unreadable, or has left its queue and the disk meanwhile.
+async fn read_step(handle: &SetHandle, plan: &mut TransferPlan) -> Option<Bytes> {
+    let runs: Vec<PositionRun> = plan.runs().collect();
+    let (mut entry, mut payloads) = (TransferEntry::default(), Vec::new().into_iter());
+    for (at, run) in runs.iter().enumerate() {
+        if entry.size() >= STEP_BYTES && runs[at - 1].first.index() != run.first.index() {
+            plan.end_before(run.first.index());
+            break;
+        }
+        if payloads.as_slice().is_empty() {
+            payloads = handle.load_many(&runs[at..]).await.ok()?.into_iter();
+        }
+        entry.add(plan, *run, &payloads.next()?)?;
+    }
+    entry.finish(plan)
+}
+
+impl Mover {
+    pub(super) fn members_of(&self, set: SetId) -> Vec<NodeId> {
+        let members = self
+            .cluster
+            .topology()
+            .read(|topology| Some(topology.members().set(set)?.members.clone()));
+        members.unwrap_or_default()
+    }
+
+    pub(super) async fn send_transfer_request(
+        &self,
+        node: NodeId,
+        request: TransferRequest,
+    ) -> Option<PeerResponse> {
+        if node == self.cluster.node() {
+            return Some(self.handle_transfer_request(request).await);
+        }
+        let links = &self.cluster.options().links;
+        let (address, frame) = (
+            links.address(node)?,
+            PeerRequest::Transfer(request).encode(),
+        );
+        let response = match request.call {
+            TransferCall::Read(_) => {
+                timeout(STEP_TIMEOUT, links.control_bulk(&address, frame)).await
+            }
+            _ => timeout(STEP_TIMEOUT, links.control(&address, frame)).await,
+        };
+        PeerResponse::decode(&response.ok()?.ok()?).ok()
+    }
+
+    /// Asks the reachable members of the source until one reports. This node is the first, unless `turn` selects another.
+    pub(super) async fn ask_source(
+        &self,
+        queue: QueueId,
+        set: SetId,
+        call: TransferCall,
+        turn: usize,
+    ) -> Result<SourceReport, MoveError> {
+        let (mut members, unreachable) = (
+            self.members_of(set),
+            self.cluster.neighbours().unreachable_ids(),
+        );
+        members.retain(|node| !unreachable.contains(node));
+        members.sort_by_key(|node| *node != self.cluster.node());
+        for at in turn..turn + members.len() {
+            let request = TransferRequest { queue, set, call };
+            if let Some(PeerResponse::Source(report)) = self
+                .send_transfer_request(members[at % members.len()], request)
+                .await
+            {
+                return Ok(report);
+            }
+        }
+        Err(MoveError::Unreadable(set))
+    }
+
+    /// Handles [`PeerRequest::Transfer`].
+    pub(in crate::run) async fn handle_transfer_request(
+        &self,
+        TransferRequest { queue, set, call }: TransferRequest,
+    ) -> PeerResponse {
+        let response = async {
+            match call {
+                TransferCall::Measure => self.report_source(queue, set, None).await,
+                TransferCall::Read(after) => self.report_source(queue, set, Some(after)).await,
+                TransferCall::Suspend(handover) => self.suspend_uses(queue, set, handover).await,
+            }
+        };
+        let response = timeout(STEP_TIMEOUT, Box::pin(response))
+            .await
+            .ok()
+            .flatten();
+        response.unwrap_or_else(|| PeerResponse::Refused(MoveError::Unreadable(set).to_string()))
+    }
+
+    async fn report_source(
+        &self,
+        queue: QueueId,
+        set: SetId,
+        after: Option<CopyProgress>,
+    ) -> Option<PeerResponse> {
+        let handle = self.cluster.set(set)?;
+        let group = handle.group()?;
+        let (mut report, plan) = handle.with(|replica| {
+            let machine = replica.machine();
+            let report = SourceReport {
+                epoch: group.epoch(),
+                applied: machine.applied_index(),
+                queue_bytes: machine.stored_bytes_of(queue),
+                ..SourceReport::default()
+            };
+            let plan = after.map(|after| {
+                machine
+                    .plan_transfer(set, queue, after)
+                    .ok()?
+                    .filter(|_| after.source_epoch == report.epoch)
+            });
+            (report, plan)
+        })?;
+        if let Some(mut plan) = plan {
+            report.entry = read_step(handle, plan.as_mut()?).await?;
+            report.is_last = plan?.is_last;
+        }
+        Some(PeerResponse::Source(report))
+    }
+
+    async fn suspend_uses(
+        &self,
+        queue: QueueId,
+        set: SetId,
+        handover: u64,
+    ) -> Option<PeerResponse> {
+        let topology = self.cluster.topology();
+        topology
+            .until(|topology| {
+                topology
+                    .transfers()
+                    .get(queue)
+                    .is_some_and(|known| known.handover >= handover)
+            })
+            .await;
+        topology.publishers_flushed().await;
+        while !topology.uses().allow(queue, handover) {
+            sleep(USE_CHECK_INTERVAL).await;
+        }
+        if self.cluster.sets().any(|(open, _)| open == set) {
+            self.cluster.round_trip(set).await.ok()?;
+        }
+        Some(PeerResponse::Acknowledged)
+    }
+}

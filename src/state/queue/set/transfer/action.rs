@@ -1,0 +1,104 @@
+//! The commands of a transfer, and their encoding.
+
+use crate::set::stored::{Decoder, In, Stored};
+use crate::set::{Command, Outcome, ReceiptClaim};
+use leveret_base::coding::Truncated;
+use leveret_base::{ConsumerId, NodeId, QueueId, SetId};
+
+/// A command about a queue that is being transferred, or has been.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TransferAction {
+    /// Takes the queue out of service. Replies `Done`, `NoQueue`, or `Late` if this handover has ended. `InUse` means that the queue has
+    /// unfinished work, or a consumer on one of the `absent` nodes, which could not follow it.
+    Freeze { handover: u64, absent: Vec<NodeId> },
+    /// Serves the queue from the state of this handover, unless the set serves it already. Replies `Done` or `NoQueue`.
+    Adopt { handover: u64 },
+    /// Deletes what is [pending](super::PendingTransfer) under this ID. Replies `Done`.
+    Discard { id: u64 },
+    /// Reports a consumer's deliveries from number `first` on again, with their new positions. They follow an `Effect::Recalled`.
+    Resume { consumer: ConsumerId, first: u64 },
+    /// Like [`Command::SettleByReceipt`], for a message that was received from another broker set.
+    Settle {
+        set: SetId,
+        no: u64,
+        outcome: Outcome,
+        claim: ReceiptClaim,
+    },
+}
+
+impl Command {
+    /// Converts a command for a queue in `set` into one for the set that the queue has moved to.
+    #[must_use]
+    pub fn after_move_from(self, set: SetId, queue: QueueId) -> Self {
+        match self {
+            Self::SettleByReceipt {
+                no,
+                outcome,
+                claim: Some(claim),
+                ..
+            } => TransferAction::Settle {
+                set,
+                no,
+                outcome,
+                claim,
+            }
+            .on(queue),
+            other => other,
+        }
+    }
+}
+
+impl TransferAction {
+    /// Returns the command that applies this action to a queue.
+    #[must_use]
+    pub fn on(self, queue: QueueId) -> Command {
+        Command::Transfer(queue, Box::new(self))
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        match self.clone() {
+            Self::Freeze { handover, absent } => (1u8, handover, absent).put(&mut out),
+            Self::Adopt { handover } => (2u8, handover).put(&mut out),
+            Self::Discard { id } => (3u8, id).put(&mut out),
+            Self::Resume { consumer, first } => (4u8, consumer, first).put(&mut out),
+            Self::Settle {
+                set,
+                no,
+                outcome,
+                claim,
+            } => (5u8, (set, no, outcome), (claim.position, claim.at)).put(&mut out),
+        }
+        out
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
+        let from: In<'_, '_> = &mut Decoder::new(bytes);
+        Ok(match u8::get(from)? {
+            1 => Self::Freeze {
+                handover: Stored::get(from)?,
+                absent: Stored::get(from)?,
+            },
+            2 => Self::Adopt {
+                handover: Stored::get(from)?,
+            },
+            3 => Self::Discard {
+                id: Stored::get(from)?,
+            },
+            4 => Self::Resume {
+                consumer: Stored::get(from)?,
+                first: Stored::get(from)?,
+            },
+            5 => {
+                let ((set, no, outcome), (position, at)) = Stored::get(from)?;
+                Self::Settle {
+                    set,
+                    no,
+                    outcome,
+                    claim: ReceiptClaim { position, at },
+                }
+            }
+            _ => return Err(Truncated),
+        })
+    }
+}

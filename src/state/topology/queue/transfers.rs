@@ -1,0 +1,234 @@
+//! The transfers in progress (feature level 7). The topology alone decides which broker set owns a queue after its handover.
+//!
+//! Invariants: a queue has exactly one partition during its transfer, and at most one transfer is past [`TransferPhase::Copying`]. A
+//! connection therefore never waits for two handovers that wait for each other.
+
+use std::collections::BTreeMap;
+
+use bytes::BufMut;
+
+use crate::command::{CodecError, TopologyReply};
+use crate::queue::record::{Part, PartState};
+use crate::{Topology, precondition};
+use leveret_base::coding::{Reader, Writer};
+use leveret_base::{BrokerError, QueueId, SetId};
+
+/// The phase of a transfer. Clients of the queue wait in all but the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TransferPhase {
+    /// The target copies the messages, and the source serves the queue.
+    Copying,
+    /// The source freezes the queue, and the target copies its state.
+    HandingOver,
+    /// The target owns the queue, and has to adopt it.
+    Committed,
+    /// The handover has failed. The source has to adopt the queue again, and the copying then continues.
+    Reverting,
+    /// Like `Reverting`, but the transfer then ends.
+    Cancelled,
+}
+
+/// The move of one queue with its messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QueueTransfer {
+    /// The queue.
+    pub queue: QueueId,
+    /// The topology's epoch at its start.
+    pub id: u64,
+    /// The source.
+    pub from: SetId,
+    /// The target.
+    pub to: SetId,
+    /// Its phase.
+    pub phase: TransferPhase,
+    /// The topology's epoch at the start of its last handover.
+    pub handover: u64,
+    /// The bytes that the target has reported as copied.
+    pub copied_bytes: u64,
+    /// The estimated bytes to copy.
+    pub total_bytes: u64,
+}
+
+/// Starts, changes or ends a transfer. Reply: `Done`, or `Failed` if the transfer is not in the expected phase.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TransferChange {
+    /// The transfer as the sender knows it. Its progress is not compared.
+    pub expected: Option<QueueTransfer>,
+    /// Its replacement.
+    pub new: Option<QueueTransfer>,
+}
+
+impl QueueTransfer {
+    /// Returns what identifies this transfer in its present phase.
+    #[must_use]
+    pub fn stage(self) -> (u64, u64, TransferPhase) {
+        (self.id, self.handover, self.phase)
+    }
+
+    /// Returns the same transfer in another phase.
+    #[must_use]
+    pub fn in_phase(self, phase: TransferPhase) -> Self {
+        Self { phase, ..self }
+    }
+
+    fn encode(&self, out: &mut impl BufMut) {
+        for number in [
+            self.queue.0,
+            self.id,
+            self.handover,
+            self.copied_bytes,
+            self.total_bytes,
+        ] {
+            out.put_varint(number);
+        }
+        out.put_u32_le(self.from.0);
+        out.put_u32_le(self.to.0);
+        out.put_u8(self.phase as u8);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Ok(Self {
+            queue: QueueId(reader.varint()?),
+            id: reader.varint()?,
+            handover: reader.varint()?,
+            copied_bytes: reader.varint()?,
+            total_bytes: reader.varint()?,
+            from: SetId(reader.u32()?),
+            to: SetId(reader.u32()?),
+            phase: match reader.u8()? {
+                0 => TransferPhase::Copying,
+                1 => TransferPhase::HandingOver,
+                2 => TransferPhase::Committed,
+                3 => TransferPhase::Reverting,
+                4 => TransferPhase::Cancelled,
+                other => return Err(CodecError::UnknownTag(other)),
+            },
+        })
+    }
+}
+
+impl TransferChange {
+    pub(crate) fn encode(&self, out: &mut impl BufMut) {
+        for transfer in [self.expected, self.new] {
+            out.put_flag(transfer.is_some());
+            transfer.iter().for_each(|transfer| transfer.encode(out));
+        }
+    }
+
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        let mut next = || {
+            reader
+                .flag()?
+                .then(|| QueueTransfer::decode(reader))
+                .transpose()
+        };
+        Ok(Self {
+            expected: next()?,
+            new: next()?,
+        })
+    }
+}
+
+/// The transfers by queue.
+#[derive(Debug, Default)]
+pub struct TransferTable {
+    all: BTreeMap<QueueId, QueueTransfer>,
+    handover: Option<QueueId>,
+}
+
+impl TransferTable {
+    /// Returns a queue's transfer.
+    #[must_use]
+    pub fn get(&self, queue: QueueId) -> Option<QueueTransfer> {
+        self.all.get(&queue).copied()
+    }
+
+    /// Returns all transfers.
+    pub fn all(&self) -> impl Iterator<Item = QueueTransfer> + '_ {
+        self.all.values().copied()
+    }
+
+    /// Returns the transfer whose queue's clients must wait.
+    #[must_use]
+    pub fn handover(&self) -> Option<QueueTransfer> {
+        self.get(self.handover?)
+    }
+
+    /// Returns whether this queue's clients must wait.
+    #[must_use]
+    #[inline]
+    pub fn is_in_handover(&self, queue: QueueId) -> bool {
+        self.handover == Some(queue)
+    }
+
+    fn insert(&mut self, transfer: QueueTransfer) {
+        self.all.insert(transfer.queue, transfer);
+        if transfer.phase != TransferPhase::Copying {
+            self.handover = Some(transfer.queue);
+        }
+    }
+
+    /// Returns whether the queue had a transfer.
+    pub(crate) fn remove(&mut self, queue: QueueId) -> bool {
+        self.handover.take_if(|id| *id == queue);
+        self.all.remove(&queue).is_some()
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_varint(self.all.len() as u64);
+        self.all.values().for_each(|transfer| transfer.encode(out));
+    }
+
+    pub(crate) fn decode(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+        (0..reader.varint()?)
+            .try_for_each(|_| QueueTransfer::decode(reader).map(|transfer| self.insert(transfer)))
+    }
+}
+
+impl Topology {
+    /// Returns the transfers in progress.
+    #[must_use]
+    #[inline]
+    pub fn transfers(&self) -> &TransferTable {
+        &self.queues.transfers
+    }
+
+    pub(crate) fn change_transfer(
+        &mut self,
+        TransferChange { expected, new }: TransferChange,
+    ) -> Result<TopologyReply, BrokerError> {
+        let superseded = || precondition("the queue was moved by another request".to_owned());
+        let queue = expected.or(new).ok_or_else(superseded)?.queue;
+        let current = self.transfers().get(queue).map(QueueTransfer::stage);
+        // A command is sent again if its reply was lost.
+        if current != new.map(QueueTransfer::stage) {
+            let is_possible = |new: QueueTransfer| {
+                let has_turn = new.phase == TransferPhase::Copying
+                    || self.transfers().handover.is_none_or(|other| other == queue);
+                has_turn
+                    && self
+                        .queue_by_id(queue)
+                        .is_some_and(|record| record.sets().eq([new.from]))
+            };
+            if current != expected.map(QueueTransfer::stage) || !new.is_none_or(is_possible) {
+                return Err(superseded());
+            }
+            if let Some(new) = new.filter(|new| new.phase == TransferPhase::Committed) {
+                self.replace_parts(
+                    queue,
+                    None,
+                    vec![Part {
+                        set: new.to,
+                        state: PartState::Active,
+                    }],
+                )?;
+            }
+            self.version.bump_parts();
+            self.version.bump();
+        }
+        self.queues.transfers.remove(queue);
+        new.into_iter()
+            .for_each(|new| self.queues.transfers.insert(new));
+        Ok(TopologyReply::Done)
+    }
+}
