@@ -1,4 +1,4 @@
-"""Queues move with their messages between the broker sets of five nodes, and their clients notice nothing."""
+"""Queues move with their messages between the broker sets of five nodes, and their clients notice nothing. Most also fail over."""
 
 import contextlib
 import itertools
@@ -25,6 +25,9 @@ FEATURES = {
     "fair queuing": {"x-fair-queuing": True},
     "rewind": {"x-rewind": 3_600_000},
 }
+# A declaration refuses these pairs.
+INVALID_PAIRS = [("priorities", "groups"), ("groups", "fair queuing"), ("groups", "rewind")]
+PAIRS = [pair for pair in itertools.combinations(FEATURES, 2) if pair not in INVALID_PAIRS]
 
 
 @pytest.fixture(scope="module")
@@ -35,12 +38,12 @@ def nodes(tmp_path_factory):
 
 
 class MovingQueue:
-    def __init__(self, node, arguments=None):
+    def __init__(self, node, arguments=None, auto_delete=False):
         self.node, self.name, self.published = node, uuid.uuid4().hex, 0
         self.connection = node.connect("guest", "guest")
         self.channel = self.connection.channel()
         self.channel.confirm_delivery()
-        self.channel.queue_declare(self.name, durable=True, arguments=arguments)
+        self.channel.queue_declare(self.name, durable=True, auto_delete=auto_delete, arguments=arguments)
 
     def close(self):
         self.channel.queue_delete(self.name)
@@ -61,8 +64,17 @@ class MovingQueue:
     def next_set(self):
         return (self.sets()[0] + 1) % 5 + 1
 
-    def request_move(self, target):
-        return self.node.cli("cluster", "move", self.name, str(target))
+    def request_move(self, target, *options):
+        return self.node.cli("cluster", "move", self.name, str(target), *options)
+
+    def length(self):
+        return self.channel.queue_declare(self.name, passive=True).method.message_count
+
+    def try_publish(self):
+        with contextlib.suppress(pika.exceptions.NackError):
+            self.publish(1)
+            return True
+        return False
 
     def move(self, target=None):
         target = target or self.next_set()
@@ -75,13 +87,9 @@ def expect(deliveries, number):
     return method.delivery_tag
 
 
-@pytest.mark.parametrize("pair", list(itertools.combinations(FEATURES, 2)), ids=" and ".join)
+@pytest.mark.parametrize("pair", PAIRS, ids=" and ".join)
 def test_every_pair_of_features_moves_with_a_backlog_and_an_unacknowledged_delivery(nodes, pair):
-    try:
-        queue = MovingQueue(nodes[0], FEATURES[pair[0]] | FEATURES[pair[1]])
-    except pika.exceptions.ChannelClosedByBroker as refusal:
-        pytest.skip(refusal.reply_text)
-    with contextlib.closing(queue):
+    with contextlib.closing(MovingQueue(nodes[0], FEATURES[pair[0]] | FEATURES[pair[1]])) as queue:
         queue.publish(3)
         queue.channel.basic_qos(prefetch_count=1)
         deliveries = queue.channel.consume(queue.name, inactivity_timeout=DEADLINE)
@@ -139,7 +147,7 @@ def test_every_message_arrives_once_and_in_order_while_the_queue_passes_through_
             moved.result()
             assert received.result() == queue.published
         # The close would have requeued a message whose acknowledgement was lost.
-        assert queue.channel.queue_declare(queue.name, passive=True).method.message_count == (queue.published + 1) * bool(consumer_arguments)
+        assert queue.length() == (queue.published + 1) * bool(consumer_arguments)
 
 
 @pytest.mark.parametrize("auto_ack", [False, True])
@@ -199,3 +207,42 @@ def test_an_interrupted_move_loses_nothing(nodes, interruption):
         deliveries = channel.consume(queue.name, True, inactivity_timeout=DEADLINE)
         for number in range(30):
             expect(deliveries, number)
+
+
+@pytest.mark.parametrize("overflow", ["drop-head", "reject-publish"])
+def test_a_length_limit_counts_the_messages_that_were_left_behind(nodes, overflow):
+    with contextlib.closing(MovingQueue(nodes[0], {"x-max-length": 10, "x-overflow": overflow})) as queue:
+        queue.publish(8)
+        target = queue.next_set()
+        wait_for(lambda: queue.request_move(target, "--leave-messages")[0] == 0, "the queue to move")
+        assert [queue.try_publish() for _ in range(5)] == [True] * 2 + [overflow == "drop-head"] * 3
+        wait_for(lambda: queue.length() == 10, "the limit to hold")
+        messages = gets(queue.channel, queue.name, True)
+        for number in range(queue.published - 10, queue.published):
+            expect(messages, number)
+        queue.publish(10)
+
+
+def test_every_pair_of_features_fails_over_unless_its_state_is_in_the_set(tmp_path):
+    with cluster(tmp_path, 5, {"leveret.cluster.failover_after": 8, "leveret.cluster.balance": "off"}) as nodes:
+        queues = {pair: MovingQueue(nodes[4], FEATURES[pair[0]] | FEATURES[pair[1]]) for pair in PAIRS}
+        queues["auto-delete",] = MovingQueue(nodes[4], auto_delete=True)
+        for queue in queues.values():
+            queue.move(1)
+            queue.publish(1)
+        status = json.loads(nodes[4].cli("cluster", "status", "--json")[1])
+        names = [one["name"] for one in status["nodes"] if one["id"] in status["sets"][0]["members"]]
+        lost = [node for node in nodes[:4] if node.environment["RABBITMQ_NODENAME"] in names][:2]
+        continuing = [queue for pair, queue in queues.items() if not {"deduplication", "groups", "rewind"} & set(pair)]
+        assert [queue for queue in queues.values() if queue.details()["failover"] == "ordered"] == continuing
+        for node in lost:
+            node.stop()
+        for queue in continuing:
+            wait_for(lambda queue=queue: len(queue.sets()) > 1, "the failover")
+            wait_for(queue.try_publish, "a confirm")
+        for node in lost:
+            node.start()
+        for queue in queues.values():
+            deliveries = queue.channel.consume(queue.name, inactivity_timeout=DEADLINE)
+            for number in range(queue.published):
+                queue.channel.basic_ack(expect(deliveries, number))

@@ -98,7 +98,7 @@ impl Queue {
             || self.deduplication
             || self.rewind
             || self.priorities
-            || self.limit.is_some()
+            || (self.limit.is_some() && self.max_parts.is_none())
     }
 
     /// The number of sets over which the controller may spread the queue.
@@ -107,7 +107,7 @@ impl Queue {
         allowed.unwrap_or(1) as usize
     }
 
-    /// Whether the controller can move the queue while it has messages.
+    /// Whether the controller can move the queue while it has messages, even if it has several partitions.
     pub fn movable(&self) -> bool {
         !self.groups
             && !self.rewind
@@ -118,7 +118,8 @@ impl Queue {
 
     /// Whether the queue gets a new partition when its set has lost its quorum.
     pub fn fails_over(&self) -> bool {
-        self.movable() && !self.deduplication && self.failover != Some("wait")
+        !(self.groups || self.rewind || self.deduplication || (self.single_active && self.delays))
+            && self.failover != Some("wait")
     }
 
     /// Whether that partition delivers before the old one has returned.
@@ -126,7 +127,7 @@ impl Queue {
         let by_policy = self
             .failover
             .map_or(self.max_parts.is_some(), |mode| mode == "available");
-        by_policy && !self.refuses_spread()
+        by_policy && self.fails_over() && !self.single_active
     }
 
     /// Whether an operator or a policy may give up the queue's order.

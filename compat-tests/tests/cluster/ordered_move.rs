@@ -85,11 +85,7 @@ async fn a_move_keeps_order_deduplication_and_the_active_consumer_or_is_refused(
         delivery.ack(BasicAckOptions::default()).await.unwrap();
     }
 
-    for (queue, argument) in [
-        ("rewind", "x-rewind"),
-        ("a length limit", "x-max-length"),
-        ("priorities", "x-max-priority"),
-    ] {
+    for (queue, argument) in [("rewind", "x-rewind"), ("priorities", "x-max-priority")] {
         let value = AMQPValue::LongInt(if queue == "rewind" { 600_000 } else { 9 });
         channel_with_queue(&connection, queue, with(argument, value)).await;
         move_to(&cluster, queue, sets[0]).expect("an empty queue moves");

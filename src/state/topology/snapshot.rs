@@ -300,6 +300,7 @@ pub(super) fn get_queue(
         kind,
         arguments: arguments.into(),
         home: parts[0].set,
+        has_failed_over: false,
         parts,
         node,
         incarnation,

@@ -5,6 +5,7 @@ use std::borrow::Borrow;
 use futures_util::future::try_join_all;
 
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId, SetId};
+use leveret_cluster::LeaseStatus;
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{QueueRecord, TopologyCommand};
 
@@ -108,7 +109,7 @@ impl Caller {
                 Reply::NotEmpty => return Err(refusal("not empty")),
                 Reply::Count(count) => {
                     (messages, done) = (messages + count, record.sets().collect());
-                    self.change_topology(record.removal(self.node.level()))
+                    self.change_topology(record.removal(done.clone(), self.node.level()))
                         .await?;
                 }
                 _ => self.node.cluster.topology_barrier().await?,
@@ -219,15 +220,19 @@ impl Caller {
         Ok(replies.iter().any(has_waiting))
     }
 
-    /// Completes the deletion of a queue that one of its broker sets has deleted.
+    /// Completes the deletion of a queue that its home has deleted, unless the queue continues after a failover.
     pub(crate) async fn complete_deletion(&self, id: QueueId) -> Result<(), BrokerError> {
-        self.node.cluster.delete_other_partitions(id);
-        let removal = self
-            .node
-            .record_of(id)
-            .map(|record| record.removal(self.node.level()));
-        self.change_topology(removal.unwrap_or(TopologyCommand::DeleteQueue { id }))
-            .await
-            .map(drop)
+        let (cluster, record) = (&self.node.cluster, self.node.record_of(id));
+        let removal = record.map(|record| record.removal(vec![record.home], self.node.level()));
+        let mut removed = std::pin::pin!(
+            self.change_topology(removal.unwrap_or(TopologyCommand::DeleteQueue { id }))
+        );
+        tokio::select! {
+            biased;
+            result = &mut removed => return result.map(drop),
+            // Without the topology's quorum, no failover can happen, and the other partitions would keep confirming.
+            _ = cluster.topology_lease().wait_for(|status| status == LeaseStatus::NoQuorum) => cluster.delete_other_partitions(id),
+        }
+        removed.await.map(drop)
     }
 }

@@ -179,6 +179,11 @@ impl Caller {
                 Some(current) if current.home != record.home => {
                     Box::pin(self.create_queue_parts(&current)).await
                 }
+                // Its active partition was missing too, so a client has begun to delete it.
+                Some(current) if !current.ends_with_home() && current.parts == record.parts => self
+                    .change_topology(record.removal(record.sets().collect(), self.node.level()))
+                    .await
+                    .map(|_| false),
                 _ => self.complete_deletion(queue).await.map(|()| false),
             };
         }
@@ -315,7 +320,10 @@ impl Caller {
         let mut replies = self.request_parts(record, |_| &inspect).await?;
         let has_skipped_home =
             record.parts.len() > 1 && replies.iter().all(|(set, _)| *set != record.home);
-        if has_skipped_home && self.node.queue_config(record).deletes_itself() {
+        if has_skipped_home
+            && record.ends_with_home()
+            && self.node.queue_config(record).deletes_itself()
+        {
             // Behind a network partition, the home may have deleted the queue.
             replies.push((record.home, self.set(record.home)?.request(&inspect).await?));
         }

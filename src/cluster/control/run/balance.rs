@@ -173,12 +173,13 @@ impl Balancer {
         let rules = QueueRules::of(
             record,
             &record.config(&self.cluster.options().queue_defaults, topology.level()),
+            topology.level(),
         );
         let active: Vec<SetId> = record.active_sets().collect();
         let min_parts = QueueRecord::requested_parts(&record.arguments);
         let queue = QueueView {
             draining: record.sets().filter(|set| !active.contains(set)).collect(),
-            movable: rules.movable(record, topology.level()),
+            movable: rules.movable(),
             min_parts,
             max_parts: rules.one_part.map_or(record.max_parts(), |_| min_parts),
             active,

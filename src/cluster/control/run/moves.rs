@@ -117,7 +117,11 @@ impl Mover {
 
     /// Returns whether the feature level supports sealing and holding partitions.
     fn supports_ordered_moves(&self) -> bool {
-        self.cluster.topology().read(|topology| topology.level()) >= ClusterLevel::SIXTH
+        self.level() >= ClusterLevel::SIXTH
+    }
+
+    fn level(&self) -> ClusterLevel {
+        self.cluster.topology().read(|topology| topology.level())
     }
 
     fn queue_snapshot(&self, queue: QueueId) -> Result<QueueSnapshot, MoveError> {

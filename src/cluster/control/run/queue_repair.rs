@@ -122,7 +122,7 @@ pub(super) async fn repair(
                 return attach(cluster, set, queue).await;
             };
             if pending.reply().await? == Reply::NoQueue && repair == QueueRepair::Create {
-                remove_record(cluster, set, queue).await;
+                remove_record(cluster, &[set], queue).await;
             }
             Ok(())
         }
@@ -157,13 +157,13 @@ async fn attach(cluster: &Cluster, set: SetId, queue: QueueId) -> Result<(), Set
     Ok(())
 }
 
-/// Completes the deletion of a queue that `set` has deleted, if that is its home.
-pub(super) async fn remove_record(cluster: &Cluster, set: SetId, id: QueueId) {
+/// Completes the deletion of a queue that these sets have deleted, if its home is among them.
+pub(super) async fn remove_record(cluster: &Cluster, sets: &[SetId], id: QueueId) {
     let removal = cluster.topology().read(|topology| {
         let record = topology
             .queue_by_id(id)
-            .filter(|record| record.home == set)?;
-        Some(record.removal(topology.level()))
+            .filter(|record| sets.contains(&record.home))?;
+        Some(record.removal(sets.to_vec(), topology.level()))
     });
     if let Some(removal) = removal {
         drop(cluster.submit_topology_command(&removal).await);

@@ -106,6 +106,11 @@ pub(super) fn put_reply(out: &mut Vec<u8>, reply: &Reply) {
                 .for_each(|delivery| put_delivery(out, delivery));
         }
         Reply::Full => out.put_u8(19),
+        Reply::Size(count, bytes) => {
+            out.put_u8(22);
+            out.put_varint(*count);
+            out.put_varint(*bytes);
+        }
         Reply::Part(status) => {
             out.put_u8(20);
             put_part_status(out, status);
@@ -202,6 +207,7 @@ pub(super) fn get_reply(reader: &mut Reader<'_>) -> Result<Reply, Truncated> {
             Reply::Picked(picked)
         }
         19 => Reply::Full,
+        22 => Reply::Size(reader.varint()?, reader.varint()?),
         20 => Reply::Part(get_part_status(reader)?),
         21 => Reply::Window(get_window(reader)?),
         _ => return Err(Truncated),

@@ -21,6 +21,12 @@ pub(super) fn put_change(out: &mut impl BufMut, change: &PartChange) {
         }
         PartChange::Seal => out.put_u8(4),
         PartChange::Open => out.put_u8(5),
+        PartChange::CountOthers { are_newer, size } => {
+            out.put_u8(7);
+            out.put_flag(*are_newer);
+            out.put_varint(size.0);
+            out.put_varint(size.1);
+        }
         PartChange::ImportForwarded(entries) => {
             out.put_u8(6);
             put_window(out, entries);
@@ -38,6 +44,10 @@ pub(super) fn get_change(reader: &mut Reader<'_>) -> Result<PartChange, Truncate
         4 => PartChange::Seal,
         5 => PartChange::Open,
         6 => PartChange::ImportForwarded(get_window(reader)?),
+        7 => PartChange::CountOthers {
+            are_newer: reader.flag()?,
+            size: (reader.varint()?, reader.varint()?),
+        },
         _ => return Err(Truncated),
     })
 }

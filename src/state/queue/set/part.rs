@@ -31,6 +31,9 @@ pub enum PartChange {
     Seal,
     /// Accept publishes again.
     Open,
+    /// Count this number and size of messages in other partitions towards the length limit (from feature level 7 on). A partition drops its
+    /// head once for newer ones, and refuses publishes for older ones while it is held. `Reply::Size` has what the next one must add.
+    CountOthers { are_newer: bool, size: (u64, u64) },
 }
 
 /// The state of a queue partition, as needed by a move or a pause.

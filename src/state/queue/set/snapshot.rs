@@ -18,7 +18,7 @@
 //! | | | Per queue, the pages of delayed and returned messages; the purged pages; the growth of the indexes; the required epoch |
 //! | | | The unfinished settlements; the queues whose last consumer has just left |
 //! | | | The shares of the index budget; per queue, the average overhead of a message |
-//! | | | The frozen and the arriving queues; per queue, the receipts from before a transfer |
+//! | | | The frozen and the arriving queues; per queue, the receipts from before a transfer, and the size of older partitions |
 //! | Only after a [rescue](super::rescue) | | The last entry of its replay, and the queues that have lost messages |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
@@ -367,7 +367,7 @@ impl SetMachine {
         self.budget_shares.put(out);
         self.put_queues(QueueSection::Overhead, out);
         self.transfers.put(out);
-        self.put_queues(QueueSection::Transferred, out);
+        self.put_queues(QueueSection::Moved, out);
     }
 
     fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -394,7 +394,7 @@ impl SetMachine {
         self.budget_shares = u32::get(from)?.max(super::IndexBudget::SHARES_MIN);
         self.get_queues(QueueSection::Overhead, from)?;
         self.transfers = Stored::get(from)?;
-        self.get_queues(QueueSection::Transferred, from)
+        self.get_queues(QueueSection::Moved, from)
     }
 
     fn get_rescued(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {

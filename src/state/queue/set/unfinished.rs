@@ -269,7 +269,7 @@ impl SetMachine {
         let dead_letters_overflow = |config: &QueueConfig| {
             config.dead_letters
                 && config.overflow == Overflow::DropHead
-                && config.max_length.or(config.max_length_bytes).is_some()
+                && config.has_length_limit()
         };
         if self.context.rules.include(OldRule::StepsAreUnlimited)
             || !self

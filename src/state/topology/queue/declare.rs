@@ -93,6 +93,7 @@ impl Topology {
             kind,
             arguments: arguments.into(),
             home: parts[0].set,
+            has_failed_over: false,
             parts,
             node: declare.node,
             incarnation: declare.incarnation,

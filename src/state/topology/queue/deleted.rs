@@ -128,6 +128,7 @@ impl DeletedQueues {
             id,
             parts: queue.parts.clone(),
             home: queue.home,
+            has_failed_over: false,
             node: queue.node,
             incarnation: queue.incarnation,
             effective: None,

@@ -14,20 +14,21 @@ impl QueueRecord {
     /// for the sets.
     #[must_use]
     pub fn can_end_without_its_sets(&self) -> bool {
-        let deletes_itself =
-            || self.auto_delete || self.min_of_argument_and_policy("expires").is_some();
         !self.is_local()
             && (crate::mqtt::ends_with_sessions(&self.name)
-                || (self.parts.len() > 1 && deletes_itself()))
+                || (self.parts.len() > 1 && self.deletes_itself()))
     }
 
-    /// Returns whether the queue ends when its home has deleted it. Otherwise it continues if its active partition exists, because it may
-    /// have failed over after an unfinished deletion. A policy's expiry does not count, because it may be newer than that failover.
+    fn deletes_itself(&self) -> bool {
+        self.auto_delete || self.min_of_argument_and_policy("expires").is_some()
+    }
+
+    /// Returns whether the queue ends when its home has deleted it. Otherwise it continues if its active partition exists, and that
+    /// partition becomes its home.
     #[must_use]
     pub fn ends_with_home(&self) -> bool {
         self.active_sets().any(|set| set == self.home)
-            || self.auto_delete
-            || self.arguments.contains_key("x-expires")
+            || (self.deletes_itself() && !self.has_failed_over)
     }
 
     /// Returns whether the queue has moved or failed over since its deletion in `sets`, and may have confirmed further messages.
@@ -36,15 +37,12 @@ impl QueueRecord {
         !has_ended && self.sets().any(|set| !sets.contains(&set))
     }
 
-    /// Returns the command that removes this record after its broker sets have deleted the queue.
+    /// Returns the command that removes this record after these broker sets have deleted the queue.
     #[must_use]
-    pub fn removal(&self, level: ClusterLevel) -> TopologyCommand {
+    pub fn removal(&self, sets: Vec<SetId>, level: ClusterLevel) -> TopologyCommand {
         let id = self.id;
         match level >= ClusterLevel::SEVENTH {
-            true => TopologyCommand::CompleteDeletion {
-                id,
-                sets: self.sets().collect(),
-            },
+            true => TopologyCommand::CompleteDeletion { id, sets },
             false => TopologyCommand::DeleteQueue { id },
         }
     }
@@ -86,8 +84,12 @@ impl Topology {
         let mut record = record.clone();
         record.parts = parts;
         if !record.has_part_in(record.home) || !self.follows(TopologyRule::HomeSetDeletesQueue) {
-            record.home = record.parts[0].set;
+            (record.home, record.has_failed_over) = (record.parts[0].set, false);
         }
+        let lacks_home = self.scheduling.is_unavailable(record.home)
+            && self.follows(TopologyRule::HomeSetDeletesQueue);
+        record.has_failed_over = (record.has_failed_over || lacks_home)
+            && record.active_sets().all(|set| set != record.home);
         self.insert_queue(record.clone());
         // A new partition may have been created before the latest pause or change of settings.
         self.queues.note_settings_change(queue);
@@ -101,20 +103,25 @@ impl Topology {
 }
 
 impl QueueTable {
-    /// Writes the home sets that are not that of the first partition.
+    /// Writes the home sets that are not that of the first partition, or whose queues have failed over.
     pub(crate) fn encode_homes(&self, out: &mut Vec<u8>) {
-        let differs = |queue: &&QueueRecord| queue.sets().next() != Some(queue.home);
+        let differs =
+            |queue: &&QueueRecord| queue.sets().next() != Some(queue.home) || queue.has_failed_over;
         out.put_varint(self.all().filter(differs).count() as u64);
         for queue in self.all().filter(differs) {
             out.put_varint(queue.id.0);
             out.put_u32_le(queue.home.0);
+            out.put_flag(queue.has_failed_over);
         }
     }
 
     pub(crate) fn decode_homes(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
         for _ in 0..reader.varint()? {
-            let (queue, home) = (QueueId(reader.varint()?), SetId(reader.u32()?));
-            let record = self.change(queue, |record| record.home = home);
+            let (queue, home) = (
+                QueueId(reader.varint()?),
+                (SetId(reader.u32()?), reader.flag()?),
+            );
+            let record = self.change(queue, |record| (record.home, record.has_failed_over) = home);
             record.ok_or(CodecError::Inconsistent)?;
         }
         Ok(())

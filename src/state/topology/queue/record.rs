@@ -142,6 +142,8 @@ pub struct QueueRecord {
     /// The broker set of its oldest partition. That partition has seen every consumer and every use, so it alone expires or auto-deletes
     /// the queue. Once this set has deleted the queue, the deletion is final.
     pub home: SetId,
+    /// Whether the queue has served clients without its home, which then no longer knows all its uses (from feature level 7 on).
+    pub has_failed_over: bool,
     /// The node that declared it.
     pub node: NodeId,
     /// That node's incarnation.

@@ -212,7 +212,7 @@ impl Mover {
 
     pub(super) fn failover_mode(&self, topology: &Topology, record: &QueueRecord) -> FailoverMode {
         let config = record.config(&self.cluster.options().queue_defaults, topology.level());
-        QueueRules::of(record, &config).failover(record.active_sets().count())
+        QueueRules::of(record, &config, topology.level()).failover
     }
 
     /// Returns the sets that can take new partitions, the best first.

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::rules::can_transfer;
 use super::{Movable, MoveError, QueueRules, QueueSnapshot};
 use crate::run::moves::Mover;
 use leveret_base::{QueueId, SetId};
@@ -236,16 +235,18 @@ impl Mover {
         &self,
         record: &QueueRecord,
         rules: &QueueRules,
+        target: SetId,
         stored: StoredMessages,
     ) -> Result<Option<u64>, MoveError> {
-        let can_stay = rules.redirectable(1) == Movable::Always;
-        let is_possible = can_transfer(
-            record,
-            self.cluster.topology().read(|topology| topology.level()),
+        let (can_stay, prefers_leaving) = (
+            rules.redirectable == Movable::Always,
+            stored == StoredMessages::PreferLeaving,
         );
-        if !is_possible
+        // A short queue would overflow while its new partition is held.
+        let may_be_short = self.cluster.config_of(record).has_length_limit();
+        if !rules.can_transfer
             || stored == StoredMessages::Leave
-            || (stored == StoredMessages::PreferLeaving && can_stay)
+            || (prefers_leaving && can_stay && !may_be_short)
         {
             return Ok(None);
         }
@@ -255,6 +256,11 @@ impl Mover {
         );
         let duration = Duration::from_secs(bytes / options.move_rate);
         match stored {
+            StoredMessages::PreferLeaving if can_stay && !duration.is_zero() => Ok(None),
+            // Otherwise the target would have to pass the queue on.
+            StoredMessages::PreferLeaving => {
+                self.check_space(target, 2 * bytes).map(|()| Some(bytes))
+            }
             StoredMessages::TakeIfFew if duration > options.window && can_stay => Ok(None),
             StoredMessages::TakeIfFew if duration > options.window * COPY_WINDOWS_MAX => {
                 Err(MoveError::TooLarge(bytes))
@@ -271,13 +277,15 @@ impl Mover {
         stored: StoredMessages,
     ) -> Result<(), MoveError> {
         let config = self.cluster.config_of(record);
-        let rules = QueueRules::of(record, &config);
+        let rules = QueueRules::of(record, &config, self.level());
         let active: Vec<SetId> = record.active_sets().collect();
         if active.len() == sets.len() && sets.iter().all(|set| active.contains(set)) {
             return Ok(());
         }
         if let [target] = sets
-            && let Some(bytes) = self.bytes_to_transfer(record, &rules, stored).await?
+            && let Some(bytes) = self
+                .bytes_to_transfer(record, &rules, *target, stored)
+                .await?
         {
             return self.begin_transfer(record, *target, bytes).await;
         }
@@ -385,7 +393,7 @@ impl Mover {
         let part = part.ok_or(MoveError::Deleted)?;
         let config = self.cluster.config_of(record);
         let stored = part.undelivered + part.leased + part.delayed + part.retained;
-        match QueueRules::of(record, &config).one_backlog {
+        match QueueRules::of(record, &config, self.level()).one_backlog {
             Some(feature) if stored > 0 => Err(MoveError::NotEmpty(feature)),
             _ if config.single_active && part.delayed > 0 => Err(MoveError::Delayed),
             _ => Ok(()),

@@ -137,7 +137,7 @@ impl Mover {
             return Ok(());
         };
         if retired == Reply::NoQueue && set == record.home && self.has_ended(record).await? {
-            remove_record(&self.cluster, set, id).await;
+            remove_record(&self.cluster, &record.sets().collect::<Vec<_>>(), id).await;
             return Err(MoveError::Deleted);
         }
         if let Some(next) = next_home {

@@ -1,112 +1,179 @@
-//! The features of a queue that limit how it can be placed. Operators' requests, the scheduler and failover all follow these rules.
+//! The one table of what each queue feature allows. Operators' requests, the scheduler, failover, `doctor` and the manual all follow it.
+//!
+//! A [transfer](super::transfer) keeps a queue in one piece, so no feature limits it. The other changes give the queue a second partition.
 
 use super::MoveError;
 use leveret_base::ClusterLevel;
 use leveret_queue::set::QueueConfig;
-use leveret_topology::{FailoverMode, QueueKind, QueueRecord};
+use leveret_topology::FailoverMode::{self, Available, Ordered, Wait};
+use leveret_topology::{QueueKind, QueueRecord};
 
 /// Whether a queue can leave a broker set.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Movable {
     Always,
     WhenEmpty,
     Never,
 }
 
+/// Whether several partitions may take a queue's publishes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Spreading {
+    Allowed,
+    /// The feature then applies to each partition, so the queue's `max-parts` must ask for it.
+    OnRequest,
+    Refused,
+}
+
+/// Whether a feature lets the queue leave its messages behind, whether it lets it spread, and the most available failover that it allows.
+#[derive(Clone, Copy)]
+struct Allowance(Movable, Spreading, FailoverMode);
+
+struct FeatureRule {
+    /// It follows "it has".
+    name: &'static str,
+    is_used: fn(&QueueRecord, &QueueConfig) -> bool,
+    allows: Allowance,
+    below_level_7: Option<Allowance>,
+}
+
+/// The feature's state cannot be divided between broker sets.
+const ONE_SET: Allowance = Allowance(Movable::Never, Spreading::Refused, Wait);
+const ONE_BACKLOG: Allowance = Allowance(Movable::WhenEmpty, Spreading::Refused, Wait);
+
+const FEATURES: [FeatureRule; 8] = [
+    FeatureRule {
+        name: "stream offsets",
+        is_used: |record, _| record.kind == QueueKind::Stream,
+        allows: ONE_SET,
+        below_level_7: None,
+    },
+    FeatureRule {
+        name: "message groups",
+        is_used: |record, _| record.has_groups(),
+        allows: ONE_SET,
+        below_level_7: None,
+    },
+    FeatureRule {
+        name: "rewind",
+        is_used: |_, config| config.retain.is_some(),
+        allows: ONE_SET,
+        below_level_7: None,
+    },
+    FeatureRule {
+        name: "deduplication",
+        is_used: |_, config| config.deduplication.is_some(),
+        allows: Allowance(Movable::Always, Spreading::Refused, Wait),
+        below_level_7: None,
+    },
+    FeatureRule {
+        name: "a single active consumer",
+        is_used: |_, config| config.single_active,
+        allows: Allowance(Movable::Always, Spreading::Refused, Ordered),
+        below_level_7: None,
+    },
+    FeatureRule {
+        name: "priorities",
+        is_used: |record, config| {
+            record.kind == QueueKind::Classic && config.max_priority.is_some()
+        },
+        allows: Allowance(Movable::WhenEmpty, Spreading::Refused, Available),
+        below_level_7: Some(ONE_BACKLOG),
+    },
+    FeatureRule {
+        name: "a length limit",
+        is_used: |_, config| config.has_length_limit(),
+        allows: Allowance(Movable::Always, Spreading::OnRequest, Available),
+        below_level_7: Some(ONE_BACKLOG),
+    },
+    FeatureRule {
+        name: "auto-delete or an expiry",
+        is_used: |_, config| config.deletes_itself(),
+        allows: Allowance(Movable::Always, Spreading::Allowed, Available),
+        below_level_7: Some(Allowance(Movable::Always, Spreading::Allowed, Wait)),
+    },
+];
+
 /// The limits on a queue's placement. Each has the name of the feature that causes it.
 pub(in crate::run) struct QueueRules {
     /// The reason why the queue can never have a second partition.
     pub(in crate::run) fixed: Option<MoveError>,
+    /// Whether the queue can move with its messages.
+    pub can_transfer: bool,
+    /// Whether one of its active partitions may leave its messages behind.
+    pub redirectable: Movable,
     /// A feature that requires all stored messages to be in one partition.
     pub one_backlog: Option<&'static str>,
     /// A feature that requires one partition to take all publishes.
     pub one_part: Option<&'static str>,
-    retains: bool,
-    deduplicates: bool,
-    single_active: bool,
-    /// Whether one partition can decide to delete the whole queue.
-    deletes_itself: bool,
-    failover: FailoverMode,
-}
-
-/// Returns whether a queue can move with its messages. No feature prevents that.
-pub(super) fn can_transfer(record: &QueueRecord, level: ClusterLevel) -> bool {
-    level >= ClusterLevel::SEVENTH && record.parts.len() == 1 && !record.is_local()
+    /// What happens when one of its active partitions is unavailable.
+    pub failover: FailoverMode,
+    /// The feature that makes this differ from the queue's policy.
+    failover_cause: Option<&'static str>,
 }
 
 impl QueueRules {
-    pub fn of(record: &QueueRecord, config: &QueueConfig) -> Self {
-        let first = |features: &[(bool, &'static str)]| {
-            features.iter().find_map(|(has, name)| has.then_some(*name))
-        };
-        let fixed = if record.is_local() {
-            Some(MoveError::Local)
-        } else if record.kind == QueueKind::Stream {
-            Some(MoveError::Stream)
-        } else {
-            record.has_groups().then_some(MoveError::Groups)
-        };
-        let (retains, deduplicates) = (config.retain.is_some(), config.deduplication.is_some());
-        let one_backlog = first(&[
-            (retains, "rewind"),
+    pub fn of(record: &QueueRecord, config: &QueueConfig, level: ClusterLevel) -> Self {
+        let is_seventh = level >= ClusterLevel::SEVENTH;
+        let used = FEATURES
+            .iter()
+            .filter(|feature| (feature.is_used)(record, config));
+        let used = used.map(|feature| {
             (
-                config.max_length.is_some() || config.max_length_bytes.is_some(),
-                "a length limit",
-            ),
-            (
-                record.kind == QueueKind::Classic && config.max_priority.is_some(),
-                "priorities",
-            ),
-        ]);
-        let one_part = first(&[
-            (deduplicates, "deduplication"),
-            (config.single_active, "a single active consumer"),
-            (fixed.is_some(), "a fixed broker set"),
-        ]);
+                feature.name,
+                feature
+                    .below_level_7
+                    .filter(|_| !is_seventh)
+                    .unwrap_or(feature.allows),
+            )
+        });
+        let used: Vec<_> = used
+            .chain(record.is_local().then_some(("no broker set", ONE_SET)))
+            .collect();
+        let first = |limits: &dyn Fn(Allowance) -> bool| {
+            used.iter()
+                .find_map(|(name, allows)| limits(*allows).then_some(*name))
+        };
+        let one_part = first(&|Allowance(_, spreading, _)| {
+            spreading == Spreading::Refused
+                || (spreading == Spreading::OnRequest && record.max_parts() == 1)
+        });
+        // `x-parts` spreads a queue regardless of its features. Its partitions then stay where they are.
+        let (is_spread, policy) = (record.active_sets().count() > 1, record.failover_mode());
+        let divided =
+            first(&|Allowance(_, spreading, _)| is_spread && spreading == Spreading::Refused);
+        let limited_to = |mode| first(&|Allowance(.., failover)| failover == mode);
+        let (failover, cause) = match (policy, divided.or(limited_to(Wait)), limited_to(Ordered)) {
+            (_, cause @ Some(_), _) => (Wait, cause),
+            (Available, _, cause @ Some(_)) => (Ordered, cause),
+            (Ordered, ..) if is_spread => (Available, Some("several active partitions")),
+            _ => (policy, None),
+        };
+        let movables = used
+            .iter()
+            .map(|(_, Allowance(movable, ..))| *movable)
+            .chain(divided.map(|_| Movable::Never));
         Self {
-            fixed,
-            one_backlog,
-            one_part: one_part.or(one_backlog),
-            retains,
-            deduplicates,
-            single_active: config.single_active,
-            deletes_itself: config.deletes_itself(),
-            failover: record.failover_mode(),
+            fixed: match record.kind {
+                _ if record.is_local() => Some(MoveError::Local),
+                QueueKind::Stream => Some(MoveError::Stream),
+                _ => record.has_groups().then_some(MoveError::Groups),
+            },
+            can_transfer: is_seventh && record.parts.len() == 1 && !record.is_local(),
+            redirectable: movables.max().unwrap_or(Movable::Always),
+            one_backlog: first(&|Allowance(movable, ..)| movable != Movable::Always),
+            one_part,
+            failover,
+            failover_cause: cause.filter(|_| failover != policy),
         }
     }
 
     /// Returns whether the controller may move one of the queue's active partitions, in either way.
-    pub fn movable(&self, record: &QueueRecord, level: ClusterLevel) -> Movable {
-        match can_transfer(record, level) {
-            true => Movable::Always,
-            false => self.redirectable(record.active_sets().count()),
-        }
-    }
-
-    /// Returns whether one of the queue's `active` partitions may leave its messages behind.
-    pub fn redirectable(&self, active: usize) -> Movable {
-        if self.fixed.is_some() || self.retains || (active > 1 && self.one_part.is_some()) {
-            Movable::Never
-        } else if self.one_backlog.is_some() {
-            Movable::WhenEmpty
-        } else {
+    pub fn movable(&self) -> Movable {
+        if self.can_transfer {
             Movable::Always
-        }
-    }
-
-    /// Returns what happens to the queue when one of its `active` partitions is unavailable. That partition's backlog and deduplication
-    /// window cannot be read. It could also count as unused when it returns, and delete the queue with the messages confirmed meanwhile.
-    pub fn failover(&self, active: usize) -> FailoverMode {
-        match self.failover {
-            _ if self.redirectable(active) != Movable::Always
-                || self.deduplicates
-                || self.deletes_itself =>
-            {
-                FailoverMode::Wait
-            }
-            FailoverMode::Available if self.single_active => FailoverMode::Ordered,
-            FailoverMode::Ordered if active > 1 => FailoverMode::Available,
-            mode => mode,
+        } else {
+            self.redirectable
         }
     }
 
@@ -115,16 +182,43 @@ impl QueueRules {
         self.one_part.map(|feature| self.reason(feature))
     }
 
-    /// Returns the reason why [`Self::failover`] differs from the queue's policy, if it does.
-    pub fn failover_limit(&self, active: usize) -> Option<String> {
-        let deletion = self.deletes_itself.then_some("auto-delete or an expiry");
-        let feature = self.one_backlog.or(deletion).or(self.one_part);
-        (self.failover(active) != self.failover)
-            .then(|| self.reason(feature.unwrap_or("several active partitions")))
+    /// Returns the reason why the queue's failover differs from its policy, if it does.
+    pub fn failover_limit(&self) -> Option<String> {
+        self.failover_cause.map(|feature| self.reason(feature))
     }
 
     fn reason(&self, feature: &str) -> String {
         let fixed = self.fixed.as_ref();
         fixed.map_or_else(|| format!("it has {feature}"), MoveError::to_string)
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn the_manual_has_this_table() {
+        let rows = FEATURES.map(
+            |FeatureRule {
+                 name,
+                 allows: Allowance(movable, spreading, failover),
+                 ..
+             }| {
+                let leaves = if movable == Movable::Always {
+                    "Yes"
+                } else {
+                    "No"
+                };
+                let spreads = ["Yes", "Only with `max-parts`", "No"][spreading as usize];
+                let fails_over = ["Always as `ordered`", "Yes", "No"][failover as usize];
+                format!("| {name} | {leaves} | {spreads} | {fails_over} |\n")
+            },
+        );
+        let table = rows.concat();
+        assert!(
+            include_str!("../../../../../docs/operations/scheduling.md").contains(&table),
+            "{table}"
+        );
     }
 }

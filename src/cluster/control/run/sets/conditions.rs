@@ -101,14 +101,11 @@ impl Cluster {
     #[must_use]
     pub fn queue_scheduling(&self, topology: &Topology, record: &QueueRecord) -> QueueScheduling {
         let config = record.config(&self.options.queue_defaults, topology.level());
-        let (rules, active) = (
-            QueueRules::of(record, &config),
-            record.active_sets().count(),
-        );
+        let rules = QueueRules::of(record, &config, topology.level());
         QueueScheduling {
             spread_limit: rules.spread_limit(),
-            failover: rules.failover(active),
-            failover_limit: rules.failover_limit(active),
+            failover: rules.failover,
+            failover_limit: rules.failover_limit(),
         }
     }
 }

@@ -108,7 +108,7 @@ impl Cluster {
         let sets: Vec<_> = self.topology.read(|topology| {
             let record = topology
                 .queue_by_id(queue)
-                .filter(|record| record.parts.len() > 1);
+                .filter(|record| record.parts.len() > 1 && record.ends_with_home());
             record
                 .into_iter()
                 .flat_map(|record| record.sets())

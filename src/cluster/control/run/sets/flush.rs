@@ -97,7 +97,7 @@ impl Cluster {
         }
         self.topology_barrier().await?;
         self.topology.publishers_flushed().await;
-        if self.table.get(set).is_some() {
+        if self.has_pipe_to(set) {
             tokio::select! {
                 biased;
                 () = self.topology.until(|topology| topology.scheduling().is_unavailable(set)) => return Err(SetUnavailable),

@@ -21,6 +21,11 @@ impl Cluster {
         self.table.get(set).or_else(|| self.open_remote(set))
     }
 
+    /// Returns whether this node has used a set, so that it may have commands on their way there.
+    pub(in crate::run) fn has_pipe_to(&self, set: SetId) -> bool {
+        self.table.get(set).is_some()
+    }
+
     fn open_remote(&self, set: SetId) -> Option<&SetHandle> {
         let (own, serves) = (self.pipe.node, self.lifecycle().is_serving());
         let exists = match set.local_node() {

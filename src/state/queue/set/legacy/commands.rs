@@ -53,7 +53,11 @@ impl SetMachine {
                 return ControlFlow::Break(Some(Effect::Cancelled(*pool)));
             }
             Command::SetCredit { .. } if is_below(ClusterLevel::SIXTH) => Reply::NoQueue,
-            Command::Transfer(..) if is_below(ClusterLevel::SEVENTH) => Reply::Late,
+            Command::Transfer(..)
+            | Command::ChangePart {
+                change: crate::set::PartChange::CountOthers { .. },
+                ..
+            } if is_below(ClusterLevel::SEVENTH) => Reply::Late,
             Command::TrackStream { .. } if is_below(ClusterLevel::SIXTH) => Reply::Late,
             Command::ChangePart { queue, .. }
                 if is_below(ClusterLevel::SIXTH) && self.has_queue(*queue) =>

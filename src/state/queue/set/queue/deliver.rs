@@ -122,7 +122,7 @@ impl Queue {
                 self.dispatch_read_ahead(context, effects);
             }
             if self.config.overflow == Overflow::DropHead {
-                self.drop_overflow(context.step_runs(), context, effects);
+                self.drop_overflow(context.step_runs(), (0, 0), context, effects);
             }
         }
         self.arm_expiry_timer(context);
@@ -133,14 +133,14 @@ impl Queue {
     }
 
     /// Returns the number of messages and of bytes by which the queue exceeds its limits, if these are raised by `allowed`.
-    fn excess(&self, allowed: (u64, u64)) -> (u64, u64) {
+    fn excess(&self, newer: (u64, u64), allowed: (u64, u64)) -> (u64, u64) {
         let (length, bytes) = self.limited_size();
         let over = |size: u64, max: Option<u64>, allowed| {
             max.map_or(0, |max| size.saturating_sub(max).saturating_sub(allowed))
         };
         (
-            over(length, self.config.max_length, allowed.0),
-            over(bytes, self.config.max_length_bytes, allowed.1),
+            over(length + newer.0, self.config.max_length, allowed.0),
+            over(bytes + newer.1, self.config.max_length_bytes, allowed.1),
         )
     }
 
@@ -162,23 +162,25 @@ impl Queue {
         if !(self.is_rescued || self.is_stream())
             && self.timers.due(QueueTimer::MessageExpiry).is_some()
         {
-            self.drop_overflow(usize::MAX, context, effects);
+            self.drop_overflow(usize::MAX, (0, 0), context, effects);
         }
     }
 
     /// Drops the messages beyond the length limits. If a new limit makes that too many for one step, the expiry timer continues.
-    fn drop_overflow(
+    /// `newer` is the number and the size of the messages in newer partitions.
+    pub(super) fn drop_overflow(
         &mut self,
         mut budget: usize,
+        newer: (u64, u64),
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        if self.excess((0, 0)) == (0, 0) {
+        if self.excess(newer, (0, 0)) == (0, 0) {
             self.rescued_size = (0, 0);
             return;
         }
         while self.backlog.regular_size().0 > 0 {
-            let (over, over_bytes) = self.excess(self.rescued_size);
+            let (over, over_bytes) = self.excess(newer, self.rescued_size);
             if (over, over_bytes) == (0, 0) {
                 return;
             }

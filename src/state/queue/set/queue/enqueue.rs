@@ -100,8 +100,7 @@ fn admit_drop_head(
     context: &mut QueueContext,
     effects: &mut Effects,
 ) {
-    let limited = queue.config.max_length.is_some() || queue.config.max_length_bytes.is_some();
-    let parts = match limited
+    let parts = match queue.config.has_length_limit()
         && (ttl == Some(Millis(0)) || queue.backlog.has_lanes() || queue.backlog.needs_lane(&piece))
     {
         true => piece.run.count,

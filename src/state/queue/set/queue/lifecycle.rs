@@ -37,6 +37,12 @@ impl Stored for Abandonment {
 }
 
 impl QueueConfig {
+    /// Returns whether the number or the size of the queue's messages is limited.
+    #[must_use]
+    pub fn has_length_limit(&self) -> bool {
+        self.max_length.is_some() || self.max_length_bytes.is_some()
+    }
+
     /// Returns whether the queue is deleted when it is no longer used.
     #[must_use]
     pub fn deletes_itself(&self) -> bool {

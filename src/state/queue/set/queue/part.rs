@@ -89,7 +89,12 @@ impl Queue {
             PartChange::ImportForwarded(entries) => {
                 forwarded.import(self.id, &entries, context.now)
             }
+            PartChange::CountOthers { are_newer, size } => {
+                self.part.epoch = epoch;
+                return self.count_others(are_newer, size, context, effects);
+            }
             PartChange::Release { active } => {
+                self.others_size = (0, 0);
                 if std::mem::take(&mut self.part.held)
                     && let Some(id) = active.and_then(|active| self.consumer_on(active, context))
                 {
@@ -103,6 +108,33 @@ impl Queue {
         self.part.epoch = epoch;
         self.dispatch(context, effects);
         Reply::Part(self.part_status(context))
+    }
+
+    fn count_others(
+        &mut self,
+        are_newer: bool,
+        size: (u64, u64),
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) -> Reply {
+        if !are_newer && self.part.held {
+            self.others_size = size;
+        } else if are_newer
+            && !(self.refuses_when_full()
+                || self.is_stream()
+                || self.is_rescued
+                || context.unfinished.requeues_to(self.id))
+        {
+            self.drop_overflow(context.step_runs(), size, context, effects);
+            self.dispatch(context, effects);
+        }
+        // A partition that delivers may be empty by the time that an older one drops messages for it.
+        let (count, bytes) = if are_newer && !self.part.held {
+            (0, 0)
+        } else {
+            self.limited_size()
+        };
+        Reply::Size(count, bytes)
     }
 
     pub fn part_status(&self, context: &QueueContext) -> PartStatus {

@@ -37,7 +37,7 @@ pub(in crate::set) enum QueueSection {
     SortedPages,
     Abandoned,
     Overhead,
-    Transferred,
+    Moved,
     Rescued,
 }
 
@@ -101,7 +101,7 @@ impl Queue {
             QueueSection::Pause => config.pause != PauseState::INITIAL,
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
             QueueSection::Pool => self.pool.is_some(),
-            QueueSection::Transferred => self.transfer_history.is_some(),
+            QueueSection::Moved => self.transfer_history.is_some() || self.others_size != (0, 0),
             QueueSection::Abandoned => self.abandonment.is_some(),
             QueueSection::Overhead => self.overhead != RecentOverhead::default(),
             QueueSection::Rescued => self.is_rescued || self.has_raised_limits(),
@@ -147,7 +147,10 @@ impl Queue {
                 self.backlog.put_lanes(out);
             }
             QueueSection::Pool => self.pool.put(out),
-            QueueSection::Transferred => self.transfer_history.put(out),
+            QueueSection::Moved => {
+                self.transfer_history.put(out);
+                self.others_size.put(out);
+            }
             QueueSection::Abandoned => self.abandonment.put(out),
             QueueSection::Overhead => self.overhead.put(out),
             QueueSection::Rescued => (self.is_rescued, self.rescued_size).put(out),
@@ -206,7 +209,7 @@ impl Queue {
                 self.backlog.get_lanes(from)?;
             }
             QueueSection::Pool => self.pool = Stored::get(from)?,
-            QueueSection::Transferred => self.transfer_history = Stored::get(from)?,
+            QueueSection::Moved => (self.transfer_history, self.others_size) = Stored::get(from)?,
             QueueSection::Abandoned => self.abandonment = Stored::get(from)?,
             QueueSection::Overhead => self.overhead = Stored::get(from)?,
             QueueSection::Rescued => (self.is_rescued, self.rescued_size) = Stored::get(from)?,

@@ -260,3 +260,80 @@ fn byte_limit_ends_a_receive_after_at_least_one_message() {
         assert_eq!(got, count, "{bytes} bytes");
     }
 }
+
+#[test]
+fn receipts_and_a_paged_backlog_with_a_removed_message_survive_transfers() {
+    let mut set = new(QueueConfig {
+        visibility: Millis(DAY),
+        ..plain()
+    });
+    set.run(Command::EnableLevel {
+        level: ClusterLevel::SEVENTH,
+    });
+    set.publish(3);
+    let [leased, returned, foreign] = [(); 3].map(|()| receive(&mut set, options(1))[0]);
+    settle_by_receipt(
+        &mut set,
+        &returned,
+        1000,
+        Outcome::Requeue { failed: false },
+    );
+    let (holder, session, positions) = (
+        ConsumerId(9),
+        SessionId(9),
+        vec![Position::new(set.index + 6000, 0)],
+    );
+    set.publish_singly(14_000);
+    set.run(Command::Pick {
+        queue: Q,
+        holder,
+        session,
+        take: true,
+        positions,
+    });
+    set.settle(9, 1, 1, Outcome::Ack);
+
+    let mut second = super::twin::transfers::SecondSet::new(3000);
+    (0..2).for_each(|_| second.interfere(&mut set.machine, Q, 1));
+    assert!(std::mem::replace(&mut set.index, set.machine.index) < set.index);
+
+    assert_eq!(
+        settle_by_receipt(&mut set, &leased, 1000, Outcome::Delete),
+        Reply::Done
+    );
+    assert_eq!(
+        settle_by_receipt(&mut set, &returned, 1000, Outcome::Delete),
+        Reply::Done
+    );
+    for (from, expected) in [
+        (7, Reply::EndedLease(EndedLease::Removed)),
+        (1, Reply::Done),
+    ] {
+        let (no, claim) = (
+            foreign.delivery.first_no,
+            ReceiptClaim {
+                position: foreign.delivery.first,
+                at: Millis(1000),
+            },
+        );
+        assert_eq!(
+            reply(
+                &set.run(
+                    TransferAction::Settle {
+                        set: SetId(from),
+                        no,
+                        outcome: Outcome::Delete,
+                        claim
+                    }
+                    .on(Q)
+                )
+            ),
+            expected
+        );
+    }
+    let rest: Vec<_> = (0..15)
+        .flat_map(|_| receive(&mut set, options(1000)))
+        .map(|run| second.first(run.delivery.first))
+        .collect();
+    assert!(rest.len() == 13_999 && rest.is_sorted_by(|one, next| one < next));
+}

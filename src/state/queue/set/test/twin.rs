@@ -20,7 +20,7 @@ mod purge;
 mod queue;
 mod read_ahead;
 mod tracking;
-mod transfers;
+pub(super) mod transfers;
 
 use observed::ObservedEffects;
 pub(super) use observed::split_runs;
@@ -99,6 +99,8 @@ struct ModelQueue {
     sealed: bool,
     held: bool,
     moved_in: bool,
+    older: (u64, u64),
+    newer: (u64, u64),
     epoch: u64,
     /// The consumer whose messages leased ahead are awaited, and until when.
     contended: Option<(ConsumerId, u64)>,

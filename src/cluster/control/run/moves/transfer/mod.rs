@@ -68,7 +68,7 @@ impl Mover {
     }
 
     /// Checks that these bytes would raise no disk alarm on a member of `set`.
-    fn check_space(&self, set: SetId, needed: u64) -> Result<(), MoveError> {
+    pub(super) fn check_space(&self, set: SetId, needed: u64) -> Result<(), MoveError> {
         let (load, members) = (
             self.cluster.load().summary().unwrap_or_default(),
             self.members_of(set),

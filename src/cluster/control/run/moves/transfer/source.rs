@@ -161,7 +161,7 @@ impl Mover {
         while !topology.uses().allow(queue, handover) {
             sleep(USE_CHECK_INTERVAL).await;
         }
-        if self.cluster.sets().any(|(open, _)| open == set) {
+        if self.cluster.has_pipe_to(set) {
             self.cluster.round_trip(set).await.ok()?;
         }
         Some(PeerResponse::Acknowledged)

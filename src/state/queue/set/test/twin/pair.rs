@@ -204,6 +204,12 @@ fn part_change() -> impl Strategy<Value = PartChange> {
         prop::collection::vec(entry, 0..3).prop_map(PartChange::ImportForwarded),
         prop::option::of(channel).prop_map(|active| PartChange::Release { active }),
         Just(PartChange::Seal),
+        (any::<bool>(), 0..3u64, 0..9u64).prop_map(|(are_newer, count, bytes)| {
+            PartChange::CountOthers {
+                are_newer,
+                size: (count, bytes),
+            }
+        }),
         Just(PartChange::Open),
     ]
 }
@@ -347,7 +353,7 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
         now: 1000,
         effects: Vec::new(),
         received: Vec::new(),
-        second: super::transfers::SecondSet::new(),
+        second: super::transfers::SecondSet::new(2),
     };
     pair.begin(0);
     pair.apply(0, Command::OpenPipe);

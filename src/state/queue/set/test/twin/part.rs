@@ -121,6 +121,9 @@ impl ReferenceModel {
     }
 
     pub(super) fn change_part(&mut self, queue: QueueId, epoch: u64, change: PartChange) -> Reply {
+        if !self.seventh && matches!(change, PartChange::CountOthers { .. }) {
+            return Reply::Late;
+        }
         let Some(status) = self.part_status(queue) else {
             return Reply::NoQueue;
         };
@@ -151,7 +154,25 @@ impl ReferenceModel {
                     }
                 }
             }
+            PartChange::CountOthers { are_newer, size } => {
+                q.epoch = epoch;
+                if are_newer {
+                    q.newer = size;
+                    self.dispatch(queue);
+                } else if q.held {
+                    q.older = size;
+                }
+                let q = self.queues.get_mut(&queue).unwrap();
+                q.newer = (0, 0);
+                let (count, bytes) = if are_newer && !q.held {
+                    (0, 0)
+                } else {
+                    q.limited_size()
+                };
+                return Reply::Size(count, bytes);
+            }
             PartChange::Release { active } => {
+                q.older = (0, 0);
                 let is_named = |id: &&ConsumerId| {
                     let config = &self.consumers[*id].config;
                     Some((config.session, config.channel)) == active

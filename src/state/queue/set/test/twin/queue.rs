@@ -38,6 +38,8 @@ impl ModelQueue {
             sealed: false,
             held: false,
             moved_in: false,
+            older: (0, 0),
+            newer: (0, 0),
             epoch: 0,
             contended: None,
             pool: None,
@@ -235,15 +237,25 @@ impl ModelQueue {
     pub(super) fn refuses(&self, size: u32) -> bool {
         let dead = self.dead.iter().filter(|_| self.config.at_least_once);
         let bytes: u64 = dead.clone().map(|(m, _)| u64::from(m.size)).sum();
-        self.over(1 + dead.count() as u64, bytes + u64::from(size))
+        self.over(
+            1 + dead.count() as u64 + self.older.0,
+            bytes + u64::from(size) + self.older.1,
+        )
+    }
+
+    pub(super) fn limited_size(&self) -> (u64, u64) {
+        let own = self.ready.iter().filter(|m| !m.replayed);
+        let all = own.chain(self.delayed.iter().map(|(_, m)| m));
+        (
+            all.clone().count() as u64,
+            all.map(|m| u64::from(m.size)).sum(),
+        )
     }
 
     /// Whether `count` more messages of `bytes` in all are too many.
     pub(super) fn over(&self, count: u64, bytes: u64) -> bool {
-        let own = || self.ready.iter().filter(|m| !m.replayed);
-        let all = || own().chain(self.delayed.iter().map(|(_, m)| m));
-        let length = all().count() as u64 + count;
-        let size = all().map(|m| u64::from(m.size)).sum::<u64>() + bytes;
+        let own = self.limited_size();
+        let (length, size) = (own.0 + self.newer.0 + count, own.1 + self.newer.1 + bytes);
         self.config.max_length.is_some_and(|max| length > max)
             || self.config.max_length_bytes.is_some_and(|max| size > max)
     }

@@ -12,6 +12,7 @@ type FirstPositions = BTreeMap<Position, Position>;
 pub struct SecondSet {
     machine: SetMachine,
     pages: TinyPages,
+    entries_per_step: usize,
     own: FirstPositions,
     of_first_set: FirstPositions,
     /// The position in the first set of each queue's transferred messages, by their first position.
@@ -44,9 +45,9 @@ fn act(machine: &mut SetMachine, queue: QueueId, action: TransferAction) -> Repl
     reply
 }
 
-/// Copies the messages of up to two entries. Returns whether that was the last step.
+/// Copies the messages of up to `max` entries. Returns whether that was the last step.
 fn copy(
-    queue: QueueId,
+    (queue, max): (QueueId, usize),
     (from, known): (&SetMachine, &FirstPositions),
     (to, copied): (&mut SetMachine, &mut FirstPositions),
 ) -> bool {
@@ -55,9 +56,9 @@ fn copy(
     let entries: BTreeSet<u64> = plan.runs().map(|run| run.first.index()).collect();
     entries
         .into_iter()
-        .skip(2)
+        .skip(max)
         .take(1)
-        .for_each(|third| plan.end_before(third));
+        .for_each(|next| plan.end_before(next));
     to.index += 1;
     for old in plan
         .runs()
@@ -74,13 +75,14 @@ fn copy(
 }
 
 impl SecondSet {
-    pub fn new() -> Self {
+    pub fn new(entries_per_step: usize) -> Self {
         let pages = TinyPages::default();
         let mut machine = SetMachine::new(Box::new(pages.clone()));
         machine.enable_level(ClusterLevel::SEVENTH);
         Self {
             machine,
             pages,
+            entries_per_step,
             own: BTreeMap::new(),
             of_first_set: BTreeMap::new(),
             current: BTreeMap::new(),
@@ -99,15 +101,16 @@ impl SecondSet {
             return;
         }
         let (second, handover) = (&mut self.machine, first.index * 10);
+        let step = (queue, self.entries_per_step);
         let freeze = |handover| TransferAction::Freeze {
             handover,
             absent: Vec::new(),
         };
-        copy(queue, (first, &self.of_first_set), (second, &mut self.own));
+        copy(step, (first, &self.of_first_set), (second, &mut self.own));
         if choice.is_multiple_of(3) || act(first, queue, freeze(handover)) != Reply::Done {
             return;
         }
-        while !copy(queue, (first, &self.of_first_set), (second, &mut self.own)) {}
+        while !copy(step, (first, &self.of_first_set), (second, &mut self.own)) {}
         *second = SetMachine::restore(&second.snapshot(), Box::new(self.pages.clone())).unwrap();
         if choice.is_multiple_of(4) {
             assert_eq!(
@@ -126,7 +129,7 @@ impl SecondSet {
         let (handover, mut returned) = (handover + 1, FirstPositions::new());
         assert_eq!(act(second, queue, freeze(handover)), Reply::Done);
         *second = SetMachine::restore(&second.snapshot(), Box::new(self.pages.clone())).unwrap();
-        while !copy(queue, (second, &self.own), (first, &mut returned)) {}
+        while !copy(step, (second, &self.own), (first, &mut returned)) {}
         assert_eq!(
             act(first, queue, TransferAction::Adopt { handover }),
             Reply::Done
