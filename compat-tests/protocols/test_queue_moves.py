@@ -9,8 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pika
 import pytest
 
+from amqp10_wire import Connection
 from nodes import cluster, is_replicated
 from processes import DEADLINE, wait_for
+from stomp_wire import TcpStream
 
 pytestmark = pytest.mark.long
 
@@ -162,6 +164,65 @@ def test_a_client_that_does_not_read_its_socket_misses_nothing(nodes, auto_ack):
             expect(deliveries, number)
 
 
+@pytest.mark.parametrize("auto_ack", [False, True])
+def test_a_cancellation_that_waits_for_its_client_does_not_block_a_move(nodes, auto_ack):
+    with contextlib.closing(MovingQueue(nodes[0])) as queue, nodes[2].connect("guest", "guest") as connection:
+        received, cancelled, channel = [], [], connection.channel()
+        tag = channel.basic_consume(queue.name, print, auto_ack)
+        queue.publish(60, 100_000)
+        # pika's own cancellation would read the socket, and reject the deliveries.
+        channel._impl._consumers[tag] = lambda *delivery: received.append(int(delivery[3]))
+        channel._impl.add_callback(lambda _: cancelled.append(len(received)), [pika.spec.Basic.CancelOk])
+        connection._impl._transport._sock.send(pika.frame.Method(channel.channel_number, pika.spec.Basic.Cancel(tag)).marshal())
+        wait_for(lambda: queue.details()["consumers"] == 0, "the cancellation")
+        queue.move()
+        wait_for(lambda: connection.process_data_events(0.1) or cancelled, "cancel-ok")
+        rest = gets(queue.channel, queue.name, True)
+        assert received + [int(next(rest)[2]) for _ in range(60 - cancelled[0])] == list(range(60))
+
+
+def test_the_drain_of_a_slow_amqp_10_receiver_ends_after_all_its_messages(nodes):
+    with contextlib.closing(MovingQueue(nodes[0])) as queue, contextlib.closing(Connection(TcpStream(nodes[2].port))) as connection:
+        queue.publish(60, 100_000)
+        connection.authenticate()
+        receiver = connection.open().session().receiver(f"/queues/{queue.name}")
+        receiver.flow(100, drain=True)
+        wait_for(lambda: queue.length() < 60, "the first leases")
+        queue.move()
+        assert len(receiver.until_flow()) == 60
+
+
+def test_a_moving_queue_keeps_its_count_and_misses_no_history(nodes):
+    with contextlib.closing(MovingQueue(nodes[0])) as queue, ThreadPoolExecutor() as threads:
+        queue.channel.exchange_declare(queue.name, "x-recent-history")
+        queue.channel.basic_publish(queue.name, "", b"")
+        queue.publish(1)
+        wait_for(lambda: queue.details()["messages"], "the count")
+        moved, bindings = threads.submit(lambda: [queue.move() for _ in range(6)]), 0
+        while not moved.done():
+            details = queue.details()
+            assert details["state"] != "running" or details["messages"] > 0
+            queue.channel.queue_bind(queue.name, queue.name, str(bindings := bindings + 1))
+        moved.result()
+        wait_for(lambda: queue.length() == bindings + 1, "a copy for each binding")
+
+
+def test_a_moving_queue_misses_no_firehose_copy(nodes):
+    with contextlib.closing(MovingQueue(nodes[0])) as queue, ThreadPoolExecutor() as threads:
+        queue.channel.queue_bind(queue.name, "amq.rabbitmq.trace", "publish.amq.fanout")
+        assert nodes[0].request("PUT", "vhosts/%2F", {"tracing": True})[0] == 204
+        moved, published = threads.submit(lambda: [queue.move() for _ in range(6)]), 0
+        while not moved.done():
+            queue.channel.basic_publish("amq.fanout", "", b"%d" % published)
+            published += 1
+            queue.connection.sleep(0.01)
+        moved.result()
+        assert nodes[0].request("PUT", "vhosts/%2F", {"tracing": False})[0] == 204
+        deliveries = queue.channel.consume(queue.name, True, inactivity_timeout=DEADLINE)
+        for number in range(published):
+            expect(deliveries, number)
+
+
 def test_delayed_messages_and_pending_dead_letters_move(nodes):
     target = uuid.uuid4().hex
     arguments = {"x-queue-type": "quorum", "x-dead-letter-exchange": "", "x-dead-letter-routing-key": target, "x-message-ttl": 0}
@@ -221,6 +282,18 @@ def test_a_length_limit_counts_the_messages_that_were_left_behind(nodes, overflo
         for number in range(queue.published - 10, queue.published):
             expect(messages, number)
         queue.publish(10)
+
+
+def test_a_held_partition_drops_no_message_that_a_consumer_waits_for(nodes):
+    with contextlib.closing(MovingQueue(nodes[0], {"x-max-length": 3, "x-single-active-consumer": True})) as queue:
+        queue.publish(1)
+        deliveries, target = queue.channel.consume(queue.name, inactivity_timeout=DEADLINE), queue.next_set()
+        held = expect(deliveries, 0)
+        wait_for(lambda: queue.request_move(target, "--leave-messages")[0] == 0, "the queue to move")
+        assert [queue.try_publish() for _ in range(4)] == [True, True, True, False]
+        queue.channel.basic_ack(held)
+        for number in range(1, 4):
+            expect(deliveries, number)
 
 
 def test_every_pair_of_features_fails_over_unless_its_state_is_in_the_set(tmp_path):

@@ -115,6 +115,7 @@ pub async fn messages(context: &Context, vhost: &str, queue: &str) -> HandlerRes
     let (selection, _) = (parse_query(&query, false)?, parse_format(&query)?);
     let (mut skip, mut before, mut next) = (selection.skip, 0, None);
     let (mut items, mut unreadable) = (Vec::new(), 0);
+    let (_use, record) = context.node().use_queue(&record).await;
     let usable = context.node().usable_sets(&record);
     let skipped = record.sets().filter(|set| !usable.contains(set));
     let skipped_sets = skipped.map(|set| set.0).collect();

@@ -5,8 +5,10 @@
 //! counts of a queue that goes on without such a partition are partial.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde_json::{Map, Value, json};
+use tokio::time::{Instant, sleep};
 
 use super::history::{self, SampleRanges};
 use super::node_query::NodeQuery;
@@ -19,6 +21,10 @@ use leveret_queue::set::{ConsumerCapacity, QueueCounters, QueueStats};
 use leveret_topology::{QueueKind, QueueRecord};
 
 const QUEUES_PER_LOCK: usize = 512;
+
+/// A queue whose handover takes longer than this is shown as unreachable.
+const HANDOVER_WAIT: Duration = Duration::from_secs(5);
+const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A queue and the location of its partitions.
 #[derive(Clone, Debug)]
@@ -65,6 +71,8 @@ pub struct QueueSummary {
     pub partial: bool,
     /// Whether another node has reported that a partition is held.
     pub held_remotely: bool,
+    /// Whether a replica that was asked has handed the queue over, or has not taken it over yet.
+    in_transit: bool,
 }
 
 type PartStats = (QueueStats, QueueCounters, ConsumerCapacity, DiskBytes);
@@ -130,6 +138,37 @@ impl QueueSummary {
 
 /// Collects the statistics of these queues, in the same order.
 pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSummary> {
+    let (mut all, deadline) = (
+        collect_once(context, queues).await,
+        Instant::now() + HANDOVER_WAIT,
+    );
+    for (summary, queue) in all
+        .iter_mut()
+        .zip(queues)
+        .filter(|(_, queue)| queue.sets.len() == 1)
+    {
+        while summary.in_transit
+            && let Some(present) = context.node().cluster.topology().read(|topology| {
+                topology
+                    .queue_by_id(queue.id)
+                    .map(QueueLocation::from_record)
+            })
+        {
+            if Instant::now() >= deadline {
+                summary.unreachable = true;
+                break;
+            }
+            sleep(HANDOVER_CHECK_INTERVAL).await;
+            *summary = collect_once(context, &[present])
+                .await
+                .pop()
+                .unwrap_or_default();
+        }
+    }
+    all
+}
+
+async fn collect_once(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSummary> {
     let api = &context.api;
     let mut all = vec![QueueSummary::default(); queues.len()];
     let mut by_set: BTreeMap<SetId, Vec<usize>> = BTreeMap::new();
@@ -151,7 +190,8 @@ pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSu
         let ids: Vec<QueueId> = indexes.iter().map(|at| queues[*at].id).collect();
         match read_local(api, set, &ids) {
             Some(found) => {
-                for (at, part) in indexes.iter().zip(found) {
+                for (at, (part, in_transit)) in indexes.iter().zip(found) {
+                    all[*at].in_transit |= in_transit;
                     all[*at].add_part(&part);
                     all[*at].has_local_part = true;
                 }
@@ -168,8 +208,8 @@ pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSu
     all
 }
 
-/// Reads these queues' statistics from the local replica. Returns `None` if this node has no replica of the broker set.
-fn read_local(api: &Api, set: SetId, queues: &[QueueId]) -> Option<Vec<PartStats>> {
+/// Reads these queues' statistics from the local replica, and whether each is in transit. Returns `None` if this node has no replica.
+fn read_local(api: &Api, set: SetId, queues: &[QueueId]) -> Option<Vec<(PartStats, bool)>> {
     let now = WallClock.now();
     let handle = api.node.cluster.set(set)?;
     let usage = api.disk_usages.of(handle);
@@ -181,12 +221,13 @@ fn read_local(api: &Api, set: SetId, queues: &[QueueId]) -> Option<Vec<PartStats
                 let stats = machine.queue_stats(*queue).unwrap_or_default();
                 let flow = machine.queue_counters(*queue).unwrap_or_default();
                 let disk = usage.map(|usage| usage.share_of(machine.stored_bytes_of(*queue)));
-                all.push((
+                let part = (
                     stats,
                     flow,
                     machine.consumer_capacity(*queue, now),
                     disk.unwrap_or_default(),
-                ));
+                );
+                all.push((part, machine.is_in_transit(*queue)));
             }
         })?;
     }
@@ -261,6 +302,7 @@ async fn fetch_remote(
                     all[*at].add_samples(&row[4]);
                     all[*at].add_rates(&rates);
                     all[*at].held_remotely |= row[5] == true;
+                    all[*at].in_transit |= row[7] == true;
                 }
                 None => all[*at].unreachable = true,
             }
@@ -272,7 +314,7 @@ async fn fetch_remote(
 pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Value {
     let row = |&(queue, set): &(u64, u32)| -> Option<Value> {
         let (queue, set) = (QueueId(queue), SetId(set));
-        let (stats, flow, capacity, disk) = read_local(api, set, &[queue])?.pop()?;
+        let ((stats, flow, capacity, disk), in_transit) = read_local(api, set, &[queue])?.pop()?;
         let partitioned = api
             .node
             .cluster
@@ -311,6 +353,7 @@ pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Valu
             local_samples(api, &object, &queue_values(&flow, &stats), ranges),
             partitioned && is_held(&api.node.cluster, set, queue),
             disk,
+            in_transit,
         ]))
     };
     rows.iter()

@@ -50,9 +50,6 @@ impl Connection {
         if let Some(transfer) = handover
             .filter(|transfer| receivers.uses(transfer.queue) && !io.node.supervisor.is_stopping())
         {
-            if receivers.consumers.is_cancelling(transfer.queue) {
-                return;
-            }
             // This opens the pipe to the target while the source is being frozen.
             _ = io.node.cluster.set(transfer.to);
             receivers.consumers.suspend(io, &transfer);

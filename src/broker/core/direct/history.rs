@@ -77,7 +77,16 @@ impl Caller {
                 priority: message.properties.priority(),
                 ..PublishOptions::default()
             };
-            context.publish_own(self.targets(destination, &message), options, &parts);
+            let targets = self.targets(destination, &message);
+            // A postponed history could arrive after the messages that follow bind-ok.
+            topology
+                .until(|topology| {
+                    !targets
+                        .iter()
+                        .any(|to| topology.queue_table().is_switching(to.queue))
+                })
+                .await;
+            context.publish_own(targets, options, &parts);
         }
         context.flush_commands();
         Ok(())

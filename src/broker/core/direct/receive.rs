@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use leveret_amqp::RawProperties;
 use leveret_amqp::value::as_int;
 use leveret_base::uuid::uuid_from_bytes;
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, Position, SetId};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, Position, QueueId, SetId};
 use leveret_client::Lease;
 use leveret_cluster::{PendingReply, SetHandle, SetUnavailable};
 use leveret_queue::batch;
@@ -137,14 +137,16 @@ impl ReceiptResult {
 struct PendingReceive {
     node: Arc<Broker>,
     handle: SetHandle,
+    queue: QueueId,
     pending: Option<PendingReply>,
 }
 
 impl PendingReceive {
-    fn new(node: &Arc<Broker>, handle: &SetHandle, command: &Command) -> Self {
+    fn new(node: &Arc<Broker>, handle: &SetHandle, queue: QueueId, command: &Command) -> Self {
         Self {
             node: Arc::clone(node),
             handle: handle.clone(),
+            queue,
             pending: Some(handle.send_request(command)),
         }
     }
@@ -169,10 +171,12 @@ impl Drop for PendingReceive {
         if tokio::runtime::Handle::try_current().is_err() {
             return;
         }
+        let queue_use = self.node.topology().uses().begin(self.queue);
         let (handle, supervisor) = (self.handle.clone(), self.node.supervisor.clone());
         self.node
             .supervisor
             .spawn("requeue abandoned receive", async move {
+                let _use = queue_use;
                 tokio::select! {
                     reply = pending.recv() => if let Ok(Reply::Received { runs, .. }) = reply {
                         drop(UnclaimedLeases::new(&handle, &runs));
@@ -351,13 +355,15 @@ impl DirectClient {
                     wait: poll.is_some(),
                 },
             };
-            let reply = PendingReceive::new(node, handle, &receive).answer();
+            let reply = PendingReceive::new(node, handle, record.id, &receive).answer();
             let Some(mut reply) = node.unless_skipped(record.id, set, reply).await else {
                 continue;
             };
             if let Ok(Reply::Late) = reply {
                 node.send_feature_level(handle);
-                reply = PendingReceive::new(node, handle, &receive).answer().await;
+                reply = PendingReceive::new(node, handle, record.id, &receive)
+                    .answer()
+                    .await;
             }
             let (runs, at, ready) = match reply {
                 Ok(Reply::Received { runs, at, ready }) => (runs, at, ready),

@@ -13,6 +13,7 @@ pub(crate) mod lost_queues;
 pub(crate) mod parts;
 pub(crate) mod peers;
 pub(crate) mod polls;
+pub(crate) mod postponed;
 pub(crate) mod queue_move_trace;
 pub(crate) mod receipt;
 pub(crate) mod rejected;
@@ -153,6 +154,7 @@ pub struct Broker {
     pub(crate) oversized_logged: LogLimit,
     /// Serialises reads of exchange histories, because a reader briefly leases every message in one.
     pub(crate) history_lock: tokio::sync::Mutex<()>,
+    pub(crate) postponed: parking_lot::Mutex<postponed::PostponedMessages>,
     /// The events that wait for the event exchange.
     pub(crate) events: PendingEvents,
     /// Whether new client connections are refused.
@@ -231,6 +233,7 @@ impl Broker {
             timeouts_logged: LogLimit::default(),
             oversized_logged: LogLimit::default(),
             history_lock: tokio::sync::Mutex::new(()),
+            postponed: parking_lot::Mutex::default(),
             events: PendingEvents::default(),
             suspended: watch::Sender::new(false),
         })

@@ -33,10 +33,7 @@ impl Broker {
 
     /// Keeps a queue from being transferred until the returned use is dropped. Also returns its record, which is read again if the queue
     /// has left its broker set. An operation must not begin a second use of the same queue, because that would wait for the first.
-    pub(crate) async fn use_queue<'a>(
-        &self,
-        record: &'a QueueRecord,
-    ) -> (QueueUse, Cow<'a, QueueRecord>) {
+    pub async fn use_queue<'a>(&self, record: &'a QueueRecord) -> (QueueUse, Cow<'a, QueueRecord>) {
         let begun = self.topology().use_queue(record.id).await;
         let has_left = |now: &&QueueRecord| !record.sets().any(|set| now.has_part_in(set));
         let moved = self

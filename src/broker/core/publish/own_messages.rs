@@ -2,14 +2,17 @@
 //!
 //! They need no permission, and use no route cache. Their partitions are chosen as for a client's message.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
-use leveret_base::SetId;
+use leveret_base::{QueueId, SetId};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_topology::Topology;
 use leveret_topology::route::{QueueTarget, RouteInput};
 
 use crate::node::Broker;
+use crate::node::caller::Caller;
 use crate::node::replies::{ReplyMessage, ReplyRouting};
 use crate::node::reply_relay::RELAY_QUEUE;
 use crate::publish::context::ClientContext;
@@ -40,9 +43,74 @@ pub(crate) fn route_copy(topology: &Topology, input: &RouteInput<'_>) -> Vec<Que
         .unwrap_or_default()
 }
 
+/// Publishes a queue's postponed messages after its switch.
+async fn publish_postponed(caller: Caller, queue: QueueId) {
+    let (node, mut context) = (Arc::clone(&caller.node), ClientContext::new(caller, None));
+    node.topology()
+        .until(|topology| !topology.queue_table().is_switching(queue))
+        .await;
+    let _use = node.topology().use_queue(queue).await;
+    // The lock keeps newer messages behind these.
+    let mut all = node.postponed.lock();
+    let (postponed, target) = (
+        all.take(queue),
+        node.topology()
+            .read(|topology| topology.queue_table().target(queue)),
+    );
+    for (options, message) in &postponed.messages {
+        let parts = MessageParts {
+            flags: message.flags,
+            exchange: &message.exchange,
+            routing_key: &message.routing_key,
+            bcc_keys: &message.bcc_keys,
+            properties: &message.properties,
+            body: std::slice::from_ref(&message.body),
+        };
+        context.store_own(Vec::from_iter(target), *options, &parts);
+    }
+    drop(all);
+    context.flush_commands();
+    if let Some(record) = node.record_of(queue).filter(|_| postponed.dropped > 0) {
+        tracing::warn!(
+            queue = record.title(),
+            count = postponed.dropped,
+            "dropped events or firehose copies while their queue moved"
+        );
+    }
+}
+
 impl ClientContext {
     /// Publishes a message to these queues, without a confirm. The caller flushes the commands.
     pub(crate) fn publish_own(
+        &mut self,
+        mut targets: Vec<QueueTarget>,
+        options: PublishOptions,
+        parts: &MessageParts<'_, impl AsRef<[u8]>>,
+    ) {
+        let (node, mut uses) = (&self.caller.node, Vec::new());
+        targets.retain_mut(|target| {
+            let (queue, mut postponed) = (target.queue, node.postponed.lock());
+            uses.push(node.topology().uses().begin(queue));
+            if !postponed.contains(queue) {
+                if !node
+                    .topology()
+                    .read(|topology| topology.queue_table().is_switching(queue))
+                {
+                    target.set = node.present_set(queue, target.set);
+                    return true;
+                }
+                node.supervisor.spawn_cancellable(
+                    "postponed messages",
+                    publish_postponed(self.caller.clone(), queue),
+                );
+            }
+            postponed.push(queue, options, parts);
+            false
+        });
+        self.store_own(targets, options, parts);
+    }
+
+    fn store_own(
         &mut self,
         mut targets: Vec<QueueTarget>,
         options: PublishOptions,

@@ -70,9 +70,9 @@ pub(crate) enum ConsumerResult {
     /// Its `basic.consume` found that the queue's draining home no longer has the queue.
     HomeGone(ChannelId),
     /// Its `basic.cancel` has detached it.
-    Unsubscribed(ChannelId),
-    /// The broker sets have applied its link credit, and have this many ready messages.
-    CreditSet(CreditReport, u64),
+    Unsubscribed(ChannelId, HandoverCount),
+    /// The broker sets have applied its link credit.
+    CreditSet(CreditReply),
     /// Its drain must be repeated, because its queue is requeuing many messages.
     DrainPostponed,
     /// The result of a read by its stream cursor of this generation.
@@ -154,4 +154,17 @@ impl ClientIo {
         let requeue = settle_command(delivery.consumer, leases, SettleOutcome::Requeue);
         self.context.push(set, &requeue);
     }
+}
+
+/// The number of handovers that a connection had waited for when it sent a request. A handover repeats the unsent deliveries, so a request
+/// whose answer must follow them is repeated too.
+pub(crate) type HandoverCount = u32;
+
+/// The broker sets' answer to link credit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CreditReply {
+    pub report: CreditReport,
+    /// The number of their ready messages.
+    pub ready: u64,
+    pub handovers: HandoverCount,
 }

@@ -458,7 +458,7 @@ pub(crate) mod test {
         }
         queue.push(Work::Posted(Posted::Consumer(
             ConsumerId(1),
-            ConsumerResult::Unsubscribed(ChannelId(1)),
+            ConsumerResult::Unsubscribed(ChannelId(1), 0),
         )));
         queue.push(Work::Posted(Posted::Answer(
             ChannelId(2),

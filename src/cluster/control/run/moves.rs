@@ -16,6 +16,7 @@
 
 mod error;
 mod failover;
+mod length_limit;
 mod place;
 mod release;
 pub(super) mod retire;

@@ -32,7 +32,7 @@ pub enum PartChange {
     /// Accept publishes again.
     Open,
     /// Count this number and size of messages in other partitions towards the length limit (from feature level 7 on). A partition drops its
-    /// head once for newer ones, and refuses publishes for older ones while it is held. `Reply::Size` has what the next one must add.
+    /// head once for newer ones, and refuses publishes beyond the limit while it is held. `Reply::Size` has what the next one must add.
     CountOthers { are_newer: bool, size: (u64, u64) },
 }
 

@@ -373,6 +373,10 @@ impl SetMachine {
     }
 
     fn retire_part(&mut self, id: QueueId, effects: &mut Effects) -> Reply {
+        // The set may own the queue, and not have adopted it yet.
+        if self.transfers.contains(id) {
+            return Reply::NotEmpty;
+        }
         let Some(queue) = self.queues.get(&id) else {
             return Reply::NoQueue;
         };

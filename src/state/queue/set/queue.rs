@@ -160,8 +160,8 @@ pub(super) struct Queue {
     recalls: Recalls,
     /// Whether a move has sealed or is holding this partition.
     part: PartFlags,
-    /// The number and the size of the messages in other partitions that count towards its length limits.
-    others_size: (u64, u64),
+    /// While it is held and shares its length limits: the number and the size of the messages in other partitions that count towards them.
+    others_size: Option<(u64, u64)>,
     /// The messages that are reserved for one node. `backlog` does not count them.
     pool: Option<Box<Pool>>,
     tracking: Option<Box<StreamTracking>>,
@@ -193,7 +193,7 @@ impl Queue {
             tracked: TrackedMessages::default(),
             recalls: Recalls::default(),
             part: PartFlags::default(),
-            others_size: (0, 0),
+            others_size: None,
             pool: None,
             tracking: None,
             transfer_history: None,
@@ -537,7 +537,7 @@ impl Queue {
 
     /// Number of messages of `size` bytes that fit within the length limits.
     pub fn remaining_capacity(&self, size: u32) -> u64 {
-        let (own, others) = (self.limited_size(), self.others_size);
+        let (own, others) = (self.limited_size(), self.others_size.unwrap_or_default());
         let (mut length, mut bytes) = (own.0 + others.0, own.1 + others.1);
         if self.config.at_least_once {
             length += self.dead_letters.count();

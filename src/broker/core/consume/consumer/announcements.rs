@@ -14,7 +14,7 @@ use leveret_client::CreditReport;
 use leveret_queue::set::{Command, Delivery, Reply};
 
 use crate::consume::leases::HeldLeases;
-use crate::work::{ClientIo, ConsumerResult, Posted};
+use crate::work::{ClientIo, ConsumerResult, CreditReply, Posted};
 
 /// The size of one announcement. It also takes the rest of the last run.
 const ANNOUNCED_BYTES_MAX: u64 = 2 * 1024 * 1024;
@@ -36,7 +36,7 @@ pub(super) struct Announcements {
     /// Whether a [`ConsumerResult::Announced`] will release its held deliveries.
     is_waiting: bool,
     /// The answer to its client's link credit, which must follow those deliveries.
-    report: Option<(CreditReport, u64)>,
+    report: Option<CreditReply>,
     /// The epoch of the node's pipe when the consumer subscribed. It advances if the broker set gives up the node.
     epoch: u64,
 }
@@ -110,17 +110,21 @@ impl Announcements {
     }
 
     /// Ends the wait, and returns the report that was postponed during it.
-    pub fn end_wait(&mut self, until: u64) -> Option<(CreditReport, u64)> {
+    pub fn end_wait(&mut self, until: u64) -> Option<CreditReply> {
         self.until = self.until.max(until);
         self.is_waiting = false;
         self.report.take()
     }
 
     /// Postpones the answer to link credit while deliveries that could use it are held. Returns whether it did.
-    pub fn postpone_report(&mut self, report: CreditReport, ready: u64) -> bool {
+    pub fn postpone_report(&mut self, reply: CreditReply) -> bool {
         // The answer to a drain also answers an echo.
-        if self.is_waiting && !matches!(self.report, Some((CreditReport::Drain, _))) {
-            self.report = Some((report, ready));
+        if self.is_waiting
+            && self
+                .report
+                .is_none_or(|earlier| earlier.report != CreditReport::Drain)
+        {
+            self.report = Some(reply);
         }
         self.is_waiting
     }
@@ -176,10 +180,18 @@ mod test {
     #[test]
     fn postponed_drain_is_not_replaced_by_an_echo() {
         let mut announcements = Announcements::default();
-        assert!(!announcements.postpone_report(CreditReport::Echo, 1));
+        let reply = |report, ready| CreditReply {
+            report,
+            ready,
+            handovers: 0,
+        };
+        assert!(!announcements.postpone_report(reply(CreditReport::Echo, 1)));
         announcements.begin_wait();
-        assert!(announcements.postpone_report(CreditReport::Drain, 2));
-        assert!(announcements.postpone_report(CreditReport::Echo, 3));
-        assert_eq!(announcements.end_wait(0), Some((CreditReport::Drain, 2)));
+        assert!(announcements.postpone_report(reply(CreditReport::Drain, 2)));
+        assert!(announcements.postpone_report(reply(CreditReport::Echo, 3)));
+        assert_eq!(
+            announcements.end_wait(0),
+            Some(reply(CreditReport::Drain, 2))
+        );
     }
 }

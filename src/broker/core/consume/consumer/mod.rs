@@ -26,7 +26,7 @@ use leveret_queue::set::{Command, Delivery, StreamStart, StreamView};
 use crate::consume::leases::HeldLeases;
 use crate::observe::stats::QueueType;
 use crate::rules::answers::requeues;
-use crate::work::{ClientIo, ConsumerResult, Posted, Work, WorkQueue};
+use crate::work::{ClientIo, ConsumerResult, CreditReply, Posted, Work, WorkQueue};
 use announcements::Announcements;
 use link_progress::LinkProgress;
 use prefetch::PrefetchFlow;
@@ -398,16 +398,16 @@ impl LocalConsumer {
 
     /// Moves the held deliveries to the front of the work queue. Those after `until` are then held again.
     pub fn on_announced(&mut self, work: &mut WorkQueue, until: u64) {
-        if let Some((report, ready)) = self.announcements.end_wait(until) {
-            let report = Posted::Consumer(self.main, ConsumerResult::CreditSet(report, ready));
+        if let Some(reply) = self.announcements.end_wait(until) {
+            let report = Posted::Consumer(self.main, ConsumerResult::CreditSet(reply));
             work.push_front(Work::Posted(report));
         }
         self.resume(work);
     }
 
     /// See [`Announcements::postpone_report`].
-    pub fn postpone_report(&mut self, report: CreditReport, ready: u64) -> bool {
-        self.announcements.postpone_report(report, ready)
+    pub fn postpone_report(&mut self, reply: CreditReply) -> bool {
+        self.announcements.postpone_report(reply)
     }
 
     /// Returns whether a cancellation by its broker set must wait. If its queue was deleted, the held deliveries cannot return and are sent

@@ -11,7 +11,7 @@ use leveret_queue::set::{Command, Reply};
 
 use crate::consume::consumer::LocalConsumer;
 use crate::consume::consumers::Consumers;
-use crate::work::{ClientIo, ConsumerResult, Posted};
+use crate::work::{ClientIo, ConsumerResult, CreditReply, Posted};
 
 impl Consumers {
     fn credit_of(&self, main: ConsumerId) -> Option<u32> {
@@ -88,7 +88,7 @@ impl Consumers {
             }
         }
         let Some(report) = report else { return };
-        let node = Arc::clone(&io.node);
+        let (node, handovers) = (Arc::clone(&io.node), self.handovers);
         io.tasks.wait_for(async move {
             let mut total = 0;
             for reply in replies {
@@ -102,7 +102,11 @@ impl Consumers {
             }
             Some(Posted::Consumer(
                 main,
-                ConsumerResult::CreditSet(report, total),
+                ConsumerResult::CreditSet(CreditReply {
+                    report,
+                    ready: total,
+                    handovers,
+                }),
             ))
         });
     }
@@ -112,9 +116,12 @@ impl Consumers {
         &mut self,
         io: &mut ClientIo,
         main: ConsumerId,
-        report: CreditReport,
-        mut ready: u64,
+        reply: CreditReply,
     ) {
+        let (report, mut ready) = (reply.report, reply.ready);
+        if reply.handovers != self.handovers {
+            return self.request_leases(io, main, Some(report));
+        }
         let Some(credit) = self.credit_of(main) else {
             return;
         };
@@ -124,7 +131,7 @@ impl Consumers {
                 ready += part.requeue_held(io);
                 false
             });
-        } else if self.any_part(main, |part| part.postpone_report(report, ready)) {
+        } else if self.any_part(main, |part| part.postpone_report(reply)) {
             return;
         } else if report == CreditReport::Drain
             && ready > 0

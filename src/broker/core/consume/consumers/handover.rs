@@ -3,21 +3,11 @@
 use leveret_base::{ConsumerId, QueueId};
 use leveret_topology::QueueTransfer;
 
-use crate::consume::consumer::ConsumerStage;
 use crate::consume::consumers::Consumers;
 use crate::observe::stats::QueueType;
 use crate::work::ClientIo;
 
 impl Consumers {
-    /// Returns whether a consumer of this queue has yet to send the last deliveries before its `cancel-ok`.
-    pub fn is_cancelling(&self, queue: QueueId) -> bool {
-        self.all.values().any(|one| {
-            one.leases().queue() == queue
-                && one.is_cancelling()
-                && one.stage() != ConsumerStage::Cancelled
-        })
-    }
-
     pub fn suspend(&mut self, io: &ClientIo, transfer: &QueueTransfer) {
         self.all
             .values_mut()
@@ -44,6 +34,7 @@ impl Consumers {
 
     /// Lets the consumers of a queue continue after its handover.
     pub fn continue_after(&mut self, io: &mut ClientIo, queue: QueueId, moved: Vec<ConsumerId>) {
+        self.handovers = self.handovers.wrapping_add(1);
         for id in moved {
             match self.all.get_mut(&id) {
                 // It has subscribed below feature level 6, and its leases do not record their offsets.

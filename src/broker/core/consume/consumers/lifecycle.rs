@@ -223,7 +223,7 @@ impl Consumers {
             io.send_request(set, &Command::Unsubscribe { consumer })
         };
         let replies: Vec<_> = subscriber.parts().iter().filter_map(unsubscribe).collect();
-        let caller = io.caller();
+        let (caller, handovers) = (io.caller(), self.handovers);
         io.tasks.spawn(async move {
             let mut deleted_queue = None;
             for reply in replies {
@@ -239,7 +239,7 @@ impl Consumers {
             }
             Some(Posted::Consumer(
                 main,
-                ConsumerResult::Unsubscribed(channel),
+                ConsumerResult::Unsubscribed(channel, handovers),
             ))
         });
         true
@@ -322,7 +322,10 @@ impl Consumers {
             consumer.leases().queue(),
             consumer.main(),
         );
-        let is_open = consumer.stage() == ConsumerStage::Open;
+        let (is_open, is_cancelling) = (
+            consumer.stage() == ConsumerStage::Open,
+            consumer.is_cancelling(),
+        );
         let Some(subscriber) = self.subscribers.get_mut(&main) else {
             return self.forget(io, id);
         };
@@ -340,7 +343,9 @@ impl Consumers {
             .get(&main)
             .is_some_and(|one| one.parts().is_empty())
         {
-            io.frontend.cancel_consumer(channel, main);
+            if !is_cancelling {
+                io.frontend.cancel_consumer(channel, main);
+            }
             self.forget(io, main);
         }
         if id != main {

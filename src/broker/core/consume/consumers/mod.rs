@@ -22,7 +22,7 @@ use crate::consume::consumer::{ConsumerStage, LocalConsumer};
 use crate::consume::leases::HeldLeases;
 use crate::node::access::clients::ConsumerView;
 use crate::node::lease_pool::RECALL_AFTER;
-use crate::work::{ClientIo, ConsumerResult, FailedRead, Posted, Work, WorkQueue};
+use crate::work::{ClientIo, ConsumerResult, FailedRead, HandoverCount, Posted, Work, WorkQueue};
 use subscriber::Subscriber;
 
 /// Messages sent to a no-ack consumer are reported to its broker set within this time, however few they are. Until then, the broker set
@@ -44,6 +44,7 @@ pub(crate) struct Consumers {
     has_channel_limit: bool,
     /// Whether any consumer has been leased messages ahead, or has followed a transfer.
     intercepts: bool,
+    handovers: HandoverCount,
     /// The deadline for reporting messages that were sent to no-ack consumers.
     report_sent_at: Option<Instant>,
     /// The next time to check for buffered messages that must be recalled.
@@ -301,13 +302,13 @@ impl Consumers {
                 self.on_subscribed(io, channel, id, answer)
             }
             (ConsumerResult::HomeGone(channel), _) => self.subscribe_again(io, channel, id),
-            (ConsumerResult::Unsubscribed(channel), _) => {
-                io.frontend.answer_channel(channel, ChannelAnswer::Done);
-                self.detach(io, id);
+            (ConsumerResult::Unsubscribed(channel, handovers), _) => {
+                if handovers == self.handovers || !self.cancel(io, channel, id) {
+                    io.frontend.answer_channel(channel, ChannelAnswer::Done);
+                    self.detach(io, id);
+                }
             }
-            (ConsumerResult::CreditSet(report, ready), _) => {
-                self.on_credit_set(io, id, report, ready)
-            }
+            (ConsumerResult::CreditSet(reply), _) => self.on_credit_set(io, id, reply),
             (ConsumerResult::DrainPostponed, _) => {
                 self.request_leases(io, id, Some(leveret_client::CreditReport::Drain))
             }

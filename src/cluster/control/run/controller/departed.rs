@@ -179,12 +179,23 @@ impl Controller {
                 } else {
                     continue;
                 }
-                handle.push(&Command::CloseNode {
-                    node,
-                    incarnation,
-                    // Presence renewals do not count: the incarnation has ended, or the set is local and has none.
-                    returns: u64::MAX,
-                });
+                // A node that has restarted is not lost, so its auto-delete queues stay.
+                if restarted
+                    && self.cluster.topology().read(Topology::level) >= ClusterLevel::SEVENTH
+                {
+                    handle.push(&Command::NodeFailed {
+                        node,
+                        incarnation,
+                        failure: NodeFailure::Dead,
+                    });
+                } else {
+                    handle.push(&Command::CloseNode {
+                        node,
+                        incarnation,
+                        // Presence renewals do not count: the incarnation has ended, or the set is local and has none.
+                        returns: u64::MAX,
+                    });
+                }
                 handle.kick();
             }
         }

@@ -66,6 +66,8 @@ pub(in crate::run) enum MoveError {
     RolledBack(SetId),
     #[error("copying its {} MiB would take longer than the load is likely to last", .0 >> 20)]
     TooLarge(u64),
+    #[error("the copy does not catch up with its publishers")]
+    Outpaced,
     #[error("no other broker set has a quorum")]
     NoHealthySet,
     #[error("{0}")]

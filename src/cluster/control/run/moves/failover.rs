@@ -264,6 +264,7 @@ impl Mover {
             self.create_part(record, target).await?;
             if mode == FailoverMode::Ordered {
                 self.change_part(&queue, target, PartChange::Hold).await?;
+                self.share_length_limit(&queue, vec![target]).await?;
             } else {
                 self.open_part(&queue, target).await?;
             }

@@ -12,10 +12,11 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::{CHECK_INTERVAL, MoveError, QueueSnapshot};
+use super::length_limit::PartitionSizes;
+use super::{CHECK_INTERVAL, MoveError};
 use crate::run::moves::Mover;
-use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
-use leveret_queue::set::{Command, Overflow, PartChange, PartStatus, Reply};
+use leveret_base::{HashMap, QueueId, SetId};
+use leveret_queue::set::{PartChange, PartStatus};
 use leveret_topology::FailoverMode;
 
 const LEASES_WAIT: Duration = Duration::from_secs(5);
@@ -61,9 +62,12 @@ pub(super) async fn run(mover: &Arc<Mover>) {
 /// Runs until no partition of the queue is held, or this node no longer leads the topology.
 async fn release_all(mover: Arc<Mover>, queue: QueueId) {
     let cluster = &mover.cluster;
-    let (mut pause, mut only_leases_since) = (POLL_MIN, None);
+    let (mut pause, mut only_leases_since, mut shared) = (POLL_MIN, None, None);
     while cluster.topology_group().is_leader() {
-        match mover.release_next(queue, &mut only_leases_since).await {
+        match mover
+            .release_next(queue, &mut only_leases_since, &mut shared)
+            .await
+        {
             Ok(true) | Err(MoveError::Deleted) => return,
             Ok(false) => {}
             Err(MoveError::SetUnavailable(set))
@@ -91,6 +95,7 @@ impl Mover {
         &self,
         id: QueueId,
         only_leases_since: &mut Option<Instant>,
+        shared: &mut Option<PartitionSizes>,
     ) -> Result<bool, MoveError> {
         let _lock = self.locks.begin(id).await;
         self.switch(id).await?;
@@ -105,7 +110,7 @@ impl Mover {
                 .filter(|set| !(skips && topology.scheduling().is_unavailable(*set)))
                 .collect()
         });
-        self.share_length_limit(&queue).await?;
+        self.refresh_length_limit(&queue, shared).await?;
         for set in sets {
             if older.last().is_some_and(|(_, part)| part.undelivered > 0) {
                 *only_leases_since = None;
@@ -141,46 +146,6 @@ impl Mover {
             return Ok(false);
         }
         Ok(true)
-    }
-
-    /// Makes a length limit apply to all available partitions together. Older ones drop their head for the messages in held ones, or else
-    /// held ones count the older messages before they accept a publish.
-    pub(super) async fn share_length_limit(&self, queue: &QueueSnapshot) -> Result<(), MoveError> {
-        let (config, mut sets): (_, Vec<SetId>) = (
-            self.cluster.config_of(&queue.record),
-            queue.record.sets().collect(),
-        );
-        self.cluster
-            .topology()
-            .read(|topology| sets.retain(|set| !topology.scheduling().is_unavailable(*set)));
-        if !config.has_length_limit() || sets.len() < 2 || self.level() < ClusterLevel::SEVENTH {
-            return Ok(());
-        }
-        let (are_newer, mut size) = (config.overflow == Overflow::DropHead, (0, 0));
-        if are_newer {
-            sets.reverse();
-        }
-        for set in sets {
-            let (queue, epoch, change) = (
-                queue.record.id,
-                queue.epoch,
-                PartChange::CountOthers { are_newer, size },
-            );
-            if let Reply::Size(count, bytes) = self
-                .command_set(
-                    set,
-                    &Command::ChangePart {
-                        queue,
-                        epoch,
-                        change,
-                    },
-                )
-                .await?
-            {
-                size = (size.0 + count, size.1 + bytes);
-            }
-        }
-        Ok(())
     }
 
     /// Like [`Self::inspect_part`], but avoids a log write if the local replica already shows a backlog.

@@ -51,7 +51,8 @@ impl Mover {
         self.cluster.flush_all(source).await?;
         self.check_backlog(record).await?;
         let old = self.change_part(queue, source, PartChange::Seal).await?;
-        self.share_length_limit(queue).await?;
+        self.share_length_limit(queue, self.available_sets(record))
+            .await?;
         self.copy_window(queue, source, target).await?;
         self.copy_forwarded(queue, source, target).await?;
         if record.parts.len() == 2 && old.undelivered + old.leased == 0 {

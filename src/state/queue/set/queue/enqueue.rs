@@ -83,8 +83,10 @@ impl Queue {
         self.refuses_when_full() && self.remaining_capacity(size) == 0
     }
 
+    /// A held partition drops nothing to make room, because its consumers have had no chance to receive those messages.
     pub(super) fn refuses_when_full(&self) -> bool {
-        !(self.is_stream() || self.is_rescued) && self.config.overflow != Overflow::DropHead
+        !(self.is_stream() || self.is_rescued)
+            && (self.config.overflow != Overflow::DropHead || self.others_size.is_some())
     }
 }
 

@@ -125,7 +125,7 @@ impl Queue {
 
     pub fn end_rescue(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         self.is_rescued = false;
-        if !(self.refuses_when_full() || self.is_stream()) {
+        if self.config.overflow == crate::set::Overflow::DropHead && !self.is_stream() {
             self.rescued_size = self.limited_size();
         }
         self.dispatch(context, effects);

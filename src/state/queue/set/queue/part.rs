@@ -94,7 +94,7 @@ impl Queue {
                 return self.count_others(are_newer, size, context, effects);
             }
             PartChange::Release { active } => {
-                self.others_size = (0, 0);
+                self.others_size = None;
                 if std::mem::take(&mut self.part.held)
                     && let Some(id) = active.and_then(|active| self.consumer_on(active, context))
                 {
@@ -117,13 +117,12 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) -> Reply {
-        if !are_newer && self.part.held {
-            self.others_size = size;
-        } else if are_newer
-            && !(self.refuses_when_full()
-                || self.is_stream()
-                || self.is_rescued
-                || context.unfinished.requeues_to(self.id))
+        if self.part.held {
+            self.others_size = Some(if are_newer { (0, 0) } else { size });
+        }
+        if are_newer
+            && self.config.overflow == crate::set::Overflow::DropHead
+            && !(self.is_stream() || self.is_rescued || context.unfinished.requeues_to(self.id))
         {
             self.drop_overflow(context.step_runs(), size, context, effects);
             self.dispatch(context, effects);

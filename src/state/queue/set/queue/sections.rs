@@ -101,7 +101,7 @@ impl Queue {
             QueueSection::Pause => config.pause != PauseState::INITIAL,
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
             QueueSection::Pool => self.pool.is_some(),
-            QueueSection::Moved => self.transfer_history.is_some() || self.others_size != (0, 0),
+            QueueSection::Moved => self.transfer_history.is_some() || self.others_size.is_some(),
             QueueSection::Abandoned => self.abandonment.is_some(),
             QueueSection::Overhead => self.overhead != RecentOverhead::default(),
             QueueSection::Rescued => self.is_rescued || self.has_raised_limits(),

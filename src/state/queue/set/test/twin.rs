@@ -99,7 +99,7 @@ struct ModelQueue {
     sealed: bool,
     held: bool,
     moved_in: bool,
-    older: (u64, u64),
+    older: Option<(u64, u64)>,
     newer: (u64, u64),
     epoch: u64,
     /// The consumer whose messages leased ahead are awaited, and until when.
@@ -462,7 +462,7 @@ impl ReferenceModel {
                 purged: false,
                 annotations: Annotations::new(),
             };
-            let refuses = q.config.overflow != Overflow::DropHead && !q.is_stream();
+            let refuses = q.refuses_when_full();
             if refuses && q.refuses(run.size) {
                 let dlx = q.config.overflow == Overflow::RejectPublishDlx;
                 let seq = source.seq + u64::from(slot);

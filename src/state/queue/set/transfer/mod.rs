@@ -77,6 +77,12 @@ pub struct PendingTransfer {
 }
 
 impl SetMachine {
+    /// Returns whether a queue is missing because it is leaving this set, has left it or has not arrived yet.
+    #[must_use]
+    pub fn is_in_transit(&self, queue: QueueId) -> bool {
+        !self.has_queue(queue) && (self.moved.contains(&queue) || self.transfers.contains(queue))
+    }
+
     /// Returns the frozen queues and the arrivals.
     pub fn pending_transfers(&self) -> impl Iterator<Item = PendingTransfer> + '_ {
         let frozen = self

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::run::moves::{CHECK_INTERVAL, MoveError, Mover, STEP_TIMEOUT};
 use leveret_base::NodeId;
 use leveret_queue::batch;
-use leveret_queue::set::{CopyProgress, Reply, SetMachine, TransferAction};
+use leveret_queue::set::{CopyProgress, NodeFailure, Reply, SetMachine, TransferAction};
 use leveret_replication::peer::control::{
     PeerResponse, SourceReport, TransferCall, TransferRequest,
 };
@@ -23,6 +23,10 @@ const SUSPEND_TIMEOUT: Duration = Duration::from_secs(3);
 const FAILURES_MAX: u32 = 5;
 /// The pause after the first failure. It doubles with each further one.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// A copy is outpaced when it has taken this much in new messages, plus twice the queue's size. A queue of at most this size is then
+/// handed over with its remainder, and the transfer of a larger one is cancelled.
+const CATCH_UP_BYTES: u64 = 32 << 20;
+
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the node stops.
@@ -63,6 +67,8 @@ struct QueueCopy<'a> {
     /// The source's first report. The rate limit applies to the entries that it had then, so that the copy can catch up with publishers.
     start: Option<SourceReport>,
     copied_bytes: u64,
+    /// The part of them that was published since the start.
+    new_bytes: u64,
     reported_at: Instant,
     failures: u32,
 }
@@ -75,6 +81,7 @@ impl<'a> QueueCopy<'a> {
             start: None,
             copied_bytes: transfer.copied_bytes,
             reported_at: Instant::now(),
+            new_bytes: 0,
             failures: 0,
         }
     }
@@ -108,7 +115,10 @@ impl<'a> QueueCopy<'a> {
             self.failures += 1;
             let name = mover.cluster.load().describe_queues(&[queue]);
             if self.failures > FAILURES_MAX
-                || matches!(error, MoveError::NoSpace { .. } | MoveError::Deleted)
+                || matches!(
+                    error,
+                    MoveError::NoSpace { .. } | MoveError::Deleted | MoveError::Outpaced
+                )
             {
                 tracing::warn!(queue = name, %from, %to, %error, "queue move cancelled; the queue stays in its broker set");
                 drop(mover.cancel_transfer(current).await);
@@ -208,9 +218,22 @@ impl<'a> QueueCopy<'a> {
         Ok(report)
     }
 
+    /// Returns whether an unreachable node may still hold leases. It would hold up the handover, and with it all other clients.
+    fn has_silent_node(&self) -> bool {
+        let (cluster, failed) = (&self.mover.cluster, self.mover.cluster.failed_nodes());
+        cluster.unreachable_nodes().iter().any(|(node, silence)| {
+            *silence < cluster.options().timeouts.leases
+                && !matches!(failed.get(node), Some((_, NodeFailure::Dead)))
+        })
+    }
+
     /// Copies one step while the source serves the queue. After the last one, it begins the handover.
     async fn copy_backlog(&mut self) -> Result<(), MoveError> {
         let (mover, transfer, begin) = (self.mover, self.transfer, Instant::now());
+        if self.has_silent_node() {
+            sleep(CHECK_INTERVAL).await;
+            return Ok(());
+        }
         mover.check_space(transfer.to, 0)?;
         let report = self.copy_step(self.failures as usize).await?;
         let next_index = self
@@ -221,6 +244,17 @@ impl<'a> QueueCopy<'a> {
             let rate = mover.cluster.options().balance.move_rate;
             sleep_until(begin + Duration::from_secs_f64(report.entry.len() as f64 / rate as f64))
                 .await;
+        } else {
+            self.new_bytes += report.entry.len() as u64;
+        }
+        let size = self
+            .start
+            .as_ref()
+            .map_or(0, |start| start.queue_bytes)
+            .max(report.queue_bytes);
+        let is_outpaced = !report.is_last && self.new_bytes > CATCH_UP_BYTES + 2 * size;
+        if is_outpaced && report.queue_bytes > CATCH_UP_BYTES {
+            return Err(MoveError::Outpaced);
         }
         let (copied_bytes, total_bytes) =
             (self.copied_bytes, report.queue_bytes.max(self.copied_bytes));
@@ -229,18 +263,7 @@ impl<'a> QueueCopy<'a> {
             total_bytes,
             ..transfer
         };
-        if report.is_last {
-            // A node that may still serve clients would hold up the handover, and with it all other clients.
-            let failed = mover.cluster.failed_nodes();
-            if let Some(node) = mover
-                .cluster
-                .neighbours()
-                .unreachable_ids()
-                .iter()
-                .find(|node| !failed.contains_key(node))
-            {
-                return Err(MoveError::NodeBusy(mover.cluster.names_of([node])));
-            }
+        if report.is_last || is_outpaced {
             self.await_turn().await;
             (next.phase, next.handover) = mover
                 .cluster

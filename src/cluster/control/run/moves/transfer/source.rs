@@ -67,7 +67,7 @@ impl Mover {
     }
 
     /// Asks the reachable members of the source until one reports. This node is the first, unless `turn` selects another.
-    pub(super) async fn ask_source(
+    pub(in crate::run::moves) async fn ask_source(
         &self,
         queue: QueueId,
         set: SetId,

@@ -225,7 +225,7 @@ fn log_status(status: LeaseStatus) {
             "this node cannot confirm its definitions; unroutable messages and unknown names wait"
         ),
         LeaseStatus::CutOff => tracing::info!(
-            "this node may be cut off from the topology's quorum; unroutable messages, unknown names and messages for MQTT sessions wait"
+            "this node may be cut off from the topology's quorum; messages for MQTT sessions, unroutable messages and unknown names wait"
         ),
         LeaseStatus::Isolated | LeaseStatus::Renewing => {
             tracing::info!("this node cannot confirm its definitions; its clients wait")

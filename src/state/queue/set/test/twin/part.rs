@@ -46,7 +46,7 @@ impl ReferenceModel {
             if known.as_ref().is_some_and(stored) {
                 return;
             }
-            let limited = q.config.overflow != Overflow::DropHead && !q.is_stream();
+            let limited = q.refuses_when_full();
             let refused = sixth && limited && q.refuses(run.size);
             let last = known.as_ref().map(|known| known.last);
             let mut missing = known.map(|known| known.missing).unwrap_or_default();
@@ -156,11 +156,12 @@ impl ReferenceModel {
             }
             PartChange::CountOthers { are_newer, size } => {
                 q.epoch = epoch;
+                if q.held {
+                    q.older = Some(if are_newer { (0, 0) } else { size });
+                }
                 if are_newer {
                     q.newer = size;
                     self.dispatch(queue);
-                } else if q.held {
-                    q.older = size;
                 }
                 let q = self.queues.get_mut(&queue).unwrap();
                 q.newer = (0, 0);
@@ -172,7 +173,7 @@ impl ReferenceModel {
                 return Reply::Size(count, bytes);
             }
             PartChange::Release { active } => {
-                q.older = (0, 0);
+                q.older = None;
                 let is_named = |id: &&ConsumerId| {
                     let config = &self.consumers[*id].config;
                     Some((config.session, config.channel)) == active

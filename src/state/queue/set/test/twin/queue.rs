@@ -38,7 +38,7 @@ impl ModelQueue {
             sealed: false,
             held: false,
             moved_in: false,
-            older: (0, 0),
+            older: None,
             newer: (0, 0),
             epoch: 0,
             contended: None,
@@ -233,13 +233,18 @@ impl ModelQueue {
         self.ready.insert(at, message);
     }
 
+    pub(super) fn refuses_when_full(&self) -> bool {
+        !self.is_stream() && (self.config.overflow != Overflow::DropHead || self.older.is_some())
+    }
+
     /// Whether one more message exceeds a length limit, counting pending at-least-once dead letters.
     pub(super) fn refuses(&self, size: u32) -> bool {
         let dead = self.dead.iter().filter(|_| self.config.at_least_once);
         let bytes: u64 = dead.clone().map(|(m, _)| u64::from(m.size)).sum();
+        let older = self.older.unwrap_or_default();
         self.over(
-            1 + dead.count() as u64 + self.older.0,
-            bytes + u64::from(size) + self.older.1,
+            1 + dead.count() as u64 + older.0,
+            bytes + u64::from(size) + older.1,
         )
     }
 
