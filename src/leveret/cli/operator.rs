@@ -314,7 +314,7 @@ mod test {
                 "replicas": [{"set": 1, "node": 2, "role": "leader", "term": 3, "last_entry": 10,
                               "committed": 10, "applied": 9, "group": [1, 2, 3]}],
                 "queues": [{"vhost": "/", "name": "12", "parts": "1 active, 2 draining"}],
-                "pins": [], "balance": null, "loads": [], "resources": [], "decisions": [],
+                "moves": [], "pins": [], "balance": null, "loads": [], "resources": [], "decisions": [],
             })
         );
     }

@@ -41,7 +41,7 @@ impl QueueRecord {
     #[must_use]
     pub fn removal(&self, sets: Vec<SetId>, level: ClusterLevel) -> TopologyCommand {
         let id = self.id;
-        match level >= ClusterLevel::SEVENTH {
+        match TopologyRule::HomeSetDeletesQueue.holds_at(level) {
             true => TopologyCommand::CompleteDeletion { id, sets },
             false => TopologyCommand::DeleteQueue { id },
         }

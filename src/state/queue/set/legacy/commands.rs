@@ -24,6 +24,10 @@ impl SetMachine {
             .map_break(|effect| effects.extend(effect))
     }
 
+    pub(in crate::set) fn supports_transfers(&self) -> bool {
+        self.level() >= ClusterLevel::SEVENTH
+    }
+
     /// Breaks with the command's only effect, if it has one, when the level is too low for the command.
     fn answer_later_command(
         &self,

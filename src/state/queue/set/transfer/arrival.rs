@@ -11,7 +11,7 @@ use crate::set::pages::{self, PageRef, RUNS_MAX, Run};
 use crate::set::queue::QueueContext;
 use crate::set::stored::{Decoder, In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
-use leveret_base::{ClusterLevel, QueueId, SetId};
+use leveret_base::{QueueId, SetId};
 
 /// The point up to which a transfer has copied its queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -170,7 +170,7 @@ impl SetMachine {
             .map_or(after.next_index == 0, |progress| progress == after);
         if !is_next
             || !self.has_nothing_of(queue)
-            || self.level() < ClusterLevel::SEVENTH
+            || !self.supports_transfers()
             || self.page_error().is_some()
         {
             return;
