@@ -197,7 +197,10 @@ def test_a_moving_queue_keeps_its_count_and_misses_no_history(nodes):
         queue.channel.exchange_declare(queue.name, "x-recent-history")
         queue.channel.basic_publish(queue.name, "", b"")
         queue.publish(1)
-        wait_for(lambda: queue.details()["messages"], "the count")
+        # Counts come from any replica, and one that lags behind may never have heard of the queue.
+        for _ in range(5):
+            queue.move()
+            wait_for(lambda: queue.details().get("messages"), "the count")
         moved, bindings = threads.submit(lambda: [queue.move() for _ in range(6)]), 0
         while not moved.done():
             details = queue.details()
