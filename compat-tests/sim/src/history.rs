@@ -165,6 +165,8 @@ pub struct History {
     pub deleted: BTreeMap<usize, QueueId>,
     /// Whether a node's clock has jumped, which can shorten a delay.
     pub clocks_jumped: bool,
+    /// The last time at which a node saw a queue's handover start or end.
+    pub last_handover: Option<Duration>,
     /// Number of deliveries whose order was checked.
     pub ordered: u64,
 }
@@ -183,6 +185,7 @@ impl History {
             declared: BTreeSet::new(),
             deleted: BTreeMap::new(),
             clocks_jumped: false,
+            last_handover: None,
             ordered: 0,
         }
     }
@@ -374,7 +377,10 @@ impl History {
         // The leader's clock measures the delay.
         let drift = self.plan.drift.iter().max().copied().unwrap_or(0);
         let due = record.published + record.message.delay * 100 / (100 + drift);
-        match !self.clocks_jumped && now + CLOCK_TOLERANCE < due {
+        // After a handover, the target has the later of the two sets' clocks. They can have drifted apart since the start.
+        let handover = self.last_handover.filter(|at| *at >= record.published);
+        let skew = handover.unwrap_or_default() * drift / 100;
+        match !self.clocks_jumped && now + CLOCK_TOLERANCE + skew < due {
             true => Err(format!("delay: {id} arrived {:?} early", due - now)),
             false => Ok(()),
         }

@@ -162,6 +162,8 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     supervisor.spawn("federation", federation);
     let pooled = count_pooled(world.clone(), Arc::clone(&node));
     supervisor.spawn_cancellable("lease pool counts", pooled);
+    let handovers = note_handovers(world.clone(), Arc::clone(&cluster));
+    supervisor.spawn_cancellable("handovers", handovers);
     let alarms = alarm::follow_cluster(Arc::clone(&cluster), Arc::clone(&node.alarms));
     supervisor.spawn_cancellable("alarms", alarms);
     supervisor.spawn_cancellable(
@@ -225,6 +227,17 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
             }
             None => std::future::pending().await,
         }
+    }
+}
+
+/// Records the start and the end of each handover.
+async fn note_handovers(world: World, cluster: Arc<Cluster>) {
+    for is_open in [true, false].into_iter().cycle() {
+        cluster
+            .topology()
+            .until(|topology| topology.transfers().handover().is_some() == is_open)
+            .await;
+        world.with(|state| state.history.last_handover = Some(state.now));
     }
 }
 
