@@ -34,7 +34,7 @@ PAIRS = [pair for pair in itertools.combinations(FEATURES, 2) if pair not in INV
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
-    settings = {"leveret.snapshot_every": "1MiB", "leveret.cluster.move_rate": "512KiB", "leveret.cluster.failover_after": 0}
+    settings = {"leveret.snapshot_every": "1MiB", "leveret.cluster.move_rate": "2MiB", "leveret.cluster.failover_after": 0}
     with cluster(tmp_path_factory.mktemp("cluster"), 5, settings | {"leveret.cluster.balance": "off"}) as started:
         yield started
 
@@ -251,7 +251,7 @@ def test_an_interrupted_move_loses_nothing(nodes, interruption):
         return next((node for node in nodes if node.environment["RABBITMQ_NODENAME"] in names), None)
 
     queue = MovingQueue(nodes[0])
-    queue.publish(30, 100_000)
+    queue.publish(30, 400_000)
     queue.connection.close()
     [source], target = queue.sets(), queue.next_set()
     with ThreadPoolExecutor() as threads:

@@ -50,11 +50,16 @@ pub(super) async fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
 /// Lists the other broker sets that have no quorum without the lost nodes.
 async fn list_other_sets(cluster: &Cluster, plan: &RecoveryPlan) -> String {
     let (_, sets) = cluster.records();
-    // The record of a set that has just been recovered still names the lost nodes.
+    // The record of a set that has just been recovered still names the lost nodes. A leader proves nothing by itself, because it may not
+    // have noticed their loss yet.
     let groups = cluster.group_statuses().await;
-    let has_leader = |set| groups.get(&set).is_some_and(|group| group.has_leader);
     let others = sets.iter().filter(|other| {
-        other.id != plan.set && !has_quorum(&other.members, &plan.lost) && !has_leader(other.id)
+        let led = groups.get(&other.id).filter(|group| group.has_leader);
+        let voters = led.map_or_else(
+            || other.members.clone(),
+            |group| group.voters.iter().copied().collect(),
+        );
+        other.id != plan.set && !has_quorum(&voters, &plan.lost)
     });
     let others: Vec<String> = others.map(|other| other.id.to_string()).collect();
     match others.is_empty() {
