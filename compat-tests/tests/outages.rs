@@ -66,12 +66,31 @@ fn group(status: &Value, set: u64) -> Option<Vec<u64>> {
 /// Returns the name of a queue among `queues` whose broker set is on exactly these nodes.
 fn queue_on(cluster: &TestCluster, queues: &[String], nodes: [usize; 3]) -> String {
     let expected: BTreeSet<&str> = nodes.map(|node| cluster.name(node)).into();
-    let is_there = |queue: &&String| {
-        let queue = api(cluster, 0, &format!("/api/queues/%2F/{queue}"));
-        let members = queue["members"].as_array().expect("members").iter();
-        members.filter_map(Value::as_str).collect::<BTreeSet<_>>() == expected
-    };
-    queues.iter().find(is_there).expect("a queue").clone()
+    eventually(TIMEOUT, || {
+        let (rows, mut seen, mut spare) = (api(cluster, 0, "/api/queues"), BTreeSet::new(), None);
+        for queue in queues {
+            rows.as_array()?
+                .iter()
+                .find(|row| row["name"] == queue.as_str())?;
+            let row = Some(api(cluster, 0, &format!("/api/queues/%2F/{queue}")))
+                .filter(|row| row["move"].is_null())?;
+            if row["members"]
+                .as_array()?
+                .iter()
+                .filter_map(Value::as_str)
+                .collect::<BTreeSet<_>>()
+                == expected
+            {
+                return Some(queue.clone());
+            }
+            if !seen.insert(row["partitions"][0]["set"].as_u64()) {
+                spare = Some(queue.as_str());
+            }
+        }
+        // A set that was slow during the declarations has no queue, so another one has two.
+        drop(cluster.run_cluster_command(0, &["move", spare?, &(nodes[0] + 1).to_string()]));
+        None
+    })
 }
 
 async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
@@ -257,6 +276,8 @@ async fn an_unroutable_message_waits_alone_while_the_topology_has_no_quorum() {
     let connection = connect(&cluster.url(0)).await;
     let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
     (2..5).for_each(|node| cluster.pause(node));
+    // The log may have this line from a slow election. A lease lasts 2.5 seconds, and a longer wait does no harm.
+    tokio::time::sleep(Duration::from_secs(3)).await;
     eventually(TIMEOUT, || {
         cluster
             .log(0)

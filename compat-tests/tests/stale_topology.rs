@@ -144,6 +144,9 @@ fn deleted_administrator_cannot_create_itself_again_on_an_isolated_node() {
         json!({"password": "secret", "tags": "administrator"}),
     );
     majority.write("PUT", path, &user);
+    compat_tests::eventually(RESPONSE_TIMEOUT, || {
+        (minority.request("GET", path, "").0 == 200).then_some(())
+    });
     cluster.net().isolate(isolated);
     compat_tests::eventually(RESPONSE_TIMEOUT, || {
         matches!(majority.request("DELETE", path, "").0, 204 | 404).then_some(())
