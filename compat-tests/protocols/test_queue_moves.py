@@ -51,9 +51,9 @@ class MovingQueue:
         self.channel.queue_delete(self.name)
         self.connection.close()
 
-    def publish(self, count, size=0):
+    def publish(self, count, size=0, groups=1):
         for number in range(self.published, self.published + count):
-            properties = pika.BasicProperties(message_id=str(number), headers={"x-group-id": "one"})
+            properties = pika.BasicProperties(message_id=str(number), headers={"x-group-id": str(number % groups)})
             self.channel.basic_publish("", self.name, b"%d" % number + b" " * size, properties)
             self.published += 1
 
@@ -77,6 +77,12 @@ class MovingQueue:
             self.publish(1)
             return True
         return False
+
+    def redirect(self, target):
+        wait_for(lambda: self.request_move(target, "--leave-messages")[0] == 0, "the queue to move")
+
+    def spread(self, count):
+        wait_for(lambda: self.node.cli("cluster", "spread", self.name, str(count))[0] == 0, "the queue to spread")
 
     def move(self, target=None):
         target = target or self.next_set()
@@ -277,8 +283,7 @@ def test_an_interrupted_move_loses_nothing(nodes, interruption):
 def test_a_length_limit_counts_the_messages_that_were_left_behind(nodes, overflow):
     with contextlib.closing(MovingQueue(nodes[0], {"x-max-length": 10, "x-overflow": overflow})) as queue:
         queue.publish(8)
-        target = queue.next_set()
-        wait_for(lambda: queue.request_move(target, "--leave-messages")[0] == 0, "the queue to move")
+        queue.redirect(queue.next_set())
         assert [queue.try_publish() for _ in range(5)] == [True] * 2 + [overflow == "drop-head"] * 3
         wait_for(lambda: queue.length() == 10, "the limit to hold")
         messages = gets(queue.channel, queue.name, True)
@@ -292,20 +297,59 @@ def test_a_held_partition_drops_no_message_that_a_consumer_waits_for(nodes):
         queue.publish(1)
         deliveries, target = queue.channel.consume(queue.name, inactivity_timeout=DEADLINE), queue.next_set()
         held = expect(deliveries, 0)
-        wait_for(lambda: queue.request_move(target, "--leave-messages")[0] == 0, "the queue to move")
+        queue.redirect(target)
         assert [queue.try_publish() for _ in range(4)] == [True, True, True, False]
         queue.channel.basic_ack(held)
         for number in range(1, 4):
             expect(deliveries, number)
 
 
+@pytest.mark.parametrize("feature", ["length limit", "single active consumer", "deduplication", "fair queuing"])
+def test_a_queue_returns_to_sets_that_hold_its_older_messages_and_keeps_its_order(nodes, feature):
+    with contextlib.closing(MovingQueue(nodes[0], FEATURES[feature])) as queue:
+        for target in [1, 2, 1, 3, 2, 1]:
+            queue.redirect(target)
+            queue.publish(3)
+        assert queue.length() == 18
+        deliveries = queue.channel.consume(queue.name, inactivity_timeout=DEADLINE)
+        for number in range(18):
+            queue.channel.basic_ack(expect(deliveries, number))
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 3), (3, 4), (3, 1)])
+def test_groups_keep_their_order_when_the_partitions_change_and_only_busy_ones_wait(nodes, before, after):
+    def receive():
+        method, _, body = next(deliveries)
+        assert int(body) == expected[int(body) % 40]
+        return method.delivery_tag, int(body) % 40
+
+    def acknowledge(tag, group):
+        expected[group] += 40
+        queue.channel.basic_ack(tag)
+
+    with contextlib.closing(MovingQueue(nodes[0], FEATURES["groups"] | {"x-parts": before})) as queue:
+        expected, deliveries = list(range(40)), queue.channel.consume(queue.name, inactivity_timeout=DEADLINE)
+        queue.publish(80, groups=40)
+        first = [receive() for _ in range(40)]
+        queue.spread(after)
+        queue.publish(80, groups=40)
+        for half in [first[::2], first[1::2]]:
+            for delivery in half:
+                acknowledge(*delivery)
+            for _ in range(60):
+                acknowledge(*receive())
+
+
 def test_every_pair_of_features_fails_over_unless_its_state_is_in_the_set(tmp_path):
     with cluster(tmp_path, 5, {"leveret.cluster.failover_after": 8, "leveret.cluster.balance": "off"}) as nodes:
         queues = {pair: MovingQueue(nodes[4], FEATURES[pair[0]] | FEATURES[pair[1]]) for pair in PAIRS}
         queues["auto-delete",] = MovingQueue(nodes[4], auto_delete=True)
-        for queue in queues.values():
+        left_early, left_late = MovingQueue(nodes[4], auto_delete=True), MovingQueue(nodes[4], auto_delete=True)
+        for queue in [*queues.values(), left_early, left_late]:
             queue.move(1)
             queue.publish(1)
+        for queue in [left_early, left_late]:
+            queue.channel.basic_consume(queue.name, print)
         status = json.loads(nodes[4].cli("cluster", "status", "--json")[1])
         names = [one["name"] for one in status["nodes"] if one["id"] in status["sets"][0]["members"]]
         lost = [node for node in nodes[:4] if node.environment["RABBITMQ_NODENAME"] in names][:2]
@@ -313,8 +357,11 @@ def test_every_pair_of_features_fails_over_unless_its_state_is_in_the_set(tmp_pa
         assert [queue for queue in queues.values() if queue.details()["failover"] == "ordered"] == continuing
         for node in lost:
             node.stop()
-        for queue in continuing:
+        left_early.connection._impl._transport._sock.close()
+        for queue in [*continuing, left_early, left_late]:
             wait_for(lambda queue=queue: len(queue.sets()) > 1, "the failover")
+        left_late.connection._impl._transport._sock.close()
+        for queue in continuing:
             wait_for(queue.try_publish, "a confirm")
         for node in lost:
             node.start()
@@ -322,3 +369,5 @@ def test_every_pair_of_features_fails_over_unless_its_state_is_in_the_set(tmp_pa
             deliveries = queue.channel.consume(queue.name, inactivity_timeout=DEADLINE)
             for number in range(queue.published):
                 queue.channel.basic_ack(expect(deliveries, number))
+        for queue in [left_early, left_late]:
+            wait_for(lambda queue=queue: nodes[4].request("GET", f"queues/%2F/{queue.name}")[0] == 404, "the automatic deletion")

@@ -267,7 +267,7 @@ def test_consumers_get_one_message_of_a_group_at_a_time(aws, fifo, channel, conn
 
 
 def test_a_queue_with_groups_has_neither_priorities_nor_a_past_nor_parts(other, name):
-    for more in ({"x-max-priority": 5}, {"x-rewind": 60000}, {"x-parts": 2}):
+    for more in ({"x-max-priority": 5}, {"x-rewind": 60000}):
         with pytest.raises(pika.exceptions.ChannelClosedByBroker) as error:
             other.channel().queue_declare(name, durable=True, arguments={"x-message-groups": True, **more})
         assert error.value.reply_code == 406 and "not together with" in error.value.reply_text

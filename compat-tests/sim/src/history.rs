@@ -13,6 +13,8 @@ use crate::plan::{DISCONNECTED_TIMEOUT, Plan};
 
 /// The broker's clock counts whole milliseconds, and simulated hosts differ by a tick.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(5);
+/// The broker's tolerance when it compares two clocks, plus a round trip.
+const COMPARISON_ERROR: Duration = Duration::from_millis(50);
 
 /// Maximum number of confirms that a node may send for a queue while its own consumer of that queue receives nothing.
 const CONFIRMS_WITHOUT_DELIVERY: u32 = 50;
@@ -165,8 +167,8 @@ pub struct History {
     pub deleted: BTreeMap<usize, QueueId>,
     /// Whether a node's clock has jumped, which can shorten a delay.
     pub clocks_jumped: bool,
-    /// The last time at which a node saw a queue's handover start or end.
-    pub last_handover: Option<Duration>,
+    /// The first and the last time at which any node saw each transfer, by its ID.
+    pub transfers: BTreeMap<u64, (Duration, Duration)>,
     /// Number of deliveries whose order was checked.
     pub ordered: u64,
 }
@@ -185,7 +187,7 @@ impl History {
             declared: BTreeSet::new(),
             deleted: BTreeMap::new(),
             clocks_jumped: false,
-            last_handover: None,
+            transfers: BTreeMap::new(),
             ordered: 0,
         }
     }
@@ -377,9 +379,14 @@ impl History {
         // The leader's clock measures the delay.
         let drift = self.plan.drift.iter().max().copied().unwrap_or(0);
         let due = record.published + record.message.delay * 100 / (100 + drift);
-        // After a handover, the target has the later of the two sets' clocks. They can have drifted apart since the start.
-        let handover = self.last_handover.filter(|at| *at >= record.published);
-        let skew = handover.unwrap_or_default() * drift / 100;
+        // A transfer compares the two sets' clocks at its start, and they keep drifting until its end.
+        let transfers = self
+            .transfers
+            .values()
+            .filter(|(_, end)| drift > 0 && *end >= record.published);
+        let skew: Duration = transfers
+            .map(|(start, end)| COMPARISON_ERROR + (*end - *start) * drift / 100)
+            .sum();
         match !self.clocks_jumped && now + CLOCK_TOLERANCE + skew < due {
             true => Err(format!("delay: {id} arrived {:?} early", due - now)),
             false => Ok(()),

@@ -162,8 +162,10 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     supervisor.spawn("federation", federation);
     let pooled = count_pooled(world.clone(), Arc::clone(&node));
     supervisor.spawn_cancellable("lease pool counts", pooled);
-    let handovers = note_handovers(world.clone(), Arc::clone(&cluster));
-    supervisor.spawn_cancellable("handovers", handovers);
+    supervisor.spawn_cancellable(
+        "transfers",
+        note_transfers(world.clone(), Arc::clone(&cluster)),
+    );
     let alarms = alarm::follow_cluster(Arc::clone(&cluster), Arc::clone(&node.alarms));
     supervisor.spawn_cancellable("alarms", alarms);
     supervisor.spawn_cancellable(
@@ -230,14 +232,26 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     }
 }
 
-/// Records the start and the end of each handover.
-async fn note_handovers(world: World, cluster: Arc<Cluster>) {
-    for is_open in [true, false].into_iter().cycle() {
-        cluster
+/// Records the start and the end of each transfer.
+async fn note_transfers(world: World, cluster: Arc<Cluster>) {
+    let (mut changes, mut open) = (cluster.topology().changes(), Vec::new());
+    while changes.changed().await.is_ok() {
+        let current: Vec<u64> = cluster
             .topology()
-            .until(|topology| topology.transfers().handover().is_some() == is_open)
-            .await;
-        world.with(|state| state.history.last_handover = Some(state.now));
+            .read(|topology| topology.transfers().all().map(|one| one.id).collect());
+        for id in std::mem::replace(&mut open, current.clone())
+            .into_iter()
+            .chain(current)
+        {
+            world.with(|state| {
+                state
+                    .history
+                    .transfers
+                    .entry(id)
+                    .or_insert((state.now, state.now))
+                    .1 = state.now
+            });
+        }
     }
 }
 

@@ -94,8 +94,8 @@ impl Queue {
 
     /// Whether a spread would break one of the queue's guarantees, so that the broker must refuse it.
     pub fn refuses_spread(&self) -> bool {
-        self.exclusive()
-            || self.deduplication
+        self.single_active
+            || (self.deduplication && !(self.groups && self.max_parts.is_some()))
             || self.rewind
             || self.priorities
             || (self.limit.is_some() && self.max_parts.is_none())
@@ -132,7 +132,7 @@ impl Queue {
 
     /// Whether an operator or a policy may give up the queue's order.
     pub fn may_lose_order(&self) -> bool {
-        self.spread || self.parts_allowed() > 1 || self.stays_available()
+        !self.groups && (self.spread || self.parts_allowed() > 1 || self.stays_available())
     }
 
     /// Whether the queue accepts and delivers all messages of a hot spot.
@@ -249,6 +249,7 @@ pub fn choose_for_scheduling(rng: &mut StdRng, sets: usize) -> Vec<Queue> {
 /// Queues whose features rule out spreading or failover get these policies too.
 fn choose_policy(rng: &mut StdRng, queue: &mut Queue) {
     queue.max_parts = pick(rng, &[None, None, None, Some(2), Some(3)]);
+    queue.spread |= queue.groups && !queue.refuses_spread();
     queue.failover = match rng.random_range(0..10) {
         0 => Some("wait"),
         1 => Some("ordered"),

@@ -433,7 +433,7 @@ impl World {
                 .sets()
                 .filter(|set| topology.scheduling().is_unavailable(*set));
             let failed_over_once = record.parts.len() == 2 && lost.count() == 1;
-            Some(record.is_moving() && !(queue.stays_available() && failed_over_once))
+            Some(record.may_need_holds() && !(queue.stays_available() && failed_over_once))
         })
     }
 

@@ -38,15 +38,13 @@ async fn a_move_keeps_order_deduplication_and_the_active_consumer_or_is_refused(
     let sets = cluster.wait_balanced();
     let connection = connect(&cluster.url(0)).await;
 
-    // A backlog in each of three sets, and every message published again after each move.
+    // The queue leaves a backlog in each of three sets, and returns to two. Every message is published again after each move.
     let window = with("x-deduplication", AMQPValue::LongInt(3_600_000));
     let channel = channel_with_queue(&connection, "orders", window).await;
-    for (set, end) in sets.iter().zip([5, 10, 15]) {
+    for (set, end) in sets.iter().cycle().zip([3, 6, 9, 12, 15]) {
         move_to(&cluster, "orders", *set).unwrap();
         publish(&channel, "orders", 0..end).await;
     }
-    let back = move_to(&cluster, "orders", sets[0]).unwrap_err();
-    assert!(back.contains("still holds messages"), "{back}");
     let spread = cluster
         .run_cluster_command(1, &["spread", "orders", "3"])
         .unwrap_err();

@@ -155,16 +155,27 @@ async fn a_node_without_a_replica_continues_with_a_survivor_that_has_lagged() {
         &fill(&cluster.url(4), "moved", 5).await,
         [0, 1, 2],
     );
+    let copied = queue_on(
+        &cluster,
+        &fill(&cluster.url(4), "copied", 5).await,
+        [0, 1, 2],
+    );
     let connection = connect(&cluster.url(4)).await;
     let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
     await_equal_replicas(&cluster);
     lose(&mut cluster, &[2]);
     assert_eq!(get_body(&channel, &moved).await.unwrap(), moved.as_bytes());
-    eventually(TIMEOUT, || {
-        drop(cluster.run_cluster_command(4, &["move", &moved, "3"]));
-        let partitions = api(&cluster, 4, &format!("/api/queues/%2F/{moved}"))["partitions"].take();
-        (partitions[0]["set"] == 3 && partitions[1].is_null()).then_some(())
-    });
+    for command in [
+        &["move", &moved, "3", "--leave-messages"][..],
+        &["move", &copied, "3"],
+    ] {
+        eventually(TIMEOUT, || {
+            drop(cluster.run_cluster_command(4, command));
+            let partitions =
+                api(&cluster, 4, &format!("/api/queues/%2F/{}", command[1]))["partitions"].take();
+            (partitions[0]["set"] == 3 && partitions[1].is_null()).then_some(())
+        });
+    }
     for _ in 0..200 {
         publish_until_confirmed(&channel, &queue, b"not on the survivor").await;
     }
@@ -181,6 +192,12 @@ async fn a_node_without_a_replica_continues_with_a_survivor_that_has_lagged() {
         compat_tests::eventually_async(TIMEOUT, || get_body(&channel, &moved)).await,
         moved.as_bytes()
     );
+    // The same repair discards the survivor's copy of a queue that has taken its messages along.
+    assert_eq!(
+        get_body(&channel, &copied).await.unwrap(),
+        copied.as_bytes()
+    );
+    assert_eq!(get_body(&channel, &copied).await, None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -73,6 +73,8 @@ pub struct LoadReport {
     pub last_decision: Millis,
     /// The share of time in which each busy replica writes and syncs its log, in percent. It is empty below feature level 7.
     pub disk_times: Vec<(SetId, u64)>,
+    /// The sets whose pipes are full, so that the node's publishers wait. It is empty below feature level 7.
+    pub blocked_by: Vec<SetId>,
 }
 
 /// A decision of the controller, with the figures that led to it.
@@ -180,7 +182,15 @@ wire_fields! {
     ClusterLoad: mode, waiting, nodes, sets;
 }
 
-/// A report must be the end of its request, because its last field is optional.
+fn get_if_present<T: LoadCodec + Default>(reader: &mut Reader<'_>) -> Result<T, Truncated> {
+    if reader.is_empty() {
+        Ok(T::default())
+    } else {
+        T::get(reader)
+    }
+}
+
+/// A report must be the end of its request, because its last fields are optional.
 impl LoadCodec for LoadReport {
     fn put(&self, out: &mut Vec<u8>) {
         self.node.put(out);
@@ -188,8 +198,9 @@ impl LoadCodec for LoadReport {
         self.leads.put(out);
         self.sample.put(out);
         self.last_decision.put(out);
-        if !self.disk_times.is_empty() {
+        if !(self.disk_times.is_empty() && self.blocked_by.is_empty()) {
             self.disk_times.put(out);
+            self.blocked_by.put(out);
         }
     }
 
@@ -200,11 +211,8 @@ impl LoadCodec for LoadReport {
             leads: LoadCodec::get(reader)?,
             sample: LoadCodec::get(reader)?,
             last_decision: LoadCodec::get(reader)?,
-            disk_times: if reader.is_empty() {
-                Vec::new()
-            } else {
-                LoadCodec::get(reader)?
-            },
+            disk_times: get_if_present(reader)?,
+            blocked_by: get_if_present(reader)?,
         })
     }
 }
@@ -296,6 +304,7 @@ mod test {
             }),
             last_decision: Millis(1 << 42),
             disk_times: vec![(SetId(7), 90)],
+            blocked_by: vec![SetId(8)],
         };
         let mut bytes = Vec::new();
         report.put(&mut bytes);
@@ -304,11 +313,12 @@ mod test {
             Ok(report.clone())
         );
         // This is the report of feature level 6.
-        bytes.truncate(bytes.len() - 3);
+        bytes.truncate(bytes.len() - 5);
         assert_eq!(
             LoadReport::get(&mut Reader::new(&bytes)),
             Ok(LoadReport {
                 disk_times: Vec::new(),
+                blocked_by: Vec::new(),
                 ..report
             })
         );

@@ -248,7 +248,8 @@ impl LetterRouter<'_> {
                 .router()
                 .trace_mode(&record.vhost, exchange, &targets);
             let groups = topology.router().group_usage(&targets);
-            choose_partitions(self.node, topology, &mut targets, letter.id);
+            let (group, _) = message_group(&death_headers.properties, groups);
+            choose_partitions(self.node, topology, &mut targets, (letter.id, group));
             Some((found, group_by_set(&targets), traces, groups))
         })
     }

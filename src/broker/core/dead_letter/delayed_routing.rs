@@ -183,7 +183,7 @@ fn find_route(
         topology.router().group_usage(&targets),
     );
     let selector = partition_selector(&options.identity).unwrap_or(letter.id);
-    choose_partitions(node, topology, &mut targets, selector);
+    choose_partitions(node, topology, &mut targets, (selector, options.group));
     let (alone, together): (Vec<_>, Vec<_>) = targets.iter().copied().partition(may_refuse);
     let mut publishes = group_by_set(&together);
     publishes.extend(alone.iter().map(|to| (to.set, vec![to.queue])));

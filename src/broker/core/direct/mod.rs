@@ -373,12 +373,18 @@ impl DirectClient {
         settlement: SettleOutcome,
     ) -> Result<Vec<FetchedMessage>, BrokerError> {
         let no_ack = settlement == SettleOutcome::Ack;
-        let (mut messages, mut bytes, mut holders) = (Vec::new(), 0, Vec::new());
+        let (mut messages, mut bytes, mut withheld) = (Vec::new(), 0, WithheldRetry::default());
         let (_use, record) = &self.0.node.use_queue(record).await;
         self.0.node.touch_parts(record);
-        for set in self.0.node.usable_sets(record) {
-            let mut holder = LeaseHolder::new(&self.0, set)?;
-            let mut withheld = WithheldRetry::default();
+        let holders = self
+            .0
+            .node
+            .usable_sets(record)
+            .into_iter()
+            .map(|set| LeaseHolder::new(&self.0, set));
+        let mut holders: Vec<_> = holders.collect::<Result<_, _>>()?;
+        let mut turns: std::collections::VecDeque<_> = holders.iter_mut().collect();
+        while let Some(holder) = turns.pop_front() {
             while messages.len() < count && bytes < bytes_max {
                 let get = Command::Get {
                     queue: record.id,
@@ -402,7 +408,9 @@ impl DirectClient {
                 let may_wait = no_ack || messages.is_empty();
                 if reply == Reply::Late && may_wait && withheld.retry(&self.0.node, record.id).await
                 {
-                    continue;
+                    // A later partition may have the older messages.
+                    turns.push_back(holder);
+                    break;
                 }
                 // A partition may have been retired since the queue was looked up.
                 if matches!(reply, Reply::GotNothing | Reply::NoQueue | Reply::Late) {
@@ -446,7 +454,6 @@ impl DirectClient {
                     });
                 }
             }
-            holders.push(holder);
         }
         if no_ack {
             return Ok(messages);

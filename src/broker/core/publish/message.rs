@@ -182,7 +182,8 @@ impl ClientContext {
         let rotation = self.publisher.next_selector(!route.partitioned.is_empty());
         // An identity always selects the same partition, which is the only one that knows it.
         let rotation = partition_selector(&options.identity).unwrap_or(rotation);
-        let mut targets = select_partitions(&route.sets, &route.partitioned, rotation);
+        let mut targets =
+            select_partitions(&route.sets, &route.partitioned, (rotation, options.group));
         let uses_queue_delays =
             options.delay.is_none() && !is_direct && route.limits.delays(message.properties);
         if uses_queue_delays {

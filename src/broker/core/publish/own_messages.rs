@@ -20,12 +20,12 @@ use crate::publish::routes::{
     avoid_full_sets, extract_partitioned, group_by_set, select_partitions,
 };
 
-/// Replaces each partitioned queue among `targets` with the partition that `selector` chooses. It avoids those whose disks are full.
+/// Replaces each partitioned queue among `targets` with one partition, as [`select_partitions`] does. It avoids those whose disks are full.
 pub(crate) fn choose_partitions(
     node: &Broker,
     topology: &Topology,
     targets: &mut Vec<QueueTarget>,
-    selector: u64,
+    selector: (u64, u32),
 ) {
     let mut partitioned = extract_partitioned(topology, targets);
     avoid_full_sets(node, targets, &mut partitioned);
@@ -117,8 +117,9 @@ impl ClientContext {
         parts: &MessageParts<'_, impl AsRef<[u8]>>,
     ) {
         let (node, selector) = (&self.caller.node, self.publisher.next_selector(true));
-        node.topology()
-            .read(|topology| choose_partitions(node, topology, &mut targets, selector));
+        node.topology().read(|topology| {
+            choose_partitions(node, topology, &mut targets, (selector, options.group))
+        });
         for (set, queues) in group_by_set(&targets) {
             self.store(set, &queues, options, parts, None);
         }

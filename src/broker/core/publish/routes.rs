@@ -22,12 +22,21 @@ use crate::publish::queue_limits::QueueLimits;
 /// The maximum number of cached routes per connection. The cache is cleared when it is full.
 const ROUTES_MAX: usize = 4096;
 
+/// A target queue that has several active partitions.
+#[derive(Debug)]
+pub(crate) struct SpreadTarget {
+    pub queue: QueueId,
+    sets: Vec<SetId>,
+    /// Whether each message group belongs to one partition.
+    has_groups: bool,
+}
+
 /// The destination of a publish: its queues, grouped by broker set.
 #[derive(Debug, Default)]
 pub(crate) struct Route {
     pub sets: Vec<(SetId, Vec<QueueId>)>,
     /// The partitioned queues, each with its broker sets.
-    pub partitioned: Vec<(QueueId, Vec<SetId>)>,
+    pub partitioned: Vec<SpreadTarget>,
     /// The holding queues among the targets, each with the queue that it stands in for.
     pub held: Vec<(QueueId, QueueId)>,
     /// Whether any target queue deduplicates messages.
@@ -89,7 +98,7 @@ impl Route {
 
     pub fn target_queues(&self) -> impl Iterator<Item = QueueId> + Clone + '_ {
         let queues = self.sets.iter().flat_map(|(_, queues)| queues);
-        let partitioned = self.partitioned.iter().map(|(queue, _)| queue);
+        let partitioned = self.partitioned.iter().map(|target| &target.queue);
         queues.chain(partitioned).copied()
     }
 
@@ -196,21 +205,25 @@ pub(crate) fn switching_version(
         .then(|| topology.version())
 }
 
-/// Leaves out the partitions in broker sets that have a disk alarm. Returns whether a queue has no other partition.
+/// Leaves out the partitions in broker sets that have a disk alarm. Returns whether a queue or a group has no other partition.
 pub(crate) fn avoid_full_sets(
     node: &Broker,
     targets: &[QueueTarget],
-    partitioned: &mut [(QueueId, Vec<SetId>)],
+    partitioned: &mut [SpreadTarget],
 ) -> bool {
     let full = node.alarms.full_sets();
     if full.is_empty() {
         return false;
     }
     let mut is_blocked = targets.iter().any(|target| full.contains(&target.set));
-    for (_, parts) in partitioned {
-        match parts.iter().all(|set| full.contains(set)) {
-            true => is_blocked = true,
-            false => parts.retain(|set| !full.contains(set)),
+    for SpreadTarget {
+        sets, has_groups, ..
+    } in partitioned
+    {
+        match sets.iter().filter(|set| full.contains(set)).count() {
+            0 => {}
+            count if count == sets.len() || *has_groups => is_blocked = true,
+            _ => sets.retain(|set| !full.contains(set)),
         }
     }
     is_blocked
@@ -219,16 +232,26 @@ pub(crate) fn avoid_full_sets(
 /// The number of consecutive publishes that a connection sends to one partition before it moves to the next. This keeps batches large.
 const PUBLISHES_PER_PARTITION: u64 = 64;
 
-/// Returns `sets` plus, for each partitioned queue, the partition that `count` selects.
+/// Returns `sets` plus, for each partitioned queue, the partition that `count` or the message's group selects.
 pub(crate) fn select_partitions<'a>(
     sets: &'a [(SetId, Vec<QueueId>)],
-    partitioned: &[(QueueId, Vec<SetId>)],
-    count: u64,
+    partitioned: &[SpreadTarget],
+    (count, group): (u64, u32),
 ) -> Cow<'a, [(SetId, Vec<QueueId>)]> {
     let mut all = Cow::Borrowed(sets);
-    for (queue, parts) in partitioned {
-        let index = (count / PUBLISHES_PER_PARTITION) as usize % parts.len().max(1);
-        let Some(set) = parts.get(index).copied() else {
+    for SpreadTarget {
+        queue,
+        sets,
+        has_groups,
+    } in partitioned
+    {
+        let selected = match *has_groups && group > 0 {
+            true => leveret_queue::set::partition_of_group(group, sets),
+            false => sets
+                .get((count / PUBLISHES_PER_PARTITION) as usize % sets.len().max(1))
+                .copied(),
+        };
+        let Some(set) = selected else {
             continue;
         };
         let all = all.to_mut();
@@ -244,11 +267,15 @@ pub(crate) fn select_partitions<'a>(
 pub(crate) fn extract_partitioned(
     topology: &Topology,
     targets: &mut Vec<QueueTarget>,
-) -> Vec<(QueueId, Vec<SetId>)> {
+) -> Vec<SpreadTarget> {
     let mut partitioned = Vec::new();
     targets.retain(|target| {
         let parts = topology.queue_table().spread(target.queue);
-        partitioned.extend(parts.map(|parts| (target.queue, parts.to_vec())));
+        partitioned.extend(parts.map(|parts| SpreadTarget {
+            queue: target.queue,
+            sets: parts.to_vec(),
+            has_groups: topology.router().group_usage(&[*target]).ordered,
+        }));
         parts.is_none()
     });
     partitioned

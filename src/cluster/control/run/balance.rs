@@ -89,9 +89,10 @@ impl Balancer {
                 averages,
                 history.busy_nodes(now),
                 history.disk_times(),
+                history.blocking(),
             )
         };
-        let (summary, mut averages, busy_nodes, mut disk_times) = self
+        let (summary, mut averages, busy_nodes, mut disk_times, mut blocking) = self
             .cluster
             .load()
             .with_history(read)
@@ -105,6 +106,7 @@ impl Balancer {
         }
         let mut view = View {
             nodes: busy_nodes,
+            allows_return: self.mover.holds_only_new_messages(),
             knows_load: summary.waiting.is_empty(),
             ..View::default()
         };
@@ -118,6 +120,7 @@ impl Balancer {
                         id: set.id,
                         members: set.members.clone(),
                         disk_times: disk_times.remove(&set.id).unwrap_or_default(),
+                        blocking: blocking.remove(&set.id).unwrap_or_default(),
                         queue_count: topology.queue_table().partitions_in(set.id),
                         disk_used: summary.disk_used(&set.members),
                         is_retiring: topology.members().is_retiring(set.id),
@@ -165,7 +168,7 @@ impl Balancer {
         record: &QueueRecord,
     ) -> Option<(QueueId, QueueView)> {
         if topology.scheduling().is_pinned(record.id)
-            || record.incoming().is_some()
+            || record.is_switching()
             || topology.transfers().get(record.id).is_some()
         {
             return None;

@@ -120,18 +120,24 @@ pub async fn run(cluster: Arc<Cluster>) {
         monitor.advance_history();
         let level = cluster.topology().read(|topology| topology.level());
         if level >= ClusterLevel::SIXTH {
-            let report = LoadReport {
+            let mut report = LoadReport {
                 node: cluster.node(),
                 resources: *monitor.resources.lock(),
                 leads: cluster.led_sets(),
                 sample: sampler.sample_if_due(&cluster, sample_interval),
                 last_decision: monitor.last_decision(),
-                disk_times: if level >= ClusterLevel::SEVENTH {
-                    sampler.disk_times.clone()
-                } else {
-                    Vec::new()
-                },
+                ..LoadReport::default()
             };
+            if level >= ClusterLevel::SEVENTH {
+                report.disk_times.clone_from(&sampler.disk_times);
+                report.blocked_by.extend(
+                    cluster
+                        .table()
+                        .outboxes()
+                        .filter(|(_, outbox)| !outbox.has_room())
+                        .map(|(set, _)| set),
+                );
+            }
             monitor.send_report(report).await;
         }
         drop(tokio::time::timeout_at(next, monitor.alarms_changed.notified()).await);

@@ -11,11 +11,12 @@
 //! 3. [`release`] lets the new partition deliver once the backlog of the old one is delivered.
 //! 4. [`retire`] removes the old partition once it is empty.
 //!
-//! Spreading and gathering skip steps 2 and 3, because a spread queue has no order across its partitions. The connections' side of a move
+//! Spreading and gathering skip steps 2 and 3, unless the queue has message groups, whose order must be kept. The connections' side
 //! is in `leveret_core`, and a broker set's side in [`leveret_queue::set`]. [`failover`] moves queues out of a set that has no quorum.
 
 mod error;
 mod failover;
+mod groups;
 mod length_limit;
 mod place;
 mod release;
@@ -36,7 +37,7 @@ pub use self::rules::Movable;
 pub(super) use self::rules::QueueRules;
 use crate::run::sets::Cluster;
 use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
-use leveret_queue::set::{Command, PartChange, PartStatus, Reply};
+use leveret_queue::set::{Command, PartChange, PartStatus, PartSurvey, Reply};
 use leveret_topology::{MembersCommand, Part, QueueRecord, TopologyCommand, TopologyReply};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -121,6 +122,11 @@ impl Mover {
         self.level() >= ClusterLevel::SIXTH
     }
 
+    /// Returns whether the feature level lets publishers switch to a partition that is not empty.
+    pub(super) fn holds_only_new_messages(&self) -> bool {
+        self.level() >= ClusterLevel::SEVENTH
+    }
+
     fn level(&self) -> ClusterLevel {
         self.cluster.topology().read(|topology| topology.level())
     }
@@ -169,12 +175,45 @@ impl Mover {
         )
     }
 
-    async fn change_part(
+    /// Like [`Self::inspect_part`], with the state of the partition's holds.
+    async fn survey_part(
+        &self,
+        queue: &QueueSnapshot,
+        set: SetId,
+    ) -> Result<Option<PartSurvey>, MoveError> {
+        if !self.holds_only_new_messages() {
+            return Ok(self
+                .inspect_part(set, queue.record.id)
+                .await?
+                .map(PartSurvey::from));
+        }
+        let active = queue.record.active_sets().collect();
+        match self
+            .command_part(queue, set, PartChange::Survey { set, active })
+            .await?
+        {
+            Reply::Survey(survey) => Ok(Some(*survey)),
+            Reply::NoQueue => Ok(None),
+            _ => Err(MoveError::Superseded),
+        }
+    }
+
+    /// Lets a partition store publishes, but not deliver them yet.
+    async fn hold_part(&self, queue: &QueueSnapshot, set: SetId) -> Result<PartStatus, MoveError> {
+        let change = if self.holds_only_new_messages() {
+            PartChange::HoldNew
+        } else {
+            PartChange::Hold
+        };
+        self.change_part(queue, set, change).await
+    }
+
+    async fn command_part(
         &self,
         queue: &QueueSnapshot,
         set: SetId,
         change: PartChange,
-    ) -> Result<PartStatus, MoveError> {
+    ) -> Result<Reply, MoveError> {
         if self
             .cluster
             .topology()
@@ -184,7 +223,7 @@ impl Mover {
         }
         if let Some(handle) = self.cluster.set(set) {
             // The broker set's leader may not have raised its feature level yet.
-            let level = ClusterLevel::SIXTH;
+            let level = self.level();
             handle.push(&Command::EnableLevel { level });
         }
         let command = Command::ChangePart {
@@ -192,7 +231,16 @@ impl Mover {
             epoch: queue.epoch,
             change,
         };
-        match self.command_set(set, &command).await? {
+        self.command_set(set, &command).await
+    }
+
+    async fn change_part(
+        &self,
+        queue: &QueueSnapshot,
+        set: SetId,
+        change: PartChange,
+    ) -> Result<PartStatus, MoveError> {
+        match self.command_part(queue, set, change).await? {
             Reply::Part(status) => Ok(status),
             Reply::NotEmpty => Err(MoveError::TargetNotEmpty(set)),
             Reply::NoQueue => Err(MoveError::Deleted),

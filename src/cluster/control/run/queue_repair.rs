@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::run::moves::retire::has_messages;
 use crate::run::sets::Cluster;
 use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
-use leveret_queue::set::{Command, PartChange, Reply};
+use leveret_queue::set::{Command, PartChange, Reply, TransferAction};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::set_handle::SetHandle;
 use leveret_topology::{MembersCommand, Part, PartState, Topology, TopologyCommand};
@@ -64,8 +64,8 @@ fn differences(topology: &Topology, set: SetId, queues: &Queues) -> Repairs {
         }
         let repair = match queues.get(&record.id) {
             None => QueueRepair::Create,
-            Some((true, _)) if record.incoming().is_none() => QueueRepair::Open,
-            Some((_, true)) if !record.is_moving() => QueueRepair::Release,
+            Some((true, _)) if !record.is_switching() => QueueRepair::Open,
+            Some((_, true)) if !record.may_need_holds() => QueueRepair::Release,
             Some(_) => continue,
         };
         repairs.insert((record.id, repair));
@@ -119,7 +119,7 @@ pub(super) async fn repair(
         let pending = command.map(|command| handle.send_request(&command));
         async move {
             let Some(pending) = pending else {
-                return attach(cluster, set, queue).await;
+                return attach(cluster, set, handle, queue).await;
             };
             if pending.reply().await? == Reply::NoQueue && repair == QueueRepair::Create {
                 remove_record(cluster, &[set], queue).await;
@@ -130,31 +130,60 @@ pub(super) async fn repair(
     try_join_all(requests).await.map(drop)
 }
 
-/// Makes a set's messages of a queue its oldest draining partition.
-async fn attach(cluster: &Cluster, set: SetId, queue: QueueId) -> Result<(), SetUnavailable> {
-    let parts = cluster.topology().read(|topology| {
-        let record = topology.queue_by_id(queue)?;
-        (!record.has_part_in(set)).then(|| record.parts.clone())
-    });
-    if let Some(expected) = parts {
-        let parts = [
-            &[Part {
-                set,
-                state: PartState::Draining,
-            }],
-            &expected[..],
-        ]
-        .concat();
-        let replace = MembersCommand::ReplaceParts {
+/// Makes a set's messages of a queue its oldest draining partition, unless another set has taken them over in a transfer.
+async fn attach(
+    cluster: &Cluster,
+    set: SetId,
+    handle: &SetHandle,
+    queue: QueueId,
+) -> Result<(), SetUnavailable> {
+    let (record, epoch) = cluster
+        .topology()
+        .read_with_epoch(|topology| topology.queue_by_id(queue).cloned());
+    let Some(record) = record.filter(|record| !record.has_part_in(set)) else {
+        return Ok(());
+    };
+    let change = PartChange::Survey {
+        set: record.home,
+        active: vec![record.home],
+    };
+    let home = cluster.set(record.home).ok_or(SetUnavailable)?;
+    let handover = match home
+        .request(&Command::ChangePart {
             queue,
-            expected,
-            parts,
-        };
-        cluster
-            .submit_topology_command(&TopologyCommand::Members(replace))
-            .await?;
+            epoch,
+            change,
+        })
+        .await?
+    {
+        Reply::Survey(survey) => survey.handover,
+        _ => return Ok(()),
+    };
+    // The set repeats the handover that it has missed, and then discards its frozen copy. It refuses if its partition is newer.
+    let freeze = TransferAction::Freeze {
+        handover,
+        absent: Vec::new(),
+    };
+    if handover > 0 && handle.request(&freeze.on(queue)).await? != Reply::Late {
+        return Ok(());
     }
-    Ok(())
+    let parts = [
+        &[Part {
+            set,
+            state: PartState::Draining,
+        }],
+        &record.parts[..],
+    ]
+    .concat();
+    let replace = MembersCommand::ReplaceParts {
+        queue,
+        expected: record.parts,
+        parts,
+    };
+    cluster
+        .submit_topology_command(&TopologyCommand::Members(replace))
+        .await
+        .map(drop)
 }
 
 /// Completes the deletion of a queue that these sets have deleted, if its home is among them.

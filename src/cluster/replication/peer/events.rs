@@ -398,6 +398,14 @@ mod test {
             Reply::EndedLease(EndedLease::Redelivered),
             Reply::EndedLease(EndedLease::Removed),
             Reply::Returned(5),
+            Reply::Survey(Box::new(leveret_queue::set::PartSurvey {
+                first_hold: Some(0),
+                has_delayed: true,
+                size: (1, 2),
+                handover: 3,
+                leaving_groups: Some(vec![4]),
+                ..Default::default()
+            })),
             Reply::Part(leveret_queue::set::PartStatus {
                 sealed: true,
                 held: false,

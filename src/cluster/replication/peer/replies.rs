@@ -4,7 +4,9 @@ use bytes::BufMut;
 
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ConsumerId, Millis, Position, QueueId};
-use leveret_queue::batch::{get_part_status, get_window, put_part_status, put_window};
+use leveret_queue::batch::{
+    get_part_status, get_part_survey, get_window, put_part_status, put_part_survey, put_window,
+};
 use leveret_queue::set::{Delivery, EndedLease, ReceivedRun, Reply, Rewound};
 
 pub(super) fn put_delivery(out: &mut Vec<u8>, delivery: &Delivery) {
@@ -106,10 +108,9 @@ pub(super) fn put_reply(out: &mut Vec<u8>, reply: &Reply) {
                 .for_each(|delivery| put_delivery(out, delivery));
         }
         Reply::Full => out.put_u8(19),
-        Reply::Size(count, bytes) => {
+        Reply::Survey(survey) => {
             out.put_u8(22);
-            out.put_varint(*count);
-            out.put_varint(*bytes);
+            put_part_survey(out, survey);
         }
         Reply::Part(status) => {
             out.put_u8(20);
@@ -207,7 +208,7 @@ pub(super) fn get_reply(reader: &mut Reader<'_>) -> Result<Reply, Truncated> {
             Reply::Picked(picked)
         }
         19 => Reply::Full,
-        22 => Reply::Size(reader.varint()?, reader.varint()?),
+        22 => Reply::Survey(Box::new(get_part_survey(reader)?)),
         20 => Reply::Part(get_part_status(reader)?),
         21 => Reply::Window(get_window(reader)?),
         _ => return Err(Truncated),

@@ -49,7 +49,9 @@ pub use merge::merge;
 pub use message::{
     Message, MessageError, MessageFlags, MessageParts, MessageView, message, stamp, view,
 };
-pub use part::{get_part_status, get_window, put_part_status, put_window};
+pub use part::{
+    get_part_status, get_part_survey, get_window, put_part_status, put_part_survey, put_window,
+};
 pub use reader::{Batch, BatchError, BatchItem, Chunk, ChunkItems, PublishItem};
 pub use transfer::{FirstPlace, TransferEntry, first_place, published_at, transfer_step};
 pub use writer::{

@@ -2,9 +2,9 @@
 
 use bytes::BufMut;
 
-use crate::set::{ConsumerChannel, PartChange, PartStatus, PauseState, WindowEntry};
+use crate::set::{ConsumerChannel, PartChange, PartStatus, PartSurvey, PauseState, WindowEntry};
 use leveret_base::coding::{Reader, Truncated, Writer};
-use leveret_base::{Millis, SessionId};
+use leveret_base::{Millis, SessionId, SetId};
 
 use super::reader::get_u128;
 
@@ -21,11 +21,26 @@ pub(super) fn put_change(out: &mut impl BufMut, change: &PartChange) {
         }
         PartChange::Seal => out.put_u8(4),
         PartChange::Open => out.put_u8(5),
-        PartChange::CountOthers { are_newer, size } => {
+        PartChange::CountOthers { size } => {
             out.put_u8(7);
-            out.put_flag(*are_newer);
             out.put_varint(size.0);
             out.put_varint(size.1);
+        }
+        PartChange::HoldNew => out.put_u8(8),
+        PartChange::ReleaseUpTo { hold, active } => {
+            out.put_u8(9);
+            out.put_varint(*hold);
+            put_channel(out, *active);
+        }
+        PartChange::AwaitGroups(groups) => {
+            out.put_u8(10);
+            put_numbers(out, groups.iter().copied());
+        }
+        PartChange::Abandon => out.put_u8(11),
+        PartChange::Survey { set, active } => {
+            out.put_u8(12);
+            out.put_u32_le(set.0);
+            put_numbers(out, active.iter().map(|set| set.0));
         }
         PartChange::ImportForwarded(entries) => {
             out.put_u8(6);
@@ -45,8 +60,18 @@ pub(super) fn get_change(reader: &mut Reader<'_>) -> Result<PartChange, Truncate
         5 => PartChange::Open,
         6 => PartChange::ImportForwarded(get_window(reader)?),
         7 => PartChange::CountOthers {
-            are_newer: reader.flag()?,
             size: (reader.varint()?, reader.varint()?),
+        },
+        8 => PartChange::HoldNew,
+        9 => PartChange::ReleaseUpTo {
+            hold: reader.varint()?,
+            active: get_channel(reader)?,
+        },
+        10 => PartChange::AwaitGroups(get_numbers(reader)?),
+        11 => PartChange::Abandon,
+        12 => PartChange::Survey {
+            set: SetId(reader.u32()?),
+            active: get_numbers(reader)?.into_iter().map(SetId).collect(),
         },
         _ => return Err(Truncated),
     })
@@ -117,6 +142,49 @@ pub fn get_part_status(reader: &mut Reader<'_>) -> Result<PartStatus, Truncated>
         active: get_channel(reader)?,
         pause: PauseState(reader.varint()?),
     })
+}
+
+/// Writes the survey of a queue partition.
+pub fn put_part_survey(out: &mut impl BufMut, survey: &PartSurvey) {
+    put_part_status(out, &survey.status);
+    for id in [survey.first_hold, survey.last_release] {
+        out.put_varint(id.map_or(0, |id| id.saturating_add(1)));
+    }
+    out.put_flag(survey.has_undelivered);
+    out.put_flag(survey.has_delayed);
+    for number in [survey.size.0, survey.size.1, survey.handover] {
+        out.put_varint(number);
+    }
+    out.put_flag(survey.leaving_groups.is_some());
+    if let Some(groups) = &survey.leaving_groups {
+        put_numbers(out, groups.iter().copied());
+    }
+}
+
+/// Reads what [`put_part_survey`] wrote.
+///
+/// # Errors
+/// [`Truncated`] if the input ends early.
+pub fn get_part_survey(reader: &mut Reader<'_>) -> Result<PartSurvey, Truncated> {
+    Ok(PartSurvey {
+        status: get_part_status(reader)?,
+        first_hold: reader.varint()?.checked_sub(1),
+        last_release: reader.varint()?.checked_sub(1),
+        has_undelivered: reader.flag()?,
+        has_delayed: reader.flag()?,
+        size: (reader.varint()?, reader.varint()?),
+        handover: reader.varint()?,
+        leaving_groups: reader.flag()?.then(|| get_numbers(reader)).transpose()?,
+    })
+}
+
+fn put_numbers(out: &mut impl BufMut, numbers: impl ExactSizeIterator<Item = u32>) {
+    out.put_varint(numbers.len() as u64);
+    numbers.for_each(|number| out.put_u32_le(number));
+}
+
+fn get_numbers(reader: &mut Reader<'_>) -> Result<Vec<u32>, Truncated> {
+    (0..reader.varint()?).map(|_| reader.u32()).collect()
 }
 
 fn put_channel(out: &mut impl BufMut, channel: Option<ConsumerChannel>) {

@@ -483,6 +483,18 @@ fn every_command_round_trips() {
             active: Some((SessionId(4), 8)),
         }),
         change_part(PartChange::Seal),
+        change_part(PartChange::CountOthers { size: (1, 2) }),
+        change_part(PartChange::HoldNew),
+        change_part(PartChange::ReleaseUpTo {
+            hold: 3,
+            active: None,
+        }),
+        change_part(PartChange::AwaitGroups(vec![4, 5])),
+        change_part(PartChange::Abandon),
+        change_part(PartChange::Survey {
+            set: leveret_base::SetId(6),
+            active: vec![leveret_base::SetId(7)],
+        }),
         change_part(PartChange::Open),
         Command::Retire { queue: QueueId(7) },
         Command::CloseNode {

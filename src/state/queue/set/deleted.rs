@@ -11,6 +11,7 @@ use super::command::{Command, QueueConfig};
 use super::effect::Reply;
 use super::legacy::OldRule;
 use super::machine::SetMachine;
+use super::queue::Abandonment;
 use super::stored::{In, Out, Stored};
 use leveret_base::QueueId;
 use leveret_base::coding::Truncated;
@@ -109,6 +110,18 @@ impl SetMachine {
             }
             IfMissing::OnlyReport => Reply::Done,
             _ if epoch < self.required_epoch => Reply::Late,
+            IfMissing::Create
+                if !self
+                    .context
+                    .rules
+                    .include(OldRule::NewHomeForgetsLastConsumer) =>
+            {
+                self.create(id, config);
+                self.queues
+                    .entry(id)
+                    .and_modify(|queue| queue.abandon(Abandonment::NeverUsed));
+                Reply::Done
+            }
             _ => self.create(id, config),
         }
     }

@@ -198,8 +198,8 @@ pub enum Reply {
     Full,
     /// ChangePart and InspectPart: the state of the partition after the command.
     Part(PartStatus),
-    /// CountOthers: a number of messages, and their body bytes.
-    Size(u64, u64),
+    /// The reply to [`PartChange::Survey`](super::PartChange::Survey).
+    Survey(Box<super::PartSurvey>),
     /// ExportWindow: the next keys, in the order of their names; none after the last. ExportForwarded: one entry for each message.
     Window(Vec<WindowEntry>),
 }

@@ -326,7 +326,7 @@ impl SetMachine {
             }
             let limited = consumer.limited && !consumer.no_ack;
             let eligible = !queue.config().single_active || queue.sole_consumer() == Some(*id);
-            let delivers = !queue.withholds_deliveries(&self.context);
+            let delivers = !(queue.withholds_deliveries(&self.context) || queue.part().is_held());
             let waiting = eligible && delivers && !limited && self.has_deliverable(queue);
             let next = queue.backlog().next_level(queue.config()).filter(|_| {
                 waiting && queue.recalls().awaited().is_none() && queue.pool().is_none()

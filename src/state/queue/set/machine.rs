@@ -151,7 +151,11 @@ impl SetMachine {
         }
         self.context.now = self.context.now.max(now);
         for queue in self.queues.values_mut() {
-            queue.touch(&mut self.context);
+            match queue.abandonment() {
+                // The client has had no chance to use another node.
+                Some(super::queue::Abandonment::WithNode(_)) => queue.touch(&mut self.context),
+                _ => queue.restart_expiry(&mut self.context),
+            }
         }
     }
 

@@ -71,11 +71,13 @@ pub use live_positions::LiveSearchError;
 pub use machine::{Applied, SetMachine, SnapshotError};
 pub use node_failure::NodeFailure;
 pub use pages::{MemoryPages, PageError, Pages};
-pub use part::{ConsumerChannel, PartChange, PartStatus};
+pub use part::{ConsumerChannel, PartChange, PartStatus, PartSurvey, partition_of_group};
 pub use pause::PauseState;
 pub use receive::receiver_of;
 pub use rescue::{QueueLoss, RescuedState};
 pub use stream_view::{ReadFrom, StreamQuery, StreamRun, StreamView};
 pub use totals::{QueueCounters, QueueStats, SetTotals};
 pub use tracking::{TrackingAction, stream_publisher_source};
-pub use transfer::{CopyProgress, PendingTransfer, TransferAction, TransferPlan, TransferStep};
+pub use transfer::{
+    ClockShift, CopyProgress, PendingTransfer, TransferAction, TransferPlan, TransferStep,
+};

@@ -4,6 +4,8 @@
 //! *held*: it stores publishes and delivers nothing until it is released. The deduplication window and the numbers of the last
 //! [forwarded messages](super::deduplication) are copied in between.
 //!
+//! From level 7 on, a partition [holds only its new messages](super::queue::holds), so it need not be empty.
+//!
 //! Invariant: a change whose epoch is lower than the last one applied does nothing, so a former coordinator cannot undo the work
 //! of its successor. The coordinator is in `leveret_cluster`.
 
@@ -11,7 +13,7 @@ use super::deduplication::WindowEntry;
 use super::effect::{Effects, Reply};
 use super::machine::SetMachine;
 use super::pause::PauseState;
-use leveret_base::{QueueId, SessionId, limits};
+use leveret_base::{Position, QueueId, SessionId, SetId, limits};
 
 /// The channel of a consumer. A consumer has a different ID in each partition of its queue, but the same channel.
 pub type ConsumerChannel = (SessionId, u16);
@@ -31,9 +33,69 @@ pub enum PartChange {
     Seal,
     /// Accept publishes again.
     Open,
-    /// Count this number and size of messages in other partitions towards the length limit (from feature level 7 on). A partition drops its
-    /// head once for newer ones, and refuses publishes beyond the limit while it is held. `Reply::Size` has what the next one must add.
-    CountOthers { are_newer: bool, size: (u64, u64) },
+    /// Count this number and size of messages in other partitions towards the length limit. With `drop-head`, the partition drops released
+    /// messages for them once. This change and the following ones need feature level 7.
+    CountOthers { size: (u64, u64) },
+    /// Accept publishes, and deliver only the earlier messages. The hold's ID is this command's epoch. Fails with `Reply::NotEmpty` if the
+    /// partition has too many holds.
+    HoldNew,
+    /// Like `Release`, for the holds up to this ID.
+    ReleaseUpTo {
+        hold: u64,
+        active: Option<ConsumerChannel>,
+    },
+    /// Deliver the held messages of all message groups but these.
+    AwaitGroups(Vec<u32>),
+    /// The queue's home has auto-deleted it. Unless a client has used this partition, it does the same when it becomes the home.
+    Abandon,
+    /// Change nothing, and reply `Reply::Survey`. The partition is in `set`, and new messages go to `active`.
+    Survey { set: SetId, active: Vec<SetId> },
+}
+
+/// The state of a partition that decides when held messages are released. A *released* message precedes all of the partition's holds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PartSurvey {
+    /// Its counts include held messages.
+    pub status: PartStatus,
+    /// The ID of its oldest hold.
+    pub first_hold: Option<u64>,
+    /// The ID of the hold that was released last, or 0 if it has delivered from its start.
+    pub last_release: Option<u64>,
+    /// Whether a released message can be delivered, or has possibly not been sent to its client yet.
+    pub has_undelivered: bool,
+    /// Whether a released message is delayed.
+    pub has_delayed: bool,
+    /// The number and the size of the messages that count towards the length limit.
+    pub size: (u64, u64),
+    /// The ID of the handover that has brought the queue to this set, or 0.
+    pub handover: u64,
+    /// The message groups that have messages here, but whose new ones go to another partition. `None` if they cannot be listed yet.
+    pub leaving_groups: Option<Vec<u32>>,
+}
+
+/// Below feature level 7, a partition holds all its messages or none.
+impl From<PartStatus> for PartSurvey {
+    fn from(status: PartStatus) -> Self {
+        Self {
+            status,
+            first_hold: status.held.then_some(0),
+            last_release: (!status.held).then_some(0),
+            has_undelivered: !status.held && status.undelivered > 0,
+            has_delayed: !status.held && status.delayed > 0,
+            ..Self::default()
+        }
+    }
+}
+
+/// Returns the partition that takes the new messages of a group. Adding or removing a partition reassigns only that partition's groups.
+/// Stored messages depend on this function, so it must never change.
+#[must_use]
+pub fn partition_of_group(group: u32, active: &[SetId]) -> Option<SetId> {
+    let mix = |value: u64| (value ^ (value >> 31)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    active
+        .iter()
+        .copied()
+        .max_by_key(|set| mix(mix(mix(u64::from(group) << 32 | u64::from(set.0)))))
 }
 
 /// The state of a queue partition, as needed by a move or a pause.
@@ -66,6 +128,14 @@ impl SetMachine {
         Some(self.queues.get(&queue)?.part_status(&self.context))
     }
 
+    /// Returns whether a partition has a released ready message. This reads no page, so it may miss one.
+    #[must_use]
+    pub fn shows_released_backlog(&self, queue: QueueId) -> bool {
+        self.queues
+            .get(&queue)
+            .is_some_and(|queue| queue.shows_released_backlog())
+    }
+
     /// Returns whether a consumer has exclusive use of a queue's partition.
     #[must_use]
     pub fn has_exclusive_consumer(&self, queue: QueueId) -> bool {
@@ -91,7 +161,7 @@ impl SetMachine {
             return Reply::NoQueue;
         };
         queue.change_part(
-            epoch,
+            (epoch, Position::new(self.index + 1, 0)),
             change,
             &mut self.forwarded,
             &mut self.context,

@@ -501,7 +501,7 @@ impl SetMachine {
         if queue.awaits_recall(&self.context)
             || queue.pooled() > 0
             || self.context.unfinished.requeues_to(queue_id)
-            || (queue.part().is_held() && !queue.backlog().is_empty())
+            || queue.awaits_release(&mut self.context)
         {
             return Reply::Late;
         }

@@ -8,6 +8,7 @@ mod deliver;
 mod duplicates;
 mod enqueue;
 mod holders;
+pub(super) mod holds;
 mod lifecycle;
 mod overhead;
 pub(super) mod paging;
@@ -160,7 +161,8 @@ pub(super) struct Queue {
     recalls: Recalls,
     /// Whether a move has sealed or is holding this partition.
     part: PartFlags,
-    /// While it is held and shares its length limits: the number and the size of the messages in other partitions that count towards them.
+    holds: Option<Box<holds::PartHolds>>,
+    /// While it is held and refuses publishes at its length limits: the number and the size of other partitions' messages that count too.
     others_size: Option<(u64, u64)>,
     /// The messages that are reserved for one node. `backlog` does not count them.
     pool: Option<Box<Pool>>,
@@ -193,6 +195,7 @@ impl Queue {
             tracked: TrackedMessages::default(),
             recalls: Recalls::default(),
             part: PartFlags::default(),
+            holds: None,
             others_size: None,
             pool: None,
             tracking: None,
@@ -350,8 +353,7 @@ impl Queue {
     ) -> Option<u8> {
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
         loop {
-            let level = self.backlog.next_level(&self.config)?;
-            let head = self.backlog.head(level, context.store.get_mut())?;
+            let (level, head) = self.released_head(context)?;
             if head.run.expires_at > context.now {
                 return Some(level);
             }
@@ -529,7 +531,10 @@ impl Queue {
 
     /// The number of ready messages, or 0 if none can be delivered.
     pub fn deliverable(&mut self, context: &mut QueueContext) -> u64 {
-        if self.backlog.is_blocked(context.store.get_mut()) || self.is_paused_or_held() {
+        if self.backlog.is_blocked(context.store.get_mut())
+            || self.is_stopped()
+            || self.awaits_release(context)
+        {
             return 0;
         }
         self.backlog.len()
@@ -555,17 +560,6 @@ impl Queue {
             }
         });
         count.min(by_bytes)
-    }
-
-    /// Marks the queue as used, and restarts the `x-expires` timer if it has no consumers.
-    pub fn touch(&mut self, context: &mut QueueContext) {
-        (self.last_used, self.abandonment) = (context.now, None);
-        if let Some(expires) = self.config.expires
-            && self.subscribers.attached().is_empty()
-        {
-            let at = context.now.plus(expires);
-            self.arm(QueueTimer::QueueExpiry, at, context);
-        }
     }
 
     /// Makes sure that the timer fires at `at` or before.

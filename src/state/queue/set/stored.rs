@@ -34,7 +34,7 @@ const HAS_RECEIVES: u16 = 512;
 pub(super) type Out = Vec<u8>;
 pub(super) type In<'a, 'b> = &'a mut Decoder<'b>;
 
-/// A reader of stored values. For a queue from another broker set, it translates every position and page.
+/// A reader of stored values. For a queue from another broker set, it translates every position, page and time.
 pub(super) struct Decoder<'a> {
     reader: Reader<'a>,
     pub relocation: Option<&'a Relocation>,
@@ -93,9 +93,19 @@ macro_rules! newtype {
         }
     )*};
 }
-newtype!(
-    Millis, SetId, QueueId, ConsumerId, SessionId, NodeId, PauseState
-);
+newtype!(SetId, QueueId, ConsumerId, SessionId, NodeId, PauseState);
+
+impl Stored for Millis {
+    fn put(&self, out: &mut Out) {
+        self.0.put(out);
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let value = Self(Stored::get(from)?);
+        Ok(from
+            .relocation
+            .map_or(value, |to| to.clock_shift.apply(value)))
+    }
+}
 
 impl Stored for Position {
     fn put(&self, out: &mut Out) {

@@ -43,6 +43,8 @@ pub(crate) enum TopologyRule {
     OutageIsNoAbsence,
     /// Only a queue's oldest partition expires or auto-deletes it.
     HomeSetDeletesQueue,
+    /// A queue with message groups can have several partitions.
+    GroupsSpread,
 }
 
 impl TopologyRule {
@@ -63,6 +65,7 @@ impl TopologyRule {
             | Self::DeadLettersOutliveTheirQueue
             | Self::ExchangesOutliveTheirNode
             | Self::OutageIsNoAbsence
+            | Self::GroupsSpread
             | Self::HomeSetDeletesQueue => ClusterLevel::SEVENTH,
         };
         level >= introduced

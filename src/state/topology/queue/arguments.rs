@@ -219,7 +219,8 @@ pub(crate) fn validate(
         if kinds & bit(kind) != 0
             && let Some(value) = lookup(arguments, key)
         {
-            check(*rule, value, arguments).map_err(|reason| invalid(key, &title, &reason))?;
+            check(*rule, value, arguments, level)
+                .map_err(|reason| invalid(key, &title, &reason))?;
         }
     }
     for (key, kinds, _) in BY_NAME.iter().filter(known) {
@@ -247,7 +248,12 @@ pub(crate) fn unsupported_type(
     invalid(TYPE, &queue_title(vhost, name), &reason)
 }
 
-fn check(rule: ArgumentRule, value: &AMQPValue, arguments: &FieldTable) -> Result<(), String> {
+fn check(
+    rule: ArgumentRule,
+    value: &AMQPValue,
+    arguments: &FieldTable,
+    level: ClusterLevel,
+) -> Result<(), String> {
     match rule {
         ArgumentRule::Any => Ok(()),
         ArgumentRule::Text => expect_text(value).map(|_| ()),
@@ -276,14 +282,17 @@ fn check(rule: ArgumentRule, value: &AMQPValue, arguments: &FieldTable) -> Resul
         ArgumentRule::Groups if *value == AMQPValue::Boolean(true) => {
             let others = ["x-max-priority", "x-rewind"].into_iter();
             let mut others = others.filter(|other| lookup(arguments, other).is_some());
-            let parts = QueueRecord::requested_parts(arguments) > 1;
+            let parts = QueueRecord::requested_parts(arguments) > 1
+                && !crate::legacy::TopologyRule::GroupsSpread.holds_at(level);
             let other = others.next().or(parts.then_some("x-parts"));
             other.map_or(Ok(()), |other| {
                 Err(format!("\"not together with {other}\""))
             })
         }
         ArgumentRule::Fair if *value == AMQPValue::Boolean(true) => check_fair_queuing(arguments),
-        ArgumentRule::Groups | ArgumentRule::Fair => check(ArgumentRule::Bool, value, arguments),
+        ArgumentRule::Groups | ArgumentRule::Fair => {
+            check(ArgumentRule::Bool, value, arguments, level)
+        }
         ArgumentRule::DeadLetterKey => {
             expect_text(value)?;
             let paired = lookup(arguments, "x-dead-letter-exchange").is_some();

@@ -71,7 +71,7 @@ impl Topology {
         let known = parts
             .iter()
             .all(|part| self.members.set(part.set).is_some());
-        let active = parts.iter().any(|part| part.state == PartState::Active);
+        let active = parts.iter().any(|part| part.state.is_active());
         let record = self.queue_by_id(queue).filter(|record| !record.is_local());
         let Some(record) = record.filter(|_| known && active) else {
             let text = format!("queue {queue} or one of its broker sets no longer exists");
@@ -136,6 +136,7 @@ pub(crate) fn put_parts(out: &mut impl BufMut, parts: &[Part]) {
             PartState::Active => 0,
             PartState::Draining => 1,
             PartState::Incoming => 2,
+            PartState::Staying => 3,
         });
     }
 }
@@ -148,6 +149,7 @@ pub(crate) fn get_parts(reader: &mut Reader<'_>) -> Result<Vec<Part>, CodecError
             0 => PartState::Active,
             1 => PartState::Draining,
             2 => PartState::Incoming,
+            3 => PartState::Staying,
             other => return Err(CodecError::UnknownTag(other)),
         };
         parts.push(Part { set, state });

@@ -68,6 +68,16 @@ pub enum PartState {
     Draining,
     /// It is about to replace the active partition, and publishers wait until it has. Used from feature level 6 on.
     Incoming,
+    /// It is active, and stays so after the switch that publishers are waiting for. Used from feature level 7 on.
+    Staying,
+}
+
+impl PartState {
+    /// Returns whether it is one of the partitions that publishers have last used.
+    #[must_use]
+    pub fn is_active(self) -> bool {
+        matches!(self, Self::Active | Self::Staying)
+    }
 }
 
 /// One partition of a queue.
@@ -164,26 +174,36 @@ impl QueueRecord {
     pub fn set(&self) -> SetId {
         self.parts
             .iter()
-            .find(|part| part.state == PartState::Active)
+            .find(|part| part.state.is_active())
             .or(self.parts.first())
             .map_or(SetId::local(self.node), |part| part.set)
     }
 
     /// Returns the broker sets of the active partitions.
     pub fn active_sets(&self) -> impl Iterator<Item = SetId> + '_ {
-        let active = self
-            .parts
-            .iter()
-            .filter(|part| part.state == PartState::Active);
+        let active = self.parts.iter().filter(|part| part.state.is_active());
         active.map(|part| part.set)
     }
 
-    /// Returns the broker set that the queue is switching to. Publishers wait during the switch.
+    /// Returns the broker sets that will be active after the switch in progress.
+    pub fn next_sets(&self) -> impl Iterator<Item = SetId> + '_ {
+        let next = self
+            .parts
+            .iter()
+            .filter(|part| matches!(part.state, PartState::Incoming | PartState::Staying));
+        next.map(|part| part.set)
+    }
+
+    /// Returns whether its publishers wait for a switch to other partitions.
     #[must_use]
-    pub fn incoming(&self) -> Option<SetId> {
-        let mut parts = self.parts.iter();
-        let incoming = parts.find(|part| part.state == PartState::Incoming);
-        incoming.map(|part| part.set)
+    pub fn is_switching(&self) -> bool {
+        self.next_sets().next().is_some()
+    }
+
+    /// Returns whether a partition may have to hold messages back for another.
+    #[must_use]
+    pub fn may_need_holds(&self) -> bool {
+        self.is_moving() || (self.parts.len() > 1 && self.has_groups())
     }
 
     /// Returns whether a move or a change of partitions is still in progress.

@@ -230,10 +230,7 @@ impl QueueTable {
     #[must_use]
     pub fn is_switching(&self, queue: QueueId) -> bool {
         self.transfers.is_in_handover(queue)
-            || (self.is_moving(queue)
-                && self
-                    .get(queue)
-                    .is_some_and(|record| record.incoming().is_some()))
+            || (self.is_moving(queue) && self.get(queue).is_some_and(QueueRecord::is_switching))
     }
 
     /// Whether any of these queues deduplicates publishes.

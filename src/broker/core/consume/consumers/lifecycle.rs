@@ -42,7 +42,11 @@ impl Consumers {
         } else {
             record.set()
         };
-        let (no_ack, needs_reply) = (request.no_ack, needs_home || settings.config.exclusive);
+        // A set that returns from an outage restarts the expiry of its queues, but could auto-delete one at once.
+        let (no_ack, needs_reply) = (
+            request.no_ack,
+            (needs_home && record.auto_delete) || settings.config.exclusive,
+        );
         let may_retire = record.active_sets().all(|active| active != set);
         let handle = io.context.caller.set(set)?;
         let leases = HeldLeases::register(io, channel, &record, set, settings.has_receipts);

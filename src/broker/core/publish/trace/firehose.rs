@@ -63,7 +63,7 @@ impl ClientContext {
     ) {
         let mut headers = self.origin_headers(channel);
         let unpartitioned = route.sets.iter().flat_map(|(_, queues)| queues);
-        let parts = route.partitioned.iter().map(|(queue, _)| queue);
+        let parts = route.partitioned.iter().map(|target| &target.queue);
         let names = self.caller.node.cluster.topology().read(|topology| {
             let records = unpartitioned
                 .chain(parts)

@@ -139,7 +139,7 @@ impl Broker {
     fn route_queue_fields<'r>(&self, route: &'r Route) -> &'r Arc<[u8]> {
         route.traced_queue_names.get_or_init(|| {
             let unpartitioned = route.sets.iter().flat_map(|(_, queues)| queues);
-            let queues = unpartitioned.chain(route.partitioned.iter().map(|(queue, _)| queue));
+            let queues = unpartitioned.chain(route.partitioned.iter().map(|target| &target.queue));
             self.encode_queue_fields(queues.copied()).into()
         })
     }

@@ -13,7 +13,7 @@ use leveret_base::{QueueId, SetId};
 use leveret_replication::load_report::QueueLoad;
 
 /// A resource is hot above this utilisation, if that is also 1.25 times the mean.
-const HOT: u64 = 70;
+pub(super) const HOT: u64 = 70;
 /// A move must lower the utilisation of the busier of its two sets by this many points, if its source causes all of that.
 const GAIN_MIN: u64 = 10;
 /// If other sets cause a part of it, a smaller gain is enough, down to this.
@@ -155,7 +155,9 @@ impl<'a> Planner<'a> {
         targets.into_iter().find_map(|to| {
             let change = |id: &QueueId| {
                 let queue = self.queue(*id, from.id)?;
-                let fits = queue.can_move(from.load_of(*id)) && !queue.has_part_in(to.id);
+                let may_return = self.view.allows_return && queue.draining.contains(&to.id);
+                let fits =
+                    queue.can_move(from.load_of(*id)) && (may_return || !queue.has_part_in(to.id));
                 fits.then(|| (*id, queue.replaced(from.id, to.id)))
             };
             let changes: Vec<_> = ids

@@ -129,6 +129,7 @@ impl Model {
                 .filter(|(_, (_, queue))| queue.active.contains(&id));
             let here: Vec<QueueId> = here.map(|(id, _)| *id).collect();
             SetView {
+                blocking: Default::default(),
                 id,
                 members: self.members(id),
                 disk_times: disk_times.remove(&id).unwrap_or_default(),
@@ -144,6 +145,7 @@ impl Model {
             }
         });
         View {
+            allows_return: true,
             sets: sets.collect(),
             nodes: self.history.busy_nodes(self.now),
             queues: self
@@ -451,4 +453,27 @@ fn a_queue_that_keeps_a_disk_busy_by_itself_stays() {
         model.add(set, 1, Movable::Never, 1);
     }
     assert_eq!(model.run(90), []);
+}
+
+#[test]
+fn waiting_publishers_make_a_set_hot_unless_its_disks_explain_them() {
+    for (disk_cost, steps) in [(1, 1), (10, 0)] {
+        let mut model = Model {
+            disk_cost,
+            ..Model::new(3)
+        };
+        (0..4).for_each(|_| _ = model.add(1, 4, Movable::Always, 1));
+        assert_eq!(model.run(2), []);
+        let mut history = LoadHistory::new(model.now, WINDOW);
+        history.record(
+            LoadReport {
+                blocked_by: vec![SetId(1)],
+                ..LoadReport::default()
+            },
+            model.now,
+        );
+        let mut view = model.view();
+        view.sets[0].blocking = history.blocking()[&SetId(1)];
+        assert_eq!(plan(&view, &model.damping, &[], model.now).len(), steps);
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::planner::HOT;
 use crate::run::load::history::{SetAverage, Utilisation};
 use crate::run::moves::Movable;
 use leveret_base::{NodeId, QueueId, SetId};
@@ -13,7 +14,7 @@ const COOL: u64 = 30;
 /// A resource that can limit a broker set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bottleneck {
-    /// The set applies one entry at a time. Any other set can relieve it.
+    /// The set applies one entry at a time, and replicates only a few at a time. Any other set can relieve it.
     StateMachine,
     /// All sets on a node share its disk and its cores. Only a set on other nodes can relieve them.
     Nodes,
@@ -30,6 +31,8 @@ pub struct SetView {
     pub members: Vec<NodeId>,
     /// The disk time of its replicas, in percent.
     pub disk_times: BTreeMap<NodeId, u64>,
+    /// The share of time in which it blocks the publishers of a node.
+    pub blocking: Utilisation,
     pub queue_count: u64,
     /// The used share of its fullest member's disk.
     pub disk_used: u8,
@@ -59,6 +62,8 @@ pub struct View {
     pub queues: BTreeMap<QueueId, QueueView>,
     /// Whether the reports are complete enough for decisions by load. Decisions by disk space do not need them all.
     pub knows_load: bool,
+    /// Whether a queue may return to a set that holds its older messages.
+    pub allows_return: bool,
 }
 
 impl SetView {
@@ -106,10 +111,18 @@ impl View {
 
     pub fn utilisation(&self, set: &SetView, of: Bottleneck) -> Utilisation {
         match of {
-            Bottleneck::StateMachine => Utilisation {
-                average: set.average.load.utilisation,
-                recent: set.average.recent,
-            },
+            Bottleneck::StateMachine => {
+                let applying = Utilisation {
+                    average: set.average.load.utilisation,
+                    recent: set.average.recent,
+                };
+                // If a disk or a CPU explains why publishers wait, another set on the same nodes would not help them.
+                match self.utilisation(set, Bottleneck::Nodes).peak() > HOT || self.nodes.is_empty()
+                {
+                    true => applying,
+                    false => applying.max(set.blocking),
+                }
+            }
             Bottleneck::Nodes => self.busiest_member(set).unwrap_or_default().0,
         }
     }
@@ -128,7 +141,7 @@ impl View {
             Bottleneck::StateMachine => self
                 .sets
                 .iter()
-                .map(|set| set.average.load.utilisation)
+                .map(|set| self.utilisation(set, of).average)
                 .collect(),
             Bottleneck::Nodes => self.nodes.values().map(|node| node.average).collect(),
         };
@@ -138,7 +151,7 @@ impl View {
     /// Returns the points of a resource's utilisation that a set causes. The sets of a node share its points by their disk time.
     pub fn caused_by(&self, set: &SetView, of: Bottleneck) -> u64 {
         match of {
-            Bottleneck::StateMachine => set.average.load.utilisation,
+            Bottleneck::StateMachine => self.utilisation(set, of).average,
             Bottleneck::Nodes => self.busiest_member(set).map_or(0, |(busy, node)| {
                 let time_of = |set: &SetView| set.disk_times.get(&node).copied().unwrap_or(0);
                 busy.average * time_of(set) / self.sets.iter().map(time_of).sum::<u64>().max(1)

@@ -41,7 +41,7 @@ pub fn unescape_status_field(field: &str) -> String {
 #[must_use]
 pub const fn part_state_name(state: PartState) -> &'static str {
     match state {
-        PartState::Active => "active",
+        PartState::Active | PartState::Staying => "active",
         PartState::Draining => "draining",
         PartState::Incoming => "incoming",
     }

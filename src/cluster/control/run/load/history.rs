@@ -1,7 +1,7 @@
 //! The controller's record of the load reports of the last window, and their averages. It reads no clock.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -20,6 +20,7 @@ struct NodeHistory {
     /// The larger of its disk time and its CPU use.
     busy: Window<u64>,
     disk_times: Window<Vec<(SetId, u64)>>,
+    blocked_by: Window<Vec<SetId>>,
     sent: Window<Vec<(SetId, u64)>>,
 }
 
@@ -110,6 +111,7 @@ impl LoadHistory {
             .min(100);
         node.busy
             .push_back((now, disk_time.max(report.resources.cpu.into())));
+        node.blocked_by.push_back((now, report.blocked_by));
         node.disk_times.push_back((now, report.disk_times));
         self.led_at
             .extend(report.leads.iter().map(|set| (*set, now)));
@@ -128,6 +130,7 @@ impl LoadHistory {
             trim(&mut node.cpu, now, window);
             trim(&mut node.busy, now, window);
             trim(&mut node.disk_times, now, window);
+            trim(&mut node.blocked_by, now, window);
             trim(&mut node.sent, now, window);
             now - *at < window.max(REPORT_VALID)
         });
@@ -184,6 +187,27 @@ impl LoadHistory {
     /// Returns the average disk time of each replica of each broker set, in percent.
     pub fn disk_times(&self) -> BTreeMap<SetId, BTreeMap<NodeId, u64>> {
         self.by_set_and_node(|node| &node.disk_times)
+    }
+
+    /// Returns the share of reports in which each broker set blocked publishers, on the node where that is largest.
+    pub fn blocking(&self) -> BTreeMap<SetId, Utilisation> {
+        let mut all = BTreeMap::<SetId, Utilisation>::new();
+        for reports in self.nodes.values().map(|(_, node)| &node.blocked_by) {
+            for set in reports
+                .iter()
+                .flat_map(|(_, sets)| sets)
+                .collect::<BTreeSet<_>>()
+            {
+                let known = all.entry(*set).or_default();
+                *known = Utilisation::of(
+                    reports
+                        .iter()
+                        .map(|(_, sets)| 100 * u64::from(sets.contains(set))),
+                )
+                .max(*known);
+            }
+        }
+        all
     }
 
     fn by_set_and_node(

@@ -17,9 +17,7 @@ pub(in crate::run) enum MoveError {
     Local,
     #[error("a stream keeps all its messages in one broker set, which assigns its offsets")]
     Stream,
-    #[error(
-        "a queue with message groups keeps all its messages in one broker set, which orders each group"
-    )]
+    #[error("a queue with message groups stays in its broker set until all nodes are upgraded")]
     Groups,
     #[error("it has {0}, which cannot be guaranteed across several broker sets")]
     NotSpreadable(&'static str),
@@ -27,10 +25,8 @@ pub(in crate::run) enum MoveError {
     NotUpgraded(&'static str),
     #[error("it has {0}, so it cannot leave its stored messages behind")]
     NotEmpty(&'static str),
-    #[error(
-        "it has a single active consumer and delayed messages; try again when they are delivered"
-    )]
-    Delayed,
+    #[error("it has {0} and delayed messages; try again when they are delivered")]
+    Delayed(&'static str),
     #[error(
         "broker set {0} still holds messages from an earlier move; try again when they are consumed"
     )]
@@ -68,6 +64,10 @@ pub(in crate::run) enum MoveError {
     TooLarge(u64),
     #[error("the copy does not catch up with its publishers")]
     Outpaced,
+    #[error(
+        "the clock of one of the two broker sets has jumped or has never been set; check the time on their nodes"
+    )]
+    WrongClock,
     #[error("no other broker set has a quorum")]
     NoHealthySet,
     #[error("{0}")]

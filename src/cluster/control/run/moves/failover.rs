@@ -19,7 +19,6 @@ use super::{MoveError, QueueRules, STEP_TIMEOUT};
 use crate::run::controller::UNREACHABLE_AFTER;
 use crate::run::moves::Mover;
 use leveret_base::{QueueId, SetId};
-use leveret_queue::set::PartChange;
 use leveret_topology::{FailoverMode, QueueRecord, SchedulingCommand, Topology, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -250,20 +249,22 @@ impl Mover {
             .filter(|set| !unavailable.contains(set))
             .collect();
         if mode == FailoverMode::Wait
-            || record.incoming().is_some()
+            || record.is_switching()
             || self.transfer_of(id).is_some()
             || active.len() == record.active_sets().count()
         {
             return Err(MoveError::Superseded);
         }
-        let free = healthy
-            .iter()
-            .filter(|set| !record.has_part_in(**set) && !unavailable.contains(set));
-        let free: Vec<SetId> = free.copied().collect();
+        let mut free = healthy.to_vec();
+        free.retain(|set| !active.contains(set) && !unavailable.contains(set));
+        // A set that holds older messages of the queue is the last resort.
+        if !self.holds_only_new_messages() || free.iter().any(|set| !record.has_part_in(*set)) {
+            free.retain(|set| !record.has_part_in(*set));
+        }
         if let Some(target) = free.get(turn % free.len().max(1)).copied() {
             self.create_part(record, target).await?;
             if mode == FailoverMode::Ordered {
-                self.change_part(&queue, target, PartChange::Hold).await?;
+                self.hold_part(&queue, target).await?;
                 self.share_length_limit(&queue, vec![target]).await?;
             } else {
                 self.open_part(&queue, target).await?;

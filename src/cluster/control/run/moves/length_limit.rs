@@ -5,7 +5,7 @@
 
 use super::{MoveError, Mover, QueueSnapshot};
 use leveret_base::{ClusterLevel, SetId};
-use leveret_queue::set::{Command, Overflow, PartChange, Reply};
+use leveret_queue::set::{Overflow, PartChange};
 use leveret_replication::peer::control::TransferCall;
 use leveret_topology::QueueRecord;
 
@@ -52,31 +52,33 @@ impl Mover {
         Ok(())
     }
 
-    /// Shares the limit among the partitions in `sets`, of which the oldest comes first.
+    /// Shares the limit among the partitions in `sets`.
     pub(super) async fn share_length_limit(
         &self,
         queue: &QueueSnapshot,
-        mut sets: Vec<SetId>,
+        sets: Vec<SetId>,
     ) -> Result<(), MoveError> {
-        if !self.shares_length_limit(&queue.record) {
+        let (record, mut sizes) = (&queue.record, Vec::new());
+        if !self.shares_length_limit(record) {
             return Ok(());
         }
-        let (are_newer, mut size) = (
-            self.cluster.config_of(&queue.record).overflow == Overflow::DropHead,
-            (0, 0),
-        );
-        if are_newer {
-            sets.reverse();
-        }
+        let drops_head = self.cluster.config_of(record).overflow == Overflow::DropHead;
+        let has_limit_per_partition = record.has_groups() && record.max_parts() > 1;
         for set in sets {
-            let command = Command::ChangePart {
-                queue: queue.record.id,
-                epoch: queue.epoch,
-                change: PartChange::CountOthers { are_newer, size },
+            let Some(part) = self.survey_part(queue, set).await? else {
+                continue;
             };
-            if let Reply::Size(count, bytes) = self.command_set(set, &command).await? {
-                size = (size.0 + count, size.1 + bytes);
-            }
+            // A partition that delivers may be empty by the time that an older one drops messages for it.
+            let counts = !has_limit_per_partition && (part.status.held || !drops_head);
+            sizes.push((set, if counts { part.size } else { (0, 0) }));
+        }
+        let total = sizes
+            .iter()
+            .fold((0, 0), |sum, (_, size)| (sum.0 + size.0, sum.1 + size.1));
+        for (set, own) in sizes {
+            let size = (total.0 - own.0, total.1 - own.1);
+            self.command_part(queue, set, PartChange::CountOthers { size })
+                .await?;
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
 use super::{Movable, MoveError, QueueRules, QueueSnapshot};
@@ -17,7 +18,7 @@ use leveret_topology::{Part, PartState, QueueRecord, SchedulingCommand, Topology
 const PLACE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Extra time for the response of the topology's leader.
 const FORWARD_MARGIN: Duration = Duration::from_secs(3);
-/// A move back to a draining partition waits this long for the last acknowledgements there.
+/// Below feature level 7, a move back to a draining partition waits this long for the last acknowledgements there.
 const TARGET_DRAINS_WITHIN: Duration = Duration::from_secs(5);
 const TARGET_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -26,7 +27,7 @@ const TRANSFER_WAIT: Duration = Duration::from_secs(20);
 /// The scheduler starts no transfer for load that would take more load windows than this.
 const COPY_WINDOWS_MAX: u32 = 10;
 
-/// What a move does with the messages that a queue already has.
+/// Whether a move copies the stored messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::run) enum StoredMessages {
     Take,
@@ -47,6 +48,10 @@ pub(super) fn with_active(record: &QueueRecord, targets: &[SetId]) -> Vec<Part> 
     old.chain(new)
         .map(|(set, state)| Part { set, state })
         .collect()
+}
+
+pub(super) fn list_sets(sets: &[SetId]) -> String {
+    Vec::from_iter(sets.iter().map(SetId::to_string)).join(", ")
 }
 
 impl Mover {
@@ -92,14 +97,13 @@ impl Mover {
             )),
             Ok(Ok(Some(sets))) => {
                 let noun = if sets.len() > 1 { "sets" } else { "set" };
-                let sets: Vec<String> = sets.iter().map(SetId::to_string).collect();
                 let shortfall = match sets.len() < *parts as usize {
                     true => format!("; too few broker sets are available for {parts} partitions"),
                     false => String::new(),
                 };
                 PeerResponse::Text(format!(
                     "{title} is now in broker {noun} {}{shortfall}",
-                    sets.join(", ")
+                    list_sets(&sets)
                 ))
             }
             Ok(Err(error)) => refused(error),
@@ -207,7 +211,7 @@ impl Mover {
     ) -> Result<(), MoveError> {
         let lock = self.locks.begin(queue).await;
         let record = self.queue_snapshot(queue)?.record;
-        if record.incoming().is_some()
+        if record.is_switching()
             || self.transfer_of(queue).is_some()
             || self
                 .cluster
@@ -238,16 +242,18 @@ impl Mover {
         target: SetId,
         stored: StoredMessages,
     ) -> Result<Option<u64>, MoveError> {
+        if !rules.can_transfer || stored == StoredMessages::Leave {
+            return Ok(None);
+        }
         let (can_stay, prefers_leaving) = (
-            rules.redirectable == Movable::Always,
+            stored != StoredMessages::Take
+                && rules.redirectable == Movable::Always
+                && self.check_backlog(record).await.is_ok(),
             stored == StoredMessages::PreferLeaving,
         );
         // A short queue would overflow while its new partition is held.
         let may_be_short = self.cluster.config_of(record).has_length_limit();
-        if !rules.can_transfer
-            || stored == StoredMessages::Leave
-            || (prefers_leaving && can_stay && !may_be_short)
-        {
+        if prefers_leaving && can_stay && !may_be_short {
             return Ok(None);
         }
         let (bytes, options) = (
@@ -293,14 +299,17 @@ impl Mover {
             return Err(error);
         }
         match (&active[..], sets, rules.one_part) {
-            ([_], [target], _) if self.supports_ordered_moves() => {
-                self.move_in_order(record, *target).await
+            ([_], [_], _) if self.supports_ordered_moves() => {
+                self.move_in_order(record, sets).await
             }
             ([_], [_], Some(feature)) => Err(MoveError::NotUpgraded(feature)),
             // Gathering only breaks deduplication, because each key belongs to one of the partitions.
-            (_, _, Some(feature)) if sets.len() > 1 || config.deduplication.is_some() => {
+            (_, _, Some(feature))
+                if sets.len() > 1 || (config.deduplication.is_some() && !config.groups) =>
+            {
                 Err(MoveError::NotSpreadable(feature))
             }
+            _ if config.groups => self.move_in_order(record, sets).await,
             _ => self.place_unordered(record, sets).await,
         }
     }
@@ -360,10 +369,38 @@ impl Mover {
         self.replace_parts(record, with_active(record, sets)).await
     }
 
-    /// Checks all that can be checked before publishers have to wait, then switches the queue to `target`.
-    async fn move_in_order(&self, record: &QueueRecord, target: SetId) -> Result<(), MoveError> {
-        self.check_backlog(record).await?;
-        self.cluster.flush_all(record.set()).await?;
+    /// Checks all that can be checked before publishers have to wait, then switches the queue to `targets`.
+    async fn move_in_order(
+        &self,
+        record: &QueueRecord,
+        targets: &[SetId],
+    ) -> Result<(), MoveError> {
+        if record.has_groups() {
+            self.check_groups_are_whole(record).await?;
+        }
+        self.flush_publishers(record, targets).await?;
+        let mut parts = record.parts.clone();
+        parts.retain(|part| !targets.contains(&part.set));
+        for &set in targets {
+            if !self.holds_only_new_messages() {
+                self.await_empty_part(record, set).await?;
+            }
+            self.create_part(record, set).await?;
+            let stays = record.active_sets().any(|active| active == set);
+            parts.push(Part {
+                set,
+                state: if stays {
+                    PartState::Staying
+                } else {
+                    PartState::Incoming
+                },
+            });
+        }
+        self.replace_parts(record, parts).await?;
+        self.switch(record.id).await
+    }
+
+    async fn await_empty_part(&self, record: &QueueRecord, target: SetId) -> Result<(), MoveError> {
         let deadline = Instant::now() + TARGET_DRAINS_WITHIN;
         let is_busy = |part: PartStatus| part.undelivered + part.leased > 0;
         while self
@@ -376,27 +413,32 @@ impl Mover {
             }
             tokio::time::sleep(TARGET_CHECK_INTERVAL).await;
         }
-        self.create_part(record, target).await?;
-        let mut parts = record.parts.clone();
-        parts.retain(|part| part.set != target);
-        parts.push(Part {
-            set: target,
-            state: PartState::Incoming,
-        });
-        self.replace_parts(record, parts).await?;
-        self.switch(record.id).await
+        Ok(())
     }
 
-    /// Fails if leaving the messages of the active partition behind would break one of the queue's guarantees.
+    /// Fails if leaving the messages of the active partitions behind would break one of the queue's guarantees.
     pub(super) async fn check_backlog(&self, record: &QueueRecord) -> Result<(), MoveError> {
-        let part = self.inspect_part(record.set(), record.id).await?;
-        let part = part.ok_or(MoveError::Deleted)?;
         let config = self.cluster.config_of(record);
-        let stored = part.undelivered + part.leased + part.delayed + part.retained;
-        match QueueRules::of(record, &config, self.level()).one_backlog {
-            Some(feature) if stored > 0 => Err(MoveError::NotEmpty(feature)),
-            _ if config.single_active && part.delayed > 0 => Err(MoveError::Delayed),
-            _ => Ok(()),
+        for part in try_join_all(
+            record
+                .active_sets()
+                .map(|set| self.inspect_part(set, record.id)),
+        )
+        .await?
+        {
+            let part = part.ok_or(MoveError::Deleted)?;
+            let stored = part.undelivered + part.leased + part.delayed + part.retained;
+            match QueueRules::of(record, &config, self.level()).one_backlog {
+                Some(feature) if stored > 0 => return Err(MoveError::NotEmpty(feature)),
+                _ if config.single_active && part.delayed > 0 => {
+                    return Err(MoveError::Delayed("a single active consumer"));
+                }
+                _ if config.groups && part.delayed > 0 => {
+                    return Err(MoveError::Delayed("message groups"));
+                }
+                _ => {}
+            }
         }
+        Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Releases a queue's held partition once the older partitions have delivered their backlog.
+//! Releases the oldest hold of a queue's partitions once the others have delivered their older messages.
 //!
 //! A held partition is released when the older ones have no ready and no leased message. Delayed messages do not block it. A consumer that
 //! acknowledges in batches waits for more messages before it settles the last old ones, and a slow job can keep its lease for hours. So
@@ -13,10 +13,10 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::length_limit::PartitionSizes;
-use super::{CHECK_INTERVAL, MoveError};
+use super::{CHECK_INTERVAL, MoveError, QueueSnapshot};
 use crate::run::moves::Mover;
 use leveret_base::{HashMap, QueueId, SetId};
-use leveret_queue::set::{PartChange, PartStatus};
+use leveret_queue::set::{PartChange, PartSurvey, SetMachine};
 use leveret_topology::FailoverMode;
 
 const LEASES_WAIT: Duration = Duration::from_secs(5);
@@ -41,7 +41,8 @@ pub(super) async fn run(mover: &Arc<Mover>) {
             let moving: Vec<QueueId> = cluster.topology().read(|topology| {
                 topology
                     .queue_table()
-                    .draining()
+                    .partitioned()
+                    .filter(|record| record.may_need_holds())
                     .map(|record| record.id)
                     .collect()
             });
@@ -90,7 +91,7 @@ async fn release_all(mover: Arc<Mover>, queue: QueueId) {
 }
 
 impl Mover {
-    /// Releases the oldest held partition if it may deliver. Returns whether no partition is held.
+    /// Releases the oldest hold if no older message is left. Returns whether no partition is held.
     async fn release_next(
         &self,
         id: QueueId,
@@ -100,7 +101,6 @@ impl Mover {
         let _lock = self.locks.begin(id).await;
         self.switch(id).await?;
         let queue = self.queue_snapshot(id)?;
-        let mut older: Vec<(SetId, PartStatus)> = Vec::new();
         // An operator can stop waiting for an unavailable set by changing the policy.
         let sets: Vec<SetId> = self.cluster.topology().read(|topology| {
             let skips = self.failover_mode(topology, &queue.record) == FailoverMode::Available;
@@ -111,53 +111,85 @@ impl Mover {
                 .collect()
         });
         self.refresh_length_limit(&queue, shared).await?;
-        for set in sets {
-            if older.last().is_some_and(|(_, part)| part.undelivered > 0) {
-                *only_leases_since = None;
-                return Ok(false);
-            }
-            let Some(part) = self.read_part(set, id).await? else {
-                continue;
-            };
-            if !part.held {
-                older.push((set, part));
-                continue;
-            }
-            if let Some((set, _)) = older.iter().find(|(_, part)| !part.sealed) {
-                // After a failover, the nodes may still have publishes for the old partition. It refuses those of unreachable nodes.
-                self.cluster.flush_reachable(*set).await?;
-                self.change_part(&queue, *set, PartChange::Seal).await?;
-                return Ok(false);
-            }
-            let single_active = queue.record.has_single_active();
-            let is_busy =
-                |part: &PartStatus| part.leased > 0 || (single_active && part.delayed > 0);
-            for (set, _) in older.iter().filter(|(_, part)| is_busy(part)) {
-                let since = only_leases_since.get_or_insert_with(Instant::now);
-                if single_active || since.elapsed() < LEASES_WAIT {
-                    return Ok(false);
-                }
-                self.cluster.flush_all(*set).await?;
-            }
-            let active = older.last().and_then(|(_, part)| part.active);
-            self.change_part(&queue, set, PartChange::Release { active })
-                .await?;
+        let (record, single_active) = (&queue.record, queue.record.has_single_active());
+        if self.shows_older_backlog(id, &sets) {
             *only_leases_since = None;
             return Ok(false);
         }
-        Ok(true)
+        if record.has_groups() && !single_active {
+            return self.release_groups(&queue).await;
+        }
+        let Some(mut parts) = self.survey_unless_backlog(&queue, sets).await? else {
+            *only_leases_since = None;
+            return Ok(false);
+        };
+        let holds = parts
+            .iter()
+            .filter_map(|(set, part)| Some((part.first_hold?, *set)));
+        let Some((hold, next)) = holds.min_by_key(|(hold, _)| *hold) else {
+            return Ok(true);
+        };
+        let is_active = |set: &SetId| record.active_sets().any(|active| active == *set);
+        // An active partition without a hold has no order with the others.
+        parts.retain(|(set, part)| part.status.held || !is_active(set));
+        let others = || parts.iter().filter(|(set, _)| *set != next);
+        if let Some((set, _)) = others().find(|(set, part)| !part.status.sealed && !is_active(set))
+        {
+            // After a failover, the nodes may still have publishes for the old partition. It refuses those of unreachable nodes.
+            self.cluster.flush_reachable(*set).await?;
+            self.change_part(&queue, *set, PartChange::Seal).await?;
+            return Ok(false);
+        }
+        for (set, _) in others()
+            .filter(|(_, part)| part.status.leased > 0 || (single_active && part.has_delayed))
+        {
+            let since = only_leases_since.get_or_insert_with(Instant::now);
+            if single_active || since.elapsed() < LEASES_WAIT {
+                return Ok(false);
+            }
+            self.cluster.flush_all(*set).await?;
+        }
+        let delivering = parts.iter().max_by_key(|(_, part)| part.last_release);
+        let active = delivering.and_then(|(_, part)| part.status.active);
+        let release = match self.holds_only_new_messages() {
+            true => PartChange::ReleaseUpTo { hold, active },
+            false => PartChange::Release { active },
+        };
+        self.change_part(&queue, next, release).await?;
+        (*only_leases_since, *shared) = (None, None);
+        Ok(false)
     }
 
-    /// Like [`Self::inspect_part`], but avoids a log write if the local replica already shows a backlog.
-    async fn read_part(&self, set: SetId, queue: QueueId) -> Result<Option<PartStatus>, MoveError> {
-        let local = self
-            .cluster
-            .set(set)
-            .and_then(|handle| handle.with(|replica| replica.machine().part_status(queue)));
-        let drains = |part: &PartStatus| part.sealed && !part.held && part.undelivered > 0;
-        match local.flatten().filter(drains) {
-            Some(part) => Ok(Some(part)),
-            None => self.inspect_part(set, queue).await,
+    /// Returns whether a local replica shows that older messages are waiting. Unlike a survey, this writes no log.
+    fn shows_older_backlog(&self, queue: QueueId, sets: &[SetId]) -> bool {
+        let shows_backlog = |machine: &SetMachine| {
+            machine.shows_released_backlog(queue)
+                && machine
+                    .part_status(queue)
+                    .is_some_and(|part| part.sealed || part.held)
+        };
+        let mut handles = sets.iter().filter_map(|set| self.cluster.set(*set));
+        handles.any(|handle| handle.with(|replica| shows_backlog(replica.machine())) == Some(true))
+    }
+
+    /// Surveys these partitions. Returns `None` if one that is held or draining has released messages to deliver.
+    async fn survey_unless_backlog(
+        &self,
+        queue: &QueueSnapshot,
+        sets: Vec<SetId>,
+    ) -> Result<Option<Vec<(SetId, PartSurvey)>>, MoveError> {
+        let mut parts = Vec::new();
+        for &set in &sets {
+            let Some(part) = self.survey_part(queue, set).await? else {
+                continue;
+            };
+            if part.has_undelivered
+                && (part.status.held || queue.record.active_sets().all(|active| active != set))
+            {
+                return Ok(None);
+            }
+            parts.push((set, part));
         }
+        Ok(Some(parts))
     }
 }

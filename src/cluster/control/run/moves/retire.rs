@@ -129,7 +129,7 @@ impl Mover {
         let hands_over = set == record.home && self.cluster.config_of(record).deletes_itself();
         let next_home = record.sets().find(|other| hands_over && *other != set);
         if let Some(next) = next_home
-            && !self.can_replace_home(record, next).await?
+            && !self.can_replace_home(&queue, next).await?
         {
             return Ok(());
         }
@@ -177,29 +177,34 @@ impl Mover {
         Ok(matches!(retired, Reply::Count(_) | Reply::NoQueue).then_some(retired))
     }
 
-    /// Returns whether a queue that is missing in its draining home has been deleted.
+    /// Returns whether a draining home has deleted the queue, and not merely retired its partition.
+    async fn is_deleted_in_home(&self, record: &QueueRecord) -> Result<bool, MoveError> {
+        let report = self.cluster.creation_of(record, record.home);
+        Ok(self.level() >= ClusterLevel::SEVENTH
+            && self.command_set(record.home, &report).await? == Reply::NoQueue)
+    }
+
+    /// Returns whether a queue that is missing in its draining home has been deleted as a whole.
     async fn has_ended(&self, record: &QueueRecord) -> Result<bool, MoveError> {
-        let (cluster, home) = (&self.cluster, record.home);
-        let inspect = Command::Inspect {
-            queue: record.id,
-            touch: false,
-        };
-        Ok(
-            cluster.topology().read(|topology| topology.level()) >= ClusterLevel::SEVENTH
-                && self
-                    .command_set(home, &cluster.creation_of(record, home))
-                    .await?
-                    == Reply::NoQueue
-                && (record.ends_with_home()
-                    || self.command_set(record.set(), &inspect).await? == Reply::NoQueue),
-        )
+        Ok(self.is_deleted_in_home(record).await?
+            && (record.ends_with_home()
+                || self.inspect_part(record.set(), record.id).await?.is_none()))
     }
 
     /// Returns whether the partition that would become the queue's home has all its consumers. This counts as a use of that partition, so
     /// that only a later departure deletes the queue.
-    async fn can_replace_home(&self, record: &QueueRecord, next: SetId) -> Result<bool, MoveError> {
+    async fn can_replace_home(
+        &self,
+        queue: &QueueSnapshot,
+        next: SetId,
+    ) -> Result<bool, MoveError> {
+        let record = &queue.record;
         // New consumers wait from the retirement until every node has responded, so it does not begin while one is silent.
         self.cluster.flush_all(next).await?;
+        if record.has_failed_over && self.is_deleted_in_home(record).await? {
+            self.command_part(queue, next, PartChange::Abandon).await?;
+            return Ok(true);
+        }
         let mut counts = [0; 2];
         for (count, (set, touch)) in counts.iter_mut().zip([(next, true), (record.home, false)]) {
             if let Reply::Counts { consumers, .. } = self

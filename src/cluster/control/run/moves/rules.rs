@@ -41,7 +41,7 @@ struct FeatureRule {
 const ONE_SET: Allowance = Allowance(Movable::Never, Spreading::Refused, Wait);
 const ONE_BACKLOG: Allowance = Allowance(Movable::WhenEmpty, Spreading::Refused, Wait);
 
-const FEATURES: [FeatureRule; 8] = [
+const FEATURES: [FeatureRule; 9] = [
     FeatureRule {
         name: "stream offsets",
         is_used: |record, _| record.kind == QueueKind::Stream,
@@ -51,8 +51,8 @@ const FEATURES: [FeatureRule; 8] = [
     FeatureRule {
         name: "message groups",
         is_used: |record, _| record.has_groups(),
-        allows: ONE_SET,
-        below_level_7: None,
+        allows: Allowance(Movable::Always, Spreading::Allowed, Wait),
+        below_level_7: Some(ONE_SET),
     },
     FeatureRule {
         name: "rewind",
@@ -61,8 +61,14 @@ const FEATURES: [FeatureRule; 8] = [
         below_level_7: None,
     },
     FeatureRule {
+        name: "message groups and deduplication",
+        is_used: |_, config| config.groups && config.deduplication.is_some(),
+        allows: Allowance(Movable::Always, Spreading::OnRequest, Wait),
+        below_level_7: None,
+    },
+    FeatureRule {
         name: "deduplication",
-        is_used: |_, config| config.deduplication.is_some(),
+        is_used: |_, config| !config.groups && config.deduplication.is_some(),
         allows: Allowance(Movable::Always, Spreading::Refused, Wait),
         below_level_7: None,
     },
@@ -106,7 +112,7 @@ pub(in crate::run) struct QueueRules {
     pub one_backlog: Option<&'static str>,
     /// A feature that requires one partition to take all publishes.
     pub one_part: Option<&'static str>,
-    /// What happens when one of its active partitions is unavailable.
+    /// The failover mode in effect.
     pub failover: FailoverMode,
     /// The feature that makes this differ from the queue's policy.
     failover_cause: Option<&'static str>,
@@ -157,7 +163,7 @@ impl QueueRules {
             fixed: match record.kind {
                 _ if record.is_local() => Some(MoveError::Local),
                 QueueKind::Stream => Some(MoveError::Stream),
-                _ => record.has_groups().then_some(MoveError::Groups),
+                _ => (record.has_groups() && !is_seventh).then_some(MoveError::Groups),
             },
             can_transfer: is_seventh && record.parts.len() == 1 && !record.is_local(),
             redirectable: movables.max().unwrap_or(Movable::Always),

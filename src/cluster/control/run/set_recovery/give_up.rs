@@ -74,7 +74,7 @@ async fn replace_partition(
         .filter(|part| part.set != lost)
         .collect();
     let mut new_set = None;
-    if !parts.iter().any(|part| part.state == PartState::Active) {
+    if !parts.iter().any(|part| part.state.is_active()) {
         if let Some(newest) = parts.last_mut() {
             newest.state = PartState::Active;
         } else {

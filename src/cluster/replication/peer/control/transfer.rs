@@ -3,8 +3,8 @@
 use bytes::{BufMut, Bytes};
 
 use leveret_base::coding::{Reader, Truncated, Writer};
-use leveret_base::{QueueId, SetId};
-use leveret_queue::set::CopyProgress;
+use leveret_base::{Millis, QueueId, SetId};
+use leveret_queue::set::{ClockShift, CopyProgress};
 
 /// A request about a queue that leaves `set`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +35,8 @@ pub struct SourceReport {
     pub epoch: u64,
     /// The last entry that this member has applied.
     pub applied: u64,
+    /// The time in the source, if this member leads it.
+    pub clock: Option<Millis>,
     /// The estimated size of the queue's messages.
     pub queue_bytes: u64,
     /// Whether this member has nothing more to copy after `entry`.
@@ -55,6 +57,7 @@ impl TransferRequest {
                 after.source_epoch,
                 after.next_index,
                 after.next_page,
+                after.clock_shift.0.cast_unsigned(),
             ],
             TransferCall::Suspend(handover) => &[3, handover],
         };
@@ -72,6 +75,7 @@ impl TransferRequest {
                     source_epoch: reader.varint()?,
                     next_index: reader.varint()?,
                     next_page: reader.varint()?,
+                    clock_shift: ClockShift(reader.varint()?.cast_signed()),
                 }),
                 3 => TransferCall::Suspend(reader.varint()?),
                 _ => return Err(Truncated),
@@ -84,6 +88,7 @@ impl SourceReport {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_varint(self.epoch);
         out.put_varint(self.applied);
+        out.put_varint(self.clock.map_or(0, |now| now.0.saturating_add(1)));
         out.put_varint(self.queue_bytes);
         out.put_flag(self.is_last);
         out.put_blob(&self.entry);
@@ -93,9 +98,53 @@ impl SourceReport {
         Ok(Self {
             epoch: reader.varint()?,
             applied: reader.varint()?,
+            clock: reader.varint()?.checked_sub(1).map(Millis),
             queue_bytes: reader.varint()?,
             is_last: reader.flag()?,
             entry: Bytes::copy_from_slice(reader.blob()?),
         })
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn requests_and_reports_are_decoded_as_they_were_encoded() {
+        let progress = CopyProgress {
+            transfer: 1,
+            source_epoch: 2,
+            next_index: 3,
+            next_page: 4,
+            clock_shift: ClockShift(-5),
+        };
+        let report = SourceReport {
+            epoch: 1,
+            applied: 2,
+            clock: Some(Millis(3)),
+            queue_bytes: 4,
+            is_last: true,
+            entry: Bytes::from_static(b"5"),
+        };
+        for call in [
+            TransferCall::Measure,
+            TransferCall::Read(progress),
+            TransferCall::Suspend(6),
+        ] {
+            let (request, mut out) = (
+                TransferRequest {
+                    queue: QueueId(7),
+                    set: SetId(8),
+                    call,
+                },
+                Vec::new(),
+            );
+            request.encode(&mut out);
+            report.encode(&mut out);
+            let reader = &mut Reader::new(&out);
+            assert_eq!(TransferRequest::decode(reader), Ok(request));
+            assert_eq!(SourceReport::decode(reader).as_ref(), Ok(&report));
+        }
     }
 }

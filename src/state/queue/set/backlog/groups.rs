@@ -34,6 +34,8 @@ use leveret_base::{Position, limits};
 pub(super) struct MessageGroups {
     /// For each locked group, the number of messages that lock it.
     locked: BTreeMap<u32, u64>,
+    /// The groups that are locked because they have older messages in another partition.
+    awaited: BTreeSet<u32>,
     /// The position at which the pages of the returned messages begin.
     paged_from: Option<Position>,
     /// The returned and skipped messages before that, by group.
@@ -55,7 +57,7 @@ fn waiting_piece(level: &PriorityLevel, at: Option<Position>) -> Option<Piece> {
 impl MessageGroups {
     /// Whether no message of this group can be delivered.
     pub fn is_locked(&self, group: u32) -> bool {
-        self.locked.contains_key(&group)
+        self.locked.contains_key(&group) || self.awaited.contains(&group)
     }
 
     fn first(&self, group: u32) -> Option<Position> {
@@ -325,6 +327,42 @@ impl Backlog {
         }
     }
 
+    /// Replaces the groups that wait for another partition.
+    pub(in crate::set) fn await_groups(&mut self, awaited: &[u32]) {
+        let Some(groups) = &mut self.groups else {
+            return;
+        };
+        let old = std::mem::replace(&mut groups.awaited, awaited.iter().copied().collect());
+        for group in &old ^ &groups.awaited {
+            groups.change(group, |_| {});
+        }
+    }
+
+    /// Returns at least the groups of the ready and leased messages before `end`, or `None` if some of those are not indexed by group.
+    pub(in crate::set) fn groups_before(
+        &mut self,
+        end: Position,
+        store: &mut PageContext,
+    ) -> Option<BTreeSet<u32>> {
+        self.head(0, store);
+        let groups = self.groups.as_ref()?;
+        let unread = self
+            .levels
+            .first_mut()
+            .and_then(|level| level.ready.front(store))
+            .map(|run| run.first);
+        let known = groups
+            .waiting
+            .iter()
+            .map(|(group, _)| group)
+            .chain(groups.locked.keys());
+        unread
+            .into_iter()
+            .chain(groups.paged_from)
+            .all(|at| at >= end)
+            .then(|| known.copied().collect())
+    }
+
     /// Sets the group from which the current receive may take messages despite its lock. `None` ends that.
     pub(in crate::set) fn set_receiving_group(&mut self, group: Option<u32>) {
         if let Some(groups) = &mut self.groups {
@@ -404,7 +442,7 @@ impl Backlog {
         for (group, at) in groups
             .waiting
             .iter()
-            .filter(|(group, _)| !locked.contains_key(group))
+            .filter(|(group, _)| !groups.is_locked(*group))
         {
             firsts.entry(*group).or_insert(*at);
         }

@@ -161,6 +161,16 @@ impl ReadyIndex {
             .or_else(|| first(&self.tail))
     }
 
+    /// Whether the first message is known to precede `end`. This reads no page.
+    pub fn starts_before(&self, end: Position) -> bool {
+        let in_memory = |runs: &PackedRuns| runs.front().map(|run| run.first < end);
+        let paged = || self.middle.front().map(|page| page.positions().end <= end);
+        in_memory(&self.head)
+            .or_else(paged)
+            .or_else(|| in_memory(&self.tail))
+            == Some(true)
+    }
+
     /// Takes `count` messages of the first run, which has at least that many.
     pub fn advance(&mut self, count: u32) {
         if let Some(run) = self.head.front_mut() {

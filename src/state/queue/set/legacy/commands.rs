@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 
+use crate::set::part::PartChange;
 use crate::set::{
     Command, ConsumerConfig, Effect, Effects, PauseState, QueueConfig, Reply, SetMachine, Source,
 };
@@ -59,7 +60,13 @@ impl SetMachine {
             Command::SetCredit { .. } if is_below(ClusterLevel::SIXTH) => Reply::NoQueue,
             Command::Transfer(..)
             | Command::ChangePart {
-                change: crate::set::PartChange::CountOthers { .. },
+                change:
+                    PartChange::CountOthers { .. }
+                    | PartChange::HoldNew
+                    | PartChange::ReleaseUpTo { .. }
+                    | PartChange::AwaitGroups(_)
+                    | PartChange::Abandon
+                    | PartChange::Survey { .. },
                 ..
             } if is_below(ClusterLevel::SEVENTH) => Reply::Late,
             Command::TrackStream { .. } if is_below(ClusterLevel::SIXTH) => Reply::Late,

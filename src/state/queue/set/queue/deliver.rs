@@ -16,9 +16,14 @@ impl Queue {
         self.config.pause.is_paused() || self.part.is_held() || self.is_rescued
     }
 
-    /// Whether the queue is paused or held, or waits for messages that were leased ahead, pooled or requeued.
+    /// Like [`Self::is_paused_or_held`], unless the partition still delivers its older messages.
+    pub fn is_stopped(&self) -> bool {
+        self.config.pause.is_paused() || self.is_wholly_held() || self.is_rescued
+    }
+
+    /// Whether the queue is stopped, or waits for messages that were leased ahead, pooled or requeued.
     pub fn withholds_deliveries(&self, context: &QueueContext) -> bool {
-        self.is_paused_or_held()
+        self.is_stopped()
             || self.awaits_recall(context)
             || self.pooled() > 0
             || context.unfinished.requeues_to(self.id)
@@ -53,7 +58,7 @@ impl Queue {
         effects: &mut Effects,
     ) -> Option<Piece> {
         while let Some((id, capacity, alone)) = self.next_consumer(context) {
-            if self.backlog.is_group_locked(piece.run.group) {
+            if self.backlog.is_group_locked(piece.run.group) || self.withholds(&piece) {
                 break;
             }
             let max = if alone {
@@ -167,7 +172,7 @@ impl Queue {
     }
 
     /// Drops the messages beyond the length limits. If a new limit makes that too many for one step, the expiry timer continues.
-    /// `newer` is the number and the size of the messages in newer partitions.
+    /// `newer` is the number and the size of the messages in newer partitions. No held message is dropped for those.
     pub(super) fn drop_overflow(
         &mut self,
         mut budget: usize,
@@ -196,6 +201,9 @@ impl Queue {
                 return;
             };
             let head = self.backlog.regular_head(level, context.store.get_mut());
+            if newer != (0, 0) && head.is_some_and(|head| self.withholds(&head)) {
+                return;
+            }
             let size = head.map_or(1, |piece| u64::from(piece.run.size)).max(1);
             let over = over.max(over_bytes.div_ceil(size)).clamp(1, max);
             let Some(piece) = self.backlog.take_regular(level, over, context) else {

@@ -13,26 +13,33 @@ use leveret_base::{Millis, PipeId};
 /// An at-least-once queue that has dead letters when it would expire counts as used for this long.
 const DEAD_LETTER_GRACE: Millis = Millis(1_000);
 
-/// How a queue that has not been used since has lost its last consumer.
+/// The reason why a queue has no consumer. Any use by a client clears it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::set) enum Abandonment {
     /// The client has left. The queue's home may be retiring at this moment, and this partition then deletes the queue when it takes over.
     ByClient,
     /// This incarnation of the client's node has [failed](crate::set::node_failure).
     WithNode(PipeId),
+    /// The partition is not the queue's home, and no client has used it yet.
+    NeverUsed,
 }
 
 impl Stored for Abandonment {
     fn put(&self, out: &mut Out) {
         match *self {
-            Self::ByClient => None,
-            Self::WithNode(pipe) => Some(pipe),
+            Self::ByClient => out.push(0),
+            Self::WithNode(pipe) => (1u8, pipe).put(out),
+            Self::NeverUsed => out.push(2),
         }
-        .put(out);
     }
 
     fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        Ok(Option::get(from)?.map_or(Self::ByClient, Self::WithNode))
+        match from.u8()? {
+            0 => Ok(Self::ByClient),
+            1 => Stored::get(from).map(Self::WithNode),
+            2 => Ok(Self::NeverUsed),
+            _ => Err(Truncated),
+        }
     }
 }
 
@@ -71,8 +78,25 @@ impl Queue {
         }
         self.arm_retention_timer(false, context);
         self.elect_active(context);
-        self.touch(context);
+        self.restart_expiry(context);
         self.dispatch(context, effects);
+    }
+
+    /// Marks the queue as used by a client.
+    pub fn touch(&mut self, context: &mut QueueContext) {
+        self.abandonment = None;
+        self.restart_expiry(context);
+    }
+
+    /// Restarts the `x-expires` timer, if the queue has no consumers.
+    pub fn restart_expiry(&mut self, context: &mut QueueContext) {
+        self.last_used = context.now;
+        if let Some(expires) = self.config.expires
+            && self.subscribers.attached().is_empty()
+        {
+            let at = context.now.plus(expires);
+            self.arm(QueueTimer::QueueExpiry, at, context);
+        }
     }
 
     pub fn abandon(&mut self, abandonment: Abandonment) {

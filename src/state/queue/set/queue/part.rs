@@ -3,11 +3,11 @@
 use crate::set::deduplication::ForwardedMessages;
 use crate::set::effect::{Effects, Reply};
 use crate::set::part::{ConsumerChannel, PartChange, PartStatus};
-use crate::set::queue::{Queue, QueueContext};
+use crate::set::queue::{Abandonment, Queue, QueueContext};
 use crate::set::stored::{In, Out, Stored, fields};
 use crate::set::transfer::TransferHistory;
-use leveret_base::ConsumerId;
 use leveret_base::coding::Truncated;
+use leveret_base::{ConsumerId, Position};
 
 /// The replicated flags of a queue partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,6 +28,10 @@ fields!(PartFlags {
 });
 
 impl PartFlags {
+    fn hold(&mut self) {
+        (self.sealed, self.held, self.moved_in) = (false, true, true);
+    }
+
     pub fn epoch(self) -> u64 {
         self.epoch
     }
@@ -59,9 +63,10 @@ impl Queue {
         self.transfer_history.get_or_insert_default()
     }
 
+    /// `next_entry` is the first position after the current entry.
     pub fn change_part(
         &mut self,
-        epoch: u64,
+        (epoch, next_entry): (u64, Position),
         change: PartChange,
         forwarded: &mut ForwardedMessages,
         context: &mut QueueContext,
@@ -76,8 +81,13 @@ impl Queue {
                 if status.undelivered + status.leased > 0 {
                     return Reply::NotEmpty;
                 }
-                (self.part.sealed, self.part.held) = (false, true);
-                self.part.moved_in = true;
+                self.part.hold();
+            }
+            PartChange::HoldNew => {
+                if !self.add_hold(epoch, next_entry) {
+                    return Reply::NotEmpty;
+                }
+                self.part.hold();
             }
             PartChange::Import(entries) if self.config.deduplication.is_some() => {
                 let window = self.deduplication.get_or_insert_default();
@@ -89,18 +99,16 @@ impl Queue {
             PartChange::ImportForwarded(entries) => {
                 forwarded.import(self.id, &entries, context.now)
             }
-            PartChange::CountOthers { are_newer, size } => {
-                self.part.epoch = epoch;
-                return self.count_others(are_newer, size, context, effects);
+            PartChange::CountOthers { size } => self.count_others(size, context, effects),
+            PartChange::Release { active } => self.release_holds(u64::MAX, active, context),
+            PartChange::ReleaseUpTo { hold, active } => self.release_holds(hold, active, context),
+            PartChange::AwaitGroups(groups) => self.await_groups(groups),
+            PartChange::Abandon if self.abandonment == Some(Abandonment::NeverUsed) => {
+                self.abandon(Abandonment::ByClient)
             }
-            PartChange::Release { active } => {
-                self.others_size = None;
-                if std::mem::take(&mut self.part.held)
-                    && let Some(id) = active.and_then(|active| self.consumer_on(active, context))
-                {
-                    self.subscribers.activate(id);
-                    self.elect_active(context);
-                }
+            PartChange::Abandon => {}
+            PartChange::Survey { set, active } => {
+                return Reply::Survey(Box::new(self.survey(set, &active, context)));
             }
             PartChange::Seal => self.part.sealed = true,
             PartChange::Open => self.part.sealed = false,
@@ -110,30 +118,37 @@ impl Queue {
         Reply::Part(self.part_status(context))
     }
 
+    fn release_holds(
+        &mut self,
+        hold: u64,
+        active: Option<ConsumerChannel>,
+        context: &mut QueueContext,
+    ) {
+        let Some(is_still_held) = self.remove_holds(hold) else {
+            return;
+        };
+        self.part.held = is_still_held;
+        self.others_size.take_if(|_| !is_still_held);
+        if let Some(id) = active.and_then(|active| self.consumer_on(active, context)) {
+            self.subscribers.activate(id);
+            self.elect_active(context);
+        }
+    }
+
     fn count_others(
         &mut self,
-        are_newer: bool,
         size: (u64, u64),
         context: &mut QueueContext,
         effects: &mut Effects,
-    ) -> Reply {
-        if self.part.held {
-            self.others_size = Some(if are_newer { (0, 0) } else { size });
+    ) {
+        if self.config.overflow != crate::set::Overflow::DropHead {
+            self.others_size = self.part.held.then_some(size);
+            return;
         }
-        if are_newer
-            && self.config.overflow == crate::set::Overflow::DropHead
-            && !(self.is_stream() || self.is_rescued || context.unfinished.requeues_to(self.id))
-        {
+        if !(self.is_stream() || self.is_rescued || context.unfinished.requeues_to(self.id)) {
             self.drop_overflow(context.step_runs(), size, context, effects);
-            self.dispatch(context, effects);
         }
-        // A partition that delivers may be empty by the time that an older one drops messages for it.
-        let (count, bytes) = if are_newer && !self.part.held {
-            (0, 0)
-        } else {
-            self.limited_size()
-        };
-        Reply::Size(count, bytes)
+        self.others_size = (self.part.held && !self.has_released(context)).then_some((0, 0));
     }
 
     pub fn part_status(&self, context: &QueueContext) -> PartStatus {

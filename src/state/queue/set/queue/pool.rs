@@ -201,7 +201,7 @@ impl Queue {
         is_plain
             && self.pool.is_none()
             && !self.backlog.has_lanes()
-            && !self.part.is_sealed()
+            && !(self.part.is_sealed() || self.part.is_held())
             && !self.withholds_deliveries(context)
             && self.subscribers.attached().len() != 1
             && self.subscribers.attached().iter().all(can_claim)

@@ -37,7 +37,7 @@ impl Queue {
         effects: &mut Effects,
     ) -> (Vec<ReceivedRun>, bool) {
         let mut runs = Vec::new();
-        if self.is_paused_or_held() {
+        if self.is_stopped() {
             return (runs, false);
         }
         if context.unfinished.requeues_to(self.id) {

@@ -101,7 +101,11 @@ impl Queue {
             QueueSection::Pause => config.pause != PauseState::INITIAL,
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
             QueueSection::Pool => self.pool.is_some(),
-            QueueSection::Moved => self.transfer_history.is_some() || self.others_size.is_some(),
+            QueueSection::Moved => {
+                self.transfer_history.is_some()
+                    || self.others_size.is_some()
+                    || self.holds.is_some()
+            }
             QueueSection::Abandoned => self.abandonment.is_some(),
             QueueSection::Overhead => self.overhead != RecentOverhead::default(),
             QueueSection::Rescued => self.is_rescued || self.has_raised_limits(),
@@ -150,6 +154,7 @@ impl Queue {
             QueueSection::Moved => {
                 self.transfer_history.put(out);
                 self.others_size.put(out);
+                self.holds.put(out);
             }
             QueueSection::Abandoned => self.abandonment.put(out),
             QueueSection::Overhead => self.overhead.put(out),
@@ -209,7 +214,10 @@ impl Queue {
                 self.backlog.get_lanes(from)?;
             }
             QueueSection::Pool => self.pool = Stored::get(from)?,
-            QueueSection::Moved => (self.transfer_history, self.others_size) = Stored::get(from)?,
+            QueueSection::Moved => {
+                (self.transfer_history, self.others_size) = Stored::get(from)?;
+                self.get_holds(from)?;
+            }
             QueueSection::Abandoned => self.abandonment = Stored::get(from)?,
             QueueSection::Overhead => self.overhead = Stored::get(from)?,
             QueueSection::Rescued => (self.is_rescued, self.rescued_size) = Stored::get(from)?,

@@ -76,11 +76,10 @@ impl SortedRegion {
         store: &mut PageContext,
         reads_page: bool,
     ) -> impl Iterator<Item = DuePiece> + use<'a> {
-        let paged = self.page.filter(|_| reads_page).map(|page| {
-            store.read_with(page.id, |run, details| {
-                Ok((Millis::get(details)?, Piece::get_state(run, details)?))
-            })
-        });
+        let paged = self
+            .page
+            .filter(|_| reads_page)
+            .map(|page| store.read_with(page.id, get_details));
         let mut paged = paged
             .unwrap_or_default()
             .into_iter()
@@ -106,10 +105,7 @@ impl SortedRegion {
     /// Writes runs to a page.
     fn paged(runs: &[DuePiece], store: &mut PageContext) -> Self {
         let mut details = Vec::new();
-        for (due, piece) in runs {
-            due.put(&mut details);
-            piece.put_state(&mut details);
-        }
+        runs.iter().for_each(|run| put_details(run, &mut details));
         let bare: Vec<_> = runs.iter().map(|(_, piece)| piece.run).collect();
         Self {
             page: Some(store.write(&bare, &details)),
@@ -117,6 +113,26 @@ impl SortedRegion {
             in_memory: PackedMap::default(),
         }
     }
+}
+
+fn put_details((due, piece): &DuePiece, out: &mut Out) {
+    due.put(out);
+    piece.put_state(out);
+}
+
+fn get_details(run: super::pages::Run, from: In<'_, '_>) -> Result<DuePiece, Truncated> {
+    Ok((Millis::get(from)?, Piece::get_state(run, from)?))
+}
+
+/// Decodes what follows the runs of any page, and encodes it again.
+pub(super) fn copy_details(runs: &[super::pages::Run], from: In<'_, '_>) -> Result<Out, Truncated> {
+    let mut out = Out::new();
+    if !from.is_empty() {
+        for run in runs {
+            put_details(&get_details(*run, from)?, &mut out);
+        }
+    }
+    Ok(out)
 }
 
 /// Runs by due time and position. Each message occurs once.

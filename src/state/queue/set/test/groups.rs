@@ -7,7 +7,7 @@ use leveret_base::*;
 
 const NONE: [u64; 0] = [];
 
-fn new(config: QueueConfig) -> TestSet {
+pub(super) fn new(config: QueueConfig) -> TestSet {
     let mut set = TestSet::new(plain());
     let (queue, level) = (Q, ClusterLevel::FIFTH);
     set.run(Command::EnableLevel { level });

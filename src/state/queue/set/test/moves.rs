@@ -203,3 +203,168 @@ fn closing_a_lost_node_advances_its_epoch_from_level_six_on() {
         assert_eq!(restored.epoch(PipeId { node, incarnation }), 0);
     }
 }
+
+fn survey(set: &mut TestSet, active: &[SetId]) -> PartSurvey {
+    match reply(&change(
+        set,
+        u64::MAX,
+        PartChange::Survey {
+            set: SetId(1),
+            active: active.to_vec(),
+        },
+    )) {
+        Reply::Survey(survey) => *survey,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn each_release_delivers_the_messages_up_to_the_next_hold() {
+    let mut set = newest(QueueConfig {
+        max_priority: Some(2),
+        ..plain()
+    });
+    for hold in [1, 2] {
+        set.publish_as(1, Some(hold - 1));
+        change(&mut set, hold.into(), PartChange::HoldNew);
+    }
+    set.publish_as(1, Some(2));
+    for hold in [1, 2] {
+        assert!(survey(&mut set, &[]).has_undelivered && set.machine.shows_released_backlog(Q));
+        assert!(matches!(get(&mut set), Reply::Got { .. }));
+        assert_eq!(get(&mut set), Reply::Late);
+        let part = survey(&mut set, &[]);
+        assert_eq!(
+            (
+                part.first_hold,
+                part.has_undelivered,
+                set.machine.shows_released_backlog(Q)
+            ),
+            (Some(hold), false, false)
+        );
+        // The coordinator may repeat a release.
+        (0..2).for_each(|_| {
+            drop(change(
+                &mut set,
+                3,
+                PartChange::ReleaseUpTo { hold, active: None },
+            ))
+        });
+    }
+    assert!(!survey(&mut set, &[]).status.held);
+}
+
+#[test]
+fn a_survey_lists_the_groups_that_leave_once_all_older_messages_are_indexed() {
+    let (mut set, active) = (super::groups::new(plain()), [SetId(1), SetId(2)]);
+    set.run(Command::EnableLevel {
+        level: ClusterLevel::NEWEST,
+    });
+    let [staying, leaving] = active.map(|to| {
+        (1..)
+            .find(|group| partition_of_group(*group, &active) == Some(to))
+            .unwrap()
+    });
+    super::groups::publish(&mut set, &[staying, leaving, leaving]);
+    change(&mut set, 1, PartChange::HoldNew);
+    assert_eq!(survey(&mut set, &active).leaving_groups, None);
+    set.consume(1, 9);
+    for no in [2, 3] {
+        assert_eq!(
+            survey(&mut set, &active).leaving_groups,
+            Some(vec![leaving])
+        );
+        set.settle(1, no, no, Outcome::Delete);
+    }
+    assert_eq!(survey(&mut set, &active).leaving_groups, Some(Vec::new()));
+}
+
+#[test]
+fn groups_are_assigned_evenly_and_as_in_earlier_releases() {
+    let active = [1, 2, 3].map(SetId);
+    let count = |set| {
+        (1..=3000)
+            .filter(|group| partition_of_group(*group, &active) == Some(set))
+            .count()
+    };
+    assert_eq!(active.map(count), [1013, 985, 1002]);
+}
+
+#[test]
+fn a_transfer_keeps_the_remainder_of_delays_leases_and_ttls_under_another_clock() {
+    const START: u64 = 2_000_000_000_000;
+    const DELAYED: u64 = 200;
+    for shift in [-3_600_000, 3_600_000] {
+        let [mut old, mut new] = [START, START.saturating_add_signed(shift)].map(|now| {
+            let config = QueueConfig {
+                message_ttl: Some(Millis(300)),
+                ..plain()
+            };
+            let mut set = TestSet::with_pages(config, Box::new(super::paged::TinyPages::default()));
+            set.now = now;
+            set.run(Command::EnableLevel {
+                level: ClusterLevel::NEWEST,
+            });
+            set
+        });
+        old.publish(2);
+        old.consume(1, 1);
+        old.run(Command::Unsubscribe {
+            consumer: ConsumerId(1),
+        });
+        (0..DELAYED).for_each(|_| {
+            drop(super::groups::publish_delayed(
+                &mut old,
+                0,
+                Some(Millis(200)),
+            ))
+        });
+        assert!(old.machine.page_ids().count() > 0);
+        new.run(Command::delete(Q));
+        let (source, freeze) = (
+            Source {
+                pipe: PipeId::default(),
+                seq: 0,
+            },
+            TransferAction::Freeze {
+                handover: 1,
+                absent: Vec::new(),
+            },
+        );
+        old.machine
+            .perform(source, 0, freeze.on(Q), &mut Vec::new());
+        while new
+            .machine
+            .pending_transfers()
+            .all(|pending| pending.handover.is_none())
+        {
+            let first = CopyProgress {
+                clock_shift: ClockShift(shift),
+                ..CopyProgress::default()
+            };
+            let plan = old
+                .machine
+                .plan_transfer(SetId(1), Q, new.machine.copy_progress(Q).unwrap_or(first))
+                .unwrap()
+                .unwrap();
+            new.index += 1;
+            new.machine.index = new.index;
+            new.machine.apply_transfer_step(&plan.step);
+        }
+        new.run(TransferAction::Adopt { handover: 1 }.on(Q));
+        for expected in [
+            (1, 1),
+            (2, 0),
+            (2 + DELAYED, 0),
+            (DELAYED, 0),
+            (DELAYED, 0),
+            (0, 0),
+        ] {
+            for wait in [99, 1] {
+                let stats = new.machine.queue_stats(Q).unwrap();
+                assert_eq!((stats.ready, stats.unsettled), expected);
+                new.tick(wait);
+            }
+        }
+    }
+}

@@ -12,6 +12,7 @@ mod dispatch;
 mod fair;
 mod groups;
 mod holders;
+mod holds;
 mod observed;
 mod pair;
 mod part;
@@ -98,9 +99,10 @@ struct ModelQueue {
     deduplication_keys: BTreeMap<u128, part::ModelKey>,
     sealed: bool,
     held: bool,
+    holds: holds::ModelHolds,
+    never_used: bool,
     moved_in: bool,
     older: Option<(u64, u64)>,
-    newer: (u64, u64),
     epoch: u64,
     /// The consumer whose messages leased ahead are awaited, and until when.
     contended: Option<(ConsumerId, u64)>,
@@ -184,6 +186,8 @@ struct ModelLease {
 
 #[derive(Default)]
 struct ReferenceModel {
+    /// The index of the current entry.
+    index: u64,
     /// The source, number and queue of every forwarded message that was stored.
     forwarded: Vec<(u128, u64, QueueId)>,
     now: u64,
@@ -222,7 +226,8 @@ impl ReferenceModel {
         if self.seventh {
             self.now = self.now.max(now);
             for q in self.queues.values_mut() {
-                q.touch(self.now);
+                q.last_used = self.now;
+                q.abandoned &= q.failed_node.is_none();
             }
         }
     }
@@ -485,6 +490,7 @@ impl ReferenceModel {
                 && !q.is_stream()
                 && let Some(id) = self.next_consumer(run.queue)
                 && !self.is_locked(run.queue, message.group)
+                && !self.queues[&run.queue].withholds(&message)
             {
                 self.deliver(run.queue, id, message);
             } else if alone && ttl == Some(Millis(0)) {

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::clock::ClockShift;
 use super::frozen::FrozenQueue;
 use super::relocation::{Relocation, SlotLayout};
 use crate::set::machine::SetMachine;
 use crate::set::pages::{self, PageRef, RUNS_MAX, Run};
 use crate::set::queue::QueueContext;
+use crate::set::sorted;
 use crate::set::stored::{Decoder, In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
 use leveret_base::{QueueId, SetId};
@@ -24,13 +26,16 @@ pub struct CopyProgress {
     pub next_index: u64,
     /// The lowest ID of a page that has not been copied.
     pub next_page: u64,
+    /// The difference between the two sets' clocks at the start.
+    pub clock_shift: ClockShift,
 }
 
 fields!(CopyProgress {
     transfer,
     source_epoch,
     next_index,
-    next_page
+    next_page,
+    clock_shift
 });
 
 /// The content of one log entry of a transfer, apart from its messages.
@@ -113,6 +118,9 @@ impl Arrival {
             .iter()
             .map(|run| self.relocation.run(*run))
             .collect::<Result<_, _>>()?;
+        let mut from = Decoder::new(details);
+        from.relocation = Some(&self.relocation);
+        let details = &sorted::copy_details(&runs, &mut from)?;
         runs.iter()
             .for_each(|run| context.live.add(run.first, run.count.into()));
         Ok(context.store.get_mut().write(&runs, details))
@@ -148,7 +156,7 @@ impl Arrival {
                 .map_or(index, |(_, first)| *first);
             queue
                 .transfer_history_mut()
-                .record_arrival(step.source, first_index);
+                .record_arrival(step.source, *handover, first_index);
             self.frozen = Some(frozen);
         }
         Ok(())
@@ -181,7 +189,10 @@ impl SetMachine {
             .entry(queue)
             .or_insert_with(|| Arrival {
                 progress: after,
-                relocation: Relocation::default(),
+                relocation: Relocation {
+                    clock_shift: after.clock_shift,
+                    ..Relocation::default()
+                },
                 copied: Vec::new(),
                 frozen: None,
             });

@@ -174,7 +174,7 @@ impl SetMachine {
         queue.end_epoch(handover);
         if has_waited && queue.config().expires.is_some() {
             // No client could use the queue while it was frozen.
-            queue.touch(&mut self.context);
+            queue.restart_expiry(&mut self.context);
         }
         Reply::Done
     }

@@ -11,6 +11,7 @@
 
 mod action;
 mod arrival;
+mod clock;
 mod frozen;
 mod plan;
 mod receipts;
@@ -29,6 +30,7 @@ use leveret_base::{ConsumerId, QueueId};
 
 pub use action::TransferAction;
 pub use arrival::{CopyProgress, TransferStep};
+pub use clock::ClockShift;
 pub use plan::TransferPlan;
 pub(super) use receipts::TransferHistory;
 pub(super) use relocation::Relocation;
@@ -65,7 +67,7 @@ impl Transfers {
     }
 }
 
-/// A frozen queue or an arrival, which the set keeps until it is told the outcome.
+/// A frozen queue or an arrival, which the set keeps until it applies `Adopt` or `Discard`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PendingTransfer {
     /// The queue.

@@ -28,6 +28,8 @@ fields!(EarlierReceipt {
 /// The part of a queue's state that its transfers leave.
 #[derive(Default)]
 pub(in crate::set) struct TransferHistory {
+    /// The handover that has brought it to this set.
+    pub handover: u64,
     /// The first entry of its last arrival. Any lower position is from an earlier time in this set.
     first_index: u64,
     /// By delivery number. Each handover removes those that are no longer valid.
@@ -35,13 +37,14 @@ pub(in crate::set) struct TransferHistory {
 }
 
 fields!(TransferHistory {
+    handover,
     first_index,
     receipts
 });
 
 impl TransferHistory {
-    pub(super) fn record_arrival(&mut self, source: SetId, first_index: u64) {
-        self.first_index = first_index;
+    pub(super) fn record_arrival(&mut self, source: SetId, handover: u64, first_index: u64) {
+        (self.handover, self.first_index) = (handover, first_index);
         self.receipts
             .values_mut()
             .for_each(|receipt| receipt.set = receipt.set.or(Some(source)));

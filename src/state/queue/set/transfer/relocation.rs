@@ -1,10 +1,11 @@
-//! Translates the positions and pages of a transferred queue into those of its new broker set.
+//! Translates the positions, pages and times of a transferred queue into those of its new broker set.
 //!
 //! One entry of the target holds the messages of many entries of the source. Each of those gets the same number of slots, so the
 //! translation is a formula for each step, and takes no memory for each message. It keeps the order of all positions.
 
 use std::collections::BTreeMap;
 
+use super::clock::ClockShift;
 use crate::set::pages::{PageRef, Run};
 use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::Position;
@@ -58,9 +59,14 @@ pub(in crate::set) struct Relocation {
     pub(super) entries: Vec<(SlotLayout, u64)>,
     /// The copy of each of the source's pages.
     pub(super) pages: BTreeMap<u64, PageRef>,
+    pub clock_shift: ClockShift,
 }
 
-fields!(Relocation { entries, pages });
+fields!(Relocation {
+    entries,
+    pages,
+    clock_shift
+});
 
 impl Relocation {
     fn entry_of(&self, position: Position) -> Option<(SlotLayout, u64)> {
@@ -84,6 +90,7 @@ impl Relocation {
             .ok_or(Truncated)?;
         Ok(Run {
             first: Position::new(index, layout.slot_of(old.first)),
+            expires_at: self.clock_shift.apply(old.expires_at),
             ..old
         })
     }

@@ -27,6 +27,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// handed over with its remainder, and the transfer of a larger one is cancelled.
 const CATCH_UP_BYTES: u64 = 32 << 20;
 
+/// A transfer is cancelled if the difference between the sets' clocks has changed by more than this during the copy.
+const CLOCK_JUMP_MS_MAX: u64 = 5_000;
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the node stops.
@@ -117,7 +119,10 @@ impl<'a> QueueCopy<'a> {
             if self.failures > FAILURES_MAX
                 || matches!(
                     error,
-                    MoveError::NoSpace { .. } | MoveError::Deleted | MoveError::Outpaced
+                    MoveError::NoSpace { .. }
+                        | MoveError::Deleted
+                        | MoveError::Outpaced
+                        | MoveError::WrongClock
                 )
             {
                 tracing::warn!(queue = name, %from, %to, %error, "queue move cancelled; the queue stays in its broker set");
@@ -183,17 +188,21 @@ impl<'a> QueueCopy<'a> {
                     .await?,
             ),
         };
-        let first = CopyProgress {
-            transfer: id,
-            source_epoch: start.epoch,
-            ..CopyProgress::default()
-        };
+        let source_epoch = start.epoch;
         let progress = |machine: &SetMachine| {
             machine
                 .copy_progress(queue)
                 .filter(|progress| progress.transfer == id)
         };
-        let after = self.read_target(progress)?.unwrap_or(first);
+        let after = match self.read_target(progress)? {
+            Some(after) => after,
+            None => CopyProgress {
+                transfer: id,
+                source_epoch,
+                clock_shift: mover.measure_clocks(self.transfer).await?,
+                ..CopyProgress::default()
+            },
+        };
         let report = mover
             .ask_source(queue, from, TransferCall::Read(after), turn)
             .await?;
@@ -236,10 +245,12 @@ impl<'a> QueueCopy<'a> {
         }
         mover.check_space(transfer.to, 0)?;
         let report = self.copy_step(self.failures as usize).await?;
-        let next_index = self
+        let progress = self
             .read_target(|machine| machine.copy_progress(transfer.queue))?
-            .map(|progress| progress.next_index);
-        if !report.is_last && next_index <= self.start.as_ref().map(|start| start.applied) {
+            .unwrap_or_default();
+        if !report.is_last
+            && Some(progress.next_index) <= self.start.as_ref().map(|start| start.applied)
+        {
             self.failures = 0;
             let rate = mover.cluster.options().balance.move_rate;
             sleep_until(begin + Duration::from_secs_f64(report.entry.len() as f64 / rate as f64))
@@ -264,6 +275,15 @@ impl<'a> QueueCopy<'a> {
             ..transfer
         };
         if report.is_last || is_outpaced {
+            if mover
+                .measure_clocks(transfer)
+                .await?
+                .0
+                .abs_diff(progress.clock_shift.0)
+                > CLOCK_JUMP_MS_MAX
+            {
+                return Err(MoveError::WrongClock);
+            }
             self.await_turn().await;
             (next.phase, next.handover) = mover
                 .cluster

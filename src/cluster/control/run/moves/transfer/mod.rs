@@ -67,18 +67,32 @@ impl Mover {
             .queue_bytes)
     }
 
-    /// Checks that these bytes would raise no disk alarm on a member of `set`.
-    pub(super) fn check_space(&self, set: SetId, needed: u64) -> Result<(), MoveError> {
-        let (load, members) = (
-            self.cluster.load().summary().unwrap_or_default(),
-            self.members_of(set),
-        );
-        let disks = members.iter().filter_map(|node| load.node(*node));
-        let known = disks.filter(|disk| disk.disk_free > 0 || disk.disk_alarm);
-        match known.map(|disk| disk.disk_free).min() {
-            Some(free) if free <= needed => Err(MoveError::NoSpace { set, needed, free }),
-            _ => Ok(()),
+    /// Checks that these bytes would raise no disk alarm on a member of `set`. Unless they are 0, the rest of all transfers counts too.
+    pub(super) fn check_space(&self, set: SetId, bytes: u64) -> Result<(), MoveError> {
+        let load = self.cluster.load().summary().unwrap_or_default();
+        let transfers: Vec<_> = self
+            .cluster
+            .topology()
+            .read(|topology| topology.transfers().all().filter(|_| bytes > 0).collect());
+        for node in self.members_of(set) {
+            let arriving = transfers
+                .iter()
+                .filter(|other| self.members_of(other.to).contains(&node));
+            let needed = bytes
+                + arriving
+                    .map(|other| other.total_bytes.saturating_sub(other.copied_bytes))
+                    .sum::<u64>();
+            let known = load
+                .node(node)
+                .filter(|disk| disk.disk_free > 0 || disk.disk_alarm);
+            if let Some(free) = known
+                .map(|disk| disk.disk_free)
+                .filter(|free| *free <= needed)
+            {
+                return Err(MoveError::NoSpace { set, needed, free });
+            }
         }
+        Ok(())
     }
 
     /// Starts the transfer of a queue that has one partition. The caller holds the queue's lock.
@@ -89,13 +103,7 @@ impl Mover {
         total_bytes: u64,
     ) -> Result<(), MoveError> {
         let queue = self.queue_snapshot(record.id)?;
-        let promised: u64 = self.cluster.topology().read(|topology| {
-            let others = topology.transfers().all().filter(|other| other.to == to);
-            others
-                .map(|other| other.total_bytes.saturating_sub(other.copied_bytes))
-                .sum()
-        });
-        self.check_space(to, total_bytes + promised)?;
+        self.check_space(to, total_bytes)?;
         // An interrupted move or failover may have left an empty partition there.
         if self.inspect_part(to, record.id).await?.is_some()
             && self.seal_and_retire(&queue, to).await?.is_none()

@@ -6,13 +6,14 @@ use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
 use crate::run::moves::{MoveError, Mover, STEP_TIMEOUT};
-use leveret_base::{NodeId, PositionRun, QueueId, SetId};
+use leveret_base::{Millis, NodeId, PositionRun, QueueId, SetId};
 use leveret_queue::batch::TransferEntry;
-use leveret_queue::set::{CopyProgress, TransferPlan};
+use leveret_queue::set::{ClockShift, CopyProgress, TransferPlan};
 use leveret_replication::peer::control::{
     PeerRequest, PeerResponse, SourceReport, TransferCall, TransferRequest,
 };
 use leveret_replication::set_handle::SetHandle;
+use leveret_topology::QueueTransfer;
 
 /// A step takes the messages of no further entry once it has this size.
 const STEP_BYTES: usize = 1 << 20;
@@ -92,6 +93,33 @@ impl Mover {
         Err(MoveError::Unreadable(set))
     }
 
+    /// Returns the time in a set that this node leads.
+    pub(super) fn clock_of(&self, set: SetId) -> Option<Millis> {
+        self.cluster.options().hub.hosted(set)?.clock.now()
+    }
+
+    /// Compares the clock of the source's leader with that of the target, which this node leads.
+    pub(super) async fn measure_clocks(
+        &self,
+        QueueTransfer {
+            queue, from, to, ..
+        }: QueueTransfer,
+    ) -> Result<ClockShift, MoveError> {
+        let own_clock = || self.clock_of(to).ok_or(MoveError::SetUnavailable(to));
+        for turn in 0..self.members_of(from).len() {
+            let before = own_clock()?;
+            if let Some(source) = self
+                .ask_source(queue, from, TransferCall::Measure, turn)
+                .await?
+                .clock
+            {
+                return ClockShift::between(source, before..=own_clock()?)
+                    .ok_or(MoveError::WrongClock);
+            }
+        }
+        Err(MoveError::SetUnavailable(from))
+    }
+
     /// Handles [`PeerRequest::Transfer`].
     pub(in crate::run) async fn handle_transfer_request(
         &self,
@@ -118,12 +146,13 @@ impl Mover {
         after: Option<CopyProgress>,
     ) -> Option<PeerResponse> {
         let handle = self.cluster.set(set)?;
-        let group = handle.group()?;
+        let (group, clock) = (handle.group()?, self.clock_of(set));
         let (mut report, plan) = handle.with(|replica| {
             let machine = replica.machine();
             let report = SourceReport {
                 epoch: group.epoch(),
                 applied: machine.applied_index(),
+                clock,
                 queue_bytes: machine.stored_bytes_of(queue),
                 ..SourceReport::default()
             };

@@ -18,6 +18,14 @@ impl ReferenceModel {
         {
             self.recall_pool(queue);
         }
+        let never_used = self.seventh
+            && matches!(
+                command,
+                Command::Declare {
+                    if_missing: IfMissing::Create,
+                    ..
+                }
+            );
         let reply = match command {
             Command::ShareIndexBudget { .. } => Reply::Done,
             Command::RequireEpoch { epoch, replaces } => {
@@ -223,6 +231,7 @@ impl ReferenceModel {
                 self.queues.entry(queue).or_insert_with(|| {
                     let levels = [self.second, self.fourth, self.fifth, self.sixth];
                     ModelQueue {
+                        never_used,
                         dead: self.orphaned.remove(&queue).unwrap_or_default(),
                         ..ModelQueue::new(supported_config(*config, levels), now)
                     }
@@ -255,7 +264,7 @@ impl ReferenceModel {
                         q.deduplication_keys.clear();
                     }
                     q.schedule_retention(self.now);
-                    q.touch(self.now);
+                    q.last_used = self.now;
                     self.dispatch(queue);
                     Reply::Done
                 }

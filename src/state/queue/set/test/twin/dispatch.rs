@@ -49,7 +49,9 @@ impl ReferenceModel {
 
     /// The next consumer: the first of the highest priority that has capacity. Consumers without capacity leave the rotation.
     pub(super) fn next_consumer(&mut self, queue: QueueId) -> Option<ConsumerId> {
-        if self.is_paused(queue) || self.queues[&queue].held || self.awaited_recall(queue).is_some()
+        if self.is_paused(queue)
+            || self.queues[&queue].is_wholly_held()
+            || self.awaited_recall(queue).is_some()
         {
             return None;
         }
@@ -145,7 +147,7 @@ impl ReferenceModel {
             return None;
         }
         loop {
-            let index = self.next(queue)?;
+            let index = self.next_released(queue)?;
             if self.queues[&queue].ready[index]
                 .expires
                 .is_none_or(|at| at > self.now)

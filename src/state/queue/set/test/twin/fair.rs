@@ -26,7 +26,7 @@ impl ModelQueue {
             .min(self.config.max_priority.unwrap_or(0))
     }
 
-    fn priority(&self, message: &Message) -> u8 {
+    pub(super) fn priority(&self, message: &Message) -> u8 {
         match message.level >= FIRST_LANE {
             true => self.default_level(),
             false => message.level,

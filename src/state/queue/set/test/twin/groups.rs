@@ -10,7 +10,14 @@ impl ReferenceModel {
         let mut leases = self.leases_of(queue);
         let locked = leases.any(|lease| lease.message.group == group)
             || retries.any(|(_, message)| message.group == group);
-        group > 0 && locked
+        group > 0
+            && (locked
+                || self.queues[&queue]
+                    .holds
+                    .awaited
+                    .iter()
+                    .flatten()
+                    .any(|awaited| *awaited == group))
     }
 
     /// The index of the next message to deliver.
@@ -36,7 +43,10 @@ impl ReferenceModel {
 
     /// The number of ready messages, or 0 if none can be delivered.
     pub(super) fn deliverable(&self, queue: QueueId) -> u64 {
-        if self.is_paused(queue) || self.queues[&queue].held {
+        if self.is_paused(queue)
+            || self.queues[&queue].is_wholly_held()
+            || self.awaits_release(queue)
+        {
             return 0;
         }
         match self.queues[&queue].is_stream() || self.next(queue).is_some() {

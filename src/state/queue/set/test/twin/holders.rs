@@ -238,7 +238,7 @@ impl ReferenceModel {
         }
         let q = self.queues.get_mut(&queue).unwrap();
         q.attached.push(id);
-        q.abandoned = false;
+        (q.abandoned, q.never_used) = (false, false);
         q.ring
             .entry(Reverse(config.priority))
             .or_default()
@@ -293,7 +293,7 @@ impl ReferenceModel {
         let q = &self.queues[&queue];
         if self.awaited_recall(queue).is_some()
             || q.pooled().count() > 0
-            || q.held && !q.ready.is_empty()
+            || self.awaits_release(queue)
         {
             return Reply::Late;
         }
@@ -338,7 +338,7 @@ impl ReferenceModel {
         own.config.timeout_action = Some(TimeoutAction::Nothing);
         let (mut runs, mut bytes) = (Vec::new(), 0);
         while !self.is_paused(queue)
-            && !self.queues[&queue].held
+            && !self.queues[&queue].is_wholly_held()
             && let Some(index) = self.next_unexpired(queue)
         {
             let q = &self.queues[&queue];

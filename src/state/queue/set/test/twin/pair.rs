@@ -75,6 +75,7 @@ impl Pair {
             now: Millis(self.now),
         };
         self.machine.begin(meta, &mut self.effects);
+        self.model.index = self.index;
         self.model.begin(self.now);
     }
 
@@ -204,12 +205,13 @@ fn part_change() -> impl Strategy<Value = PartChange> {
         prop::collection::vec(entry, 0..3).prop_map(PartChange::ImportForwarded),
         prop::option::of(channel).prop_map(|active| PartChange::Release { active }),
         Just(PartChange::Seal),
-        (any::<bool>(), 0..3u64, 0..9u64).prop_map(|(are_newer, count, bytes)| {
-            PartChange::CountOthers {
-                are_newer,
-                size: (count, bytes),
-            }
-        }),
+        (0..3u64, 0..9u64).prop_map(|size| PartChange::CountOthers { size }),
+        Just(PartChange::HoldNew),
+        Just(PartChange::HoldNew),
+        prop_oneof![0..4u64, 0..2000u64]
+            .prop_map(|hold| PartChange::ReleaseUpTo { hold, active: None }),
+        prop::collection::vec(1..4u32, 0..3).prop_map(PartChange::AwaitGroups),
+        Just(PartChange::Abandon),
         Just(PartChange::Open),
     ]
 }

@@ -121,7 +121,13 @@ impl ReferenceModel {
     }
 
     pub(super) fn change_part(&mut self, queue: QueueId, epoch: u64, change: PartChange) -> Reply {
-        if !self.seventh && matches!(change, PartChange::CountOthers { .. }) {
+        use PartChange::{Abandon, AwaitGroups, CountOthers, HoldNew, ReleaseUpTo};
+        if !self.seventh
+            && matches!(
+                change,
+                CountOthers { .. } | HoldNew | ReleaseUpTo { .. } | AwaitGroups(_) | Abandon
+            )
+        {
             return Reply::Late;
         }
         let Some(status) = self.part_status(queue) else {
@@ -154,38 +160,23 @@ impl ReferenceModel {
                     }
                 }
             }
-            PartChange::CountOthers { are_newer, size } => {
-                q.epoch = epoch;
-                if q.held {
-                    q.older = Some(if are_newer { (0, 0) } else { size });
-                }
-                if are_newer {
-                    q.newer = size;
-                    self.dispatch(queue);
-                }
-                let q = self.queues.get_mut(&queue).unwrap();
-                q.newer = (0, 0);
-                let (count, bytes) = if are_newer && !q.held {
-                    (0, 0)
-                } else {
-                    q.limited_size()
-                };
-                return Reply::Size(count, bytes);
+            CountOthers { size } => self.count_others(queue, size),
+            HoldNew => q.hold_after(epoch, self.index),
+            ReleaseUpTo { hold, active } => self.release_holds(queue, hold, active),
+            AwaitGroups(groups) => {
+                q.holds.awaited =
+                    Some(groups).filter(|_| q.config.groups && !q.holds.all.is_empty())
             }
-            PartChange::Release { active } => {
-                q.older = None;
-                let is_named = |id: &&ConsumerId| {
-                    let config = &self.consumers[*id].config;
-                    Some((config.session, config.channel)) == active
-                };
-                if std::mem::take(&mut q.held) {
-                    q.active = q.attached.iter().find(is_named).copied().or(q.active);
-                }
+            Abandon if q.never_used => (q.abandoned, q.failed_node) = (true, None),
+            Abandon => {}
+            PartChange::Survey { .. } => {
+                unreachable!("a survey depends on paging, and changes nothing")
             }
+            PartChange::Release { active } => self.release_holds(queue, u64::MAX, active),
             PartChange::Seal => q.sealed = true,
             PartChange::Open => q.sealed = false,
         }
-        q.epoch = epoch;
+        self.queues.get_mut(&queue).unwrap().epoch = epoch;
         self.dispatch(queue);
         Reply::Part(self.part_status(queue).unwrap())
     }

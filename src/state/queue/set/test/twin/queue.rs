@@ -4,7 +4,7 @@ use super::*;
 
 impl ModelQueue {
     pub(super) fn touch(&mut self, now: u64) {
-        (self.last_used, self.abandoned) = (now, false);
+        (self.last_used, self.abandoned, self.never_used) = (now, false, false);
     }
 
     pub(super) fn holds_any(&self) -> bool {
@@ -37,9 +37,11 @@ impl ModelQueue {
             deduplication_keys: BTreeMap::new(),
             sealed: false,
             held: false,
+            holds: Default::default(),
+            never_used: false,
             moved_in: false,
             older: None,
-            newer: (0, 0),
+
             epoch: 0,
             contended: None,
             pool: None,
@@ -260,7 +262,7 @@ impl ModelQueue {
     /// Whether `count` more messages of `bytes` in all are too many.
     pub(super) fn over(&self, count: u64, bytes: u64) -> bool {
         let own = self.limited_size();
-        let (length, size) = (own.0 + self.newer.0 + count, own.1 + self.newer.1 + bytes);
+        let (length, size) = (own.0 + count, own.1 + bytes);
         self.config.max_length.is_some_and(|max| length > max)
             || self.config.max_length_bytes.is_some_and(|max| size > max)
     }

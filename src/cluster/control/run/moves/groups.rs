@@ -1,0 +1,71 @@
+//! Keeps the order of each message group when a queue's active partitions change.
+//!
+//! The [switch](super::switch) holds the new messages in all partitions. When only blocked groups are left of the older messages, the holds
+//! apply to those groups alone. A group whose consumer is slow therefore delays no other.
+
+use std::collections::BTreeMap;
+
+use super::{MoveError, Mover, QueueSnapshot};
+use leveret_base::SetId;
+use leveret_queue::set::{PartChange, partition_of_group};
+use leveret_topology::QueueRecord;
+
+impl Mover {
+    /// Fails if a group may still have messages in two partitions.
+    pub(super) async fn check_groups_are_whole(
+        &self,
+        record: &QueueRecord,
+    ) -> Result<(), MoveError> {
+        for set in record.sets() {
+            if self
+                .inspect_part(set, record.id)
+                .await?
+                .is_some_and(|part| part.held)
+            {
+                return Err(MoveError::TargetNotEmpty(set));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a node may still assign groups to the old partitions. One that stays active could not refuse its publishes.
+    pub(super) fn check_no_node_is_silent(&self) -> Result<(), MoveError> {
+        let (nodes, stopped) = (self.cluster.records().0, self.cluster.stopped_nodes());
+        let silent = nodes
+            .into_iter()
+            .find(|node| self.cluster.is_presumed_lost(node.id) && !stopped.contains(&node.id));
+        silent.map_or(Ok(()), |node| Err(MoveError::NodeBusy(node.name)))
+    }
+
+    /// Releases the groups that have no older messages in other partitions. Returns whether no partition is held any more.
+    pub(super) async fn release_groups(&self, queue: &QueueSnapshot) -> Result<bool, MoveError> {
+        let active: Vec<SetId> = queue.record.active_sets().collect();
+        let (mut held, mut leaving) = (BTreeMap::<SetId, Vec<u32>>::new(), Some(Vec::new()));
+        for set in queue.record.sets() {
+            if let Some(part) = self.survey_part(queue, set).await? {
+                held.extend(part.first_hold.map(|_| (set, Vec::new())));
+                leaving = leaving
+                    .zip(part.leaving_groups)
+                    .map(|(all, more)| [all, more].concat());
+            }
+        }
+        let Some(leaving) = leaving.filter(|_| !held.is_empty()) else {
+            return Ok(held.is_empty());
+        };
+        for &group in &leaving {
+            if let Some(awaited) =
+                partition_of_group(group, &active).and_then(|set| held.get_mut(&set))
+            {
+                awaited.push(group);
+            }
+        }
+        for (set, awaited) in held {
+            let change = match leaving.is_empty() {
+                true => PartChange::Release { active: None },
+                false => PartChange::AwaitGroups(awaited),
+            };
+            self.change_part(queue, set, change).await?;
+        }
+        Ok(leaving.is_empty())
+    }
+}

@@ -1,0 +1,234 @@
+//! Withholds a partition's newer messages until other partitions have delivered the older ones (feature level 7).
+//!
+//! A *hold* begins at a position. The partition gets one each time that publishers switch to it, and delivers only the messages before
+//! the first. The coordinator releases the holds of all partitions in the order of their IDs.
+//!
+//! A queue with message groups has at most one hold. Once the groups with older messages elsewhere are known, it applies only to those.
+
+use std::collections::BTreeMap;
+
+use crate::set::lease::Piece;
+use crate::set::part::{PartSurvey, partition_of_group};
+use crate::set::queue::{Queue, QueueContext};
+use crate::set::stored::{In, Out, Stored, fields};
+use leveret_base::coding::Truncated;
+use leveret_base::{Position, SetId};
+
+const HOLDS_MAX: usize = 1024;
+/// The most groups that a survey lists.
+const LEAVING_GROUPS_MAX: usize = 2048;
+const NO_HOLD: Position = Position(u64::MAX);
+
+/// The holds of a partition. One that was held below level 7 has no entry for that, and withholds everything.
+#[derive(Default)]
+pub(super) struct PartHolds {
+    /// The first position of each hold, by its ID.
+    starts: BTreeMap<u64, Position>,
+    last_release: Option<u64>,
+    /// The only groups whose messages are still withheld.
+    awaited_groups: Option<Vec<u32>>,
+}
+
+fields!(PartHolds {
+    starts,
+    last_release,
+    awaited_groups
+});
+
+impl Queue {
+    fn first_hold(&self) -> Option<(u64, Position)> {
+        self.part.is_held().then(|| {
+            let first = self
+                .holds
+                .as_ref()
+                .and_then(|holds| holds.starts.first_key_value());
+            first.map_or((0, Position(0)), |(id, start)| (*id, *start))
+        })
+    }
+
+    fn awaited_groups(&self) -> Option<&Vec<u32>> {
+        self.holds.as_ref()?.awaited_groups.as_ref()
+    }
+
+    /// Returns the position from which no message is delivered.
+    #[inline]
+    fn withheld_from(&self) -> Position {
+        self.first_hold()
+            .filter(|_| self.awaited_groups().is_none())
+            .map_or(NO_HOLD, |(_, start)| start)
+    }
+
+    #[inline]
+    pub(super) fn withholds(&self, piece: &Piece) -> bool {
+        piece.run.first >= self.withheld_from()
+    }
+
+    /// Whether the partition has only a hold from before level 7.
+    pub(super) fn is_wholly_held(&self) -> bool {
+        self.part.is_held()
+            && self
+                .holds
+                .as_ref()
+                .is_none_or(|holds| holds.starts.is_empty())
+    }
+
+    /// Returns the level and the run to deliver next, ignoring expiry.
+    #[inline]
+    pub(super) fn released_head(&mut self, context: &mut QueueContext) -> Option<(u8, Piece)> {
+        let (level, store) = (
+            self.backlog.next_level(&self.config)?,
+            context.store.get_mut(),
+        );
+        let head = self.backlog.head(level, store)?;
+        if !self.withholds(&head) || self.is_wholly_held() {
+            return Some((level, head));
+        }
+        let levels: Vec<u8> = self
+            .backlog
+            .levels_by_priority(&self.config)
+            .iter()
+            .map(|(level, _)| *level)
+            .collect();
+        levels.into_iter().find_map(|level| {
+            Some((
+                level,
+                self.backlog
+                    .head(level, store)
+                    .filter(|head| !self.withholds(head))?,
+            ))
+        })
+    }
+
+    pub(super) fn has_released(&mut self, context: &mut QueueContext) -> bool {
+        !self.is_wholly_held() && self.released_head(context).is_some()
+    }
+
+    /// Whether the partition has ready messages, and may deliver none before the next release.
+    pub fn awaits_release(&mut self, context: &mut QueueContext) -> bool {
+        self.withheld_from() != NO_HOLD && !self.backlog.is_empty() && !self.has_released(context)
+    }
+
+    pub fn shows_released_backlog(&self) -> bool {
+        let end = self.first_hold().map_or(NO_HOLD, |(_, start)| start);
+        let counts_returned = end == NO_HOLD && !self.backlog.has_groups();
+        self.backlog.levels().iter().any(|level| {
+            (counts_returned && !level.returned.is_empty()) || level.ready.starts_before(end)
+        })
+    }
+
+    /// Adds a hold. Returns false if there are too many.
+    pub(super) fn add_hold(&mut self, id: u64, start: Position) -> bool {
+        let first = self.first_hold();
+        // The queue is returning to a partition that is sealed.
+        let last_release = (first.is_none() && self.part.is_sealed()).then_some(0);
+        let holds = self.holds.get_or_insert_with(|| {
+            Box::new(PartHolds {
+                last_release,
+                ..PartHolds::default()
+            })
+        });
+        if holds.starts.len() >= HOLDS_MAX {
+            return false;
+        }
+        holds.starts.extend(first);
+        if first.is_none() || !self.backlog.has_groups() {
+            holds.starts.entry(id).or_insert(start);
+        }
+        true
+    }
+
+    /// Removes the holds up to this ID. Returns `None` if there was none, and otherwise whether any is left.
+    pub(super) fn remove_holds(&mut self, last: u64) -> Option<bool> {
+        self.first_hold().filter(|(first, _)| *first <= last)?;
+        let Some(holds) = &mut self.holds else {
+            return Some(false);
+        };
+        while let Some(hold) = holds
+            .starts
+            .first_entry()
+            .filter(|hold| *hold.key() <= last)
+        {
+            holds.last_release = Some(hold.remove_entry().0);
+        }
+        holds.awaited_groups = None;
+        self.backlog.await_groups(&[]);
+        Some(!holds.starts.is_empty())
+    }
+
+    pub(super) fn await_groups(&mut self, groups: Vec<u32>) {
+        if let Some(holds) = self
+            .holds
+            .as_mut()
+            .filter(|holds| !holds.starts.is_empty() && self.backlog.has_groups())
+        {
+            self.backlog.await_groups(&groups);
+            holds.awaited_groups = Some(groups);
+        }
+    }
+
+    /// Decodes the holds. The queue's message groups must have been decoded.
+    pub(super) fn get_holds(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        self.holds = Stored::get(from)?;
+        if let Some(groups) = self.awaited_groups().cloned() {
+            self.await_groups(groups);
+        }
+        Ok(())
+    }
+
+    pub(super) fn survey(
+        &mut self,
+        set: SetId,
+        active: &[SetId],
+        context: &mut QueueContext,
+    ) -> PartSurvey {
+        let (status, first) = (self.part_status(context), self.first_hold());
+        let (end, delayed) = (
+            first.map_or(NO_HOLD, |(_, start)| start),
+            self.delayed.runs(),
+        );
+        PartSurvey {
+            status,
+            first_hold: first.map(|(id, _)| id),
+            last_release: self
+                .holds
+                .as_ref()
+                .map_or(first.is_none().then_some(0), |holds| holds.last_release),
+            has_delayed: delayed.pages().any(|page| page.positions().start < end)
+                || delayed.in_memory().any(|(_, one)| one.run.first < end),
+            has_undelivered: status.undelivered > self.backlog.len() || self.has_released(context),
+            size: self.limited_size(),
+            handover: self
+                .transfer_history()
+                .map_or(0, |history| history.handover),
+            leaving_groups: match active.contains(&set) && first.is_none() {
+                true => Some(Vec::new()),
+                false => self.leaving_groups(
+                    end,
+                    |group| partition_of_group(group, active) != Some(set),
+                    context,
+                ),
+            },
+        }
+    }
+
+    fn leaving_groups(
+        &mut self,
+        end: Position,
+        is_leaving: impl Fn(u32) -> bool,
+        context: &mut QueueContext,
+    ) -> Option<Vec<u32>> {
+        let mut groups = self.backlog.groups_before(end, context.store.get_mut())?;
+        let holders = self
+            .holders
+            .iter()
+            .filter_map(|id| context.consumers.get(id))
+            .filter(|one| one.queue == self.id);
+        groups.extend(
+            holders
+                .flat_map(|one| one.in_flight.iter())
+                .map(|piece| piece.run.group),
+        );
+        groups.retain(|group| *group > 0 && is_leaving(*group));
+        (groups.len() <= LEAVING_GROUPS_MAX).then(|| groups.into_iter().collect())
+    }
+}
