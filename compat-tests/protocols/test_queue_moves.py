@@ -316,6 +316,17 @@ def test_a_queue_returns_to_sets_that_hold_its_older_messages_and_keeps_its_orde
             queue.channel.basic_ack(expect(deliveries, number))
 
 
+def test_a_receipt_finds_its_lease_after_the_queue_has_moved_and_spread_back(nodes):
+    with contextlib.closing(MovingQueue(nodes[0], {"x-receipt-handle": True})) as queue:
+        queue.publish(1)
+        _, properties, _ = next(queue.channel.consume(queue.name, inactivity_timeout=DEADLINE))
+        queue.move()
+        queue.spread(5)
+        queue.channel.basic_publish("amq.receipts", "ack", b"", properties)
+        with pytest.raises(pika.exceptions.NackError):
+            queue.channel.basic_publish("amq.receipts", "ack", b"", properties)
+
+
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (3, 4), (3, 1)])
 def test_groups_keep_their_order_when_the_partitions_change_and_only_busy_ones_wait(nodes, before, after):
     def receive():

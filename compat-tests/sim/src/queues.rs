@@ -95,7 +95,7 @@ impl Queue {
     /// Whether a spread would break one of the queue's guarantees, so that the broker must refuse it.
     pub fn refuses_spread(&self) -> bool {
         self.single_active
-            || (self.deduplication && !(self.groups && self.max_parts.is_some()))
+            || self.deduplication
             || self.rewind
             || self.priorities
             || (self.limit.is_some() && self.max_parts.is_none())

@@ -454,10 +454,8 @@ impl DirectClient {
                 no: delivery.first_no + u64::from(one),
             };
             let receipt = Receipt {
-                set,
-                queue: record.id,
-                lease,
                 claim: Some(ReceiptClaim { position, at }),
+                ..Receipt::new(set, record.id, lease)
             };
             received.push(ReceivedMessage {
                 receipt: receipt.to_signed_string(&node.cluster),

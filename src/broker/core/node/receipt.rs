@@ -39,8 +39,8 @@ const VERSION_CLAIMED: u8 = 2;
 
 const SIGNATURE_BYTES: usize = 16;
 
-/// A version byte, six varints and the signature.
-const RECEIPT_BYTES_MAX: usize = 1 + 6 * 10 + SIGNATURE_BYTES;
+/// A version byte, seven varints and the signature.
+const RECEIPT_BYTES_MAX: usize = 1 + 7 * 10 + SIGNATURE_BYTES;
 
 /// The content of a receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +50,8 @@ pub(crate) struct Receipt {
     pub lease: Lease,
     /// The position and receive time of a message that was received without a connection.
     pub claim: Option<ReceiptClaim>,
+    /// The number of the queue's transfers when the receipt was signed. After a further one, a partition in `set` is a new one.
+    pub transfers: u32,
 }
 
 impl Receipt {
@@ -60,6 +62,7 @@ impl Receipt {
             queue,
             lease,
             claim: None,
+            transfers: 0,
         }
     }
 
@@ -70,6 +73,7 @@ impl Receipt {
             queue,
             lease: Lease { consumer, no },
             claim,
+            transfers,
         } = self;
         let command = Command::SettleByReceipt {
             consumer,
@@ -77,7 +81,11 @@ impl Receipt {
             outcome,
             claim,
         };
-        match node.present_set(queue, set) {
+        let home = node.topology().read(|topology| {
+            let record = topology.queue_by_id(queue)?;
+            (record.transfers != transfers || !record.has_part_in(set)).then_some(record.home)
+        });
+        match home.unwrap_or(set) {
             present if present != set && node.level() >= ClusterLevel::SEVENTH => {
                 (present, command.after_move_from(set, queue))
             }
@@ -86,7 +94,13 @@ impl Receipt {
     }
 
     /// Returns the signed text that is sent to the client.
-    pub fn to_signed_string(self, cluster: &Cluster) -> String {
+    pub fn to_signed_string(mut self, cluster: &Cluster) -> String {
+        self.transfers = cluster.topology().read(|topology| {
+            let record = topology
+                .queue_by_id(self.queue)
+                .filter(|record| record.has_part_in(self.set));
+            record.map_or(0, |record| record.transfers)
+        });
         self.encode(|bytes| cluster.seal(bytes))
     }
 
@@ -103,6 +117,9 @@ impl Receipt {
         if let Some(claim) = self.claim {
             bytes.put_varint(claim.position.0);
             bytes.put_varint(claim.at.0);
+        }
+        if self.transfers > 0 {
+            bytes.put_varint(self.transfers.into());
         }
         let signature = sign(&bytes);
         bytes.extend_from_slice(&signature);
@@ -138,6 +155,7 @@ impl Receipt {
                 }),
                 _ => return None,
             },
+            transfers: u32::try_from(number().unwrap_or(0)).ok()?,
         })
     }
 
@@ -234,6 +252,7 @@ mod test {
                 position: Position::new(1 << 40, 3),
                 at: Millis(1 << 41),
             }),
+            transfers: 2,
             ..receipt
         };
         for receipt in [receipt, claimed] {

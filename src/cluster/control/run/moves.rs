@@ -14,6 +14,7 @@
 //! Spreading and gathering skip steps 2 and 3, unless the queue has message groups, whose order must be kept. The connections' side
 //! is in `leveret_core`, and a broker set's side in [`leveret_queue::set`]. [`failover`] moves queues out of a set that has no quorum.
 
+mod deduplication;
 mod error;
 mod failover;
 mod groups;
@@ -32,7 +33,7 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 pub(super) use self::error::MoveError;
-pub(super) use self::place::StoredMessages;
+pub(super) use self::place::{StoredMessages, with_active};
 pub use self::rules::Movable;
 pub(super) use self::rules::QueueRules;
 use crate::run::sets::Cluster;

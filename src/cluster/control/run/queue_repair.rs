@@ -13,14 +13,16 @@ use futures_util::future::try_join_all;
 use tokio::time::timeout;
 
 use crate::run::moves::retire::has_messages;
+use crate::run::moves::with_active;
 use crate::run::sets::Cluster;
 use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply, TransferAction};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::set_handle::SetHandle;
-use leveret_topology::{MembersCommand, Part, PartState, Topology, TopologyCommand};
+use leveret_topology::{MembersCommand, Part, PartState, QueueKind, Topology, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum QueueRepair {
@@ -119,7 +121,9 @@ pub(super) async fn repair(
         let pending = command.map(|command| handle.send_request(&command));
         async move {
             let Some(pending) = pending else {
-                return attach(cluster, set, handle, queue).await;
+                // This needs other sets, for which a starting node must not wait. A later check repeats it.
+                drop(timeout(ATTACH_TIMEOUT, attach(cluster, set, handle, queue)).await);
+                return Ok(());
             };
             if pending.reply().await? == Reply::NoQueue && repair == QueueRepair::Create {
                 remove_record(cluster, &[set], queue).await;
@@ -131,6 +135,7 @@ pub(super) async fn repair(
 }
 
 /// Makes a set's messages of a queue its oldest draining partition, unless another set has taken them over in a transfer.
+/// A stream has only one sequence of offsets, so they can only replace an empty one.
 async fn attach(
     cluster: &Cluster,
     set: SetId,
@@ -143,38 +148,49 @@ async fn attach(
     let Some(record) = record.filter(|record| !record.has_part_in(set)) else {
         return Ok(());
     };
-    let change = PartChange::Survey {
-        set: record.home,
-        active: vec![record.home],
-    };
     let home = cluster.set(record.home).ok_or(SetUnavailable)?;
-    let handover = match home
-        .request(&Command::ChangePart {
+    let ask_home = |change| {
+        home.send_request(&Command::ChangePart {
             queue,
             epoch,
             change,
         })
-        .await?
-    {
-        Reply::Survey(survey) => survey.handover,
-        _ => return Ok(()),
+        .reply()
+    };
+    let Reply::Survey(survey) = ask_home(PartChange::Survey {
+        set,
+        active: vec![set],
+    })
+    .await?
+    else {
+        return Ok(());
     };
     // The set repeats the handover that it has missed, and then discards its frozen copy. It refuses if its partition is newer.
     let freeze = TransferAction::Freeze {
-        handover,
+        handover: survey.handover,
         absent: Vec::new(),
     };
-    if handover > 0 && handle.request(&freeze.on(queue)).await? != Reply::Late {
+    if survey.handover > 0 && handle.request(&freeze.on(queue)).await? != Reply::Late {
+        tracing::info!(queue = record.title(), %set, "discarding the old copy of a queue that has moved with its messages");
         return Ok(());
     }
-    let parts = [
-        &[Part {
-            set,
-            state: PartState::Draining,
-        }],
-        &record.parts[..],
-    ]
-    .concat();
+    let parts = if record.kind != QueueKind::Stream {
+        [
+            &[Part {
+                set,
+                state: PartState::Draining,
+            }],
+            &record.parts[..],
+        ]
+        .concat()
+    } else if survey.status.undelivered == 0
+        && matches!(ask_home(PartChange::Seal).await?, Reply::Part(part) if part.undelivered == 0)
+    {
+        with_active(&record, &[set])
+    } else {
+        tracing::warn!(queue = record.title(), %set, "a recovery has left an unused second copy of a stream");
+        return Ok(());
+    };
     let replace = MembersCommand::ReplaceParts {
         queue,
         expected: record.parts,

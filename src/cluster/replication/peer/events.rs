@@ -406,6 +406,11 @@ mod test {
                 leaving_groups: Some(vec![4]),
                 ..Default::default()
             })),
+            Reply::Keys(Box::new(leveret_queue::set::ExportedKeys {
+                keys: vec![1],
+                next: (leveret_base::Millis(2), 3),
+                has_more: true,
+            })),
             Reply::Part(leveret_queue::set::PartStatus {
                 sealed: true,
                 held: false,

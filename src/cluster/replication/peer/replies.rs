@@ -7,7 +7,7 @@ use leveret_base::{ConsumerId, Millis, Position, QueueId};
 use leveret_queue::batch::{
     get_part_status, get_part_survey, get_window, put_part_status, put_part_survey, put_window,
 };
-use leveret_queue::set::{Delivery, EndedLease, ReceivedRun, Reply, Rewound};
+use leveret_queue::set::{Delivery, EndedLease, ExportedKeys, ReceivedRun, Reply, Rewound};
 
 pub(super) fn put_delivery(out: &mut Vec<u8>, delivery: &Delivery) {
     out.put_varint(delivery.consumer.0);
@@ -108,6 +108,10 @@ pub(super) fn put_reply(out: &mut Vec<u8>, reply: &Reply) {
                 .for_each(|delivery| put_delivery(out, delivery));
         }
         Reply::Full => out.put_u8(19),
+        Reply::Keys(keys) => {
+            out.put_u8(23);
+            keys.encode(out);
+        }
         Reply::Survey(survey) => {
             out.put_u8(22);
             put_part_survey(out, survey);
@@ -208,6 +212,7 @@ pub(super) fn get_reply(reader: &mut Reader<'_>) -> Result<Reply, Truncated> {
             Reply::Picked(picked)
         }
         19 => Reply::Full,
+        23 => Reply::Keys(Box::new(ExportedKeys::decode(reader)?)),
         22 => Reply::Survey(Box::new(get_part_survey(reader)?)),
         20 => Reply::Part(get_part_status(reader)?),
         21 => Reply::Window(get_window(reader)?),

@@ -2,7 +2,10 @@
 
 use bytes::BufMut;
 
-use crate::set::{ConsumerChannel, PartChange, PartStatus, PartSurvey, PauseState, WindowEntry};
+use crate::set::{
+    ConsumerChannel, ExportedKeys, KeyCursor, PartChange, PartStatus, PartSurvey, PauseState,
+    WindowEntry,
+};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Millis, SessionId, SetId};
 
@@ -37,6 +40,14 @@ pub(super) fn put_change(out: &mut impl BufMut, change: &PartChange) {
             put_numbers(out, groups.iter().copied());
         }
         PartChange::Abandon => out.put_u8(11),
+        PartChange::ExportKeys(from) => {
+            out.put_u8(13);
+            put_cursor(out, *from);
+        }
+        PartChange::ImportKeys(keys) => {
+            out.put_u8(14);
+            out.put_blob(keys);
+        }
         PartChange::Survey { set, active } => {
             out.put_u8(12);
             out.put_u32_le(set.0);
@@ -73,6 +84,8 @@ pub(super) fn get_change(reader: &mut Reader<'_>) -> Result<PartChange, Truncate
             set: SetId(reader.u32()?),
             active: get_numbers(reader)?.into_iter().map(SetId).collect(),
         },
+        13 => PartChange::ExportKeys(get_cursor(reader)?),
+        14 => PartChange::ImportKeys(reader.blob()?.to_vec()),
         _ => return Err(Truncated),
     })
 }
@@ -176,6 +189,36 @@ pub fn get_part_survey(reader: &mut Reader<'_>) -> Result<PartSurvey, Truncated>
         handover: reader.varint()?,
         leaving_groups: reader.flag()?.then(|| get_numbers(reader)).transpose()?,
     })
+}
+
+impl ExportedKeys {
+    /// Writes the reply to an export.
+    pub fn encode(&self, out: &mut impl BufMut) {
+        out.put_blob(&self.keys);
+        put_cursor(out, self.next);
+        out.put_flag(self.has_more);
+    }
+
+    /// Reads what [`Self::encode`] wrote.
+    ///
+    /// # Errors
+    /// [`Truncated`] if the input ends early.
+    pub fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+        Ok(Self {
+            keys: reader.blob()?.to_vec(),
+            next: get_cursor(reader)?,
+            has_more: reader.flag()?,
+        })
+    }
+}
+
+fn put_cursor(out: &mut impl BufMut, (time, name): KeyCursor) {
+    out.put_varint(time.0);
+    out.put_u128_le(name);
+}
+
+fn get_cursor(reader: &mut Reader<'_>) -> Result<KeyCursor, Truncated> {
+    Ok((Millis(reader.varint()?), get_u128(reader)?))
 }
 
 fn put_numbers(out: &mut impl BufMut, numbers: impl ExactSizeIterator<Item = u32>) {

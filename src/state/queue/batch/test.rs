@@ -483,6 +483,8 @@ fn every_command_round_trips() {
             active: Some((SessionId(4), 8)),
         }),
         change_part(PartChange::Seal),
+        change_part(PartChange::ExportKeys((Millis(1), 2))),
+        change_part(PartChange::ImportKeys(vec![3])),
         change_part(PartChange::CountOthers { size: (1, 2) }),
         change_part(PartChange::HoldNew),
         change_part(PartChange::ReleaseUpTo {

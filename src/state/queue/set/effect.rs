@@ -200,6 +200,8 @@ pub enum Reply {
     Part(PartStatus),
     /// The reply to [`PartChange::Survey`](super::PartChange::Survey).
     Survey(Box<super::PartSurvey>),
+    /// The reply to [`PartChange::ExportKeys`](super::PartChange::ExportKeys).
+    Keys(Box<super::ExportedKeys>),
     /// ExportWindow: the next keys, in the order of their names; none after the last. ExportForwarded: one entry for each message.
     Window(Vec<WindowEntry>),
 }

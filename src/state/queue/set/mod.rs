@@ -58,7 +58,7 @@ pub use command::{
     Outcome, Overflow, PublishIdentity, QueueConfig, ReceiptClaim, ReceiveOptions, RetainConfig,
     Rewind, Source, StreamRules, StreamStart, TimeoutAction,
 };
-pub use deduplication::WindowEntry;
+pub use deduplication::{ExportedKeys, KeyCursor, WindowEntry};
 pub use deleted::IfMissing;
 pub use effect::{
     DeadLetter, DeathReason, Delivery, Effect, Effects, EndedLease, ReceivedRun, Refusal, Reply,

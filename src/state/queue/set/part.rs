@@ -9,7 +9,7 @@
 //! Invariant: a change whose epoch is lower than the last one applied does nothing, so a former coordinator cannot undo the work
 //! of its successor. The coordinator is in `leveret_cluster`.
 
-use super::deduplication::WindowEntry;
+use super::deduplication::{KeyCursor, WindowEntry};
 use super::effect::{Effects, Reply};
 use super::machine::SetMachine;
 use super::pause::PauseState;
@@ -48,7 +48,11 @@ pub enum PartChange {
     AwaitGroups(Vec<u32>),
     /// The queue's home has auto-deleted it. Unless a client has used this partition, it does the same when it becomes the home.
     Abandon,
-    /// Change nothing, and reply `Reply::Survey`. The partition is in `set`, and new messages go to `active`.
+    /// Change nothing, and reply `Reply::Keys` with the next part of the deduplication window. This replaces `Command::ExportWindow`.
+    ExportKeys(KeyCursor),
+    /// Add such keys to the deduplication window. A queue with message groups takes no sequence numbers.
+    ImportKeys(Vec<u8>),
+    /// Change nothing, and reply `Reply::Survey`. New messages go to `active`. `set` is normally the partition's own.
     Survey { set: SetId, active: Vec<SetId> },
 }
 
@@ -67,7 +71,7 @@ pub struct PartSurvey {
     pub has_delayed: bool,
     /// The number and the size of the messages that count towards the length limit.
     pub size: (u64, u64),
-    /// The ID of the handover that has brought the queue to this set, or 0.
+    /// The ID of the last handover in which its messages have left the named set, or 0.
     pub handover: u64,
     /// The message groups that have messages here, but whose new ones go to another partition. `None` if they cannot be listed yet.
     pub leaving_groups: Option<Vec<u32>>,

@@ -129,6 +129,7 @@ impl DeletedQueues {
             parts: queue.parts.clone(),
             home: queue.home,
             has_failed_over: false,
+            transfers: 0,
             node: queue.node,
             incarnation: queue.incarnation,
             effective: None,

@@ -103,15 +103,17 @@ impl Topology {
 }
 
 impl QueueTable {
-    /// Writes the home sets that are not that of the first partition, or whose queues have failed over.
+    /// Writes the home sets that are not that of the first partition, or whose queues have failed over or been transferred.
     pub(crate) fn encode_homes(&self, out: &mut Vec<u8>) {
-        let differs =
-            |queue: &&QueueRecord| queue.sets().next() != Some(queue.home) || queue.has_failed_over;
+        let differs = |queue: &&QueueRecord| {
+            queue.sets().next() != Some(queue.home) || queue.has_failed_over || queue.transfers > 0
+        };
         out.put_varint(self.all().filter(differs).count() as u64);
         for queue in self.all().filter(differs) {
             out.put_varint(queue.id.0);
             out.put_u32_le(queue.home.0);
             out.put_flag(queue.has_failed_over);
+            out.put_u32_le(queue.transfers);
         }
     }
 
@@ -119,9 +121,11 @@ impl QueueTable {
         for _ in 0..reader.varint()? {
             let (queue, home) = (
                 QueueId(reader.varint()?),
-                (SetId(reader.u32()?), reader.flag()?),
+                (SetId(reader.u32()?), reader.flag()?, reader.u32()?),
             );
-            let record = self.change(queue, |record| (record.home, record.has_failed_over) = home);
+            let record = self.change(queue, |record| {
+                (record.home, record.has_failed_over, record.transfers) = home
+            });
             record.ok_or(CodecError::Inconsistent)?;
         }
         Ok(())

@@ -222,6 +222,9 @@ impl Topology {
                         state: PartState::Active,
                     }],
                 )?;
+                self.queues.change(queue, |record| {
+                    record.transfers = record.transfers.wrapping_add(1)
+                });
             }
             self.version.bump_parts();
             self.version.bump();

@@ -65,6 +65,10 @@ pub(in crate::run) enum MoveError {
     #[error("the copy does not catch up with its publishers")]
     Outpaced,
     #[error(
+        "its groups still have messages from before its last move; try again when they are consumed"
+    )]
+    GroupsAreDivided,
+    #[error(
         "the clock of one of the two broker sets has jumped or has never been set; check the time on their nodes"
     )]
     WrongClock,

@@ -22,7 +22,7 @@ impl Mover {
                 .await?
                 .is_some_and(|part| part.held)
             {
-                return Err(MoveError::TargetNotEmpty(set));
+                return Err(MoveError::GroupsAreDivided);
             }
         }
         Ok(())

@@ -9,8 +9,8 @@ use leveret_queue::set::{Overflow, PartChange};
 use leveret_replication::peer::control::TransferCall;
 use leveret_topology::QueueRecord;
 
-/// The version of the policies, and the bytes in each available partition.
-pub(super) type PartitionSizes = (u64, Vec<(SetId, u64)>);
+/// The version of the policies, and the bytes and the ready messages in each available partition.
+pub(super) type PartitionSizes = (u64, Vec<(SetId, u64, u64)>);
 
 impl Mover {
     pub(super) fn available_sets(&self, record: &QueueRecord) -> Vec<SetId> {
@@ -35,21 +35,28 @@ impl Mover {
         if !self.shares_length_limit(&queue.record) {
             return Ok(());
         }
-        let (sets, mut sizes) = (
-            self.available_sets(&queue.record),
-            (self.cluster.topology().policies_version(), Vec::new()),
-        );
-        for &set in &sets {
-            let report = self
-                .ask_source(queue.record.id, set, TransferCall::Measure, 0)
-                .await?;
-            sizes.1.push((set, report.queue_bytes));
-        }
+        let sizes = self.partition_sizes(&queue.record).await?;
         if shared.as_ref() != Some(&sizes) {
-            self.share_length_limit(queue, sets).await?;
+            self.share_length_limit(queue, self.available_sets(&queue.record))
+                .await?;
             *shared = Some(sizes);
         }
         Ok(())
+    }
+
+    /// Reads the sizes from any replicas, without a log write.
+    pub(super) async fn partition_sizes(
+        &self,
+        record: &QueueRecord,
+    ) -> Result<PartitionSizes, MoveError> {
+        let (version, mut sizes) = (self.cluster.topology().policies_version(), Vec::new());
+        for set in self.available_sets(record) {
+            let report = self
+                .ask_source(record.id, set, TransferCall::Measure, 0)
+                .await?;
+            sizes.push((set, report.queue_bytes, report.ready));
+        }
+        Ok((version, sizes))
     }
 
     /// Shares the limit among the partitions in `sets`.

@@ -39,7 +39,7 @@ pub(in crate::run) enum StoredMessages {
 }
 
 /// Returns the partitions of `record` other than `targets`, all draining and oldest first, followed by `targets` as the active ones.
-pub(super) fn with_active(record: &QueueRecord, targets: &[SetId]) -> Vec<Part> {
+pub(in crate::run) fn with_active(record: &QueueRecord, targets: &[SetId]) -> Vec<Part> {
     let mut old = record.parts.clone();
     old.retain(|part| !targets.contains(&part.set));
     old.sort_by_key(|part| part.state != PartState::Draining);
@@ -253,7 +253,7 @@ impl Mover {
         );
         // A short queue would overflow while its new partition is held.
         let may_be_short = self.cluster.config_of(record).has_length_limit();
-        if prefers_leaving && can_stay && !may_be_short {
+        if prefers_leaving && can_stay && !may_be_short && !record.has_groups() {
             return Ok(None);
         }
         let (bytes, options) = (
@@ -262,6 +262,10 @@ impl Mover {
         );
         let duration = Duration::from_secs(bytes / options.move_rate);
         match stored {
+            // A queue with groups could not move again until the messages that it leaves are consumed.
+            StoredMessages::PreferLeaving if can_stay && record.has_groups() => {
+                Ok(self.check_space(target, 2 * bytes).ok().map(|()| bytes))
+            }
             StoredMessages::PreferLeaving if can_stay && !duration.is_zero() => Ok(None),
             // Otherwise the target would have to pass the queue on.
             StoredMessages::PreferLeaving => {
@@ -396,8 +400,11 @@ impl Mover {
                 },
             });
         }
+        let copied = self
+            .copy_keys_ahead(&self.queue_snapshot(record.id)?, targets)
+            .await?;
         self.replace_parts(record, parts).await?;
-        self.switch(record.id).await
+        self.switch_after_copy(record.id, copied).await
     }
 
     async fn await_empty_part(&self, record: &QueueRecord, target: SetId) -> Result<(), MoveError> {

@@ -25,6 +25,19 @@ const UNAVAILABLE_RECHECK: Duration = Duration::from_secs(5);
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(250);
 
+/// Groups are surveyed this often while the sizes of their partitions stay the same.
+const IDLE_SURVEY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What one queue's task remembers between its checks.
+#[derive(Default)]
+struct ReleaseProgress {
+    only_leases_since: Option<Instant>,
+    /// The sizes with which the length limit was last shared.
+    shared: Option<PartitionSizes>,
+    /// The sizes at the last survey of the message groups, and its time.
+    surveyed: Option<(PartitionSizes, Instant)>,
+}
+
 /// While this node leads the topology, runs one task for each moving queue.
 pub(super) async fn run(mover: &Arc<Mover>) {
     let cluster = &mover.cluster;
@@ -63,12 +76,9 @@ pub(super) async fn run(mover: &Arc<Mover>) {
 /// Runs until no partition of the queue is held, or this node no longer leads the topology.
 async fn release_all(mover: Arc<Mover>, queue: QueueId) {
     let cluster = &mover.cluster;
-    let (mut pause, mut only_leases_since, mut shared) = (POLL_MIN, None, None);
+    let (mut pause, mut progress) = (POLL_MIN, ReleaseProgress::default());
     while cluster.topology_group().is_leader() {
-        match mover
-            .release_next(queue, &mut only_leases_since, &mut shared)
-            .await
-        {
+        match mover.release_next(queue, &mut progress).await {
             Ok(true) | Err(MoveError::Deleted) => return,
             Ok(false) => {}
             Err(MoveError::SetUnavailable(set))
@@ -95,9 +105,13 @@ impl Mover {
     async fn release_next(
         &self,
         id: QueueId,
-        only_leases_since: &mut Option<Instant>,
-        shared: &mut Option<PartitionSizes>,
+        progress: &mut ReleaseProgress,
     ) -> Result<bool, MoveError> {
+        let ReleaseProgress {
+            only_leases_since,
+            shared,
+            surveyed,
+        } = progress;
         let _lock = self.locks.begin(id).await;
         self.switch(id).await?;
         let queue = self.queue_snapshot(id)?;
@@ -117,7 +131,16 @@ impl Mover {
             return Ok(false);
         }
         if record.has_groups() && !single_active {
-            return self.release_groups(&queue).await;
+            let sizes = self.partition_sizes(record).await?;
+            if surveyed
+                .as_ref()
+                .is_some_and(|(known, at)| *known == sizes && at.elapsed() < IDLE_SURVEY_INTERVAL)
+            {
+                return Ok(false);
+            }
+            let is_done = self.release_groups(&queue).await?;
+            *surveyed = Some((sizes, Instant::now()));
+            return Ok(is_done);
         }
         let Some(mut parts) = self.survey_unless_backlog(&queue, sets).await? else {
             *only_leases_since = None;

@@ -44,7 +44,7 @@ pub(in crate::run) fn has_messages(handle: &SetHandle, queue: QueueId) -> Option
     handle.with(|replica| {
         let stats = replica.machine().queue_stats(queue);
         stats.is_some_and(|stats| {
-            stats.ready + stats.unsettled + stats.delayed + stats.dead_letters > 0
+            stats.ready + stats.unsettled + stats.delayed + stats.dead_letters + stats.retained > 0
         })
     })
 }

@@ -41,6 +41,16 @@ struct FeatureRule {
 const ONE_SET: Allowance = Allowance(Movable::Never, Spreading::Refused, Wait);
 const ONE_BACKLOG: Allowance = Allowance(Movable::WhenEmpty, Spreading::Refused, Wait);
 
+/// An SQS FIFO queue promises deduplication across its groups, unless its scope says otherwise.
+fn may_deduplicate_by_group(record: &QueueRecord) -> bool {
+    let scope = record
+        .setting("text.DeduplicationScope")
+        .and_then(|scope| scope.as_long_string());
+    record.has_groups()
+        && (!record.name.ends_with(".fifo")
+            || scope.is_some_and(|scope| scope.as_bytes() == b"messageGroup"))
+}
+
 const FEATURES: [FeatureRule; 9] = [
     FeatureRule {
         name: "stream offsets",
@@ -61,14 +71,18 @@ const FEATURES: [FeatureRule; 9] = [
         below_level_7: None,
     },
     FeatureRule {
-        name: "message groups and deduplication",
-        is_used: |_, config| config.groups && config.deduplication.is_some(),
+        name: "deduplication within message groups",
+        is_used: |record, config| {
+            config.deduplication.is_some() && may_deduplicate_by_group(record)
+        },
         allows: Allowance(Movable::Always, Spreading::OnRequest, Wait),
         below_level_7: None,
     },
     FeatureRule {
         name: "deduplication",
-        is_used: |_, config| !config.groups && config.deduplication.is_some(),
+        is_used: |record, config| {
+            config.deduplication.is_some() && !may_deduplicate_by_group(record)
+        },
         allows: Allowance(Movable::Always, Spreading::Refused, Wait),
         below_level_7: None,
     },

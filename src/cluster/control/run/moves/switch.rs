@@ -7,16 +7,26 @@
 
 use futures_util::future::try_join_all;
 
+use super::deduplication::KeyCursors;
 use super::place::{list_sets, with_active};
 use super::{MoveError, QueueSnapshot};
 use crate::run::moves::Mover;
 use leveret_base::{QueueId, SetId};
-use leveret_queue::set::{Command, PartChange, Reply};
+use leveret_queue::set::PartChange;
 use leveret_topology::QueueRecord;
 
 impl Mover {
     /// Completes or aborts the switch of a queue, if one is in progress. The caller holds the queue's lock.
     pub(super) async fn switch(&self, queue: QueueId) -> Result<(), MoveError> {
+        self.switch_after_copy(queue, KeyCursors::new()).await
+    }
+
+    /// Like [`Self::switch`], when the targets have most of the deduplication window already.
+    pub(super) async fn switch_after_copy(
+        &self,
+        queue: QueueId,
+        copied: KeyCursors,
+    ) -> Result<(), MoveError> {
         let queue = self.queue_snapshot(queue)?;
         let record = &queue.record;
         if !record.is_switching() {
@@ -25,7 +35,7 @@ impl Mover {
         let (sources, targets): (Vec<SetId>, Vec<SetId>) =
             (record.active_sets().collect(), record.next_sets().collect());
         let (name, from, to) = (record.title(), list_sets(&sources), list_sets(&targets));
-        let Err(error) = self.hand_over(&queue, &sources, &targets).await else {
+        let Err(error) = self.hand_over(&queue, &sources, &targets, copied).await else {
             self.replace_parts(record, with_active(record, &targets))
                 .await?;
             tracing::info!(queue = name, %from, %to, "queue moved; the new broker set delivers after the old one's backlog");
@@ -58,6 +68,7 @@ impl Mover {
         queue: &QueueSnapshot,
         sources: &[SetId],
         targets: &[SetId],
+        copied: KeyCursors,
     ) -> Result<(), MoveError> {
         let record = &queue.record;
         self.flush_publishers(record, targets).await?;
@@ -68,10 +79,7 @@ impl Mover {
                 .await?;
         self.share_length_limit(queue, self.available_sets(record))
             .await?;
-        for &source in sources {
-            self.copy_window(queue, source, targets).await?;
-            self.copy_forwarded(queue, source, targets).await?;
-        }
+        self.copy_duplicate_checks(queue, targets, copied).await?;
         if let (2, [old], [new]) = (record.parts.len(), &sealed[..], &held[..])
             && [old, new]
                 .iter()
@@ -99,67 +107,5 @@ impl Mover {
             self.check_no_node_is_silent()?;
         }
         self.check_backlog(record).await
-    }
-
-    async fn change_parts(
-        &self,
-        queue: &QueueSnapshot,
-        sets: &[SetId],
-        change: PartChange,
-    ) -> Result<(), MoveError> {
-        try_join_all(
-            sets.iter()
-                .map(|set| self.change_part(queue, *set, change.clone())),
-        )
-        .await
-        .map(drop)
-    }
-
-    async fn copy_window(
-        &self,
-        queue: &QueueSnapshot,
-        source: SetId,
-        targets: &[SetId],
-    ) -> Result<(), MoveError> {
-        let (id, mut after) = (queue.record.id, None);
-        loop {
-            let export = Command::ExportWindow { queue: id, after };
-            let Reply::Window(mut entries) = self.command_set(source, &export).await? else {
-                return Err(MoveError::Deleted);
-            };
-            let Some(last) = entries.last() else {
-                return Ok(());
-            };
-            after = Some(last.name);
-            if queue.record.active_sets().count() > 1 {
-                // Another partition may have refused a publisher's lower numbers, so none of them counts as stored.
-                entries
-                    .iter_mut()
-                    .filter(|entry| entry.last > 0)
-                    .for_each(|entry| entry.gaps = vec![(0, entry.last)]);
-            }
-            self.change_parts(queue, targets, PartChange::Import(entries))
-                .await?;
-        }
-    }
-
-    /// Lets the new partition recognise the repeats of MQTT publishers and federation links.
-    async fn copy_forwarded(
-        &self,
-        queue: &QueueSnapshot,
-        source: SetId,
-        targets: &[SetId],
-    ) -> Result<(), MoveError> {
-        let export = Command::ExportForwarded {
-            queue: queue.record.id,
-        };
-        let Reply::Window(entries) = self.command_set(source, &export).await? else {
-            return Err(MoveError::Deleted);
-        };
-        if !entries.is_empty() {
-            self.change_parts(queue, targets, PartChange::ImportForwarded(entries))
-                .await?;
-        }
-        Ok(())
     }
 }

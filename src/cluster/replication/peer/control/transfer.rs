@@ -39,6 +39,8 @@ pub struct SourceReport {
     pub clock: Option<Millis>,
     /// The estimated size of the queue's messages.
     pub queue_bytes: u64,
+    /// The number of its ready messages.
+    pub ready: u64,
     /// Whether this member has nothing more to copy after `entry`.
     pub is_last: bool,
     /// An entry for the target's log.
@@ -90,6 +92,7 @@ impl SourceReport {
         out.put_varint(self.applied);
         out.put_varint(self.clock.map_or(0, |now| now.0.saturating_add(1)));
         out.put_varint(self.queue_bytes);
+        out.put_varint(self.ready);
         out.put_flag(self.is_last);
         out.put_blob(&self.entry);
     }
@@ -100,6 +103,7 @@ impl SourceReport {
             applied: reader.varint()?,
             clock: reader.varint()?.checked_sub(1).map(Millis),
             queue_bytes: reader.varint()?,
+            ready: reader.varint()?,
             is_last: reader.flag()?,
             entry: Bytes::copy_from_slice(reader.blob()?),
         })
@@ -124,6 +128,7 @@ mod test {
             applied: 2,
             clock: Some(Millis(3)),
             queue_bytes: 4,
+            ready: 9,
             is_last: true,
             entry: Bytes::from_static(b"5"),
         };

@@ -8,8 +8,8 @@ mod sequences;
 mod window;
 
 pub(super) use sequences::ForwardedMessages;
-pub use window::WindowEntry;
 pub(super) use window::{DeduplicationWindow, PublishOutcome};
+pub use window::{ExportedKeys, KeyCursor, WindowEntry};
 
 use super::command::{DeduplicationKey, Enqueue, PublishIdentity, Source};
 use super::effect::{Effect, Effects, Reply};
@@ -69,14 +69,7 @@ impl SetMachine {
     ) {
         let queue = self.queues.get_mut(&run.queue);
         if let Some(queue) = queue
-            && queue.record_key(
-                source,
-                run,
-                key,
-                self.context.rules,
-                self.context.now,
-                effects,
-            )
+            && queue.record_key(source, run, key, &mut self.context, effects)
         {
             return;
         }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use crate::set::command::{DeduplicationKey, OriginalPublish};
 use crate::set::packed_map::{Keyed, PackedMap};
-use crate::set::stored::{In, Out, Stored};
+use crate::set::stored::{Decoder, In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
 use leveret_base::{Millis, limits};
 
@@ -34,6 +34,27 @@ pub struct WindowEntry {
     pub last: u64,
     /// Sequence numbers that were not stored.
     pub gaps: Gaps,
+}
+
+fields!(WindowEntry {
+    name,
+    age,
+    last,
+    gaps
+});
+
+/// A place among a window's keys, which are ordered by their last use and then by name.
+pub type KeyCursor = (Millis, u128);
+
+/// A part of a window, for another partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExportedKeys {
+    /// The encoded keys, each with its first publish.
+    pub keys: Vec<u8>,
+    /// The start of the next export. That includes every key that is used in the meantime.
+    pub next: KeyCursor,
+    /// Whether the window has further keys already.
+    pub has_more: bool,
 }
 
 /// The result of a publish that was not a duplicate.
@@ -172,13 +193,62 @@ impl DeduplicationWindow {
             .iter_from(after.unwrap_or(0))
             .filter(|(name, _)| Some(*name) > after)
             .take(max);
-        keys.map(|(name, (since, last))| WindowEntry {
+        keys.map(|key| self.entry(key, now)).collect()
+    }
+
+    fn entry(&self, (name, (since, last)): (u128, (Millis, u64)), now: Millis) -> WindowEntry {
+        WindowEntry {
             name,
             age: now.since(since),
             last,
             gaps: self.gaps.get(&name).cloned().unwrap_or_default(),
-        })
-        .collect()
+        }
+    }
+
+    pub fn export_from(&self, from: KeyCursor, now: Millis) -> ExportedKeys {
+        let (mut by_age, mut keys) = (self.ages.iter_from(from), Vec::new());
+        for key in by_age
+            .by_ref()
+            .take(limits::DEDUPLICATION_KEYS_PER_COMMAND)
+            .filter_map(|(_, name)| self.keys.find(name))
+        {
+            (
+                self.entry(key, now),
+                self.originals.find(key.0).map(|(_, first)| first),
+            )
+                .put(&mut keys);
+        }
+        // A lower name may still be used in the present millisecond.
+        let next = by_age.next().map(|next| next.min((now, 0)));
+        ExportedKeys {
+            keys,
+            next: next.unwrap_or((now, 0)),
+            has_more: next.is_some(),
+        }
+    }
+
+    /// Adds [exported keys](ExportedKeys::keys). A message ID that is already in the `window` keeps its time.
+    pub fn import_all(&mut self, keys: &[u8], takes_publishers: bool, window: Millis, now: Millis) {
+        let from = &mut Decoder::new(keys);
+        while let Ok((entry, first)) = <(WindowEntry, Option<OriginalPublish>)>::get(from) {
+            self.expire(entry.name, 0, window, now);
+            let is_wanted = match entry.last {
+                0 => self.last(entry.name).is_none(),
+                _ => takes_publishers,
+            };
+            if is_wanted {
+                self.import(&entry, now);
+                self.originals
+                    .extend(first.map(|first| (entry.name, first)));
+            }
+        }
+    }
+
+    pub fn forget_publishers(&mut self) {
+        let publishers = self.keys.iter().filter(|(_, (_, last))| *last > 0);
+        for (name, _) in publishers.collect::<Vec<_>>() {
+            self.forget(name);
+        }
     }
 
     /// Adds a key from the queue's previous broker set, unless the publisher already has a higher number here.

@@ -66,6 +66,8 @@ impl SetMachine {
                     | PartChange::ReleaseUpTo { .. }
                     | PartChange::AwaitGroups(_)
                     | PartChange::Abandon
+                    | PartChange::ExportKeys(_)
+                    | PartChange::ImportKeys(_)
                     | PartChange::Survey { .. },
                 ..
             } if is_below(ClusterLevel::SEVENTH) => Reply::Late,

@@ -160,6 +160,7 @@ impl Queue {
             || self.has_raised_limits()
             || context.unfinished.requeues_to(self.id)
             || continues
+            || self.protects_held_messages()
     }
 
     /// Drops the messages beyond the length limits that earlier steps have left.
@@ -172,7 +173,7 @@ impl Queue {
     }
 
     /// Drops the messages beyond the length limits. If a new limit makes that too many for one step, the expiry timer continues.
-    /// `newer` is the number and the size of the messages in newer partitions. No held message is dropped for those.
+    /// `newer` is the number and the size of the messages in newer partitions.
     pub(super) fn drop_overflow(
         &mut self,
         mut budget: usize,
@@ -186,7 +187,7 @@ impl Queue {
         }
         while self.backlog.regular_size().0 > 0 {
             let (over, over_bytes) = self.excess(newer, self.rescued_size);
-            if (over, over_bytes) == (0, 0) {
+            if (over, over_bytes) == (0, 0) || self.would_drop_held_message(context) {
                 return;
             }
             if budget == 0 {
@@ -201,9 +202,7 @@ impl Queue {
                 return;
             };
             let head = self.backlog.regular_head(level, context.store.get_mut());
-            if newer != (0, 0) && head.is_some_and(|head| self.withholds(&head)) {
-                return;
-            }
+
             let size = head.map_or(1, |piece| u64::from(piece.run.size)).max(1);
             let over = over.max(over_bytes.div_ceil(size)).clamp(1, max);
             let Some(piece) = self.backlog.take_regular(level, over, context) else {

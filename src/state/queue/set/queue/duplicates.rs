@@ -1,10 +1,10 @@
 //! A queue's side of [deduplication](crate::set::deduplication).
 
 use crate::set::command::{DeduplicationKey, Enqueue, Source};
-use crate::set::deduplication::{ForwardedMessages, PublishOutcome};
+use crate::set::deduplication::{ExportedKeys, ForwardedMessages, KeyCursor, PublishOutcome};
 use crate::set::effect::{Effect, Effects};
-use crate::set::legacy::{OldRule, Rules};
-use crate::set::queue::Queue;
+use crate::set::legacy::OldRule;
+use crate::set::queue::{Queue, QueueContext};
 use crate::set::tracking::{StreamTracking, is_stream_publisher};
 use leveret_base::{Millis, SourceSequence};
 
@@ -46,22 +46,40 @@ impl Queue {
         }
     }
 
+    pub(super) fn export_keys(&self, from: KeyCursor, now: Millis) -> ExportedKeys {
+        let window = self.deduplication().zip(self.config.deduplication);
+        window.map_or_else(ExportedKeys::default, |(keys, span)| {
+            keys.export_from(from.max((now.since(span), 0)), now)
+        })
+    }
+
+    pub(super) fn import_keys(&mut self, keys: &[u8], now: Millis) {
+        if let Some(span) = self.config.deduplication {
+            self.deduplication.get_or_insert_default().import_all(
+                keys,
+                !self.backlog.has_groups(),
+                span,
+                now,
+            );
+        }
+    }
+
     /// Adds the key of a publish to the queue's window. If it is already there, counts and reports the duplicate, and returns true.
     pub fn record_key(
         &mut self,
         source: Source,
         run: Enqueue,
         key: DeduplicationKey,
-        rules: Rules,
-        now: Millis,
+        context: &mut QueueContext,
         effects: &mut Effects,
     ) -> bool {
+        let (rules, now) = (context.rules, context.now);
         let Some(window) = self.config.deduplication.filter(|_| !self.part.is_sealed()) else {
             return false;
         };
         let outcome = if rules.include(OldRule::RefusedPublishIsRemembered) {
             PublishOutcome::Unchecked
-        } else if self.refuses(run.size) {
+        } else if self.refuses(run.size, context) {
             PublishOutcome::Refused
         } else if self.part.has_moved_in() {
             PublishOutcome::StoredAfterMove

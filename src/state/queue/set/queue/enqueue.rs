@@ -21,7 +21,7 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        if !(self.refuses(run.size) || context.rules.include(OldRule::OverheadIsUnknown)) {
+        if !(self.refuses(run.size, context) || context.rules.include(OldRule::OverheadIsUnknown)) {
             self.overhead
                 .add(self.stored_count(), run.count, run.overhead);
         }
@@ -42,12 +42,23 @@ impl Queue {
             group: if keeps_group { run.group } else { 0 },
         };
         let mut piece = Piece::new(fresh, level);
-        if !self.refuses_when_full() {
-            let due = delay.map(|_| visible_at);
-            admit_drop_head(self, piece, due, ttl, context, effects);
-            return;
+        let mut source = Source {
+            seq: source.seq + u64::from(skip),
+            ..source
+        };
+        let due = delay.map(|_| visible_at);
+        // Each message may drop the last released one.
+        while piece.run.count > 1
+            && self.protects_held_messages()
+            && self.config.has_length_limit()
+            && !self.refuses_when_full(context)
+        {
+            admit_drop_head(self, piece.split(1), due, ttl, context, effects);
+            source.seq += 1;
         }
-        let mut seq = source.seq + u64::from(skip);
+        if !self.refuses_when_full(context) {
+            return admit_drop_head(self, piece, due, ttl, context, effects);
+        }
         loop {
             let room = self.remaining_capacity(piece.run.size);
             let all = room >= u64::from(piece.run.count);
@@ -55,14 +66,14 @@ impl Queue {
                 break;
             }
             let part = if all { piece } else { piece.split(room as u32) };
-            seq += u64::from(part.run.count);
-            admit(self, part, delay.map(|_| visible_at), ttl, context, effects);
+            source.seq += u64::from(part.run.count);
+            admit(self, part, due, ttl, context, effects);
             self.dispatch(context, effects);
             if all {
                 return;
             }
         }
-        refuse(self, Source { seq, ..source }, piece, context, effects);
+        refuse(self, source, piece, context, effects);
     }
 
     /// Returns the average space that a message takes apart from its body.
@@ -79,14 +90,14 @@ impl Queue {
     }
 
     /// Returns whether the queue is too full to accept a message of this size.
-    pub(super) fn refuses(&self, size: u32) -> bool {
-        self.refuses_when_full() && self.remaining_capacity(size) == 0
+    pub(super) fn refuses(&mut self, size: u32, context: &mut QueueContext) -> bool {
+        self.refuses_when_full(context) && self.remaining_capacity(size) == 0
     }
 
-    /// A held partition drops nothing to make room, because its consumers have had no chance to receive those messages.
-    pub(super) fn refuses_when_full(&self) -> bool {
+    /// No held message is dropped to make room, because the consumers have had no chance to receive it.
+    fn refuses_when_full(&mut self, context: &mut QueueContext) -> bool {
         !(self.is_stream() || self.is_rescued)
-            && (self.config.overflow != Overflow::DropHead || self.others_size.is_some())
+            && (self.config.overflow != Overflow::DropHead || self.would_drop_held_message(context))
     }
 }
 

@@ -16,7 +16,7 @@ use leveret_base::{Position, SetId};
 
 const HOLDS_MAX: usize = 1024;
 /// The most groups that a survey lists.
-const LEAVING_GROUPS_MAX: usize = 2048;
+const LEAVING_GROUPS_MAX: usize = 131_072;
 const NO_HOLD: Position = Position(u64::MAX);
 
 /// The holds of a partition. One that was held below level 7 has no entry for that, and withholds everything.
@@ -99,7 +99,24 @@ impl Queue {
         })
     }
 
-    pub(super) fn has_released(&mut self, context: &mut QueueContext) -> bool {
+    #[inline]
+    pub(super) fn protects_held_messages(&self) -> bool {
+        self.withheld_from() != NO_HOLD && !self.is_wholly_held()
+    }
+
+    /// Whether the next message that `drop-head` would drop is held. In an empty partition, that is the next one published.
+    #[inline]
+    pub(super) fn would_drop_held_message(&mut self, context: &mut QueueContext) -> bool {
+        if !self.protects_held_messages() {
+            return false;
+        }
+        let level = self.backlog.level_to_drop(&self.config);
+        let head =
+            level.and_then(|(level, _)| self.backlog.regular_head(level, context.store.get_mut()));
+        head.is_none_or(|head| self.withholds(&head))
+    }
+
+    fn has_released(&mut self, context: &mut QueueContext) -> bool {
         !self.is_wholly_held() && self.released_head(context).is_some()
     }
 
@@ -133,6 +150,14 @@ impl Queue {
         holds.starts.extend(first);
         if first.is_none() || !self.backlog.has_groups() {
             holds.starts.entry(id).or_insert(start);
+        }
+        if let Some(window) = self
+            .deduplication
+            .as_mut()
+            .filter(|_| self.backlog.has_groups())
+        {
+            // It may now get the retry of a lower number that another partition has refused.
+            window.forget_publishers();
         }
         true
     }
@@ -199,7 +224,7 @@ impl Queue {
             size: self.limited_size(),
             handover: self
                 .transfer_history()
-                .map_or(0, |history| history.handover),
+                .map_or(0, |history| history.departure_from(set)),
             leaving_groups: match active.contains(&set) && first.is_none() {
                 true => Some(Vec::new()),
                 false => self.leaving_groups(

@@ -107,6 +107,10 @@ impl Queue {
                 self.abandon(Abandonment::ByClient)
             }
             PartChange::Abandon => {}
+            PartChange::ExportKeys(from) => {
+                return Reply::Keys(Box::new(self.export_keys(from, context.now)));
+            }
+            PartChange::ImportKeys(keys) => self.import_keys(&keys, context.now),
             PartChange::Survey { set, active } => {
                 return Reply::Survey(Box::new(self.survey(set, &active, context)));
             }
@@ -141,14 +145,13 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        if self.config.overflow != crate::set::Overflow::DropHead {
-            self.others_size = self.part.held.then_some(size);
-            return;
-        }
-        if !(self.is_stream() || self.is_rescued || context.unfinished.requeues_to(self.id)) {
+        let drops_head = self.config.overflow == crate::set::Overflow::DropHead;
+        self.others_size = (self.part.held && !drops_head).then_some(size);
+        if drops_head
+            && !(self.is_stream() || self.is_rescued || context.unfinished.requeues_to(self.id))
+        {
             self.drop_overflow(context.step_runs(), size, context, effects);
         }
-        self.others_size = (self.part.held && !self.has_released(context)).then_some((0, 0));
     }
 
     pub fn part_status(&self, context: &QueueContext) -> PartStatus {

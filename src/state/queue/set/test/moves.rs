@@ -368,3 +368,46 @@ fn a_transfer_keeps_the_remainder_of_delays_leases_and_ttls_under_another_clock(
         }
     }
 }
+
+#[test]
+fn a_full_partition_drops_its_released_messages_and_then_refuses() {
+    let mut set = newest(QueueConfig {
+        max_length: Some(5),
+        ..plain()
+    });
+    set.publish(2);
+    change(&mut set, 1, PartChange::HoldNew);
+    let effects = set.publish(9);
+    let refused = effects
+        .iter()
+        .filter(|effect| matches!(effect, Effect::Refused(..)));
+    assert_eq!(
+        (
+            super::script::dead(&effects).len(),
+            refused.count(),
+            ready(&set)
+        ),
+        (2, 4, 5)
+    );
+}
+
+#[test]
+fn a_second_export_has_only_the_keys_that_were_used_since_the_first() {
+    let (mut old, mut new, mut cursor) = (
+        newest(deduplicating()),
+        newest(deduplicating()),
+        KeyCursor::default(),
+    );
+    let sizes = [9, 1].map(|name| {
+        publish_with_id(&mut old, name);
+        old.tick(1);
+        let Reply::Keys(page) = reply(&change(&mut old, 1, PartChange::ExportKeys(cursor))) else {
+            panic!("no keys")
+        };
+        change(&mut new, 1, PartChange::ImportKeys(page.keys.clone()));
+        publish_with_id(&mut new, name);
+        cursor = page.next;
+        page.keys.len()
+    });
+    assert_eq!((sizes[0], ready(&new)), (sizes[1], 0));
+}

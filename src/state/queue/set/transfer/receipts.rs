@@ -28,8 +28,8 @@ fields!(EarlierReceipt {
 /// The part of a queue's state that its transfers leave.
 #[derive(Default)]
 pub(in crate::set) struct TransferHistory {
-    /// The handover that has brought it to this set.
-    pub handover: u64,
+    /// The last handover in which it has left each set.
+    departures: BTreeMap<SetId, u64>,
     /// The first entry of its last arrival. Any lower position is from an earlier time in this set.
     first_index: u64,
     /// By delivery number. Each handover removes those that are no longer valid.
@@ -37,14 +37,19 @@ pub(in crate::set) struct TransferHistory {
 }
 
 fields!(TransferHistory {
-    handover,
+    departures,
     first_index,
     receipts
 });
 
 impl TransferHistory {
+    pub fn departure_from(&self, set: SetId) -> u64 {
+        self.departures.get(&set).copied().unwrap_or(0)
+    }
+
     pub(super) fn record_arrival(&mut self, source: SetId, handover: u64, first_index: u64) {
-        (self.handover, self.first_index) = (handover, first_index);
+        self.first_index = first_index;
+        self.departures.insert(source, handover);
         self.receipts
             .values_mut()
             .for_each(|receipt| receipt.set = receipt.set.or(Some(source)));

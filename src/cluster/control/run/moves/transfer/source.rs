@@ -154,6 +154,7 @@ impl Mover {
                 applied: machine.applied_index(),
                 clock,
                 queue_bytes: machine.stored_bytes_of(queue),
+                ready: machine.queue_stats(queue).map_or(0, |stats| stats.ready),
                 ..SourceReport::default()
             };
             let plan = after.map(|after| {

@@ -188,6 +188,7 @@ impl ReferenceModel {
         while let Some(index) = self.queues[&queue].top_regular()
             && self.queues[&queue].config.overflow == Overflow::DropHead
             && self.queues[&queue].over(0, 0)
+            && !self.queues[&queue].would_drop_held()
         {
             let message = self.take(queue, index);
             self.dead_letter(queue, message, DeathReason::MaxLen);

@@ -23,7 +23,17 @@ impl ModelQueue {
         self.is_wholly_held() || (is_newer && self.holds.awaited.is_none())
     }
 
+    pub(super) fn would_drop_held(&self) -> bool {
+        !self.holds.all.is_empty()
+            && self.holds.awaited.is_none()
+            && self
+                .top_regular()
+                .is_none_or(|at| self.withholds(&self.ready[at]))
+    }
+
     pub(super) fn hold_after(&mut self, id: u64, index: u64) {
+        self.deduplication_keys
+            .retain(|_, key| key.last == 0 || !self.config.groups);
         if self.is_wholly_held() {
             self.holds.all.push((0, 0));
         }
@@ -81,13 +91,12 @@ impl ReferenceModel {
         while let q = &self.queues[&queue]
             && let Some(index) = q.top_regular().filter(|_| drops && !q.is_stream())
             && q.over(size.0, size.1)
-            && !q.withholds(&q.ready[index])
+            && !q.would_drop_held()
         {
             let message = self.take(queue, index);
             self.dead_letter(queue, message, DeathReason::MaxLen);
         }
-        let refuses = self.queues[&queue].held && !(drops && self.has_released(queue));
-        self.queues.get_mut(&queue).unwrap().older =
-            refuses.then_some(if drops { (0, 0) } else { size });
+        let q = self.queues.get_mut(&queue).unwrap();
+        q.older = (q.held && !drops).then_some(size);
     }
 }

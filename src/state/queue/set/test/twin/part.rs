@@ -9,7 +9,7 @@ pub(super) const NUMBERS: u64 = 4;
 #[derive(Clone, Debug)]
 pub(super) struct ModelKey {
     at: u64,
-    last: u64,
+    pub last: u64,
     missing: BTreeSet<u64>,
 }
 
@@ -169,8 +169,8 @@ impl ReferenceModel {
             }
             Abandon if q.never_used => (q.abandoned, q.failed_node) = (true, None),
             Abandon => {}
-            PartChange::Survey { .. } => {
-                unreachable!("a survey depends on paging, and changes nothing")
+            PartChange::Survey { .. } | PartChange::ExportKeys(_) | PartChange::ImportKeys(_) => {
+                unreachable!("the model has neither pages nor encoded keys")
             }
             PartChange::Release { active } => self.release_holds(queue, u64::MAX, active),
             PartChange::Seal => q.sealed = true,

@@ -236,7 +236,7 @@ impl ModelQueue {
     }
 
     pub(super) fn refuses_when_full(&self) -> bool {
-        !self.is_stream() && (self.config.overflow != Overflow::DropHead || self.older.is_some())
+        !self.is_stream() && (self.config.overflow != Overflow::DropHead || self.would_drop_held())
     }
 
     /// Whether one more message exceeds a length limit, counting pending at-least-once dead letters.
