@@ -304,7 +304,7 @@ def test_a_held_partition_drops_no_message_that_a_consumer_waits_for(nodes):
             expect(deliveries, number)
 
 
-@pytest.mark.parametrize("feature", ["length limit", "single active consumer", "deduplication", "fair queuing"])
+@pytest.mark.parametrize("feature", ["length limit", "single active consumer", "deduplication", "fair queuing", "groups"])
 def test_a_queue_returns_to_sets_that_hold_its_older_messages_and_keeps_its_order(nodes, feature):
     with contextlib.closing(MovingQueue(nodes[0], FEATURES[feature])) as queue:
         for target in [1, 2, 1, 3, 2, 1]:

@@ -135,7 +135,7 @@ pub(super) async fn repair(
 }
 
 /// Makes a set's messages of a queue its oldest draining partition, unless another set has taken them over in a transfer.
-/// A stream has only one sequence of offsets, so they can only replace an empty one.
+/// A stream has only one sequence of offsets, so they can only replace one that has never had a message.
 async fn attach(
     cluster: &Cluster,
     set: SetId,
@@ -183,12 +183,12 @@ async fn attach(
             &record.parts[..],
         ]
         .concat()
-    } else if survey.status.undelivered == 0
+    } else if survey.stream_end == 0
         && matches!(ask_home(PartChange::Seal).await?, Reply::Part(part) if part.undelivered == 0)
     {
         with_active(&record, &[set])
     } else {
-        tracing::warn!(queue = record.title(), %set, "a recovery has left an unused second copy of a stream");
+        tracing::warn!(queue = record.title(), %set, "a recovery has left a second copy of a stream; deleting the stream removes both");
         return Ok(());
     };
     let replace = MembersCommand::ReplaceParts {

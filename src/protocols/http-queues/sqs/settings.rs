@@ -281,6 +281,13 @@ impl SqsCall {
         if !is_fifo(&queue) && attributes.iter().any(|(name, _)| *name == "FifoQueue") {
             return Err(unknown("FifoQueue"));
         }
+        let widens_scope = attributes
+            .iter()
+            .any(|(name, value)| *name == "DeduplicationScope" && *value == "queue");
+        if widens_scope && is_fifo(&queue) && queue.active_sets().count() > 1 {
+            let text = "A partitioned queue cannot have the DeduplicationScope queue. Gather it into one partition first.";
+            return Err(SqsError::new(error::ATTRIBUTE_VALUE, text));
+        }
         let location = (&*queue.vhost, queue.name.as_str());
         let settings = self.settings(location, is_fifo(&queue), &attributes)?;
         let direct = self.direct(&queue.vhost);

@@ -165,7 +165,13 @@ pub fn put_part_survey(out: &mut impl BufMut, survey: &PartSurvey) {
     }
     out.put_flag(survey.has_undelivered);
     out.put_flag(survey.has_delayed);
-    for number in [survey.size.0, survey.size.1, survey.handover] {
+    out.put_flag(survey.has_later_hold);
+    for number in [
+        survey.size.0,
+        survey.size.1,
+        survey.handover,
+        survey.stream_end,
+    ] {
         out.put_varint(number);
     }
     out.put_flag(survey.leaving_groups.is_some());
@@ -185,8 +191,10 @@ pub fn get_part_survey(reader: &mut Reader<'_>) -> Result<PartSurvey, Truncated>
         last_release: reader.varint()?.checked_sub(1),
         has_undelivered: reader.flag()?,
         has_delayed: reader.flag()?,
+        has_later_hold: reader.flag()?,
         size: (reader.varint()?, reader.varint()?),
         handover: reader.varint()?,
+        stream_end: reader.varint()?,
         leaving_groups: reader.flag()?.then(|| get_numbers(reader)).transpose()?,
     })
 }

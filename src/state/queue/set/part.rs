@@ -44,7 +44,7 @@ pub enum PartChange {
         hold: u64,
         active: Option<ConsumerChannel>,
     },
-    /// Deliver the held messages of all message groups but these.
+    /// Apply the first hold only to these message groups.
     AwaitGroups(Vec<u32>),
     /// The queue's home has auto-deleted it. Unless a client has used this partition, it does the same when it becomes the home.
     Abandon,
@@ -63,6 +63,8 @@ pub struct PartSurvey {
     pub status: PartStatus,
     /// The ID of its oldest hold.
     pub first_hold: Option<u64>,
+    /// Whether it has more than one hold.
+    pub has_later_hold: bool,
     /// The ID of the hold that was released last, or 0 if it has delivered from its start.
     pub last_release: Option<u64>,
     /// Whether a released message can be delivered, or has possibly not been sent to its client yet.
@@ -73,6 +75,8 @@ pub struct PartSurvey {
     pub size: (u64, u64),
     /// The ID of the last handover in which its messages have left the named set, or 0.
     pub handover: u64,
+    /// The next offset of a stream.
+    pub stream_end: u64,
     /// The message groups that have messages here, but whose new ones go to another partition. `None` if they cannot be listed yet.
     pub leaving_groups: Option<Vec<u32>>,
 }

@@ -1,13 +1,14 @@
 //! Keeps the order of each message group when a queue's active partitions change.
 //!
 //! The [switch](super::switch) holds the new messages in all partitions. When only blocked groups are left of the older messages, the holds
-//! apply to those groups alone. A group whose consumer is slow therefore delays no other.
+//! apply to those groups alone. A group whose consumer is slow therefore delays no other. That needs the groups' present partitions, so
+//! the holds of any earlier switch wait for all older messages.
 
 use std::collections::BTreeMap;
 
 use super::{MoveError, Mover, QueueSnapshot};
 use leveret_base::SetId;
-use leveret_queue::set::{PartChange, partition_of_group};
+use leveret_queue::set::{PartChange, PartSurvey, partition_of_group};
 use leveret_topology::QueueRecord;
 
 impl Mover {
@@ -37,20 +38,22 @@ impl Mover {
         silent.map_or(Ok(()), |node| Err(MoveError::NodeBusy(node.name)))
     }
 
-    /// Releases the groups that have no older messages in other partitions. Returns whether no partition is held any more.
-    pub(super) async fn release_groups(&self, queue: &QueueSnapshot) -> Result<bool, MoveError> {
+    /// Releases the groups that have no older messages in other partitions. Only the holds of the last switch may be left.
+    /// Returns the number of groups that it has written to the logs.
+    pub(super) async fn release_groups(
+        &self,
+        queue: &QueueSnapshot,
+        parts: Vec<(SetId, PartSurvey)>,
+    ) -> Result<usize, MoveError> {
         let active: Vec<SetId> = queue.record.active_sets().collect();
-        let (mut held, mut leaving) = (BTreeMap::<SetId, Vec<u32>>::new(), Some(Vec::new()));
-        for set in queue.record.sets() {
-            if let Some(part) = self.survey_part(queue, set).await? {
-                held.extend(part.first_hold.map(|_| (set, Vec::new())));
-                leaving = leaving
-                    .zip(part.leaving_groups)
-                    .map(|(all, more)| [all, more].concat());
-            }
-        }
-        let Some(leaving) = leaving.filter(|_| !held.is_empty()) else {
-            return Ok(held.is_empty());
+        let held = parts.iter().filter(|(_, part)| part.status.held);
+        let mut held: BTreeMap<SetId, Vec<u32>> = held.map(|(set, _)| (*set, Vec::new())).collect();
+        let leaving: Option<Vec<_>> = parts
+            .into_iter()
+            .map(|(_, part)| part.leaving_groups)
+            .collect();
+        let Some(leaving) = leaving.map(|lists| lists.concat()) else {
+            return Ok(0);
         };
         for &group in &leaving {
             if let Some(awaited) =
@@ -66,6 +69,6 @@ impl Mover {
             };
             self.change_part(queue, set, change).await?;
         }
-        Ok(leaving.is_empty())
+        Ok(leaving.len())
     }
 }

@@ -262,7 +262,7 @@ impl Mover {
         );
         let duration = Duration::from_secs(bytes / options.move_rate);
         match stored {
-            // A queue with groups could not move again until the messages that it leaves are consumed.
+            // If a queue with groups leaves its messages behind twice, one busy group delays all others.
             StoredMessages::PreferLeaving if can_stay && record.has_groups() => {
                 Ok(self.check_space(target, 2 * bytes).ok().map(|()| bytes))
             }
@@ -379,7 +379,8 @@ impl Mover {
         record: &QueueRecord,
         targets: &[SetId],
     ) -> Result<(), MoveError> {
-        if record.has_groups() {
+        // All groups would then wait for a busy one. That is acceptable only to get out of a set.
+        if record.has_groups() && targets.len() != record.active_sets().count() {
             self.check_groups_are_whole(record).await?;
         }
         self.flush_publishers(record, targets).await?;

@@ -5,6 +5,7 @@
 //! leases block the release only for [`LEASES_WAIT`]; first deliveries still keep their order.
 //!
 //! A queue with a single active consumer waits for all leases and delayed retries, because each partition has its own active consumer.
+//! So does one with message groups, except for its [last switch](super::groups).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,13 +29,16 @@ const POLL_MAX: Duration = Duration::from_millis(250);
 /// Groups are surveyed this often while the sizes of their partitions stay the same.
 const IDLE_SURVEY_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The pause after a survey for each group that it lists, which limits the log writes to 40 kB per second.
+const PAUSE_PER_GROUP: Duration = Duration::from_micros(100);
+
 /// What one queue's task remembers between its checks.
 #[derive(Default)]
 struct ReleaseProgress {
     only_leases_since: Option<Instant>,
     /// The sizes with which the length limit was last shared.
     shared: Option<PartitionSizes>,
-    /// The sizes at the last survey of the message groups, and its time.
+    /// The sizes at the last survey of the message groups, and the earliest time for the next.
     surveyed: Option<(PartitionSizes, Instant)>,
 }
 
@@ -130,17 +134,14 @@ impl Mover {
             *only_leases_since = None;
             return Ok(false);
         }
-        if record.has_groups() && !single_active {
-            let sizes = self.partition_sizes(record).await?;
-            if surveyed
-                .as_ref()
-                .is_some_and(|(known, at)| *known == sizes && at.elapsed() < IDLE_SURVEY_INTERVAL)
-            {
+        let (has_groups, mut sizes) = (record.has_groups(), None);
+        if has_groups {
+            let now = sizes.insert(self.partition_sizes(record).await?);
+            if surveyed.as_ref().is_some_and(|(known, at)| {
+                Instant::now() < *at || (known == now && at.elapsed() < IDLE_SURVEY_INTERVAL)
+            }) {
                 return Ok(false);
             }
-            let is_done = self.release_groups(&queue).await?;
-            *surveyed = Some((sizes, Instant::now()));
-            return Ok(is_done);
         }
         let Some(mut parts) = self.survey_unless_backlog(&queue, sets).await? else {
             *only_leases_since = None;
@@ -153,14 +154,49 @@ impl Mover {
             return Ok(true);
         };
         let is_active = |set: &SetId| record.active_sets().any(|active| active == *set);
+        let is_from_last_switch = |(set, part): &(SetId, PartSurvey)| {
+            !part.status.held || (is_active(set) && !part.has_later_hold)
+        };
+        if has_groups && !single_active && parts.iter().all(is_from_last_switch) {
+            let count = self.release_groups(&queue, parts).await?;
+            *surveyed = sizes.map(|sizes| (sizes, Instant::now() + PAUSE_PER_GROUP * count as u32));
+            return Ok(false);
+        }
         // An active partition without a hold has no order with the others.
         parts.retain(|(set, part)| part.status.held || !is_active(set));
+        if has_groups
+            && parts
+                .iter()
+                .any(|(_, part)| part.has_undelivered || part.has_delayed || part.status.leased > 0)
+        {
+            *surveyed = sizes.map(|sizes| (sizes, Instant::now()));
+            return Ok(false);
+        }
+        if self
+            .release_hold(&queue, (hold, next), &parts, only_leases_since)
+            .await?
+        {
+            *progress = ReleaseProgress::default();
+        }
+        Ok(false)
+    }
+
+    /// Releases a hold of the partition in `next`, unless the leases of the other partitions delay that. Returns whether it did.
+    async fn release_hold(
+        &self,
+        queue: &QueueSnapshot,
+        (hold, next): (u64, SetId),
+        parts: &[(SetId, PartSurvey)],
+        only_leases_since: &mut Option<Instant>,
+    ) -> Result<bool, MoveError> {
+        let single_active = queue.record.has_single_active();
+        let is_active = |set: &SetId| queue.record.active_sets().any(|active| active == *set);
         let others = || parts.iter().filter(|(set, _)| *set != next);
         if let Some((set, _)) = others().find(|(set, part)| !part.status.sealed && !is_active(set))
         {
             // After a failover, the nodes may still have publishes for the old partition. It refuses those of unreachable nodes.
             self.cluster.flush_reachable(*set).await?;
-            self.change_part(&queue, *set, PartChange::Seal).await?;
+            self.change_part(queue, *set, PartChange::Seal).await?;
             return Ok(false);
         }
         for (set, _) in others()
@@ -178,9 +214,8 @@ impl Mover {
             true => PartChange::ReleaseUpTo { hold, active },
             false => PartChange::Release { active },
         };
-        self.change_part(&queue, next, release).await?;
-        (*only_leases_since, *shared) = (None, None);
-        Ok(false)
+        self.change_part(queue, next, release).await?;
+        Ok(true)
     }
 
     /// Returns whether a local replica shows that older messages are waiting. Unlike a survey, this writes no log.
@@ -195,7 +230,7 @@ impl Mover {
         handles.any(|handle| handle.with(|replica| shows_backlog(replica.machine())) == Some(true))
     }
 
-    /// Surveys these partitions. Returns `None` if one that is held or draining has released messages to deliver.
+    /// Surveys these partitions. Returns `None` if one that is held or draining has released messages without groups to deliver.
     async fn survey_unless_backlog(
         &self,
         queue: &QueueSnapshot,
@@ -207,6 +242,7 @@ impl Mover {
                 continue;
             };
             if part.has_undelivered
+                && !queue.record.has_groups()
                 && (part.status.held || queue.record.active_sets().all(|active| active != set))
             {
                 return Ok(None);

@@ -13,7 +13,7 @@ use super::{MoveError, QueueSnapshot};
 use crate::run::moves::Mover;
 use leveret_base::{QueueId, SetId};
 use leveret_queue::set::PartChange;
-use leveret_topology::QueueRecord;
+use leveret_topology::{PartState, QueueRecord};
 
 impl Mover {
     /// Completes or aborts the switch of a queue, if one is in progress. The caller holds the queue's lock.
@@ -47,13 +47,8 @@ impl Mover {
                 .iter()
                 .filter(|source| error != MoveError::SetUnavailable(**source))
             {
-                let undo = if targets.contains(&source) {
-                    PartChange::Release { active: None }
-                } else {
-                    PartChange::Open
-                };
-                // If this fails too, a later check repeats it.
-                drop(self.change_part(&queue, source, undo).await);
+                // If this fails too, a later check opens or releases the partition.
+                drop(self.restore_source(&queue, source).await);
             }
             let mut parts = with_active(record, &sources);
             // An abandoned partition has no newer messages than the others.
@@ -61,6 +56,30 @@ impl Mover {
             self.replace_parts(record, parts).await?;
         }
         Err(error)
+    }
+
+    /// Undoes an aborted switch in an active partition.
+    async fn restore_source(&self, queue: &QueueSnapshot, set: SetId) -> Result<(), MoveError> {
+        let record = &queue.record;
+        if !self.change_part(queue, set, PartChange::Open).await?.held
+            || record
+                .parts
+                .iter()
+                .all(|part| part.state != PartState::Staying)
+        {
+            return Ok(());
+        }
+        let change = match self
+            .survey_part(queue, set)
+            .await?
+            .and_then(|part| part.first_hold)
+            == Some(queue.epoch)
+        {
+            true => PartChange::Release { active: None },
+            // A hold behind an older one cannot be removed. All partitions get it, so that all run out of released messages.
+            false => PartChange::HoldNew,
+        };
+        self.change_part(queue, set, change).await.map(drop)
     }
 
     async fn hand_over(
@@ -84,7 +103,7 @@ impl Mover {
             && [old, new]
                 .iter()
                 .all(|part| part.undelivered + part.leased == 0)
-            && (old.delayed == 0 || !record.has_groups())
+            && (old.delayed + new.delayed == 0 || !record.has_groups())
         {
             self.change_part(
                 queue,

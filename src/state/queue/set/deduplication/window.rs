@@ -66,6 +66,8 @@ pub(in crate::set) enum PublishOutcome {
     Stored,
     /// A queue that was moved here stored it. The previous broker set may have refused the publisher's earlier numbers.
     StoredAfterMove,
+    /// A partition that has [forgotten its publishers](DeduplicationWindow::forget_publishers) stored it. Any other number may be missing.
+    StoredAlone,
     /// The queue was full.
     Refused,
 }
@@ -171,11 +173,15 @@ impl DeduplicationWindow {
                 self.add_gap(name, last.map_or(0, |last| last + 1), number)
             }
             (_, Some(last)) if number <= last => self.remove_gap(name, number, number),
+            (PublishOutcome::StoredAlone, Some(last)) if number - 1 > last => {
+                self.remove_gap(name, number, u64::MAX);
+                self.add_gap(name, last + 1, number - 1);
+            }
             // This closes the open-ended gap of an imported publisher.
             (_, Some(_)) => self.remove_gap(name, number, u64::MAX),
             // A refused number 0 looks like a message id and was not recorded.
             (PublishOutcome::Stored, None) if number > 0 => self.add_gap(name, 0, 0),
-            (PublishOutcome::StoredAfterMove, None) if number > 0 => {
+            (PublishOutcome::StoredAfterMove | PublishOutcome::StoredAlone, None) if number > 0 => {
                 self.add_gap(name, 0, number - 1)
             }
             (_, None) => {}

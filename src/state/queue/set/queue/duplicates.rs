@@ -81,6 +81,8 @@ impl Queue {
             PublishOutcome::Unchecked
         } else if self.refuses(run.size, context) {
             PublishOutcome::Refused
+        } else if self.holds.is_some() && self.backlog.has_groups() {
+            PublishOutcome::StoredAlone
         } else if self.part.has_moved_in() {
             PublishOutcome::StoredAfterMove
         } else {

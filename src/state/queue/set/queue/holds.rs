@@ -3,7 +3,7 @@
 //! A *hold* begins at a position. The partition gets one each time that publishers switch to it, and delivers only the messages before
 //! the first. The coordinator releases the holds of all partitions in the order of their IDs.
 //!
-//! A queue with message groups has at most one hold. Once the groups with older messages elsewhere are known, it applies only to those.
+//! In a queue with message groups, the first hold can be narrowed to the groups that have older messages elsewhere.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub(super) struct PartHolds {
     /// The first position of each hold, by its ID.
     starts: BTreeMap<u64, Position>,
     last_release: Option<u64>,
-    /// The only groups whose messages are still withheld.
+    /// The only groups to which the first hold still applies.
     awaited_groups: Option<Vec<u32>>,
 }
 
@@ -53,9 +53,12 @@ impl Queue {
     /// Returns the position from which no message is delivered.
     #[inline]
     fn withheld_from(&self) -> Position {
-        self.first_hold()
-            .filter(|_| self.awaited_groups().is_none())
-            .map_or(NO_HOLD, |(_, start)| start)
+        match &self.holds {
+            Some(holds) if holds.awaited_groups.is_some() => {
+                holds.starts.values().nth(1).copied().unwrap_or(NO_HOLD)
+            }
+            _ => self.first_hold().map_or(NO_HOLD, |(_, start)| start),
+        }
     }
 
     #[inline]
@@ -148,9 +151,7 @@ impl Queue {
             return false;
         }
         holds.starts.extend(first);
-        if first.is_none() || !self.backlog.has_groups() {
-            holds.starts.entry(id).or_insert(start);
-        }
+        holds.starts.entry(id).or_insert(start);
         if let Some(window) = self
             .deduplication
             .as_mut()
@@ -214,6 +215,10 @@ impl Queue {
         PartSurvey {
             status,
             first_hold: first.map(|(id, _)| id),
+            has_later_hold: self
+                .holds
+                .as_ref()
+                .is_some_and(|holds| holds.starts.len() > 1),
             last_release: self
                 .holds
                 .as_ref()
@@ -222,6 +227,7 @@ impl Queue {
                 || delayed.in_memory().any(|(_, one)| one.run.first < end),
             has_undelivered: status.undelivered > self.backlog.len() || self.has_released(context),
             size: self.limited_size(),
+            stream_end: self.stream().map_or(0, |stream| stream.next_offset()),
             handover: self
                 .transfer_history()
                 .map_or(0, |history| history.departure_from(set)),

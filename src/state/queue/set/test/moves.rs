@@ -50,6 +50,10 @@ fn refusal(effects: &[Effect]) -> Option<Refusal> {
 }
 
 fn publish_with_id(set: &mut TestSet, name: u128) -> Vec<Effect> {
+    publish_numbered(set, name, 0)
+}
+
+fn publish_numbered(set: &mut TestSet, name: u128, number: u64) -> Vec<Effect> {
     let run = Enqueue {
         queue: Q,
         first: Position::new(set.index + 1, 0),
@@ -62,11 +66,10 @@ fn publish_with_id(set: &mut TestSet, name: u128) -> Vec<Effect> {
         group: 0,
         fair: false,
     };
-    let (number, first) = (0, None);
     let key = DeduplicationKey {
         name,
         number,
-        first,
+        first: None,
     };
     set.run(Command::publish(run, key.into()))
 }
@@ -410,4 +413,18 @@ fn a_second_export_has_only_the_keys_that_were_used_since_the_first() {
         page.keys.len()
     });
     assert_eq!((sizes[0], ready(&new)), (sizes[1], 0));
+}
+
+#[test]
+fn after_a_switch_a_queue_with_groups_drops_only_the_numbers_that_it_has_stored() {
+    let mut set = super::groups::new(deduplicating());
+    set.run(Command::EnableLevel {
+        level: ClusterLevel::NEWEST,
+    });
+    publish_numbered(&mut set, 1, 9);
+    change(&mut set, 1, PartChange::HoldNew);
+    for (number, stored) in [(5, 2), (8, 3), (6, 4), (7, 5), (6, 5), (8, 5)] {
+        publish_numbered(&mut set, 1, number);
+        assert_eq!(ready(&set), stored, "{number}");
+    }
 }

@@ -6,7 +6,15 @@ use super::*;
 pub(super) struct ModelHolds {
     /// The ID of each hold, and the last entry before it.
     pub all: Vec<(u64, u64)>,
+    pub has_forgotten_publishers: bool,
     pub awaited: Option<Vec<u32>>,
+}
+
+impl ModelHolds {
+    /// The holds that apply to all groups.
+    fn general(&self) -> &[(u64, u64)] {
+        &self.all[usize::from(self.awaited.is_some())..]
+    }
 }
 
 impl ModelQueue {
@@ -17,27 +25,27 @@ impl ModelQueue {
     pub(super) fn withholds(&self, message: &Message) -> bool {
         let is_newer = self
             .holds
-            .all
+            .general()
             .iter()
             .any(|(_, last)| message.position.index() > *last);
-        self.is_wholly_held() || (is_newer && self.holds.awaited.is_none())
+        self.is_wholly_held() || is_newer
     }
 
     pub(super) fn would_drop_held(&self) -> bool {
-        !self.holds.all.is_empty()
-            && self.holds.awaited.is_none()
+        !self.holds.general().is_empty()
             && self
                 .top_regular()
                 .is_none_or(|at| self.withholds(&self.ready[at]))
     }
 
     pub(super) fn hold_after(&mut self, id: u64, index: u64) {
+        self.holds.has_forgotten_publishers = self.config.groups;
         self.deduplication_keys
             .retain(|_, key| key.last == 0 || !self.config.groups);
         if self.is_wholly_held() {
             self.holds.all.push((0, 0));
         }
-        if !(self.held && self.config.groups) {
+        if self.holds.all.iter().all(|(known, _)| *known != id) {
             self.holds.all.push((id, index));
         }
         (self.sealed, self.held, self.moved_in) = (false, true, true);
@@ -63,7 +71,9 @@ impl ReferenceModel {
 
     pub(super) fn awaits_release(&self, queue: QueueId) -> bool {
         let q = &self.queues[&queue];
-        q.held && q.holds.awaited.is_none() && !q.ready.is_empty() && !self.has_released(queue)
+        (q.is_wholly_held() || !q.holds.general().is_empty())
+            && !q.ready.is_empty()
+            && !self.has_released(queue)
     }
 
     pub(super) fn release_holds(

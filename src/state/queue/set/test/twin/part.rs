@@ -56,6 +56,11 @@ impl ReferenceModel {
                 None if q.moved_in => missing.extend(0..number),
                 None => missing.extend((sixth && number > 0).then_some(0)),
             }
+            missing.extend(
+                last.filter(|_| q.holds.has_forgotten_publishers)
+                    .into_iter()
+                    .flat_map(|last| last + 1..number),
+            );
             if !refused || last.is_some() || number > 0 {
                 let last = number.max(last.unwrap_or(0));
                 let at = now;
