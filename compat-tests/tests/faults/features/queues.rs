@@ -68,7 +68,7 @@ const OPTIONAL: [Feature; 7] = [
 const OPTIONAL_PROBABILITY: f64 = 0.2;
 
 impl Feature {
-    /// Whether the broker must refuse to spread a queue with this feature.
+    /// Whether the broker must refuse to spread a queue with this feature, or else keep its order.
     pub fn forbids_spread(self) -> bool {
         matches!(
             self,
