@@ -44,9 +44,10 @@ pub(super) fn put_change(out: &mut impl BufMut, change: &PartChange) {
             out.put_u8(13);
             put_cursor(out, *from);
         }
-        PartChange::ImportKeys(keys) => {
+        PartChange::ImportKeys { keys, is_partial } => {
             out.put_u8(14);
             out.put_blob(keys);
+            out.put_flag(*is_partial);
         }
         PartChange::Survey { set, active } => {
             out.put_u8(12);
@@ -85,7 +86,10 @@ pub(super) fn get_change(reader: &mut Reader<'_>) -> Result<PartChange, Truncate
             active: get_numbers(reader)?.into_iter().map(SetId).collect(),
         },
         13 => PartChange::ExportKeys(get_cursor(reader)?),
-        14 => PartChange::ImportKeys(reader.blob()?.to_vec()),
+        14 => PartChange::ImportKeys {
+            keys: reader.blob()?.to_vec(),
+            is_partial: reader.flag()?,
+        },
         _ => return Err(Truncated),
     })
 }

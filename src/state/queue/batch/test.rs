@@ -484,7 +484,10 @@ fn every_command_round_trips() {
         }),
         change_part(PartChange::Seal),
         change_part(PartChange::ExportKeys((Millis(1), 2))),
-        change_part(PartChange::ImportKeys(vec![3])),
+        change_part(PartChange::ImportKeys {
+            keys: vec![3],
+            is_partial: true,
+        }),
         change_part(PartChange::CountOthers { size: (1, 2) }),
         change_part(PartChange::HoldNew),
         change_part(PartChange::ReleaseUpTo {

@@ -50,8 +50,8 @@ pub enum PartChange {
     Abandon,
     /// Change nothing, and reply `Reply::Keys` with the next part of the deduplication window. This replaces `Command::ExportWindow`.
     ExportKeys(KeyCursor),
-    /// Add such keys to the deduplication window. A queue with message groups takes no sequence numbers.
-    ImportKeys(Vec<u8>),
+    /// Add such keys to the deduplication window. If they are from one of several partitions, no sequence number counts as stored.
+    ImportKeys { keys: Vec<u8>, is_partial: bool },
     /// Change nothing, and reply `Reply::Survey`. New messages go to `active`. `set` is normally the partition's own.
     Survey { set: SetId, active: Vec<SetId> },
 }

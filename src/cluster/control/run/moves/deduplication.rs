@@ -94,7 +94,8 @@ impl Mover {
                 };
                 *cursor = page.next;
                 if !page.keys.is_empty() {
-                    self.change_parts(queue, &targets, PartChange::ImportKeys(page.keys))
+                    let (keys, is_partial) = (page.keys, queue.record.active_sets().count() > 1);
+                    self.change_parts(queue, &targets, PartChange::ImportKeys { keys, is_partial })
                         .await?;
                 }
                 if !page.has_more {

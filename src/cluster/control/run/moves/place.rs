@@ -379,8 +379,11 @@ impl Mover {
         record: &QueueRecord,
         targets: &[SetId],
     ) -> Result<(), MoveError> {
-        // All groups would then wait for a busy one. That is acceptable only to get out of a set.
-        if record.has_groups() && targets.len() != record.active_sets().count() {
+        // All groups would then wait for a busy one. That is acceptable only to get out of a set, and if the wait drops no message.
+        let config = self.cluster.config_of(record);
+        let may_drop =
+            config.has_length_limit() && config.overflow == leveret_queue::set::Overflow::DropHead;
+        if record.has_groups() && (may_drop || targets.len() != record.active_sets().count()) {
             self.check_groups_are_whole(record).await?;
         }
         self.flush_publishers(record, targets).await?;

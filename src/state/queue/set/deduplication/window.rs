@@ -66,8 +66,6 @@ pub(in crate::set) enum PublishOutcome {
     Stored,
     /// A queue that was moved here stored it. The previous broker set may have refused the publisher's earlier numbers.
     StoredAfterMove,
-    /// A partition that has [forgotten its publishers](DeduplicationWindow::forget_publishers) stored it. Any other number may be missing.
-    StoredAlone,
     /// The queue was full.
     Refused,
 }
@@ -173,15 +171,11 @@ impl DeduplicationWindow {
                 self.add_gap(name, last.map_or(0, |last| last + 1), number)
             }
             (_, Some(last)) if number <= last => self.remove_gap(name, number, number),
-            (PublishOutcome::StoredAlone, Some(last)) if number - 1 > last => {
-                self.remove_gap(name, number, u64::MAX);
-                self.add_gap(name, last + 1, number - 1);
-            }
             // This closes the open-ended gap of an imported publisher.
             (_, Some(_)) => self.remove_gap(name, number, u64::MAX),
             // A refused number 0 looks like a message id and was not recorded.
             (PublishOutcome::Stored, None) if number > 0 => self.add_gap(name, 0, 0),
-            (PublishOutcome::StoredAfterMove | PublishOutcome::StoredAlone, None) if number > 0 => {
+            (PublishOutcome::StoredAfterMove, None) if number > 0 => {
                 self.add_gap(name, 0, number - 1)
             }
             (_, None) => {}
@@ -234,26 +228,22 @@ impl DeduplicationWindow {
     }
 
     /// Adds [exported keys](ExportedKeys::keys). A message ID that is already in the `window` keeps its time.
-    pub fn import_all(&mut self, keys: &[u8], takes_publishers: bool, window: Millis, now: Millis) {
+    pub fn import_all(&mut self, keys: &[u8], is_partial: bool, window: Millis, now: Millis) {
         let from = &mut Decoder::new(keys);
-        while let Ok((entry, first)) = <(WindowEntry, Option<OriginalPublish>)>::get(from) {
+        while let Ok((mut entry, first)) = <(WindowEntry, Option<OriginalPublish>)>::get(from) {
             self.expire(entry.name, 0, window, now);
-            let is_wanted = match entry.last {
-                0 => self.last(entry.name).is_none(),
-                _ => takes_publishers,
-            };
-            if is_wanted {
-                self.import(&entry, now);
-                self.originals
-                    .extend(first.map(|first| (entry.name, first)));
+            let own = self.last(entry.name);
+            if entry.last == 0 && own.is_some() {
+                continue;
             }
-        }
-    }
-
-    pub fn forget_publishers(&mut self) {
-        let publishers = self.keys.iter().filter(|(_, (_, last))| *last > 0);
-        for (name, _) in publishers.collect::<Vec<_>>() {
-            self.forget(name);
+            if entry.last > 0 && is_partial {
+                // Each partition counts the numbers that it has skipped as stored, although another may have refused them.
+                entry.last = entry.last.max(own.unwrap_or(0));
+                entry.gaps = vec![(0, entry.last)];
+            }
+            self.import(&entry, now);
+            self.originals
+                .extend(first.map(|first| (entry.name, first)));
         }
     }
 

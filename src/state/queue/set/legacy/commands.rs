@@ -67,7 +67,7 @@ impl SetMachine {
                     | PartChange::AwaitGroups(_)
                     | PartChange::Abandon
                     | PartChange::ExportKeys(_)
-                    | PartChange::ImportKeys(_)
+                    | PartChange::ImportKeys { .. }
                     | PartChange::Survey { .. },
                 ..
             } if is_below(ClusterLevel::SEVENTH) => Reply::Late,

@@ -53,14 +53,11 @@ impl Queue {
         })
     }
 
-    pub(super) fn import_keys(&mut self, keys: &[u8], now: Millis) {
+    pub(super) fn import_keys(&mut self, keys: &[u8], is_partial: bool, now: Millis) {
         if let Some(span) = self.config.deduplication {
-            self.deduplication.get_or_insert_default().import_all(
-                keys,
-                !self.backlog.has_groups(),
-                span,
-                now,
-            );
+            self.deduplication
+                .get_or_insert_default()
+                .import_all(keys, is_partial, span, now);
         }
     }
 
@@ -81,8 +78,6 @@ impl Queue {
             PublishOutcome::Unchecked
         } else if self.refuses(run.size, context) {
             PublishOutcome::Refused
-        } else if self.holds.is_some() && self.backlog.has_groups() {
-            PublishOutcome::StoredAlone
         } else if self.part.has_moved_in() {
             PublishOutcome::StoredAfterMove
         } else {

@@ -152,14 +152,6 @@ impl Queue {
         }
         holds.starts.extend(first);
         holds.starts.entry(id).or_insert(start);
-        if let Some(window) = self
-            .deduplication
-            .as_mut()
-            .filter(|_| self.backlog.has_groups())
-        {
-            // It may now get the retry of a lower number that another partition has refused.
-            window.forget_publishers();
-        }
         true
     }
 

@@ -110,7 +110,9 @@ impl Queue {
             PartChange::ExportKeys(from) => {
                 return Reply::Keys(Box::new(self.export_keys(from, context.now)));
             }
-            PartChange::ImportKeys(keys) => self.import_keys(&keys, context.now),
+            PartChange::ImportKeys { keys, is_partial } => {
+                self.import_keys(&keys, is_partial, context.now)
+            }
             PartChange::Survey { set, active } => {
                 return Reply::Survey(Box::new(self.survey(set, &active, context)));
             }

@@ -407,7 +407,14 @@ fn a_second_export_has_only_the_keys_that_were_used_since_the_first() {
         let Reply::Keys(page) = reply(&change(&mut old, 1, PartChange::ExportKeys(cursor))) else {
             panic!("no keys")
         };
-        change(&mut new, 1, PartChange::ImportKeys(page.keys.clone()));
+        change(
+            &mut new,
+            1,
+            PartChange::ImportKeys {
+                keys: page.keys.clone(),
+                is_partial: false,
+            },
+        );
         publish_with_id(&mut new, name);
         cursor = page.next;
         page.keys.len()
@@ -416,13 +423,25 @@ fn a_second_export_has_only_the_keys_that_were_used_since_the_first() {
 }
 
 #[test]
-fn after_a_switch_a_queue_with_groups_drops_only_the_numbers_that_it_has_stored() {
-    let mut set = super::groups::new(deduplicating());
-    set.run(Command::EnableLevel {
-        level: ClusterLevel::NEWEST,
-    });
+fn a_partition_stores_the_numbers_that_another_may_have_refused() {
+    let (mut other, mut set) = (newest(deduplicating()), newest(deduplicating()));
+    publish_numbered(&mut other, 1, 7);
     publish_numbered(&mut set, 1, 9);
-    change(&mut set, 1, PartChange::HoldNew);
+    let Reply::Keys(page) = reply(&change(
+        &mut other,
+        1,
+        PartChange::ExportKeys(KeyCursor::default()),
+    )) else {
+        panic!("no keys")
+    };
+    change(
+        &mut set,
+        1,
+        PartChange::ImportKeys {
+            keys: page.keys,
+            is_partial: true,
+        },
+    );
     for (number, stored) in [(5, 2), (8, 3), (6, 4), (7, 5), (6, 5), (8, 5)] {
         publish_numbered(&mut set, 1, number);
         assert_eq!(ready(&set), stored, "{number}");

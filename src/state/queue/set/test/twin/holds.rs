@@ -6,7 +6,7 @@ use super::*;
 pub(super) struct ModelHolds {
     /// The ID of each hold, and the last entry before it.
     pub all: Vec<(u64, u64)>,
-    pub has_forgotten_publishers: bool,
+
     pub awaited: Option<Vec<u32>>,
 }
 
@@ -39,9 +39,6 @@ impl ModelQueue {
     }
 
     pub(super) fn hold_after(&mut self, id: u64, index: u64) {
-        self.holds.has_forgotten_publishers = self.config.groups;
-        self.deduplication_keys
-            .retain(|_, key| key.last == 0 || !self.config.groups);
         if self.is_wholly_held() {
             self.holds.all.push((0, 0));
         }

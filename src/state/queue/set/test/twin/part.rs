@@ -9,7 +9,7 @@ pub(super) const NUMBERS: u64 = 4;
 #[derive(Clone, Debug)]
 pub(super) struct ModelKey {
     at: u64,
-    pub last: u64,
+    last: u64,
     missing: BTreeSet<u64>,
 }
 
@@ -56,11 +56,6 @@ impl ReferenceModel {
                 None if q.moved_in => missing.extend(0..number),
                 None => missing.extend((sixth && number > 0).then_some(0)),
             }
-            missing.extend(
-                last.filter(|_| q.holds.has_forgotten_publishers)
-                    .into_iter()
-                    .flat_map(|last| last + 1..number),
-            );
             if !refused || last.is_some() || number > 0 {
                 let last = number.max(last.unwrap_or(0));
                 let at = now;
@@ -174,7 +169,9 @@ impl ReferenceModel {
             }
             Abandon if q.never_used => (q.abandoned, q.failed_node) = (true, None),
             Abandon => {}
-            PartChange::Survey { .. } | PartChange::ExportKeys(_) | PartChange::ImportKeys(_) => {
+            PartChange::Survey { .. }
+            | PartChange::ExportKeys(_)
+            | PartChange::ImportKeys { .. } => {
                 unreachable!("the model has neither pages nor encoded keys")
             }
             PartChange::Release { active } => self.release_holds(queue, u64::MAX, active),
