@@ -266,7 +266,7 @@ def test_consumers_get_one_message_of_a_group_at_a_time(aws, fifo, channel, conn
     assert got[3][1] == "a2"
 
 
-def test_a_queue_with_groups_has_neither_priorities_nor_a_past_nor_parts(other, name):
+def test_a_queue_with_groups_has_neither_priorities_nor_a_past(other, name):
     for more in ({"x-max-priority": 5}, {"x-rewind": 60000}):
         with pytest.raises(pika.exceptions.ChannelClosedByBroker) as error:
             other.channel().queue_declare(name, durable=True, arguments={"x-message-groups": True, **more})

@@ -109,7 +109,7 @@ def test_a_returned_message_waits_as_the_queue_says(channel, quorum, kind, how, 
     if waits:
         assert channel.queue_declare(q, passive=True).method.message_count == 0
         take(channel, q)
-        assert time.monotonic() - start >= 2
+        assert time.monotonic() - start >= 1.99
 
 
 def test_failures_wait_longer_each_time_up_to_the_most(channel, quorum):

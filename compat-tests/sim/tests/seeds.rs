@@ -7,8 +7,8 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-/// Any eight consecutive seeds cover all kinds of run. Seed 17 adds an upgrade, and seed 32 a disk that fails reads.
-const SEEDS: [u64; 13] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 17, 32];
+/// Any eight consecutive seeds cover all kinds of run. Seed 17 adds an upgrade, 32 a disk that fails reads, and 15 a failover.
+const SEEDS: [u64; 14] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 17, 32, 15];
 /// Minimum totals over all seeds. A lower count means that a client or a check has stopped working.
 const MINIMUM_COUNTS: [(&str, u64); 25] = [
     ("confirmed", 5_000),
