@@ -379,7 +379,7 @@ impl Mover {
         record: &QueueRecord,
         targets: &[SetId],
     ) -> Result<(), MoveError> {
-        // All groups would then wait for a busy one. That is acceptable only to get out of a set, and if the wait drops no message.
+        // After a second switch, all groups can wait for a busy one. Only a move justifies that, and only if the wait drops no message.
         let config = self.cluster.config_of(record);
         let may_drop =
             config.has_length_limit() && config.overflow == leveret_queue::set::Overflow::DropHead;

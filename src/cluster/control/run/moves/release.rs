@@ -32,7 +32,7 @@ const IDLE_SURVEY_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a survey for each group that it lists, which limits the log writes to 40 kB per second.
 const PAUSE_PER_GROUP: Duration = Duration::from_micros(100);
 
-/// What one queue's task remembers between its checks.
+/// The state of one queue's release task between two checks.
 #[derive(Default)]
 struct ReleaseProgress {
     only_leases_since: Option<Instant>,
