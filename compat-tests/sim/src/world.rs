@@ -159,7 +159,7 @@ pub struct State {
     pub keeping_sets: BTreeSet<SetId>,
     /// A node that the long outage has just cut off from the majority.
     pub cut_off: Option<usize>,
-    /// All nodes that an outage has ever cut off.
+    /// All nodes that an outage may have cut off from the topology's quorum.
     pub were_cut_off: BTreeSet<usize>,
     pub backups: Vec<Backup>,
     /// Messages that the restored node has delivered.

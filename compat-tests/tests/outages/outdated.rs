@@ -362,6 +362,48 @@ async fn a_queue_does_not_expire_while_the_other_side_may_have_its_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_get_from_an_expiring_queue_waits_until_its_home_has_recorded_the_use() {
+    let Some((mut cluster, _)) = start_with_links(3600).await else {
+        return;
+    };
+    let declaration = json!({"durable": true, "arguments": {"x-expires": 3_600_000, "x-parts": 5}});
+    change(&site(&cluster, 0), "PUT", "queues/%2F/spread", &declaration);
+    let home = api(&cluster, 0, "/api/queues/%2F/spread")["partitions"][0]["set"].as_u64();
+    let other_side = if matches!(home.expect("a partition"), 1 | 5) {
+        4
+    } else {
+        0
+    };
+    let connection = connect(&cluster.url(other_side)).await;
+    let mut channels = Vec::new();
+    for _ in 0..5 {
+        channels.push(connection.create_channel().await.unwrap());
+    }
+    // A connection publishes 64 messages to each partition in turn.
+    channels[0]
+        .confirm_select(Default::default())
+        .await
+        .unwrap();
+    for _ in 0..5 * 64 {
+        publish_until_confirmed(&channels[0], "spread", b"stored").await;
+    }
+    partition(&mut cluster);
+    // Each get begins with another partition.
+    let mut gets = futures_util::future::select_all(
+        channels
+            .iter()
+            .map(|channel| get_body(channel, "spread").boxed()),
+    );
+    assert!(
+        tokio::time::timeout(Duration::from_secs(8), &mut gets)
+            .await
+            .is_err()
+    );
+    cluster.net().heal();
+    assert!(gets.await.0.is_some());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiting_deletion_checks_its_condition_again_after_a_failover() {
     let Some((mut cluster, _)) = start_with_links(10).await else {
         return;

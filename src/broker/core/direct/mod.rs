@@ -375,7 +375,9 @@ impl DirectClient {
         let no_ack = settlement == SettleOutcome::Ack;
         let (mut messages, mut bytes, mut withheld) = (Vec::new(), 0, WithheldRetry::default());
         let (_use, record) = &self.0.node.use_queue(record).await;
-        self.0.node.touch_parts(record);
+        if let Some(touched) = self.0.node.touch_parts(record) {
+            touched.await;
+        }
         let holders = self
             .0
             .node

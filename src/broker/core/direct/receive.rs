@@ -331,7 +331,9 @@ impl DirectClient {
         let mut round = ReceiveRound::default();
         let default_visibility = || record.visibility_timeout(&node.options.queue_defaults);
         let mut bytes = request.bytes_max;
-        node.touch_parts(&record);
+        if let Some(touched) = node.touch_parts(&record) {
+            touched.await;
+        }
         let mut sets = node.usable_sets(&record);
         if sets.len() > 1 {
             // Start at a random partition, because the first one tried is drained first.

@@ -1,6 +1,7 @@
 //! The partitions of a queue, and how to wait for one whose broker set may be unavailable.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use leveret_base::{QueueId, SetId};
@@ -57,17 +58,32 @@ impl Broker {
 
     /// Restarts the `x-expires` timer of every partition of a queue that a client reads. The client may need only one of them, but the
     /// whole queue is deleted when its home expires, or below feature level 7 when any partition does.
-    pub(crate) fn touch_parts(&self, record: &QueueRecord) {
+    ///
+    /// The client must wait for the returned future. Otherwise the home could expire a queue that is in use behind a network partition.
+    pub(crate) fn touch_parts(
+        self: &Arc<Self>,
+        record: &QueueRecord,
+    ) -> Option<impl Future<Output = ()> + use<>> {
         if record.parts.len() == 1 || self.queue_config(record).expires.is_none() {
-            return;
+            return None;
         }
-        let (queue, touch) = (record.id, true);
-        for set in self.usable_sets(record) {
-            if let Some(handle) = self.cluster.set(set) {
+        let (queue, touch, mut home) = (record.id, true, None);
+        for (set, handle) in self
+            .usable_sets(record)
+            .into_iter()
+            .filter_map(|set| Some((set, self.cluster.set(set)?)))
+        {
+            if set == record.home {
+                home = Some(handle.send_request(&Command::Inspect { queue, touch }));
+            } else {
                 handle.push(&Command::Inspect { queue, touch });
                 handle.kick();
             }
         }
+        let (node, home) = (Arc::clone(self), home?);
+        Some(Box::pin(async move {
+            drop(node.unless_skipped(queue, home.set(), home.reply()).await)
+        }))
     }
 
     /// Waits for `reply` from the partition of `queue` in `set`. Returns `None` if clients go on without that partition first.

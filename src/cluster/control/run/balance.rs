@@ -152,7 +152,7 @@ impl Balancer {
         for set in view.sets.iter_mut().filter(|set| must_empty(set)) {
             let residents = topology
                 .queues()
-                .filter(|record| record.active_sets().any(|active| active == set.id));
+                .filter(|record| record.is_active_in(set.id));
             let residents = residents.filter(|record| !is_paused(record.id));
             let residents = residents.filter_map(|record| self.queue_view(topology, record));
             let residents = residents.filter(|(_, queue)| queue.movable != Movable::Never);

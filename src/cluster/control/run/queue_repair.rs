@@ -61,7 +61,7 @@ fn differences(topology: &Topology, set: SetId, queues: &Queues) -> Repairs {
         {
             repairs.insert((record.id, QueueRepair::Attach));
         }
-        if !record.active_sets().any(|active| active == set) {
+        if !record.is_active_in(set) {
             continue;
         }
         let repair = match queues.get(&record.id) {

@@ -84,7 +84,7 @@ impl Reroutes {
         let queues = outbox.inner.lock().queues_from(outbox, from_seq);
         let sets: HashMap<QueueId, SetId> = topology.read(|topology| {
             let moved = queues.iter().filter_map(|id| topology.queue_by_id(*id));
-            let moved = moved.filter(|record| record.active_sets().all(|set| set != from));
+            let moved = moved.filter(|record| !record.is_active_in(from));
             moved.map(|record| (record.id, record.set())).collect()
         });
         let handles = sets.values().filter_map(|set| Some((*set, open(*set)?)));

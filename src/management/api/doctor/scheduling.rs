@@ -99,7 +99,7 @@ impl QueueScan {
             .iter_mut()
             .filter(|(id, _)| record.has_part_in(**id))
         {
-            match record.active_sets().any(|active| active == *id) {
+            match record.is_active_in(*id) {
                 true => set.waiting.add(|| record.title()),
                 false => set.failed_over += 1,
             }

@@ -10,6 +10,12 @@ use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, ClusterLevel, QueueId, SetId};
 
 impl QueueRecord {
+    /// Returns whether the queue's partition in this broker set takes publishes.
+    #[must_use]
+    pub fn is_active_in(&self, set: SetId) -> bool {
+        self.active_sets().any(|active| active == set)
+    }
+
     /// Returns whether the topology can remove this durable queue while one of its broker sets is unreachable. Any other deletion waits
     /// for the sets.
     #[must_use]
@@ -27,8 +33,7 @@ impl QueueRecord {
     /// partition becomes its home.
     #[must_use]
     pub fn ends_with_home(&self) -> bool {
-        self.active_sets().any(|set| set == self.home)
-            || (self.deletes_itself() && !self.has_failed_over)
+        self.is_active_in(self.home) || (self.deletes_itself() && !self.has_failed_over)
     }
 
     /// Returns whether the queue has moved or failed over since its deletion in `sets`, and may have confirmed further messages.
@@ -88,8 +93,8 @@ impl Topology {
         }
         let lacks_home = self.scheduling.is_unavailable(record.home)
             && self.follows(TopologyRule::HomeSetDeletesQueue);
-        record.has_failed_over = (record.has_failed_over || lacks_home)
-            && record.active_sets().all(|set| set != record.home);
+        record.has_failed_over =
+            (record.has_failed_over || lacks_home) && !record.is_active_in(record.home);
         self.insert_queue(record.clone());
         // A new partition may have been created before the latest pause or change of settings.
         self.queues.note_settings_change(queue);

@@ -47,7 +47,7 @@ impl Consumers {
             request.no_ack,
             (needs_home && record.auto_delete) || settings.config.exclusive,
         );
-        let may_retire = record.active_sets().all(|active| active != set);
+        let may_retire = !record.is_active_in(set);
         let handle = io.context.caller.set(set)?;
         let leases = HeldLeases::register(io, channel, &record, set, settings.has_receipts);
         let consumer = leases.id();

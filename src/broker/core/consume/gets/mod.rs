@@ -69,7 +69,7 @@ impl Gets {
             let start = self.rotation % sets.len().max(1);
             sets.rotate_left(start);
         }
-        io.node.touch_parts(&record);
+        let touched = io.node.touch_parts(&record);
         let rejected = self.rejected.recent(channel);
         if let [set] = sets[..]
             && self.get_without_commit(io, channel, &record, set, (no_ack, rejected.is_empty()))
@@ -92,10 +92,14 @@ impl Gets {
         // The first get is sent before any later command of this channel. Other partitions are tried only if the first is empty.
         let first = requests
             .first()
+            .filter(|_| touched.is_none())
             .map(|(handle, get)| handle.send_request(get));
         let (caller, queue_use) = (io.caller(), io.node.topology().uses().begin(queue));
         io.tasks.spawn_abandonable(async move {
             let _use = queue_use;
+            if let Some(touched) = touched {
+                touched.await;
+            }
             let mut taken = get_from_partitions((&caller.node, queue), &requests, first).await;
             if !rejected.is_empty() && matches!(taken, Some((_, Some(Reply::GotNothing)))) {
                 // The client may be looking for the messages that it has just rejected.

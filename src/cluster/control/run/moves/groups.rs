@@ -11,6 +11,22 @@ use leveret_base::SetId;
 use leveret_queue::set::{PartChange, PartSurvey, partition_of_group};
 use leveret_topology::QueueRecord;
 
+/// Returns an active partition that an aborted switch has left with only the `oldest` hold, while another has a later one. Its new messages
+/// would count as older ones, so the other partition could wait for ever.
+pub(super) fn lacks_later_hold(
+    parts: &[(SetId, PartSurvey)],
+    oldest: u64,
+    is_active: impl Fn(&SetId) -> bool,
+) -> Option<SetId> {
+    let (set, _) = parts.iter().find(|(set, part)| {
+        is_active(set) && part.first_hold == Some(oldest) && !part.has_later_hold
+    })?;
+    parts
+        .iter()
+        .any(|(_, part)| part.has_later_hold)
+        .then_some(*set)
+}
+
 impl Mover {
     /// Fails if a group may still have messages in two partitions.
     pub(super) async fn check_groups_are_whole(
@@ -70,5 +86,34 @@ impl Mover {
             self.change_part(queue, set, change).await?;
         }
         Ok(leaving.len())
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn only_an_aborted_switch_leaves_a_partition_without_the_later_hold() {
+        let find = |holds: [(u64, bool); 2]| {
+            let survey = |(first, has_later_hold)| PartSurvey {
+                first_hold: Some(first),
+                has_later_hold,
+                ..PartSurvey::default()
+            };
+            lacks_later_hold(
+                &[(SetId(1), survey(holds[0])), (SetId(2), survey(holds[1]))],
+                5,
+                |_| true,
+            )
+        };
+        assert_eq!(find([(5, true), (5, false)]), Some(SetId(2)));
+        assert_eq!(find([(5, true), (5, true)]), None);
+        assert_eq!(
+            find([(5, true), (9, false)]),
+            None,
+            "the second switch has added this partition"
+        );
+        assert_eq!(find([(5, false), (5, false)]), None);
     }
 }

@@ -321,12 +321,7 @@ impl Mover {
     /// Prefers the sets that can take a new queue. Among those, it keeps the ones that the queue is in.
     fn choose_sets(&self, record: &QueueRecord, count: usize) -> Vec<SetId> {
         let mut sets = self.cluster.place(usize::MAX);
-        sets.sort_by_key(|set| {
-            (
-                record.active_sets().all(|active| active != *set),
-                !record.has_part_in(*set),
-            )
-        });
+        sets.sort_by_key(|set| (!record.is_active_in(*set), !record.has_part_in(*set)));
         sets.truncate(count);
         sets
     }
@@ -394,7 +389,7 @@ impl Mover {
                 self.await_empty_part(record, set).await?;
             }
             self.create_part(record, set).await?;
-            let stays = record.active_sets().any(|active| active == set);
+            let stays = record.is_active_in(set);
             parts.push(Part {
                 set,
                 state: if stays {

@@ -153,7 +153,7 @@ impl Mover {
         let Some((hold, next)) = holds.min_by_key(|(hold, _)| *hold) else {
             return Ok(true);
         };
-        let is_active = |set: &SetId| record.active_sets().any(|active| active == *set);
+        let is_active = |set: &SetId| record.is_active_in(*set);
         let is_from_last_switch = |(set, part): &(SetId, PartSurvey)| {
             !part.status.held || (is_active(set) && !part.has_later_hold)
         };
@@ -161,6 +161,9 @@ impl Mover {
             let count = self.release_groups(&queue, parts).await?;
             *surveyed = sizes.map(|sizes| (sizes, Instant::now() + PAUSE_PER_GROUP * count as u32));
             return Ok(false);
+        }
+        if has_groups && let Some(set) = super::groups::lacks_later_hold(&parts, hold, is_active) {
+            return self.hold_part(&queue, set).await.map(|_| false);
         }
         // An active partition without a hold has no order with the others.
         parts.retain(|(set, part)| part.status.held || !is_active(set));
@@ -190,7 +193,7 @@ impl Mover {
         only_leases_since: &mut Option<Instant>,
     ) -> Result<bool, MoveError> {
         let single_active = queue.record.has_single_active();
-        let is_active = |set: &SetId| queue.record.active_sets().any(|active| active == *set);
+        let is_active = |set: &SetId| queue.record.is_active_in(*set);
         let others = || parts.iter().filter(|(set, _)| *set != next);
         if let Some((set, _)) = others().find(|(set, part)| !part.status.sealed && !is_active(set))
         {
@@ -243,7 +246,7 @@ impl Mover {
             };
             if part.has_undelivered
                 && !queue.record.has_groups()
-                && (part.status.held || queue.record.active_sets().all(|active| active != set))
+                && (part.status.held || !queue.record.is_active_in(set))
             {
                 return Ok(None);
             }

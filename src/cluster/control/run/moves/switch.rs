@@ -69,17 +69,17 @@ impl Mover {
         {
             return Ok(());
         }
-        let change = match self
+        // A hold behind an older one stays, and is released in its turn.
+        if self
             .survey_part(queue, set)
             .await?
             .and_then(|part| part.first_hold)
             == Some(queue.epoch)
         {
-            true => PartChange::Release { active: None },
-            // A hold behind an older one cannot be removed. All partitions get it, so that all run out of released messages.
-            false => PartChange::HoldNew,
-        };
-        self.change_part(queue, set, change).await.map(drop)
+            self.change_part(queue, set, PartChange::Release { active: None })
+                .await?;
+        }
+        Ok(())
     }
 
     async fn hand_over(

@@ -247,7 +247,7 @@ impl Cluster {
     pub fn creation_of(&self, record: &QueueRecord, set: SetId) -> Command {
         let if_missing = match set == record.home {
             // The partition may just have been retired.
-            true if record.active_sets().all(|active| active != set) => IfMissing::OnlyReport,
+            true if !record.is_active_in(set) => IfMissing::OnlyReport,
             true => IfMissing::CreateUnlessDeleted,
             false => IfMissing::Create,
         };
