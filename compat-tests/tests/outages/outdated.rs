@@ -55,16 +55,19 @@ fn partition(cluster: &mut TestCluster) {
 
 /// Declares classic queues until one is in a broker set that has both of the first two nodes, and returns its name.
 fn queue_on_smaller_side(cluster: &TestCluster, prefix: &str, auto_delete: bool) -> String {
-    let mut names = (0..).map(|number| format!("{prefix}-{auto_delete}-{number}qos1"));
+    declare_on_smaller_side(
+        cluster,
+        &format!("{prefix}-{auto_delete}"),
+        &json!({"durable": true, "auto_delete": auto_delete}),
+    )
+}
+
+fn declare_on_smaller_side(cluster: &TestCluster, prefix: &str, declaration: &Value) -> String {
+    let mut names = (0..).map(|number| format!("{prefix}-{number}qos1"));
     eventually(TIMEOUT, || {
         let name = names.next()?;
         let path = format!("queues/%2F/{name}");
-        change(
-            &site(cluster, 0),
-            "PUT",
-            &path,
-            &json!({"durable": true, "auto_delete": auto_delete}),
-        );
+        change(&site(cluster, 0), "PUT", &path, declaration);
         let set = api(cluster, 0, &format!("/api/{path}"))["partitions"][0]["set"].as_u64();
         matches!(set.expect("a partition"), 1 | 5).then_some(name)
     })
@@ -363,18 +366,21 @@ async fn a_queue_does_not_expire_while_the_other_side_may_have_its_clients() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_get_from_an_expiring_queue_waits_until_its_home_has_recorded_the_use() {
-    let Some((mut cluster, _)) = start_with_links(3600).await else {
+    let Some((mut cluster, _)) = start_with_links(10).await else {
         return;
     };
-    let declaration = json!({"durable": true, "arguments": {"x-expires": 3_600_000, "x-parts": 5}});
-    change(&site(&cluster, 0), "PUT", "queues/%2F/spread", &declaration);
-    let home = api(&cluster, 0, "/api/queues/%2F/spread")["partitions"][0]["set"].as_u64();
-    let other_side = if matches!(home.expect("a partition"), 1 | 5) {
-        4
-    } else {
-        0
-    };
-    let connection = connect(&cluster.url(other_side)).await;
+    let declaration = json!({"durable": true, "arguments": {"x-expires": 3_600_000}});
+    change(
+        &site(&cluster, 0),
+        "PUT",
+        "policies/%2F/wait",
+        &json!({"pattern": "^spread", "definition": {"failover": "wait"}}),
+    );
+    let queue = &declare_on_smaller_side(&cluster, "spread", &declaration);
+    eventually(TIMEOUT, || {
+        cluster.run_cluster_command(0, &["spread", queue, "5"]).ok()
+    });
+    let connection = connect(&cluster.url(4)).await;
     let mut channels = Vec::new();
     for _ in 0..5 {
         channels.push(connection.create_channel().await.unwrap());
@@ -385,17 +391,17 @@ async fn a_get_from_an_expiring_queue_waits_until_its_home_has_recorded_the_use(
         .await
         .unwrap();
     for _ in 0..5 * 64 {
-        publish_until_confirmed(&channels[0], "spread", b"stored").await;
+        publish_until_confirmed(&channels[0], queue, b"stored").await;
     }
     partition(&mut cluster);
-    // Each get begins with another partition.
+    // Each get begins with another partition. Meanwhile the home is marked as unavailable.
     let mut gets = futures_util::future::select_all(
         channels
             .iter()
-            .map(|channel| get_body(channel, "spread").boxed()),
+            .map(|channel| get_body(channel, queue).boxed()),
     );
     assert!(
-        tokio::time::timeout(Duration::from_secs(8), &mut gets)
+        tokio::time::timeout(Duration::from_secs(16), &mut gets)
             .await
             .is_err()
     );

@@ -7,7 +7,7 @@ use std::time::Duration;
 use leveret_base::{QueueId, SetId};
 use leveret_cluster::{PendingReply, QueueUse};
 use leveret_queue::set::{Command, Reply};
-use leveret_topology::QueueRecord;
+use leveret_topology::{QueueRecord, Topology};
 
 use crate::node::Broker;
 
@@ -67,23 +67,46 @@ impl Broker {
         if record.parts.len() == 1 || self.queue_config(record).expires.is_none() {
             return None;
         }
-        let (queue, touch, mut home) = (record.id, true, None);
-        for (set, handle) in self
+        let (queue, home, touch) = (record.id, record.home, true);
+        for handle in self
             .usable_sets(record)
             .into_iter()
-            .filter_map(|set| Some((set, self.cluster.set(set)?)))
+            .filter(|set| *set != home)
+            .filter_map(|set| self.cluster.set(set))
         {
-            if set == record.home {
-                home = Some(handle.send_request(&Command::Inspect { queue, touch }));
-            } else {
-                handle.push(&Command::Inspect { queue, touch });
-                handle.kick();
-            }
+            handle.push(&Command::Inspect { queue, touch });
+            handle.kick();
         }
-        let (node, home) = (Arc::clone(self), home?);
+        if self
+            .topology()
+            .read(|topology| outlives_home(topology, queue, home))
+        {
+            return None;
+        }
+        let (node, reply) = (
+            Arc::clone(self),
+            self.cluster
+                .set(home)?
+                .send_request(&Command::Inspect { queue, touch })
+                .reply(),
+        );
         Some(Box::pin(async move {
-            drop(node.unless_skipped(queue, home.set(), home.reply()).await)
+            drop(node.unless_failed_over(queue, home, reply).await)
         }))
+    }
+
+    /// Waits for `reply` from a queue's home. Returns `None` if the queue no longer depends on that set, which is unavailable.
+    pub(crate) async fn unless_failed_over<T>(
+        &self,
+        queue: QueueId,
+        home: SetId,
+        reply: impl Future<Output = T>,
+    ) -> Option<T> {
+        tokio::select! {
+            biased;
+            reply = reply => Some(reply),
+            () = self.topology().until(|topology| outlives_home(topology, queue, home)) => None,
+        }
     }
 
     /// Waits for `reply` from the partition of `queue` in `set`. Returns `None` if clients go on without that partition first.
@@ -108,4 +131,11 @@ impl Broker {
             .await?
             .ok()
     }
+}
+
+fn outlives_home(topology: &Topology, queue: QueueId, home: SetId) -> bool {
+    topology.skips_part(queue, home)
+        && topology
+            .queue_by_id(queue)
+            .is_none_or(|record| record.home != home || !record.ends_with_home())
 }

@@ -71,8 +71,8 @@ impl Gets {
         }
         let touched = io.node.touch_parts(&record);
         let rejected = self.rejected.recent(channel);
-        if let [set] = sets[..]
-            && self.get_without_commit(io, channel, &record, set, (no_ack, rejected.is_empty()))
+        if let ([set], None) = (&sets[..], &touched)
+            && self.get_without_commit(io, channel, &record, *set, (no_ack, rejected.is_empty()))
         {
             return Ok(());
         }
@@ -89,7 +89,7 @@ impl Gets {
             Some((handle, get))
         });
         let requests: Vec<_> = requests.collect();
-        // The first get is sent before any later command of this channel. Other partitions are tried only if the first is empty.
+        // Unless it waits for `touched`, the first get is sent at once. Other partitions are tried only if the first is empty.
         let first = requests
             .first()
             .filter(|_| touched.is_none())
