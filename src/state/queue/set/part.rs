@@ -51,6 +51,7 @@ pub enum PartChange {
     /// Change nothing, and reply `Reply::Keys` with the next part of the deduplication window. This replaces `Command::ExportWindow`.
     ExportKeys(KeyCursor),
     /// Add such keys to the deduplication window. If they are from one of several partitions, no sequence number counts as stored.
+    /// Without keys, that applies to all publishers that this partition knows.
     ImportKeys { keys: Vec<u8>, is_partial: bool },
     /// Change nothing, and reply `Reply::Survey`. New messages go to `active`. `set` is normally the partition's own.
     Survey { set: SetId, active: Vec<SetId> },

@@ -60,6 +60,16 @@ impl Mover {
         for (source, targets) in successors(queue, targets) {
             if !self.holds_only_new_messages() {
                 self.copy_window(queue, source, &targets).await?;
+            } else if queue.record.active_sets().count() > 1 {
+                self.change_parts(
+                    queue,
+                    &targets,
+                    PartChange::ImportKeys {
+                        keys: Vec::new(),
+                        is_partial: true,
+                    },
+                )
+                .await?;
             }
             self.copy_forwarded(queue, source, &targets).await?;
         }

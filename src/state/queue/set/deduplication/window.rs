@@ -247,6 +247,13 @@ impl DeduplicationWindow {
         }
     }
 
+    /// Counts no sequence number as stored. Another partition may have refused one, and have forgotten its publisher since. O(keys).
+    pub fn reopen_sequences(&mut self) {
+        let publishers = self.keys.iter().filter(|(_, (_, last))| *last > 0);
+        self.gaps
+            .extend(publishers.map(|(name, _)| (name, vec![(0, u64::MAX)])));
+    }
+
     /// Adds a key from the queue's previous broker set, unless the publisher already has a higher number here.
     pub fn import(&mut self, entry: &WindowEntry, now: Millis) {
         if self.last(entry.name).is_some_and(|last| last > entry.last) {

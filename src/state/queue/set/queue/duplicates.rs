@@ -55,9 +55,11 @@ impl Queue {
 
     pub(super) fn import_keys(&mut self, keys: &[u8], is_partial: bool, now: Millis) {
         if let Some(span) = self.config.deduplication {
-            self.deduplication
-                .get_or_insert_default()
-                .import_all(keys, is_partial, span, now);
+            let window = self.deduplication.get_or_insert_default();
+            window.import_all(keys, is_partial, span, now);
+            if is_partial && keys.is_empty() {
+                window.reopen_sequences();
+            }
         }
     }
 

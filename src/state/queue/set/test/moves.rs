@@ -447,3 +447,23 @@ fn a_partition_stores_the_numbers_that_another_may_have_refused() {
         assert_eq!(ready(&set), stored, "{number}");
     }
 }
+
+#[test]
+fn a_partition_stores_a_skipped_number_although_the_other_has_forgotten_its_publisher() {
+    let mut set = newest(deduplicating());
+    for number in [1, 3] {
+        publish_numbered(&mut set, 1, number);
+    }
+    change(
+        &mut set,
+        1,
+        PartChange::ImportKeys {
+            keys: Vec::new(),
+            is_partial: true,
+        },
+    );
+    for (number, stored) in [(2, 3), (2, 3), (4, 4), (4, 4)] {
+        publish_numbered(&mut set, 1, number);
+        assert_eq!(ready(&set), stored, "{number}");
+    }
+}
