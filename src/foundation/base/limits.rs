@@ -22,7 +22,7 @@ pub const DEADLINES_PER_APPLY_MAX: usize = 512;
 pub const WINDOW_MESSAGES: u32 = 16 * 1024;
 /// Maximum number of unsettled messages per consumer. At the limit, deliveries pause until it settles some.
 pub const LEASES_PER_CONSUMER_MAX: u64 = 4_000_000;
-/// Maximum number of messages leased to a consumer beyond its prefetch, so that the next is already on its node when it settles one.
+/// Maximum number of messages that releases 0.2 and 0.3 lease to a consumer beyond its prefetch.
 pub const LEASES_AHEAD_MAX: u32 = 128;
 /// Maximum number of a queue's messages that are reserved for one node, which hands them to the clients that become free.
 pub const POOLED_MESSAGES_MAX: u32 = 1024;
@@ -43,8 +43,10 @@ pub const RECEIVE_LIMIT_MAX: u64 = 1_000;
 pub const DEDUPLICATION_KEYS_MAX: usize = 1_000_000;
 /// Deduplication keys that one command copies when a queue moves, about 25 bytes each.
 pub const DEDUPLICATION_KEYS_PER_COMMAND: usize = 4_096;
-/// Longest time, in milliseconds, that a queue withholds deliveries while a node returns messages that were leased ahead.
+/// Longest time, in milliseconds, that a queue withholds deliveries while a node returns the messages of its lease pool.
 pub const RECALL_WAIT_MS: u64 = 2_000;
+/// Time, in milliseconds, for which each node may have its own lease pool after gets on two nodes have overlapped.
+pub const SHARED_GETS_MS: u64 = 1_000;
 /// Maximum number of access keys per user.
 pub const KEYS_PER_USER_MAX: usize = 100;
 /// Minimum `x-retention`, in milliseconds (CMQ: 60 s).

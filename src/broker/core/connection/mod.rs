@@ -171,7 +171,7 @@ impl Connection {
                 Some(Work::Announce(consumer)) => consumers.announce(io, consumer),
                 Some(Work::ReadStream(consumer)) => consumers.read_stream(io, consumer),
                 Some(Work::Next(consumer)) => {
-                    if let Some(end) = consumers.release_buffered(&mut io.work, consumer) {
+                    if let Some(end) = consumers.pool_end(consumer) {
                         self.take_events();
                         self.receivers.consumers.claim(&mut self.io, consumer, end);
                     }

@@ -31,10 +31,6 @@ impl Default for ClientPace {
 }
 
 impl ClientPace {
-    pub fn busy_since(&self) -> Option<Instant> {
-        self.busy_since
-    }
-
     pub fn message_time(&self) -> Duration {
         self.message_time
     }

@@ -4,7 +4,7 @@
 //! claims in order. `leveret_queue::set::queue::pool` has the replicated rules, and `consume` has the connection's
 //! side.
 //!
-//! A pool holds what the clients claim in [`buffered_work`]. Each has a task that resizes it, and closes it when nothing is claimed.
+//! A pool holds what the clients claim in [`buffered_work`]. Each has a task that resizes it, and closes it when its messages wait.
 //! A closed pool is never used again, and the queue gets no new one for a while.
 
 use std::collections::VecDeque;
@@ -17,26 +17,28 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 use leveret_base::limits::POOLED_MESSAGES_MAX;
-use leveret_base::{ConsumerId, HashMap, QueueId, SetId};
+use leveret_base::{ClusterLevel, ConsumerId, HashMap, QueueId, SetId};
 use leveret_cluster::{Event, Mailbox, Outbox};
 use leveret_queue::set::{Command, Delivery, Reply};
 use leveret_topology::QueueRecord;
 
 use crate::node::Broker;
 
-/// The ready messages that a queue needs for a pool. Consumers that keep up are better served by the broker set, in larger writes.
-pub(crate) const CONSUMER_BACKLOG_MIN: u64 = 256;
-
-pub(crate) const GET_BACKLOG_MIN: u64 = 8;
+/// Consumers that keep up are better served by the broker set, in larger writes. So a queue needs enough ready messages to fill all their
+/// prefetches, or this many.
+const BACKLOG_ENOUGH: u64 = 256;
+const GET_BACKLOG_MIN: u64 = 8;
 
 const SIZE_MIN: u32 = 4;
 
-const INITIAL_SIZE: u32 = 64;
+/// A pool is closed if it has had messages for a whole interval and none was claimed. Another node may have idle consumers.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// It is also closed if one message has stayed, or none has arrived, for this many intervals.
+const CHECKS_PER_TURNOVER: u32 = 8;
 
-/// The time without a pool after one was closed by this node, and after one was recalled or refused by the broker set.
-const PAUSE_AFTER_CLOSE: Duration = Duration::from_millis(50);
-
-const PAUSE_AFTER_RECALL: Duration = Duration::from_secs(1);
+/// The time without a pool after one that was used, and after one that was refused or unused.
+const PAUSE_AFTER_USE: Duration = Duration::from_millis(20);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 /// The pools of a node, including closed ones during their pause.
 #[derive(Default)]
@@ -57,23 +59,37 @@ impl LeasePools {
 }
 
 impl Broker {
-    /// Opens a pool, if the queue has none and this node's replica shows that it would be accepted, and has `backlog` ready messages.
-    pub(crate) fn try_open_pool(self: &Arc<Self>, set: SetId, queue: QueueId, backlog: u64) {
-        let Some(handle) = self
-            .cluster
-            .set(set)
-            .filter(|_| !set.is_local() && self.pools.find(set, queue).is_none())
-        else {
+    /// Opens a pool if commits hold back a client that needs `message_time` for each message. A client without a `prefetch` polls.
+    pub(crate) fn try_open_pool(
+        self: &Arc<Self>,
+        (set, queue): (SetId, QueueId),
+        prefetch: Option<u32>,
+        message_time: Duration,
+    ) {
+        let Some(handle) = self.cluster.set(set).filter(|_| !set.is_local()) else {
             return;
+        };
+        let wanted =
+            buffered_work(handle.outbox().latency().last).div_duration_f32(message_time) as u32;
+        if wanted <= prefetch.unwrap_or(0) / 2 || self.pools.find(set, queue).is_some() {
+            return;
+        }
+        let backlog_for = |consumers: u64| {
+            prefetch.map_or(GET_BACKLOG_MIN, |each| {
+                (u64::from(each) * consumers).min(BACKLOG_ENOUGH)
+            })
         };
         let accepts = handle.with(|replica| {
             replica
                 .machine()
-                .can_open_pool(queue, self.cluster.pipe(), backlog)
+                .can_open_pool(queue, self.cluster.pipe(), backlog_for)
         });
-        if accepts != Some(true) {
+        // A node without a replica can only try.
+        let is_seventh = self.level() >= ClusterLevel::SEVENTH;
+        if !accepts.unwrap_or(is_seventh && prefetch.is_some()) {
             return;
         }
+        let size = wanted.clamp(SIZE_MIN, POOLED_MESSAGES_MAX);
         let mut pools = self.pools.pools.lock();
         if pools.contains_key(&(set, queue)) {
             return;
@@ -84,15 +100,16 @@ impl Broker {
             queue,
             outbox: Arc::clone(handle.outbox()),
             mailbox,
+            claims_runs: is_seventh,
             state: Mutex::new(PoolState {
-                size: INITIAL_SIZE,
+                size,
                 ..PoolState::default()
             }),
         });
         pool.outbox.push(&Command::OpenPool {
             queue,
             pool: pool.id,
-            size: INITIAL_SIZE,
+            size,
         });
         pool.outbox.kick();
         pools.insert((set, queue), Arc::clone(&pool));
@@ -117,6 +134,8 @@ pub(crate) struct LeasePool {
     queue: QueueId,
     outbox: Arc<Outbox<Reply>>,
     mailbox: Arc<Mailbox>,
+    /// Whether every node can decode a claim of several messages.
+    claims_runs: bool,
     state: Mutex<PoolState>,
 }
 
@@ -132,13 +151,50 @@ struct PoolState {
     /// The claims since the size was last checked, and those that may not have been sent to the broker set yet.
     recent_claims: u32,
     unflushed_claims: u32,
-    /// Once it is closed: the time until the queue may have another.
-    closed: Option<Duration>,
+    /// Whether it had messages at the last check.
+    had_messages: bool,
+    checks: u32,
+    /// The value of `end` when the present turnover began.
+    turnover_end: u64,
+    was_used: bool,
+    is_closed: bool,
+}
+
+impl PoolState {
+    fn next_no(&self) -> u64 {
+        self.messages
+            .front()
+            .map_or(self.end, |(run, _)| run.first_no)
+    }
+
+    /// Ends an interval. Returns the size that covers `work` of the clients' time, or `None` if the pool must be closed.
+    fn check(&mut self, work: Duration) -> Option<u32> {
+        let claims = std::mem::take(&mut self.recent_claims);
+        let is_stalled =
+            std::mem::replace(&mut self.had_messages, !self.messages.is_empty()) && claims == 0;
+        self.checks = (self.checks + 1) % CHECKS_PER_TURNOVER;
+        if is_stalled
+            || (self.checks == 0
+                && self.next_no() <= std::mem::replace(&mut self.turnover_end, self.end))
+        {
+            return None;
+        }
+        let wanted = ((work.div_duration_f32(CHECK_INTERVAL) * claims as f32) as u32)
+            .clamp(SIZE_MIN, POOLED_MESSAGES_MAX);
+        // The clients of an empty pool could have claimed more.
+        let changes = wanted > self.size + self.size / 4
+            || (wanted < self.size / 3 && self.had_messages && claims > 0);
+        Some(if changes {
+            wanted.max(self.size / 2)
+        } else {
+            self.size
+        })
+    }
 }
 
 /// The result of a claim.
 pub(crate) enum ClaimOutcome {
-    /// A message, its body if the broker set is remote, and whether the pipe must be flushed so that the pool is refilled in time.
+    /// A run of messages, its body if the broker set is remote, and whether the pipe must be flushed so that the pool is refilled in time.
     Message(Delivery, Option<Bytes>, bool),
     /// No message is left. The next will have at least this delivery number.
     Empty(u64),
@@ -153,7 +209,7 @@ impl LeasePool {
         self.mailbox.take(&mut events);
         for event in events {
             match event {
-                Event::Deliver(_, delivery, body) if state.closed.is_none() => {
+                Event::Deliver(_, delivery, body) if !state.is_closed => {
                     state.end = delivery.first_no + u64::from(delivery.count);
                     state.messages.push_back((delivery, body));
                     self.wake_waiting(&mut state);
@@ -163,7 +219,7 @@ impl LeasePool {
                 | Event::Cancelled(_)
                 | Event::Lost(_)
                 | Event::SkippedEntries(..) => {
-                    self.close_locked(&mut state, PAUSE_AFTER_RECALL);
+                    self.close_locked(&mut state);
                 }
                 _ => {}
             }
@@ -182,20 +238,26 @@ impl LeasePool {
         self.lock().end
     }
 
-    /// Leases the first message to `consumer`, unless its delivery number is `end` or higher.
-    pub fn claim(&self, consumer: ConsumerId, end: u64) -> ClaimOutcome {
+    pub fn runs(&self) -> Vec<Delivery> {
+        self.lock().messages.iter().map(|(run, _)| *run).collect()
+    }
+
+    /// Leases up to `max` messages of the first run to `consumer`, unless its delivery number is `end` or higher.
+    pub fn claim(&self, consumer: ConsumerId, max: u64, end: u64) -> ClaimOutcome {
         let mut state = self.lock();
-        if state.closed.is_some() {
+        if state.is_closed {
             return ClaimOutcome::Closed;
         }
-        let next = state
-            .messages
-            .front()
-            .map_or(state.end, |(run, _)| run.first_no);
+        let next = state.next_no();
         let Some((run, body)) = (next < end).then(|| state.messages.pop_front()).flatten() else {
             return ClaimOutcome::Empty(next);
         };
-        if let Some(rest) = run.from_no(run.first_no + 1) {
+        let count = if self.claims_runs {
+            max.min(run.count.into()) as u32
+        } else {
+            1
+        };
+        if let Some(rest) = run.from_no(run.first_no + u64::from(count)) {
             state.messages.push_front((rest, body.clone()));
         }
         let (queue, no) = (self.queue, run.first_no);
@@ -203,10 +265,12 @@ impl LeasePool {
             queue,
             consumer,
             no,
+            count,
             no_ack: false,
         });
-        state.recent_claims = state.recent_claims.saturating_add(1);
-        state.unflushed_claims += 1;
+        state.recent_claims = state.recent_claims.saturating_add(count);
+        state.was_used = true;
+        state.unflushed_claims += count;
         let needs_flush = state.unflushed_claims * 2 >= state.size || state.messages.is_empty();
         if needs_flush {
             state.unflushed_claims = 0;
@@ -214,7 +278,7 @@ impl LeasePool {
         ClaimOutcome::Message(
             Delivery {
                 consumer,
-                count: 1,
+                count,
                 ..run
             },
             body,
@@ -226,19 +290,20 @@ impl LeasePool {
     pub fn notify(&self, connection: &Arc<Mailbox>) {
         let mut state = self.lock();
         state.waiting.push(Arc::clone(connection));
-        if state.closed.is_some() || !state.messages.is_empty() {
+        if state.is_closed || !state.messages.is_empty() {
             self.wake_waiting(&mut state);
         }
     }
 
     /// Returns the unclaimed messages to the queue, ahead of any command that the caller appends next.
     pub fn close(&self) {
-        self.close_locked(&mut self.lock(), PAUSE_AFTER_CLOSE);
+        self.close_locked(&mut self.lock());
     }
 
-    fn close_locked(&self, state: &mut PoolState, pause: Duration) {
-        if state.closed.is_none() {
-            (state.closed, state.messages) = (Some(pause), VecDeque::new());
+    fn close_locked(&self, state: &mut PoolState) {
+        if !state.is_closed {
+            state.is_closed = true;
+            state.messages = VecDeque::new();
             self.resize(state, 0);
             self.wake_waiting(state);
         }
@@ -256,54 +321,48 @@ impl LeasePool {
 
     /// Takes in the broker set's events and adjusts the size, until the pool is closed. Returns the time until the queue may have another.
     async fn maintain(&self) -> Duration {
-        let mut check = std::pin::pin!(sleep_until(Instant::now() + RECALL_AFTER));
+        let mut check = std::pin::pin!(sleep_until(Instant::now() + CHECK_INTERVAL));
         loop {
             tokio::select! {
                 biased;
                 () = &mut check => {
                     self.adjust_size(&mut self.lock());
-                    check.as_mut().reset(Instant::now() + RECALL_AFTER);
+                    check.as_mut().reset(Instant::now() + CHECK_INTERVAL);
                 }
                 () = self.mailbox.ready() => {}
             }
-            if let Some(pause) = self.lock().closed {
-                return pause;
+            let state = self.lock();
+            if state.is_closed {
+                return if state.was_used {
+                    PAUSE_AFTER_USE
+                } else {
+                    PAUSE_AFTER_FAILURE
+                };
             }
         }
     }
 
     fn adjust_size(&self, state: &mut PoolState) {
-        let claims = std::mem::take(&mut state.recent_claims);
-        if state.closed.is_some() {
-            return;
-        }
-        let work = buffered_work(self.outbox.latency().last);
-        let wanted = (work.div_duration_f32(RECALL_AFTER) * claims as f32) as u32;
-        let wanted = wanted.clamp(SIZE_MIN, POOLED_MESSAGES_MAX);
-        if claims == 0 {
-            self.close_locked(state, PAUSE_AFTER_CLOSE);
-        } else if wanted > state.size + state.size / 2 || wanted < state.size / 4 {
-            self.resize(state, wanted);
+        match state.check(buffered_work(self.outbox.latency().last)) {
+            None => self.close_locked(state),
+            Some(size) if size != state.size && !state.is_closed => self.resize(state, size),
+            Some(_) => {}
         }
     }
 }
 
-/// The most processing time that is buffered for a client, because another consumer may arrive in the meantime.
-pub(crate) const WORK_MAX: Duration = Duration::from_millis(20);
-
+/// The most processing time that is buffered on a node, because a consumer on another may become idle in the meantime.
+const WORK_MAX: Duration = Duration::from_millis(40);
 /// The least processing time that is buffered. A commit costs as much as several deliveries, however fast the disk is.
-pub(crate) const WORK_MIN: Duration = Duration::from_millis(4);
-
-/// Buffered messages are recalled if the client has settled nothing for this long.
-pub(crate) const RECALL_AFTER: Duration = WORK_MAX;
+const WORK_MIN: Duration = Duration::from_millis(4);
 
 /// Returns the processing time for which messages are buffered on a node: that of four commits, within limits.
-pub(crate) fn buffered_work(commit_latency: Duration) -> Duration {
+fn buffered_work(commit_latency: Duration) -> Duration {
     (commit_latency * 4).clamp(WORK_MIN, WORK_MAX)
 }
 
 /// A get waits this long for a message that its queue withholds to preserve order. This covers the longest time that a queue move waits for
-/// leases in the old partition, and that a queue waits for messages leased ahead.
+/// leases in the old partition, and that a queue waits for a recalled pool.
 const WITHHELD_TIMEOUT: Duration = Duration::from_secs(7);
 
 const WITHHELD_RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -326,7 +385,76 @@ impl WithheldRetry {
             return false;
         }
         let since = *self.0.get_or_insert_with(Instant::now);
-        tokio::time::sleep(WITHHELD_RETRY_INTERVAL).await;
+        tokio::time::sleep(
+            since
+                .elapsed()
+                .clamp(Duration::from_millis(1), WITHHELD_RETRY_INTERVAL),
+        )
+        .await;
         since.elapsed() < WITHHELD_TIMEOUT
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    /// Claims messages in each interval from a pool of 100 that is refilled at once. Returns the results of the checks until it closes.
+    fn sizes(claims: impl IntoIterator<Item = u32>) -> Vec<u32> {
+        let (mut state, mut first_no) = (
+            PoolState {
+                size: 100,
+                ..PoolState::default()
+            },
+            1,
+        );
+        let sizes = claims.into_iter().map_while(|claims| {
+            first_no += u64::from(claims);
+            state.end = state.end.max(first_no + u64::from(state.size));
+            state.messages = [(
+                Delivery {
+                    first_no,
+                    consumer: ConsumerId(1),
+                    first: leveret_base::Position(0),
+                    count: state.size,
+                    size: 1,
+                    redelivered: false,
+                    acquired: 0,
+                    failed: 0,
+                    read_ahead: false,
+                    offset: None,
+                },
+                None,
+            )]
+            .into();
+            state.recent_claims = claims;
+            state.size = state.check(CHECK_INTERVAL)?;
+            Some(state.size)
+        });
+        sizes.collect()
+    }
+
+    #[test]
+    fn size_follows_the_claims() {
+        assert_eq!(
+            sizes([90, 400, 300, 20, 5000]),
+            [100, 400, 400, 200, POOLED_MESSAGES_MAX]
+        );
+        assert_eq!(sizes([100; 50]).len(), 50);
+    }
+
+    #[test]
+    fn pool_closes_when_its_messages_wait() {
+        assert_eq!(sizes([100, 0, 100]).len(), 1);
+        assert_eq!(sizes([1; 50]).len() as u32, 2 * CHECKS_PER_TURNOVER - 1);
+    }
+
+    #[test]
+    fn empty_pool_outlasts_a_slow_commit() {
+        let mut state = PoolState::default();
+        assert_eq!(
+            std::iter::from_fn(|| state.check(WORK_MAX)).count() as u32,
+            CHECKS_PER_TURNOVER - 1
+        );
     }
 }

@@ -92,7 +92,7 @@ pub(crate) enum ConsumerResult {
 pub(crate) enum Work {
     /// Send a run of messages. A remote broker set has sent their log entry with it.
     Deliver(SetId, Delivery, Option<Bytes>),
-    /// Send this consumer's buffered or pooled messages, as far as its prefetch allows.
+    /// Send this consumer's pooled messages, as far as its prefetch allows.
     Next(ConsumerId),
     /// Announce this no-ack consumer's held deliveries to its broker set.
     Announce(ConsumerId),

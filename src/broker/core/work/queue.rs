@@ -265,12 +265,12 @@ impl WorkQueue {
 
     /// Returns a payload with a delivery's messages if one is in memory. Otherwise parks its consumer, and reads them together with those
     /// of its queued and `buffered` deliveries.
-    pub fn payload<'a>(
+    pub fn payload(
         &mut self,
         node: &Broker,
         set: SetId,
         delivery: &Delivery,
-        buffered: impl Iterator<Item = &'a Delivery>,
+        pooled: impl Iterator<Item = Delivery>,
     ) -> Option<Bytes> {
         let (run, main) = ((set, delivery.run()), self.main_of(delivery.consumer));
         if self
@@ -299,10 +299,10 @@ impl WorkQueue {
                 .is_some()
         {
             self.park_queued();
-            let buffered = buffered
+            let pooled = pooled
                 .map(|delivery| (set, delivery.run()))
                 .take(LOOKAHEAD_MAX);
-            let read = BodyRead::start(node, run, buffered.chain(self.queued_runs(main)));
+            let read = BodyRead::start(node, run, self.queued_runs(main).chain(pooled));
             self.reads.loader(main)?.wait_for(read);
         }
         in_memory

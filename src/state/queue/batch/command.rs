@@ -239,24 +239,8 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(consumer.0);
             out.put_varint(*first);
         }
-        Command::OpenPool { queue, pool, size } | Command::ResizePool { queue, pool, size } => {
-            let opens = matches!(command, Command::OpenPool { .. });
-            out.put_u8(if opens { OPEN_POOL } else { RESIZE_POOL });
-            out.put_varint(queue.0);
-            out.put_varint(pool.0);
-            out.put_varint(u64::from(*size));
-        }
-        Command::Claim {
-            queue,
-            consumer,
-            no,
-            no_ack,
-        } => {
-            out.put_u8(CLAIM);
-            out.put_varint(queue.0);
-            out.put_varint(consumer.0);
-            out.put_varint(*no);
-            out.put_flag(*no_ack);
+        Command::OpenPool { .. } | Command::ResizePool { .. } | Command::Claim { .. } => {
+            super::pool::put(out, command)
         }
         Command::ChangePart {
             queue,
@@ -489,23 +473,7 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             consumer: ConsumerId(reader.varint()?),
             first: reader.varint()?,
         },
-        OPEN_POOL | RESIZE_POOL => {
-            let (queue, pool, size) = (
-                get_queue(reader)?,
-                ConsumerId(reader.varint()?),
-                get_varint_u32(reader)?,
-            );
-            match opcode {
-                OPEN_POOL => Command::OpenPool { queue, pool, size },
-                _ => Command::ResizePool { queue, pool, size },
-            }
-        }
-        CLAIM => Command::Claim {
-            queue: get_queue(reader)?,
-            consumer: ConsumerId(reader.varint()?),
-            no: reader.varint()?,
-            no_ack: reader.flag()?,
-        },
+        OPEN_POOL | RESIZE_POOL | CLAIM | CLAIM_RUN => super::pool::get(opcode, reader)?,
         CHANGE_PART => Command::ChangePart {
             queue: get_queue(reader)?,
             epoch: reader.varint()?,

@@ -37,6 +37,7 @@ mod merge;
 mod message;
 mod opcodes;
 mod part;
+mod pool;
 mod reader;
 mod tracking;
 mod transfer;

@@ -435,6 +435,14 @@ fn every_command_round_trips() {
         Command::Claim {
             queue: QueueId(3),
             consumer,
+            no: 9,
+            count: 300,
+            no_ack: false,
+        },
+        Command::Claim {
+            count: 1,
+            queue: QueueId(3),
+            consumer,
             no: 1 << 40,
             no_ack: true,
         },

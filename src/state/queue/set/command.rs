@@ -130,8 +130,8 @@ pub enum Command {
         queue: QueueId,
         change: Box<(String, TrackingAction)>,
     },
-    /// Allows an acknowledging consumer `count` leases beyond its prefetch while it is the only consumer. Its node buffers them until the
-    /// client has settled others. At most [`limits::LEASES_AHEAD_MAX`]; from [`ClusterLevel::FIFTH`] on.
+    /// Allows a sole consumer up to [`limits::LEASES_AHEAD_MAX`] leases beyond its prefetch. Only releases 0.2 and 0.3 send this command
+    /// and the next.
     ReadAhead { consumer: ConsumerId, count: u32 },
     /// Takes back a consumer's leases from delivery number `first` on, which no client has seen or will see. The messages return unmarked,
     /// or as `redelivered` if another consumer may have received later ones. Read-ahead stops until the next [`Command::ReadAhead`].
@@ -151,12 +151,13 @@ pub enum Command {
         pool: ConsumerId,
         size: u32,
     },
-    /// Leases the pool's first message, which has delivery number `no`, to the consumer or get holder that it was sent to. With `no_ack`,
-    /// a get holder consumes it.
+    /// Leases the pool's first `count` messages, from delivery number `no` on, to the consumer or get holder that they were sent to. With
+    /// `no_ack`, a get holder consumes them. More than one needs [`ClusterLevel::SEVENTH`].
     Claim {
         queue: QueueId,
         consumer: ConsumerId,
         no: u64,
+        count: u32,
         no_ack: bool,
     },
     /// basic.qos global=true: all consumers of (session, channel) in this set together hold at most `limit`
@@ -578,9 +579,9 @@ pub struct ConsumerConfig {
 }
 
 impl QueueConfig {
-    /// Whether a message of this priority may be leased ahead, given that one with a higher priority may arrive meanwhile. In quorum queues
+    /// Whether a message of this priority may be pooled, given that one with a higher priority may arrive meanwhile. In quorum queues
     /// that is so rare that only priorities below the default are excluded.
-    pub(super) fn allows_read_ahead(&self, level: u8) -> bool {
+    pub(super) fn allows_reserving(&self, level: u8) -> bool {
         let ordinary = self.default_priority > 0 && level >= self.default_priority;
         !self.groups && (self.max_priority.is_none() || ordinary)
     }

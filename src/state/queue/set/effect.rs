@@ -68,7 +68,7 @@ pub struct Delivery {
     pub acquired: u32,
     /// Earlier failed deliveries (x-delivery-count).
     pub failed: u32,
-    /// The messages exceed the consumer's prefetch, so its node buffers them until others are settled.
+    /// The messages exceed the consumer's prefetch. Only nodes of releases 0.2 and 0.3 ask for that.
     pub read_ahead: bool,
     /// Offset of the first message in a stream, or among the retained messages for a read-only consumer.
     pub offset: Option<u64>,

@@ -32,7 +32,7 @@ impl SetMachine {
             .collect()
     }
 
-    /// The nodes that have a consumer, lease or channel limit here, with the oldest incarnation that has one. O(nodes).
+    /// The nodes that have a consumer, lease, pool or channel limit here, with the oldest incarnation that has one. O(nodes + queues).
     #[must_use]
     pub fn holders(&self) -> Vec<(NodeId, u64)> {
         let first_from = |node: u64| {
@@ -43,10 +43,18 @@ impl SetMachine {
             let (pipe, _) = self.opened.range((pipe, SessionId(0))..).next()?;
             Some((pipe.node, pipe.incarnation))
         };
-        std::iter::successors(first_from(0), |(node, _)| {
+        let sessions = std::iter::successors(first_from(0), |(node, _)| {
             first_from(node.0.checked_add(1)?)
-        })
-        .collect()
+        });
+        let pools = self
+            .queues
+            .values()
+            .flat_map(|queue| queue.pools().iter())
+            .map(|pool| (pool.pipe().node, pool.pipe().incarnation));
+        let mut holders: Vec<_> = sessions.chain(pools).collect();
+        holders.sort_unstable();
+        holders.dedup_by_key(|(node, _)| *node);
+        holders
     }
 
     /// The messages held by the consumers of `pipe`, by session. O(consumers of the broker set + their leases).

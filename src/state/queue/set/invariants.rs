@@ -78,14 +78,10 @@ impl SetMachine {
                 (ready, ready_bytes),
                 "queue {id}"
             );
-            let pooled = || queue.pool().into_iter().flat_map(|pool| pool.messages());
-            pooled().for_each(|piece| add(piece.run.first, piece.run.count));
-            assert_eq!(
-                pooled()
-                    .map(|piece| u64::from(piece.run.count))
-                    .sum::<u64>(),
-                queue.pooled()
-            );
+            queue
+                .pools()
+                .messages()
+                .for_each(|piece| add(piece.run.first, piece.run.count));
             let mut delayed = 0;
             for piece in self.pieces(queue.delayed().runs()) {
                 add(piece.run.first, piece.run.count);
@@ -326,12 +322,14 @@ impl SetMachine {
             }
             let limited = consumer.limited && !consumer.no_ack;
             let eligible = !queue.config().single_active || queue.sole_consumer() == Some(*id);
-            let delivers = !(queue.withholds_deliveries(&self.context) || queue.part().is_held());
+            let delivers = !(queue.withholds_deliveries(&self.context)
+                || queue.part().is_held()
+                || queue.pools().serve(consumer.pipe));
             let waiting = eligible && delivers && !limited && self.has_deliverable(queue);
             let next = queue.backlog().next_level(queue.config()).filter(|_| {
-                waiting && queue.recalls().awaited().is_none() && queue.pool().is_none()
+                waiting && queue.recalls().awaited().is_none() && queue.pools().is_empty()
             });
-            if next.is_some_and(|level| queue.config().allows_read_ahead(level)) {
+            if next.is_some_and(|level| queue.config().allows_reserving(level)) {
                 assert!(
                     queue.sole_consumer() != Some(*id) || consumer.read_ahead_capacity() == 0,
                     "consumer {id} has read-ahead capacity left"

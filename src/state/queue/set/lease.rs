@@ -363,8 +363,6 @@ pub(super) struct Consumer {
     pub purged_unsent: u64,
     /// The highest delivery number that its node may have sent without reporting it ([`super::no_ack`]).
     pub announced: u64,
-    /// Whether its queue has stopped waiting for the messages that it has leased ahead, and may have delivered later ones.
-    pub is_overtaken: bool,
 }
 
 impl Consumer {

@@ -144,7 +144,7 @@ impl LiveSearch<'_> {
 
     fn add_waiting(&mut self, queue: &Queue) {
         let (from, to, first_lane) = (self.from, self.to, lane(queue.id(), 0));
-        let pooled = queue.pool().into_iter().flat_map(|pool| pool.messages());
+        let pooled = queue.pools().messages();
         pooled.for_each(|piece| in_lane(self.each, first_lane)(&piece.run));
         if let Some(stream) = queue.stream() {
             stream.visit(from, to, self.store, in_lane(self.each, first_lane));

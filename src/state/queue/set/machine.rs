@@ -220,7 +220,7 @@ impl SetMachine {
                 self.continue_settlements(None, effects);
             }
             Timer::Recall(id) => self.end_contention(id, effects),
-            Timer::PoolRecall(id) => self.revoke_pool(id, effects),
+            Timer::PoolRecall(id) => self.end_pool_recall(id, at, effects),
         }
     }
 

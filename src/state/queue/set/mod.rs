@@ -33,7 +33,6 @@ mod pick;
 mod pool;
 mod purge;
 mod queue;
-mod read_ahead;
 mod receive;
 mod rescue;
 mod session;

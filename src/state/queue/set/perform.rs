@@ -31,7 +31,7 @@ impl SetMachine {
             return;
         }
         self.settle_before(&command, effects);
-        self.recall_pool_for(&command, effects);
+        self.recall_pools_for(source.pipe, &command, effects);
         let reply = match command {
             Command::Enqueue(run) => {
                 self.enqueue(source, skip, run, effects);
@@ -99,8 +99,9 @@ impl SetMachine {
                 queue,
                 consumer,
                 no,
+                count,
                 no_ack,
-            } => return self.claim(source.pipe, queue, (consumer, no), no_ack, effects),
+            } => return self.claim(source.pipe, queue, (consumer, no, count), no_ack, effects),
             Command::DeadLettered { queue, id } => return self.remove_dead_letter(queue, id),
             Command::OpenPipe => {
                 self.release_older(source.pipe, effects);
@@ -499,7 +500,8 @@ impl SetMachine {
             queue.start_contention(&mut self.context);
         }
         if queue.awaits_recall(&self.context)
-            || queue.pooled() > 0
+            || queue.pools().withhold_all()
+            || queue.pools().serve(pipe)
             || self.context.unfinished.requeues_to(queue_id)
             || queue.awaits_release(&mut self.context)
         {
@@ -518,7 +520,7 @@ impl SetMachine {
         if let Some(delivery) = got {
             return Reply::Got {
                 delivery,
-                ready: queue.backlog().len(),
+                ready: queue.backlog().len() + queue.pooled(),
             };
         }
         self.context.totals.got_nothing += 1;
@@ -564,7 +566,6 @@ impl SetMachine {
                 read_ahead: 0,
                 purged_unsent: 0,
                 announced: 0,
-                is_overtaken: false,
             });
         // A node never uses one ID for both a consumer and a holder.
         if !known.is_get_holder {

@@ -6,24 +6,41 @@ use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::queue::Queue;
 use super::queue::pool::Pool;
-use leveret_base::{ConsumerId, PipeId, QueueId};
+use leveret_base::{ConsumerId, Millis, PipeId, QueueId};
 
 impl SetMachine {
-    /// Returns whether `pipe` could open a pool for a queue that has at least `backlog` ready messages. O(consumers of the queue).
+    /// Returns whether `pipe` could open a pool, and the queue has at least as many ready messages as `backlog_for` its number of active
+    /// consumers. O(consumers of the queue).
     #[must_use]
-    pub fn can_open_pool(&self, queue: QueueId, pipe: PipeId, backlog: u64) -> bool {
+    pub fn can_open_pool(
+        &self,
+        queue: QueueId,
+        pipe: PipeId,
+        backlog_for: impl Fn(u64) -> u64,
+    ) -> bool {
         let can_open = |queue: &Queue| {
-            queue.backlog().len() >= backlog && queue.accepts_pool(pipe, &self.context)
+            let consumers = queue.subscribers().serving(queue.config()).len() as u64;
+            queue.backlog().len() >= backlog_for(consumers)
+                && queue.accepts_pool(pipe, &self.context)
         };
         !self.context.rules.include(OldRule::NoLeasePools)
             && self.queues.get(&queue).is_some_and(|queue| can_open(queue))
     }
 
-    /// Returns the number of a queue's ready messages, without the pooled ones before delivery number `no`.
+    /// Returns the number of a queue's ready messages, without those before delivery number `no` in the pool of `pipe`.
     #[must_use]
-    pub fn ready_from_pooled(&self, queue: QueueId, no: u64) -> u64 {
+    pub fn ready_from_pooled(&self, queue: QueueId, pipe: PipeId, no: u64) -> u64 {
         self.queues.get(&queue).map_or(0, |queue| {
-            queue.backlog().len() + queue.pool().map_or(0, |pool| pool.count_from(no))
+            queue.backlog().len() + queue.pooled() - queue.pools().ready_before(pipe, no)
+        })
+    }
+
+    /// Returns whether the pool of `pipe` has the message with delivery number `no`, or the queue has one that is in no pool.
+    #[must_use]
+    pub fn can_refill_pool(&self, queue: QueueId, pipe: PipeId, no: u64) -> bool {
+        self.queues.get(&queue).is_some_and(|queue| {
+            !queue.backlog().is_empty()
+                || queue.pools().ready_before(pipe, no) < queue.pools().ready_before(pipe, u64::MAX)
         })
     }
 
@@ -76,38 +93,42 @@ impl SetMachine {
         &mut self,
         pipe: PipeId,
         queue: QueueId,
-        (id, no): (ConsumerId, u64),
+        claim: (ConsumerId, u64, u32),
         no_ack: bool,
         effects: &mut Effects,
     ) {
         let Some(queue) = self.queues.get_mut(&queue) else {
             return;
         };
-        queue.claim(pipe, (id, no), no_ack, &mut self.context, effects);
+        queue.claim(pipe, claim, no_ack, &mut self.context, effects);
     }
 
-    /// Closes the pool of a node that did not respond to a recall.
-    pub(super) fn revoke_pool(&mut self, queue: QueueId, effects: &mut Effects) {
+    pub(super) fn end_pool_recall(&mut self, queue: QueueId, at: Millis, effects: &mut Effects) {
         if let Some(queue) = self.queues.get_mut(&queue) {
-            queue.close_pool(true, &mut self.context, effects);
-            queue.dispatch(&mut self.context, effects);
+            queue.end_pool_recall(at, &mut self.context, effects);
         }
     }
 
     /// Closes the pools of a node's incarnations before `end`, after their consumers have been closed. O(queues).
     pub(super) fn revoke_pools_before(&mut self, end: PipeId, effects: &mut Effects) {
         let is_lost = |pool: &Pool| pool.pipe().node == end.node && pool.pipe() < end;
-        let queues = self
+        for queue in self
             .queues
-            .values()
-            .filter(|queue| queue.pool().is_some_and(is_lost));
-        for id in queues.map(|queue| queue.id()).collect::<Vec<_>>() {
-            self.revoke_pool(id, effects);
+            .values_mut()
+            .filter(|queue| queue.pools().iter().any(is_lost))
+        {
+            queue.close_pools(is_lost, true, &mut self.context, effects);
+            queue.dispatch(&mut self.context, effects);
         }
     }
 
-    /// Recalls the pool of the queue that a command takes messages from or changes.
-    pub(super) fn recall_pool_for(&mut self, command: &Command, effects: &mut Effects) {
+    /// Recalls the pools of the queue that a command takes messages from or changes.
+    pub(super) fn recall_pools_for(
+        &mut self,
+        pipe: PipeId,
+        command: &Command,
+        effects: &mut Effects,
+    ) {
         if let Command::Subscribe { queue, .. }
         | Command::Get { queue, .. }
         | Command::Receive { queue, .. }
@@ -115,7 +136,12 @@ impl SetMachine {
         | Command::ChangePart { queue, .. } = command
             && let Some(queue) = self.queues.get_mut(queue)
         {
-            queue.recall_pool(&mut self.context, effects);
+            match *command {
+                Command::Get { holder, .. } => {
+                    queue.recall_pools_for_get(holder, pipe, &mut self.context, effects)
+                }
+                _ => queue.recall_pools(|_| true, &mut self.context, effects),
+            }
         }
     }
 }

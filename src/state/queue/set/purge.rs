@@ -28,8 +28,7 @@ impl SetMachine {
         if queue.config().at_least_once {
             queue.dead_letters_mut().clear(&mut self.context);
         }
-        queue.close_pool(false, &mut self.context, effects);
-        let count = queue.purge(&mut self.context);
+        let count = queue.purge_pools(&mut self.context, effects) + queue.purge(&mut self.context);
         let has_groups = queue.backlog().has_groups();
         let count = count + self.purge_requeues(id, PurgedMessages::Ready);
         self.release_purged_pages();
@@ -53,6 +52,7 @@ impl SetMachine {
             + queue.unsettled().count();
         queue.purge_delayed(&mut self.context);
         queue.discard_history(&mut self.context);
+        queue.discard_pools(&mut self.context, effects);
         let holders = queue.holders().clone();
         self.purge_ready(id, effects);
         let mut budget = self.context.step_runs();

@@ -38,7 +38,7 @@ use super::dead_letters::DeadLetters;
 use super::deduplication::DeduplicationWindow;
 use super::effect::{DeadLetter, DeathReason, Effect, Effects};
 use super::lease::{ChannelLimit, Consumer, Piece, Timer};
-use super::legacy::Rules;
+use super::legacy::{OldRule, Rules};
 use super::page_access::PageAccess;
 use super::pages::{NEVER, PageRef};
 use super::stream::StreamIndex;
@@ -51,7 +51,7 @@ use leveret_base::{ConsumerId, Millis, QueueId, SessionId, limits};
 pub(super) use lifecycle::Abandonment;
 use overhead::RecentOverhead;
 use part::PartFlags;
-use pool::Pool;
+use pool::QueuePools;
 use readers::HistoryReaders;
 use recalls::Recalls;
 use subscribers::Subscribers;
@@ -164,8 +164,8 @@ pub(super) struct Queue {
     holds: Option<Box<holds::PartHolds>>,
     /// While it is held and refuses publishes at its length limits: the number and the size of other partitions' messages that count too.
     others_size: Option<(u64, u64)>,
-    /// The messages that are reserved for one node. `backlog` does not count them.
-    pool: Option<Box<Pool>>,
+    /// The messages that are reserved for nodes. `backlog` does not count them.
+    pools: QueuePools,
     tracking: Option<Box<StreamTracking>>,
     transfer_history: Option<Box<TransferHistory>>,
 }
@@ -197,7 +197,7 @@ impl Queue {
             part: PartFlags::default(),
             holds: None,
             others_size: None,
-            pool: None,
+            pools: QueuePools::default(),
             tracking: None,
             transfer_history: None,
         }
@@ -272,8 +272,8 @@ impl Queue {
         self.part
     }
 
-    pub fn pool(&self) -> Option<&Pool> {
-        self.pool.as_deref()
+    pub fn pools(&self) -> &QueuePools {
+        &self.pools
     }
 
     pub fn tracking(&self) -> Option<&StreamTracking> {
@@ -287,7 +287,7 @@ impl Queue {
     pub fn stats(&self) -> QueueStats {
         QueueStats {
             ready: self.backlog.len() + self.pooled(),
-            ready_bytes: self.backlog.bytes() + self.pool.as_deref().map_or(0, Pool::bytes),
+            ready_bytes: self.backlog.bytes() + self.pools.ready_size().1,
             unsettled: self.unsettled.count(),
             unsettled_bytes: self.unsettled.bytes(),
             delayed: self.delayed.count(),
@@ -541,9 +541,14 @@ impl Queue {
     }
 
     /// Number of messages of `size` bytes that fit within the length limits.
-    pub fn remaining_capacity(&self, size: u32) -> u64 {
+    pub fn remaining_capacity(&self, size: u32, rules: Rules) -> u64 {
         let (own, others) = (self.limited_size(), self.others_size.unwrap_or_default());
         let (mut length, mut bytes) = (own.0 + others.0, own.1 + others.1);
+        if !rules.include(OldRule::OnePoolForPlainQueues) {
+            let pooled = self.pools.ready_size();
+            length += pooled.0;
+            bytes += pooled.1;
+        }
         if self.config.at_least_once {
             length += self.dead_letters.count();
             bytes += self.dead_letters.bytes();
@@ -571,12 +576,16 @@ impl Queue {
         self.timers.fired(timer);
     }
 
-    /// Returns the armed timers, except that of its pool.
+    /// Returns the armed timers.
     pub fn deadlines(&self) -> impl Iterator<Item = (Millis, Timer)> {
         let recall = self
             .recalls
             .awaited()
             .map(|(_, until)| (until, Timer::Recall(self.id)));
-        self.timers.deadlines(self.id).chain(recall)
+        let pools = self
+            .pools
+            .deadlines()
+            .map(|at| (at, Timer::PoolRecall(self.id)));
+        self.timers.deadlines(self.id).chain(recall).chain(pools)
     }
 }

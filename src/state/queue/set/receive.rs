@@ -59,7 +59,6 @@ fn new_receiver(queue: QueueId) -> Consumer {
         read_ahead: 0,
         purged_unsent: 0,
         announced: 0,
-        is_overtaken: false,
     }
 }
 

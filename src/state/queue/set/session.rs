@@ -74,7 +74,6 @@ impl SetMachine {
             read_ahead: 0,
             purged_unsent: 0,
             announced: 0,
-            is_overtaken: false,
         };
         self.context.consumers.insert(id, consumer);
         queue.add_holder(id);

@@ -14,7 +14,7 @@
 //! | | | Per consumer, the number of unsent messages that were purged; per queue, fair queuing and its lanes |
 //! | | | Per queue, its lease pool; the numbers of recently forwarded messages |
 //! | From version 12 | | The announced deliveries of no-ack consumers; recently deleted queues; the dead letters of deleted queues |
-//! | | | The consumers whose read-ahead messages have been overtaken |
+//! | | | Per queue, the terms of its lease pools |
 //! | | | Per queue, the pages of delayed and returned messages; the purged pages; the growth of the indexes; the required epoch |
 //! | | | The unfinished settlements; the queues whose last consumer has just left |
 //! | | | The shares of the index budget; per queue, the average overhead of a message |
@@ -355,9 +355,7 @@ impl SetMachine {
         self.deleted.put(out);
         self.orphaned.put(out);
         self.put_dead_letter_details(out);
-        let consumers = self.context.consumers.iter();
-        let overtaken = consumers.filter_map(|(id, consumer)| consumer.is_overtaken.then_some(*id));
-        overtaken.collect::<Vec<_>>().put(out);
+        self.put_queues(QueueSection::PoolTerms, out);
         self.put_queues(QueueSection::SortedPages, out);
         self.context.purged_pages.put(out);
         self.context.store.growth().put(out);
@@ -378,13 +376,7 @@ impl SetMachine {
         self.deleted = Stored::get(from)?;
         self.orphaned = Stored::get(from)?;
         self.get_dead_letter_details(from)?;
-        for id in Vec::<ConsumerId>::get(from)? {
-            self.context
-                .consumers
-                .get_mut(&id)
-                .ok_or(Truncated)?
-                .is_overtaken = true;
-        }
+        self.get_queues(QueueSection::PoolTerms, from)?;
         self.get_queues(QueueSection::SortedPages, from)?;
         self.context.purged_pages = Stored::get(from)?;
         self.context.store.get_mut().growth = Stored::get(from)?;
@@ -407,11 +399,7 @@ impl SetMachine {
         for (id, consumer) in &self.context.consumers {
             timers.extend(consumer.armed.map(|at| (at, Timer::Leases(*id))));
         }
-        for (id, queue) in &self.queues {
-            timers.extend(queue.deadlines());
-            let recalled = queue.pool().and_then(|pool| pool.recalled());
-            timers.extend(recalled.map(|at| (at, Timer::PoolRecall(*id))));
-        }
+        timers.extend(self.queues.values().flat_map(|queue| queue.deadlines()));
         timers.extend(self.context.garbage_armed.map(|at| (at, Timer::Garbage)));
     }
 }

@@ -562,4 +562,4 @@ fields!(Consumer {
     in_flight,
     armed,
     cursor
-} + { read_only, keep_leases, read_ahead, purged_unsent, announced, is_overtaken });
+} + { read_only, keep_leases, read_ahead, purged_unsent, announced });

@@ -3,6 +3,7 @@
 //! The consumer keeps its ID, its delivery numbers and its leases. Its unsent deliveries name positions in the old set, so it drops them
 //! and has the new set report them again.
 
+use leveret_base::SetId;
 use leveret_queue::set::TransferAction;
 use leveret_topology::QueueTransfer;
 
@@ -30,22 +31,25 @@ impl LocalConsumer {
         has_moved
     }
 
-    /// Replaces the unsent deliveries. The connection must have taken its events first, because they may include the end of a recall.
+    /// Returns whether a delivery from this set is outdated, and will be reported again.
+    pub(in crate::consume) fn ignores_deliveries_from(&self, set: SetId) -> bool {
+        set != self.leases.set() || self.resume_seq.is_some()
+    }
+
+    /// Accepts deliveries again if the command that repeats them is among those up to `applied`.
+    pub(in crate::consume) fn end_resumption(&mut self, applied: u64) {
+        self.resume_seq.take_if(|seq| *seq <= applied);
+    }
+
+    /// Replaces the unsent deliveries. The connection must have taken its events first, because they may end an earlier replacement.
     pub(in crate::consume) fn repeat_unsent(&mut self, io: &mut ClientIo) {
         let (consumer, set) = (self.leases.id(), self.leases.set());
         let queued = io.work.remove_deliveries(|one| one == consumer);
         let held = self.held.drain(..).map(|(run, _)| run.first_no);
-        let first = held
-            .chain(self.flow.buffered().map(|run| run.first_no))
-            .chain(queued)
-            .min();
-        match &mut self.flow {
-            Flow::Cursor(cursor) => {
-                cursor.restart(first.map(|no| no - 1));
-                return self.resume(&mut io.work);
-            }
-            Flow::Prefetch(flow) => flow.ahead.clear(),
-            Flow::Window(_) | Flow::Link(_) => {}
+        let first = held.chain(queued).min();
+        if let Flow::Cursor(cursor) = &mut self.flow {
+            cursor.restart(first.map(|no| no - 1));
+            return self.resume(&mut io.work);
         }
         let first = first.into_iter().fold(self.leases.next_no(), u64::min);
         self.leases.set_next_no(first);

@@ -4,7 +4,6 @@
 
 mod announcements;
 mod handover;
-mod lease_ahead;
 mod link_progress;
 mod prefetch;
 mod send;
@@ -16,9 +15,8 @@ mod unreadable;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::time::Instant;
 
-use leveret_base::{ClusterLevel, ConsumerId, SetId};
+use leveret_base::{ClusterLevel, ConsumerId};
 use leveret_client::{CreditReport, Settlement};
 use leveret_cluster::{PendingReply, SetHandle};
 use leveret_queue::set::{Command, Delivery, StreamStart, StreamView};
@@ -56,17 +54,6 @@ enum Flow {
     Window(SendWindow),
     Link(LinkProgress),
     Cursor(Box<StreamCursor>),
-}
-
-impl Flow {
-    /// Returns the deliveries that were leased ahead.
-    fn buffered(&self) -> impl Iterator<Item = &Delivery> {
-        let prefetch = match self {
-            Self::Prefetch(flow) => Some(flow),
-            _ => None,
-        };
-        prefetch.into_iter().flat_map(|flow| flow.ahead.buffered())
-    }
 }
 
 /// One consumer in one partition of its queue.
@@ -225,9 +212,9 @@ impl LocalConsumer {
         }
     }
 
-    /// Notes that its client has sent `basic.cancel`, and recalls the messages that were leased ahead.
+    /// Notes that its client has sent `basic.cancel`. Closes the pool, so that the client's next request finds its messages in the queue.
     pub fn begin_cancel(&mut self, io: &mut ClientIo) {
-        self.recall(io);
+        self.leases.close_pool(&io.node);
         self.is_cancelling = true;
     }
 
@@ -235,9 +222,7 @@ impl LocalConsumer {
     /// else would end those.
     pub fn begin_close(&mut self, io: &mut ClientIo) {
         self.begin_cancel(io);
-        if self.unsettled > 0 {
-            self.leases.close_pool(&io.node);
-        }
+
         if self.settings.config.keep_leases {
             let queued = io.work.deliveries(self.leases.id());
             let unsent = queued.chain(self.held.iter().map(|(run, _)| run));
@@ -290,10 +275,8 @@ impl LocalConsumer {
     /// Returns the first delivery number that this connection has not received.
     pub fn first_unseen(&self, work: &WorkQueue) -> u64 {
         let held = self.held.iter().map(|(run, _)| run.last_no()).max();
-        let buffered = self.prefetch().map(|flow| flow.ahead.last_no());
-        self.leases
-            .first_unseen(work)
-            .max(held.max(buffered).unwrap_or(0) + 1)
+
+        self.leases.first_unseen(work).max(held.unwrap_or(0) + 1)
     }
 
     /// Sends a settlement to the broker set. Unless `is_urgent`, it may wait for others while the consumer has enough to do.
@@ -310,8 +293,7 @@ impl LocalConsumer {
             return;
         }
         if requeues(settlement.outcome) {
-            // A requeued message must be delivered next, before any that were leased ahead.
-            self.recall(io);
+            // A requeued message must be delivered next, before the pooled ones.
             self.leases.close_pool(&io.node);
             io.context.push(set, &command);
             return;
@@ -349,7 +331,7 @@ impl LocalConsumer {
         if let Flow::Prefetch(flow) = &mut self.flow
             && self.unsettled == u64::from(count)
         {
-            flow.ahead.start_processing();
+            flow.start_processing();
         } else if let Flow::Window(window) = &mut self.flow
             && window.record(count, bytes, no_ack)
         {
@@ -477,7 +459,7 @@ impl LocalConsumer {
     }
 }
 
-/// Messages that were leased ahead or pooled.
+/// Pooled messages.
 impl LocalConsumer {
     fn prefetch(&self) -> Option<&PrefetchFlow> {
         match &self.flow {
@@ -486,47 +468,8 @@ impl LocalConsumer {
         }
     }
 
-    pub fn leases_ahead(&self) -> bool {
-        self.prefetch().is_some_and(|flow| flow.ahead.is_active())
-    }
-
-    /// Returns the time at which its buffered messages must be recalled.
-    pub fn recall_at(&self, now: Instant) -> Option<Instant> {
-        self.prefetch()?.ahead.recall_at(now)
-    }
-
-    /// Returns a delivery from a broker set, unless it is buffered, or is reported again after a transfer.
-    pub fn intercept(&mut self, set: SetId, delivery: HeldDelivery) -> Option<HeldDelivery> {
-        match &mut self.flow {
-            _ if set != self.leases.set() || self.resume_seq.is_some() => None,
-            Flow::Prefetch(flow) => flow.ahead.intercept(delivery),
-            _ => Some(delivery),
-        }
-    }
-
-    /// Moves as many buffered messages as the prefetch allows to the front of the work queue. Returns the end of its queue's lease pool.
-    pub fn release_buffered(&mut self, work: &mut WorkQueue) -> Option<u64> {
-        let Flow::Prefetch(flow) = &mut self.flow else {
-            return None;
-        };
-        let (id, next_no) = (self.leases.id(), self.leases.next_no());
-        let may_overtake = flow
-            .ahead
-            .buffered()
-            .next()
-            .is_some_and(|first| first.first_no != next_no);
-        if may_overtake && work.deliveries(id).next().is_some() {
-            // An earlier delivery was queued while this work waited, as it does behind a disk read.
-            work.push(Work::Next(id));
-            return None;
-        }
-        if self.stage == ConsumerStage::Open
-            && let Some((delivery, body)) = flow.ahead.release(flow.room(self.unsettled))
-        {
-            work.push_front(Work::Next(delivery.consumer));
-            work.push_front(Work::Deliver(self.leases.set(), delivery, body));
-        }
-        flow.pool_end()
+    pub fn pool_end(&self) -> Option<u64> {
+        self.prefetch()?.pool_end()
     }
 
     /// Fills its prefetch from its queue's pool, if `may_claim`. Returns whether it has begun to wait for the pool.
@@ -549,32 +492,6 @@ impl LocalConsumer {
     pub fn on_pool_available(&mut self) {
         if let Flow::Prefetch(flow) = &mut self.flow {
             flow.on_pool_available();
-        }
-    }
-
-    pub fn recall(&mut self, io: &mut ClientIo) {
-        if let Flow::Prefetch(flow) = &mut self.flow {
-            flow.ahead.recall(io, &mut self.leases);
-        }
-    }
-
-    /// Completes the oldest of the commands after which its deliveries are new.
-    pub fn on_recalled(&mut self) {
-        let recall_seq = self.prefetch().and_then(|flow| flow.ahead.recall_seq());
-        self.end_recall(
-            recall_seq
-                .into_iter()
-                .chain(self.resume_seq)
-                .min()
-                .unwrap_or(0),
-        );
-    }
-
-    /// Completes those of these commands that are applied.
-    pub fn end_recall(&mut self, applied: u64) {
-        self.resume_seq.take_if(|seq| *seq <= applied);
-        if let Flow::Prefetch(flow) = &mut self.flow {
-            flow.ahead.end_recall(applied);
         }
     }
 }

@@ -7,21 +7,27 @@
 //! Invariant: a consumer claims only after it has received all leases that the broker set gave it before it pooled that message. Its
 //! messages are therefore in order, and it never holds more than its prefetch.
 
-use crate::consume::consumer::lease_ahead::LeaseAhead;
+use leveret_queue::set::Delivery;
+use tokio::time::Instant;
+
 use crate::consume::leases::HeldLeases;
+use crate::consume::pace::ClientPace;
 use crate::consume::pool_access::PoolAccess;
-use crate::node::lease_pool::{CONSUMER_BACKLOG_MIN, ClaimOutcome};
+use crate::node::lease_pool::ClaimOutcome;
 use crate::work::{ClientIo, Work};
+
+/// With a larger prefetch, the messages that a consumer holds last for a commit.
+const POOLED_PREFETCH_MAX: u32 = 256;
 
 /// The state of one consumer's prefetch in one partition.
 #[derive(Debug)]
 pub(super) struct PrefetchFlow {
     limit: u32,
-    /// Whether the consumer may be served from messages that were leased ahead or pooled.
+    /// Whether the consumer may be served from a pool.
     is_eligible: bool,
     /// Settlements that may not have been sent to the broker set yet.
     unflushed: u64,
-    pub ahead: LeaseAhead,
+    pace: ClientPace,
     pool: PoolAccess,
     /// Whether it waits for the pool's next messages.
     waits_for_pool: bool,
@@ -35,7 +41,7 @@ impl PrefetchFlow {
             limit,
             is_eligible,
             unflushed: 0,
-            ahead: LeaseAhead::default(),
+            pace: ClientPace::default(),
             pool: PoolAccess::default(),
             waits_for_pool: false,
             owes_flush: false,
@@ -49,11 +55,10 @@ impl PrefetchFlow {
     }
 
     /// Counts `settled` more settlements, and returns whether they must be sent at once. That is so if the set counts half of the prefetch
-    /// as used, and little is buffered ahead.
+    /// as used.
     fn needs_flush(&mut self, settled: u64, unsettled: u64) -> bool {
         self.unflushed += settled;
-        let needs_flush = (unsettled + self.unflushed) * 2 >= self.limit.into()
-            && !self.ahead.has_enough_buffered(self.unflushed);
+        let needs_flush = (unsettled + self.unflushed) * 2 >= self.limit.into();
         if needs_flush {
             self.unflushed = 0;
         }
@@ -83,21 +88,30 @@ impl PrefetchFlow {
         false
     }
 
-    /// Schedules the buffered messages after `count` settlements, and adapts to the client's speed.
+    /// Starts timing when an idle client receives a message.
+    pub fn start_processing(&mut self) {
+        self.pace.start(Instant::now());
+    }
+
+    /// Measures the client's speed after `count` settlements, and opens a pool if commits hold it back.
     #[inline]
-    pub fn on_settled(&mut self, io: &mut ClientIo, leases: &HeldLeases, count: u64) {
-        if !self.is_eligible {
-            return;
-        }
-        if self.ahead.on_settled(io, leases, count, self.limit)
-            && self.pool.refresh(&io.node.pools, leases).is_none()
+    pub fn on_settled(&mut self, io: &ClientIo, leases: &HeldLeases, count: u64) {
+        if self.is_eligible
+            && self.limit <= POOLED_PREFETCH_MAX
+            && self.pace.record(count, Instant::now())
+            && self.pool.known().is_none()
         {
-            io.node
-                .try_open_pool(leases.set(), leases.queue(), CONSUMER_BACKLOG_MIN);
+            io.node.try_open_pool(
+                (leases.set(), leases.queue()),
+                Some(self.limit),
+                self.pace.message_time(),
+            );
         }
-        if self.ahead.has_buffered() {
-            io.work.push(Work::Next(leases.id()));
-        }
+    }
+
+    /// Returns the messages that it is likely to claim next.
+    pub fn upcoming(&self) -> impl Iterator<Item = Delivery> {
+        self.pool.known().into_iter().flat_map(|pool| pool.runs())
     }
 
     /// Returns the end of the pool's messages. The connection must take its events before it claims up to there.
@@ -108,18 +122,17 @@ impl PrefetchFlow {
     /// Moves up to `room` messages before `end` from the pool to the front of the work queue. Returns whether the consumer has begun to
     /// wait for the pool.
     pub fn claim(&mut self, io: &mut ClientIo, leases: &HeldLeases, room: u64, end: u64) -> bool {
-        let room = if self.ahead.is_unused() { room } else { 0 };
+        let mut runs = 0;
         let (mut claimed, mut needs_flush, was_waiting) = (0, false, self.waits_for_pool);
         while claimed < room
             && let Some(pool) = self.pool.known()
         {
-            match pool.claim(leases.id(), end) {
+            match pool.claim(leases.id(), room - claimed, end) {
                 ClaimOutcome::Message(delivery, body, flush) => {
-                    io.work.insert(
-                        claimed as usize,
-                        Work::Deliver(leases.set(), delivery, body),
-                    );
-                    claimed += 1;
+                    io.work
+                        .insert(runs, Work::Deliver(leases.set(), delivery, body));
+                    runs += 1;
+                    claimed += u64::from(delivery.count);
                     needs_flush |= flush;
                 }
                 ClaimOutcome::Empty(_) => {

@@ -71,9 +71,9 @@ impl LocalConsumer {
         }
         self.leases.set_next_no(delivery.last_no() + 1);
         let payload = body.cloned().or_else(|| {
-            let buffered = self.flow.buffered();
+            let pooled = self.prefetch().into_iter().flat_map(|flow| flow.upcoming());
             io.work
-                .payload(&io.node, self.leases.set(), &delivery, buffered)
+                .payload(&io.node, self.leases.set(), &delivery, pooled)
         });
         let Some(payload) = payload else {
             return SentRun {

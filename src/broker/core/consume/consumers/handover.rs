@@ -16,7 +16,7 @@ impl Consumers {
 
     /// Returns the consumers that a committed transfer has moved.
     pub fn follow(&mut self, transfer: &QueueTransfer, adoption_seq: u64) -> Vec<ConsumerId> {
-        self.intercepts = true;
+        self.has_followed_transfer = true;
         let mut moved = Vec::new();
         for (id, consumer) in &mut self.all {
             if !consumer.follow(transfer, adoption_seq) {

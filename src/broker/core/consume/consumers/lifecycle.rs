@@ -64,6 +64,10 @@ impl Consumers {
         io.tasks.spawn_abandonable(async move {
             let reply = if needs_reply {
                 reply.reply().await
+            } else if needs_home {
+                node.unless_failed_over(record.id, set, reply.reply())
+                    .await
+                    .unwrap_or(Ok(Reply::Subscribed))
             } else {
                 // After a failover, the consumer attaches to the new partition, and to this one when its set returns.
                 let reply = node.unless_skipped(record.id, set, reply.reply()).await;
@@ -258,7 +262,6 @@ impl Consumers {
         else {
             return;
         };
-        consumer.recall(io);
         for &(set, consumer) in subscriber.parts() {
             io.context.push(set, &Command::Unsubscribe { consumer });
         }

@@ -21,7 +21,6 @@ use leveret_queue::set::{Command, Delivery, StreamStart};
 use crate::consume::consumer::{ConsumerStage, LocalConsumer};
 use crate::consume::leases::HeldLeases;
 use crate::node::access::clients::ConsumerView;
-use crate::node::lease_pool::RECALL_AFTER;
 use crate::work::{ClientIo, ConsumerResult, FailedRead, HandoverCount, Posted, Work, WorkQueue};
 use subscriber::Subscriber;
 
@@ -42,13 +41,11 @@ pub(crate) struct Consumers {
     may_drop: bool,
     /// Whether any channel has its own prefetch limit.
     has_channel_limit: bool,
-    /// Whether any consumer has been leased messages ahead, or has followed a transfer.
-    intercepts: bool,
+    /// Whether any consumer has followed a transfer.
+    has_followed_transfer: bool,
     handovers: HandoverCount,
     /// The deadline for reporting messages that were sent to no-ack consumers.
     report_sent_at: Option<Instant>,
-    /// The next time to check for buffered messages that must be recalled.
-    recall_at: Option<Instant>,
     /// The consumers that wait for the lease pool of a queue.
     pool_waiters: Vec<(QueueId, ConsumerId)>,
 }
@@ -114,7 +111,7 @@ impl Consumers {
         channel.consumers.iter().filter_map(view).collect()
     }
 
-    /// Queues a delivery from a broker set. It is buffered instead if it was leased ahead, or if earlier ones are buffered.
+    /// Queues a delivery from a broker set.
     #[inline]
     pub fn on_delivery(
         &mut self,
@@ -123,18 +120,13 @@ impl Consumers {
         delivery: Delivery,
         body: Option<Bytes>,
     ) {
-        let consumer = self
-            .intercepts
-            .then(|| self.all.get_mut(&delivery.consumer));
-        let Some(consumer) = consumer.flatten() else {
-            return work.push(Work::Deliver(set, delivery, body));
-        };
-        if let Some((delivery, body)) = consumer.intercept(set, (delivery, body)) {
+        if !(self.has_followed_transfer
+            && self
+                .all
+                .get(&delivery.consumer)
+                .is_some_and(|one| one.ignores_deliveries_from(set)))
+        {
             work.push(Work::Deliver(set, delivery, body));
-        } else {
-            self.recall_at
-                .get_or_insert_with(|| Instant::now() + RECALL_AFTER);
-            work.push(Work::Next(delivery.consumer));
         }
     }
 
@@ -210,7 +202,6 @@ impl Consumers {
             return false;
         };
         consumer.settle(io, settlement, self.has_channel_limit);
-        self.intercepts |= consumer.leases_ahead();
         if consumer.is_finished() {
             self.forget(io, settlement.consumer);
         }
@@ -230,11 +221,6 @@ impl Consumers {
 
     /// Sets a channel-wide prefetch limit. It applies per broker set, so a channel that consumes from two may hold twice as many messages.
     pub fn limit_channel(&mut self, io: &mut ClientIo, channel: ChannelId, prefetch: u16) {
-        for consumer in self.all.values_mut() {
-            if consumer.leases().channel() == channel {
-                consumer.recall(io);
-            }
-        }
         self.has_channel_limit = true;
         let limit = Command::LimitChannel {
             session: io.context.caller.session,
@@ -247,8 +233,8 @@ impl Consumers {
     }
 
     /// Begins [`Work::Next`]. If this returns the end of a lease pool, the connection takes its events and calls [`Self::claim`].
-    pub fn release_buffered(&mut self, work: &mut WorkQueue, consumer: ConsumerId) -> Option<u64> {
-        self.all.get_mut(&consumer)?.release_buffered(work)
+    pub fn pool_end(&self, consumer: ConsumerId) -> Option<u64> {
+        self.all.get(&consumer)?.pool_end()
     }
 
     /// Fills a consumer's prefetch with pooled messages before `end`, once it has no other deliveries.
@@ -274,7 +260,7 @@ impl Consumers {
 
     pub fn on_recalled(&mut self, consumer: ConsumerId) {
         if let Some(consumer) = self.all.get_mut(&consumer) {
-            consumer.on_recalled();
+            consumer.end_resumption(u64::MAX);
         }
     }
 
@@ -343,21 +329,13 @@ impl Consumers {
     /// Returns the time at which [`Self::on_deadline`] has something to do.
     #[inline]
     pub fn deadline(&self) -> Option<Instant> {
-        self.report_sent_at.into_iter().chain(self.recall_at).min()
+        self.report_sent_at
     }
 
-    /// Reports sent no-ack messages, and recalls the buffered messages that clients have not reached in time.
+    /// Reports sent no-ack messages.
     pub fn on_deadline(&mut self, io: &mut ClientIo, now: Instant) {
         if self.report_sent_at.take_if(|at| *at <= now).is_some() {
             self.all.values_mut().for_each(|one| one.report_sent(io));
-        }
-        if self.recall_at.is_some_and(|at| at <= now) {
-            for consumer in self.all.values_mut() {
-                if consumer.recall_at(now).is_some_and(|at| at <= now) {
-                    consumer.recall(io);
-                }
-            }
-            self.recall_at = self.all.values().filter_map(|one| one.recall_at(now)).min();
         }
     }
 }

@@ -34,7 +34,7 @@ impl Consumers {
             let Some(consumer) = self.all.get_mut(&id) else {
                 continue;
             };
-            consumer.end_recall(skipped.applied);
+            consumer.end_resumption(skipped.applied);
             let Some(held) = skipped.held(io.context.caller.session, id) else {
                 if consumer.is_attached_at(skipped.applied) {
                     self.on_cancelled(io, id);

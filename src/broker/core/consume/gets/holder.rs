@@ -8,7 +8,7 @@ use leveret_queue::set::Delivery;
 use crate::consume::leases::HeldLeases;
 use crate::consume::pace::ClientPace;
 use crate::consume::pool_access::PoolAccess;
-use crate::node::lease_pool::{ClaimOutcome, GET_BACKLOG_MIN, WORK_MIN};
+use crate::node::lease_pool::ClaimOutcome;
 use crate::rules::answers::requeues;
 use crate::work::ClientIo;
 
@@ -60,10 +60,10 @@ impl GetHolder {
         }
         self.has_fetched = true;
         if self.pace.record(1, Instant::now())
-            && self.pace.message_time() < WORK_MIN
             && self.pool.refresh(&io.node.pools, &self.leases).is_none()
         {
-            io.node.try_open_pool(set, queue, GET_BACKLOG_MIN);
+            io.node
+                .try_open_pool((set, queue), None, self.pace.message_time());
         }
     }
 
@@ -74,14 +74,22 @@ impl GetHolder {
             return PooledGet::NoPool;
         }
         let pool = self.pool.refresh(&io.node.pools, &self.leases);
-        let Some((pool, handle)) = pool.zip(io.node.cluster.set(set)) else {
+        // Only a replica knows the number of ready messages, which the answer must state.
+        let Some((pool, handle)) = pool
+            .zip(io.node.cluster.set(set))
+            .filter(|(_, handle)| handle.with(|_| ()).is_some())
+        else {
             return PooledGet::NoPool;
         };
         let ready_from = |no: u64| {
-            let ready = handle.with(|replica| replica.machine().ready_from_pooled(queue, no));
+            let ready = handle.with(|replica| {
+                replica
+                    .machine()
+                    .ready_from_pooled(queue, io.node.cluster.pipe(), no)
+            });
             ready.unwrap_or(0)
         };
-        match pool.claim(self.leases.id(), u64::MAX) {
+        match pool.claim(self.leases.id(), 1, u64::MAX) {
             ClaimOutcome::Message(delivery, _, needs_flush) => {
                 io.node.stats.claimed.inc();
                 let ready = ready_from(delivery.first_no + 1);
@@ -90,7 +98,13 @@ impl GetHolder {
                 }
                 PooledGet::Message(delivery, ready)
             }
-            ClaimOutcome::Empty(next) if ready_from(next) > 0 => {
+            ClaimOutcome::Empty(next)
+                if handle.with(|replica| {
+                    replica
+                        .machine()
+                        .can_refill_pool(queue, io.node.cluster.pipe(), next)
+                }) == Some(true) =>
+            {
                 pool.notify(&io.context.mailbox);
                 io.context.mark_for_flush(set);
                 PooledGet::Waiting

@@ -7,6 +7,7 @@
 //! - A rule has changed. The handler asks whether its [`Rules`] still include that [`OldRule`].
 
 mod commands;
+pub(super) mod read_ahead;
 
 use super::lease::InFlightRuns;
 use super::machine::SetMachine;
@@ -43,8 +44,8 @@ pub(super) enum OldRule {
     NoAckGetRemovesUnreadMessage,
     /// A partition that gains `auto_delete` does not delete a queue whose last consumer has just left.
     NewHomeForgetsLastConsumer,
-    /// Recalled messages that a get has overtaken are not marked as redelivered.
-    GetsOvertakeUnmarked,
+    /// A queue has one lease pool, and none with a length limit or a sole consumer. A purge or an ignored recall closes it at once.
+    OnePoolForPlainQueues,
     /// An index is paged only by its own size, and those of delayed and returned messages never are.
     NoIndexBudget,
     /// A queue does not know the average size of its messages' properties.
@@ -77,7 +78,7 @@ impl OldRule {
             | Self::NoAckDeliveriesMayRepeat
             | Self::NoAckGetRemovesUnreadMessage
             | Self::NewHomeForgetsLastConsumer
-            | Self::GetsOvertakeUnmarked
+            | Self::OnePoolForPlainQueues
             | Self::NoIndexBudget
             | Self::OverheadIsUnknown
             | Self::PurgeReadsAllPages
@@ -124,6 +125,17 @@ impl SetMachine {
             // Replicas restored from an earlier snapshot do not know any of this.
             self.forget_expiry_times();
             self.deleted.clear();
+            // A pool's delivery numbers now start above those of its queue's holders.
+            for (id, holder) in self
+                .context
+                .consumers
+                .iter()
+                .filter(|(_, one)| one.is_get_holder)
+            {
+                self.queues
+                    .entry(holder.queue)
+                    .and_modify(|queue| queue.add_holder(*id));
+            }
             // The next entry checks the budget.
             self.context.store.get_mut().growth = u64::from(u32::MAX);
         }

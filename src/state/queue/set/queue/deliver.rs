@@ -25,7 +25,7 @@ impl Queue {
     pub fn withholds_deliveries(&self, context: &QueueContext) -> bool {
         self.is_stopped()
             || self.awaits_recall(context)
-            || self.pooled() > 0
+            || self.pools.withhold_all()
             || context.unfinished.requeues_to(self.id)
     }
 
@@ -33,12 +33,11 @@ impl Queue {
         if self.withholds_deliveries(context) {
             return None;
         }
-        if self.config.single_active {
-            let id = self.subscribers.sole(&self.config)?;
-            let capacity = context.capacity(context.consumers.get(&id)?);
-            return (capacity > 0).then_some((id, capacity, true));
-        }
-        self.subscribers.next_in_rotation(context)
+        self.subscribers.next_with_capacity(
+            &self.config,
+            |one| !self.pools.serve(one.pipe),
+            context,
+        )
     }
 
     /// Limits how many of `capacity` messages a consumer gets at once: only one if the queue has groups and the consumer acknowledges.
@@ -89,13 +88,8 @@ impl Queue {
                 .is_none_or(|one| one.unsettled == 0)
         };
         self.subscribers.hand_over(is_idle);
-        if self
-            .pool
-            .as_ref()
-            .is_some_and(|pool| pool.recalled().is_some())
-        {
-            // The node may have claimed the last message instead of closing the pool.
-            self.recall_pool(context, effects);
+        if !self.pools.is_empty() {
+            self.check_pools(context, effects);
         }
         if self.is_stream() {
             self.dispatch_stream(context, effects);
@@ -122,8 +116,10 @@ impl Queue {
             }
         }
         if !(self.is_rescued || context.unfinished.requeues_to(self.id)) {
-            self.fill_pool(context, effects);
-            if self.pool.is_none() {
+            if !self.pools.is_empty() {
+                self.fill_pools(context, effects);
+            }
+            if self.pools.is_empty() {
                 self.dispatch_read_ahead(context, effects);
             }
             if self.config.overflow == Overflow::DropHead {

@@ -3,6 +3,7 @@
 use crate::set::command::ConsumerConfig;
 use crate::set::effect::Effects;
 use crate::set::lease::Piece;
+use crate::set::legacy::OldRule;
 use crate::set::queue::{Queue, QueueContext};
 use leveret_base::ConsumerId;
 
@@ -32,6 +33,10 @@ impl Queue {
     /// Detaches a consumer. Its leases remain.
     pub fn detach(&mut self, id: ConsumerId, context: &mut QueueContext) {
         self.subscribers.detach(id);
+        if !context.rules.include(OldRule::OnePoolForPlainQueues) {
+            // Their terms depend on the consumers.
+            self.pools.expire();
+        }
         if let Some(stream) = &mut self.stream {
             stream.remove_waiting(id);
         }

@@ -134,9 +134,9 @@ impl Queue {
 
     /// Drops the waiting messages and the timers, and cancels the consumers. Returns the number of ready messages.
     pub fn close(&mut self, context: &mut QueueContext, effects: &mut Effects) -> u64 {
-        self.close_pool(false, context, effects);
+        let pooled = self.discard_pools(context, effects);
         self.tracked = TrackedMessages::default();
-        let count = self.purge(context);
+        let count = pooled + self.purge(context);
         self.discard_history(context);
         self.purge_delayed(context);
         for deadline in self.deadlines() {

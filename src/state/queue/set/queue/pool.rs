@@ -1,91 +1,32 @@
-//! Lease pools: messages that are reserved for one node, which hands them to its clients without waiting for a commit (feature level 6).
+//! Lease pools: messages that are reserved for one node, which hands them to its clients without waiting for a commit.
 //!
-//! A node opens a pool for a queue whose consumers are all on that node, or that its clients poll with `basic.get`. While no consumer has
-//! capacity, the queue moves its next messages into the pool. The node sends the first of them to whichever client becomes free, and then
-//! reports that with [`Command::Claim`](crate::set::Command::Claim). From there on it is an ordinary lease of that client.
+//! While none of a node's consumers has capacity, the queue moves its next messages into that node's pool. The node sends the first of
+//! them to whichever client becomes free, and then reports that with [`Command::Claim`](crate::set::Command::Claim). From there on it is
+//! an ordinary lease of that client.
+//!
+//! Pools are *shared* if clients on several nodes take messages at the same time. Otherwise a queue has at most one.
 //!
 //! Invariants:
-//! - While the pool holds messages, the queue leases nothing to consumers or gets. Messages are therefore delivered in order, and a node
-//!   that sends a pooled message knows all of that consumer's leases.
-//! - The pool is not refilled while a consumer has capacity, so a consumer that does not claim gets its turn when the pool is empty.
-//! - While a pool is open, the queue's consumers share one sequence of delivery numbers. A claimed message keeps its number.
-//! - Pooled messages count as ready. They return unmarked when the node closes the pool. If the node does not respond, they return as
-//!   redelivered, because it may have sent them.
+//! - While a pool holds messages, the queue leases nothing to the clients of its node. A node that sends a pooled message therefore knows
+//!   all of that consumer's leases.
+//! - Unless the pool is shared, or while it is being recalled, the queue leases nothing at all. Messages are then delivered in order.
+//! - A pool is not refilled while a consumer on its node has capacity, so one that does not claim gets its turn when the pool is empty.
+//! - While a pool is open, its node's consumers share one sequence of delivery numbers. A claimed message keeps its number.
+//! - Pooled messages count as ready. They return unmarked when the node closes the pool.
+//! - A node that does not respond to a recall keeps its pool for as long as its leases, because it may have sent the messages. The queue
+//!   continues without them, so they return as redelivered.
 
-use std::collections::VecDeque;
+mod admission;
+mod table;
+
+pub(in crate::set) use table::{Pool, QueuePools};
 
 use crate::set::command::Credit;
 use crate::set::effect::{Effect, Effects};
-use crate::set::lease::{Consumer, Piece, Timer};
+use crate::set::lease::{Consumer, Timer};
+use crate::set::legacy::OldRule;
 use crate::set::queue::{Queue, QueueContext};
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
 use leveret_base::{ConsumerId, Millis, PipeId, limits};
-
-/// The messages of a queue that are reserved for one node.
-#[derive(Clone, Debug)]
-pub(in crate::set) struct Pool {
-    /// Identifies the pool in commands and effects, like a consumer.
-    id: ConsumerId,
-    pipe: PipeId,
-    /// The most messages that it may hold.
-    size: u32,
-    /// The number of the queue's next delivery. The pooled messages have the numbers just before it.
-    next_no: u64,
-    messages: VecDeque<Piece>,
-    count: u64,
-    bytes: u64,
-    recalled: Option<Millis>,
-}
-
-fields!(Pool {
-    id,
-    pipe,
-    size,
-    next_no,
-    messages,
-    count,
-    bytes,
-    recalled
-});
-
-impl Pool {
-    pub fn messages(&self) -> &VecDeque<Piece> {
-        &self.messages
-    }
-
-    pub fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
-    /// Once the node has been asked to close the pool: the time until which the queue waits for that.
-    pub fn recalled(&self) -> Option<Millis> {
-        self.recalled
-    }
-
-    /// Removes up to `max` messages from the front.
-    fn take(&mut self, max: u32, context: &mut QueueContext) -> Option<Piece> {
-        let front = self.messages.front_mut()?;
-        let piece = match front.run.count > max {
-            true => front.split(max),
-            false => self.messages.pop_front()?,
-        };
-        let (count, bytes) = (u64::from(piece.run.count), piece.run.bytes());
-        (self.count, self.bytes) = (self.count - count, self.bytes - bytes);
-        context.totals.ready -= count;
-        context.totals.ready_bytes -= bytes;
-        Some(piece)
-    }
-
-    pub fn pipe(&self) -> PipeId {
-        self.pipe
-    }
-
-    /// Returns the number of its messages from delivery number `no` on.
-    pub fn count_from(&self, no: u64) -> u64 {
-        self.count.min(self.next_no.saturating_sub(no))
-    }
-}
 
 impl Queue {
     pub fn open_pool(
@@ -96,21 +37,25 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        if !self.accepts_pool(pipe, context) {
+        let Some(terms) = self.pool_terms(pipe, context) else {
             return effects.push(Effect::Cancelled(id));
-        }
+        };
         // Any consumer or get holder may claim, so the numbers start above all of theirs.
-        let numbers = context.consumers.values().map(|consumer| consumer.next_no);
-        self.pool = Some(Box::new(Pool {
-            id,
-            pipe,
-            size: size.min(limits::POOLED_MESSAGES_MAX),
-            next_no: numbers.max().unwrap_or(1),
-            messages: VecDeque::new(),
-            count: 0,
-            bytes: 0,
-            recalled: None,
-        }));
+        let next_no = if context.rules.include(OldRule::OnePoolForPlainQueues) {
+            context.consumers.values().map(|one| one.next_no).max()
+        } else {
+            let known = self
+                .holders
+                .iter()
+                .filter_map(|id| context.consumers.get(id));
+            known
+                .filter(|one| one.queue == self.id && !one.read_only)
+                .map(|one| one.next_no)
+                .max()
+        };
+        self.pools
+            .all
+            .push(Pool::new(id, pipe, size, next_no.unwrap_or(1), terms));
         self.dispatch(context, effects);
     }
 
@@ -121,178 +66,278 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        match self.pool.as_deref_mut().filter(|pool| pool.id == id) {
+        match self.pools.all.iter_mut().find(|pool| pool.id == id) {
             None => return,
-            Some(_) if size == 0 => self.close_pool(false, context, effects),
+            Some(_) if size == 0 => self.close_pools(|pool| pool.id == id, false, context, effects),
             Some(pool) => pool.size = size.min(limits::POOLED_MESSAGES_MAX),
         }
         self.dispatch(context, effects);
     }
 
+    /// Leases `count` pooled messages, from delivery number `no` on.
     pub fn claim(
         &mut self,
         pipe: PipeId,
-        (id, no): (ConsumerId, u64),
+        (id, mut no, mut count): (ConsumerId, u64, u32),
         no_ack: bool,
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        let is_next = |pool: &&mut Pool| pool.pipe == pipe && pool.next_no - pool.count == no;
-        let piece = self
-            .pool
-            .as_deref_mut()
-            .filter(is_next)
-            .and_then(|pool| pool.take(1, context));
-        let may_claim = |one: &&mut Consumer| {
+        let first = no;
+        let is_valid = context.consumers.get(&id).is_some_and(|one| {
             let takes_leases = one.is_get_holder || !(one.no_ack || one.read_only);
             one.queue == self.id && one.next_no <= no && takes_leases && !one.is_closed()
-        };
-        match (piece, context.consumers.get_mut(&id).filter(may_claim)) {
-            (Some(piece), Some(consumer)) => {
+        });
+        while count > 0
+            && let Some(pool) = self.pools.of(pipe).filter(|pool| pool.first_no() == no)
+            && let Some(piece) = pool.take(count, &mut context.totals)
+        {
+            if let Some(consumer) = context.consumers.get_mut(&id).filter(|_| is_valid) {
                 consumer.next_no = no;
-                let is_get = consumer.is_get_holder;
-                if is_get {
+                if consumer.is_get_holder {
                     consumer.no_ack = no_ack;
                     self.touch(context);
                     self.count_get(no_ack, context);
                 } else {
-                    self.count_acknowledged_deliveries(1, context);
+                    self.count_acknowledged_deliveries(piece.run.count.into(), context);
                 }
                 self.lease(id, piece, context);
+            } else {
+                // The consumer was removed after its client had been sent the messages.
+                self.requeue(piece, false, context, effects);
             }
-            // The consumer was removed after its client had been sent the message.
-            (Some(piece), None) => self.requeue(piece, false, context, effects),
+            no += u64::from(piece.run.count);
+            count -= piece.run.count;
+        }
+        if no > first {
+            self.dispatch(context, effects);
+        } else if let Some(holder) = context
+            .consumers
+            .get_mut(&id)
+            .filter(|one| is_valid && one.is_get_holder)
+        {
             // The pool was closed first. The client holds this number, so it must not be used again.
-            (None, Some(holder)) if holder.is_get_holder => {
-                return holder.next_no = no.saturating_add(1);
+            holder.next_no = no.saturating_add(1);
+            if !context.rules.include(OldRule::OnePoolForPlainQueues) {
+                self.add_holder(id);
             }
-            (None, _) => return,
+        }
+    }
+
+    /// The number of ready messages in its pools.
+    #[inline]
+    pub fn pooled(&self) -> u64 {
+        self.pools.ready_size().0
+    }
+
+    /// Moves ready messages into the pools that have room.
+    pub(super) fn fill_pools(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+        while !self.backlog.is_empty()
+            && let Some((at, max)) = self.pool_to_fill(context)
+            && let Some(level) = self.next_priority(context, effects)
+            && let Some(head) = self.backlog.head(level, context.store.get_mut())
+        {
+            if !self.may_pool(level, &head, context) {
+                return self.recall_pools(|_| true, context, effects);
+            }
+            let piece = if context.rules.include(OldRule::OnePoolForPlainQueues) {
+                self.backlog.take(level, max, context)
+            } else {
+                self.backlog.take_next(level, max, &self.config, context)
+            };
+            let Some(piece) = piece else { return };
+            let pool = &mut self.pools.all[at];
+            effects.push(Effect::Deliver(piece.delivery(pool.id, pool.next_no)));
+            pool.push(piece, &mut context.totals);
+        }
+    }
+
+    /// Returns the emptiest pool that can be filled, and how many messages it gets before the choice is made again.
+    fn pool_to_fill(&mut self, context: &mut QueueContext) -> Option<(usize, u64)> {
+        if self.pools.deadlines().next().is_some() {
+            return None;
+        }
+        let mut best: Option<(usize, u64)> = None;
+        for at in 0..self.pools.all.len() {
+            let (pipe, room) = (self.pools.all[at].pipe, self.pools.all[at].room());
+            if room > 0
+                && self
+                    .subscribers
+                    .next_with_capacity(&self.config, |one| one.pipe == pipe, context)
+                    .is_none()
+            {
+                let filled = |at: &usize| {
+                    self.pools.all[*at].count() * 1024 / u64::from(self.pools.all[*at].size)
+                };
+                best = Some(best.map_or((at, room), |(other, _)| {
+                    (std::cmp::min_by_key(other, at, filled), 1)
+                }));
+            }
+        }
+        best
+    }
+
+    /// Recalls the pools whose terms have expired, and removes those whose node has claimed the last message instead of closing them.
+    pub(super) fn check_pools(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+        let now = context.now;
+        self.recall_pools(
+            |pool| pool.is_ending() || pool.has_expired(now),
+            context,
+            effects,
+        );
+    }
+
+    /// Recalls the pools of polling clients when publishes have brought the queue near its length limit.
+    #[inline]
+    pub fn check_pools_after_publish(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+        if !self.pools.is_empty()
+            && self.subscribers.attached().is_empty()
+            && self.is_near_length_limit()
+        {
+            self.recall_pools(|_| true, context, effects);
+        }
+    }
+
+    /// Recalls the pools that a get from this node must not overtake.
+    pub fn recall_pools_for_get(
+        &mut self,
+        holder: ConsumerId,
+        pipe: PipeId,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        let (now, needs_all) = (context.now, self.backlog.is_empty());
+        self.recall_pools(
+            |pool| needs_all || pool.pipe == pipe || !pool.terms.is_shared || pool.has_expired(now),
+            context,
+            effects,
+        );
+        if !context.rules.include(OldRule::OnePoolForPlainQueues) {
+            self.pools.record_get(
+                (holder, pipe.node),
+                self.pools.withhold_all() && !self.is_stopped(),
+                now,
+            );
+        }
+    }
+
+    /// Ends pools, because someone else wants messages or the queue changes. If one holds messages, its node is asked to close it.
+    pub fn recall_pools(
+        &mut self,
+        is_selected: impl Fn(&Pool) -> bool,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        self.close_pools(
+            |pool| pool.count() == 0 && is_selected(pool),
+            false,
+            context,
+            effects,
+        );
+        for pool in self
+            .pools
+            .all
+            .iter_mut()
+            .filter(|pool| !pool.is_ending() && is_selected(pool))
+        {
+            let until = *pool
+                .recalled
+                .insert(context.now.plus(Millis(limits::RECALL_WAIT_MS)));
+            context.timers.insert((until, Timer::PoolRecall(self.id)));
+            effects.push(Effect::Recalled(pool.id));
+        }
+    }
+
+    /// Stops waiting for the pools whose nodes had until `at` to close them.
+    pub fn end_pool_recall(
+        &mut self,
+        at: Millis,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        if context.rules.include(OldRule::OnePoolForPlainQueues) {
+            self.close_pools(|_| true, true, context, effects);
+        }
+        for pool in &mut self.pools.all {
+            pool.terms.is_overtaken |= pool.recalled.take_if(|until| *until <= at).is_some();
         }
         self.dispatch(context, effects);
     }
 
-    /// The number of messages in its pool.
-    pub fn pooled(&self) -> u64 {
-        self.pool.as_ref().map_or(0, |pool| pool.count)
-    }
-
-    /// A sole consumer uses [read-ahead](crate::set::read_ahead) instead. The excluded settings depend on which messages are in the index.
-    pub fn accepts_pool(&self, pipe: PipeId, context: &QueueContext) -> bool {
-        let config = &self.config;
-        let is_plain = !(self.is_stream() || config.groups || config.fair || config.single_active)
-            && config.retain.is_none()
-            && config.max_length.or(config.max_length_bytes).is_none();
-        let first = self
-            .subscribers
-            .attached()
-            .first()
-            .and_then(|id| context.consumers.get(id));
-        let can_claim = |id: &ConsumerId| {
-            context
-                .consumers
-                .get(id)
-                .zip(first)
-                .is_some_and(|(one, first)| {
-                    let has_prefetch =
-                        !one.no_ack && !one.limited && matches!(one.credit, Credit::Prefetch(_));
-                    one.pipe == pipe && has_prefetch && one.priority == first.priority
-                })
-        };
-        is_plain
-            && self.pool.is_none()
-            && !self.backlog.has_lanes()
-            && !(self.part.is_sealed() || self.part.is_held())
-            && !self.withholds_deliveries(context)
-            && self.subscribers.attached().len() != 1
-            && self.subscribers.attached().iter().all(can_claim)
-    }
-
-    /// Moves ready messages into the pool while it has room and no consumer has capacity.
-    pub(super) fn fill_pool(&mut self, context: &mut QueueContext, effects: &mut Effects) {
-        while let Some(pool) = self.pool.as_deref().filter(|pool| pool.recalled.is_none())
-            && let room = u64::from(pool.size).saturating_sub(pool.count)
-            && room > 0
-            && !self.backlog.is_empty()
-            && self.subscribers.next_in_rotation(context).is_none()
-            && let Some(level) = self.next_priority(context, effects)
-            && let Some(head) = self.backlog.head(level, context.store.get_mut())
-        {
-            let expires_soon =
-                head.run.expires_at <= context.now.plus(Millis(limits::RECALL_WAIT_MS));
-            if expires_soon || head.receives > 0 || !self.config.allows_read_ahead(level) {
-                return self.recall_pool(context, effects);
-            }
-            let Some((piece, pool)) = self
-                .backlog
-                .take(level, room, context)
-                .zip(self.pool.as_deref_mut())
-            else {
-                return;
-            };
-            let (count, bytes) = (u64::from(piece.run.count), piece.run.bytes());
-            effects.push(Effect::Deliver(piece.delivery(pool.id, pool.next_no)));
-            pool.next_no += count;
-            (pool.count, pool.bytes) = (pool.count + count, pool.bytes + bytes);
-            context.totals.ready += count;
-            context.totals.ready_bytes += bytes;
-            match pool.messages.back_mut() {
-                Some(last) if last.is_continued_by(&piece) => last.run.count += piece.run.count,
-                _ => pool.messages.push_back(piece),
-            }
+    /// Removes the pooled messages, and returns their number. Those that a node has already sent still become leases.
+    pub fn purge_pools(&mut self, context: &mut QueueContext, effects: &mut Effects) -> u64 {
+        if context.rules.include(OldRule::OnePoolForPlainQueues) {
+            self.close_pools(|_| true, false, context, effects);
         }
+        let count = self.pooled();
+        self.recall_pools(|_| true, context, effects);
+        self.pools
+            .all
+            .iter_mut()
+            .for_each(|pool| pool.purge(&mut context.totals));
+        count
     }
 
-    /// Ends the pool, because someone else wants messages or the queue changes. If it holds messages, its node is asked to close it.
-    pub fn recall_pool(&mut self, context: &mut QueueContext, effects: &mut Effects) {
-        match self.pool.as_deref_mut() {
-            Some(pool) if pool.count == 0 => self.close_pool(false, context, effects),
-            Some(pool) if pool.recalled.is_none() => {
-                let until = context.now.plus(Millis(limits::RECALL_WAIT_MS));
-                pool.recalled = Some(until);
-                context.timers.insert((until, Timer::PoolRecall(self.id)));
-                effects.push(Effect::Recalled(pool.id));
-            }
-            _ => {}
-        }
+    /// Removes all pools without waiting for their nodes, and returns the number of ready messages that go with them.
+    pub fn discard_pools(&mut self, context: &mut QueueContext, effects: &mut Effects) -> u64 {
+        let count = self.purge_pools(context, effects);
+        self.close_pools(|_| true, false, context, effects);
+        count
     }
 
-    /// Removes the pool and returns its messages to the queue, as redelivered if they `may_be_sent`.
-    pub fn close_pool(
+    /// Removes pools and returns their messages to the queue, as redelivered if they `may_be_sent`.
+    pub fn close_pools(
         &mut self,
+        is_selected: impl Fn(&Pool) -> bool,
         may_be_sent: bool,
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        let Some(mut pool) = self.pool.take() else {
-            return;
-        };
-        if let Some(until) = pool.recalled {
-            context.timers.remove(&(until, Timer::PoolRecall(self.id)));
-        }
-        effects.push(Effect::Cancelled(pool.id));
-        // Clients may hold pooled numbers whose claims have not arrived.
-        for id in self.subscribers.attached() {
-            if let Some(consumer) = context.consumers.get_mut(id).filter(|one| !one.no_ack) {
-                consumer.next_no = consumer.next_no.max(pool.next_no);
+        while let Some(at) = self.pools.all.iter().position(&is_selected) {
+            let mut pool = self.pools.all.remove(at);
+            self.pools.all.shrink_to_fit();
+            if let Some(until) = pool
+                .recalled
+                .filter(|until| self.pools.deadlines().all(|other| other != *until))
+            {
+                context.timers.remove(&(until, Timer::PoolRecall(self.id)));
             }
-        }
-        while let Some(piece) = pool.take(u32::MAX, context) {
-            match may_be_sent {
-                true => self.requeue(piece, false, context, effects),
-                false => self.put_back(piece, context),
+            effects.push(Effect::Cancelled(pool.id));
+            // Clients may hold pooled numbers whose claims have not arrived.
+            let is_old = context.rules.include(OldRule::OnePoolForPlainQueues);
+            let may_hold = |one: &&mut Consumer| {
+                !one.no_ack
+                    && (is_old
+                        || (one.pipe == pool.pipe && matches!(one.credit, Credit::Prefetch(_))))
+            };
+            for id in self.subscribers.attached() {
+                if let Some(consumer) = context.consumers.get_mut(id).filter(may_hold) {
+                    consumer.next_no = consumer.next_no.max(pool.next_no);
+                }
+            }
+            while let Some(piece) = pool.take(u32::MAX, &mut context.totals) {
+                if pool.terms.is_purged {
+                    self.discard(&piece, context);
+                } else if may_be_sent || pool.terms.is_overtaken {
+                    self.requeue(piece, false, context, effects);
+                } else {
+                    self.put_back(piece, context);
+                }
             }
         }
     }
 
-    /// Gives a consumer the next `count` numbers of the pool's sequence, if a pool is open.
+    /// Gives a consumer the next `count` numbers of its node's pool, if that has one.
+    #[inline]
     pub(super) fn number_from_pool(
         &mut self,
         id: ConsumerId,
         count: u32,
         context: &mut QueueContext,
     ) {
-        if let Some(pool) = self.pool.as_deref_mut()
+        if !self.pools.is_empty()
             && let Some(consumer) = context.consumers.get_mut(&id).filter(|one| !one.read_only)
+            && let Some(pool) = self.pools.of(consumer.pipe)
         {
             consumer.next_no = consumer.next_no.max(pool.next_no);
             pool.next_no = consumer.next_no + u64::from(count);

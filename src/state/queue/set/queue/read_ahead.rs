@@ -1,4 +1,4 @@
-//! A queue's side of [leasing ahead](crate::set::read_ahead).
+//! A queue's side of [leasing ahead](crate::set::legacy::read_ahead).
 
 use crate::set::effect::Effects;
 use crate::set::lease::{Consumer, Piece, Timer};
@@ -62,7 +62,7 @@ impl Queue {
                 .map_or(0, Consumer::read_ahead_capacity)
             && capacity > 0
             && let Some(level) = self.next_priority(context, effects)
-            && self.config.allows_read_ahead(level)
+            && self.config.allows_reserving(level)
             && let Some(piece) = self
                 .backlog
                 .take_next(level, capacity, &self.config, context)

@@ -36,7 +36,7 @@ impl Queue {
         }
     }
 
-    /// Returns the history offsets of the leased, delayed and returned messages, by priority level. O(those messages).
+    /// Returns the history offsets of the leased, pooled, delayed and returned messages, by priority level. O(those messages).
     pub fn outstanding(
         &self,
         consumers: &BTreeMap<ConsumerId, Consumer>,
@@ -56,6 +56,7 @@ impl Queue {
                 consumer.in_flight.iter().for_each(&mut add);
             }
         }
+        self.pools.messages().for_each(&mut add);
         let returned = self.backlog.levels().iter().map(|level| &level.returned);
         for runs in std::iter::once(self.delayed.runs()).chain(returned) {
             runs.visit(

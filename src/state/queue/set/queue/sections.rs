@@ -32,6 +32,7 @@ pub(in crate::set) enum QueueSection {
     Pause,
     FairQueuing,
     Pool,
+    PoolTerms,
     StreamTracking,
     /// The paged delayed and returned messages, and the locks of message groups.
     SortedPages,
@@ -100,7 +101,8 @@ impl Queue {
             }
             QueueSection::Pause => config.pause != PauseState::INITIAL,
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
-            QueueSection::Pool => self.pool.is_some(),
+            QueueSection::Pool => !self.pools.is_empty(),
+            QueueSection::PoolTerms => self.pools.has_terms(),
             QueueSection::Moved => {
                 self.transfer_history.is_some()
                     || self.others_size.is_some()
@@ -150,7 +152,8 @@ impl Queue {
                 self.config.fair.put(out);
                 self.backlog.put_lanes(out);
             }
-            QueueSection::Pool => self.pool.put(out),
+            QueueSection::Pool => self.pools.put(out),
+            QueueSection::PoolTerms => self.pools.put_terms(out),
             QueueSection::Moved => {
                 self.transfer_history.put(out);
                 self.others_size.put(out);
@@ -213,7 +216,8 @@ impl Queue {
                 self.config_mut().fair = Stored::get(from)?;
                 self.backlog.get_lanes(from)?;
             }
-            QueueSection::Pool => self.pool = Stored::get(from)?,
+            QueueSection::Pool => self.pools = Stored::get(from)?,
+            QueueSection::PoolTerms => self.pools.get_terms(from)?,
             QueueSection::Moved => {
                 (self.transfer_history, self.others_size) = Stored::get(from)?;
                 self.get_holds(from)?;

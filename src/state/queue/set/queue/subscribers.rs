@@ -10,6 +10,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::set::command::QueueConfig;
+use crate::set::lease::Consumer;
 use crate::set::queue::QueueContext;
 use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::ConsumerId;
@@ -139,23 +140,36 @@ impl Subscribers {
         std::mem::take(&mut self.rotation).into_values().flatten()
     }
 
-    /// Returns the next consumer with capacity, that capacity, and whether no other of its priority has any. Parks those without.
-    pub fn next_in_rotation(
+    /// Returns the next eligible consumer with capacity, that capacity, and whether no other of its priority has any. Moves it to the
+    /// front of its rotation, and parks those without capacity.
+    pub fn next_with_capacity(
         &mut self,
+        config: &QueueConfig,
+        is_eligible: impl Fn(&Consumer) -> bool,
         context: &mut QueueContext,
     ) -> Option<(ConsumerId, u64, bool)> {
+        if config.single_active {
+            let id = self.sole(config)?;
+            let capacity =
+                context.capacity(context.consumers.get(&id).filter(|one| is_eligible(one))?);
+            return (capacity > 0).then_some((id, capacity, true));
+        }
         for ring in self.rotation.values_mut() {
-            while let Some(&id) = ring.front() {
-                let capacity = context
-                    .consumers
-                    .get(&id)
-                    .map_or(0, |one| context.capacity(one));
-                if capacity > 0 {
+            let mut at = 0;
+            while let Some(&id) = ring.get(at) {
+                let consumer = context.consumers.get(&id);
+                let capacity = consumer.map_or(0, |one| context.capacity(one));
+                if capacity == 0 {
+                    ring.remove(at);
+                    context
+                        .consumers
+                        .entry(id)
+                        .and_modify(|one| one.parked = true);
+                } else if consumer.is_some_and(&is_eligible) {
+                    ring.swap(0, at);
                     return Some((id, capacity, ring.len() == 1));
-                }
-                ring.pop_front();
-                if let Some(consumer) = context.consumers.get_mut(&id) {
-                    consumer.parked = true;
+                } else {
+                    at += 1;
                 }
             }
         }

@@ -8,13 +8,15 @@ const POOL: ConsumerId = ConsumerId(50);
 
 /// Consumers 1 and 2 have prefetch 1 and hold the first two of ten messages. The next three are pooled with the numbers 2 to 4.
 fn with_pool() -> TestSet {
+    with_pool_at(ClusterLevel::NEWEST)
+}
+
+fn with_pool_at(level: ClusterLevel) -> TestSet {
     let mut set = TestSet::new(QueueConfig {
         visibility: Millis(60_000),
         ..plain()
     });
-    set.run(Command::EnableLevel {
-        level: ClusterLevel::NEWEST,
-    });
+    set.run(Command::EnableLevel { level });
     set.consume(1, 1);
     set.consume(2, 1);
     set.publish(10);
@@ -32,6 +34,7 @@ fn claim(set: &mut TestSet, consumer: u64, no: u64) -> Vec<Effect> {
         queue: Q,
         consumer: ConsumerId(consumer),
         no,
+        count: 1,
         no_ack: false,
     })
 }
@@ -51,7 +54,17 @@ fn claimed_message_becomes_a_lease_and_the_pool_is_refilled() {
         [(50, 5, (6, 5), 1, false)]
     );
     assert_eq!(counts(&set), (7, 2));
-    assert_eq!(set.machine.ready_from_pooled(Q, 4), 6);
+    assert_eq!(
+        set.machine.ready_from_pooled(
+            Q,
+            PipeId {
+                node: NodeId(1),
+                incarnation: 1
+            },
+            4
+        ),
+        6
+    );
     set.settle(2, 2, 2, Outcome::Ack);
     assert_eq!(
         (counts(&set), set.machine.totals().late_settles),
@@ -87,8 +100,8 @@ fn new_consumer_gets_the_pooled_messages_in_order_and_unmarked() {
 }
 
 #[test]
-fn pool_of_a_silent_node_is_redelivered_and_its_numbers_are_not_reused() {
-    let mut set = with_pool();
+fn at_level_6_the_pool_of_a_silent_node_is_redelivered_and_its_numbers_are_not_reused() {
+    let mut set = with_pool_at(ClusterLevel::SIXTH);
     set.consume(3, 1);
     assert_eq!(
         delivered(&set.tick(limits::RECALL_WAIT_MS)),
@@ -105,13 +118,171 @@ fn pool_of_a_silent_node_is_redelivered_and_its_numbers_are_not_reused() {
 }
 
 #[test]
-fn purge_removes_pooled_messages() {
-    let purged = with_pool().run(Command::Purge { queue: Q });
+fn purge_removes_pooled_messages_unless_they_were_sent() {
+    let mut set = with_pool();
+    let purged = set.run(Command::Purge { queue: Q });
     assert!(
         matches!(
             purged[..],
-            [Effect::Cancelled(POOL), Effect::Reply(_, Reply::Count(8))]
+            [Effect::Recalled(POOL), Effect::Reply(_, Reply::Count(8))]
         ),
         "{purged:?}"
     );
+    assert_eq!(counts(&set), (0, 2));
+    set.settle(1, 1, 1, Outcome::Ack);
+    claim(&mut set, 1, 2);
+    set.run(close(POOL));
+    assert_eq!(delivered(&set.publish(1)), [], "the prefetch is in use");
+    assert_eq!(counts(&set), (1, 2));
+}
+
+const OTHER_POOL: ConsumerId = ConsumerId(51);
+
+fn open(pool: ConsumerId) -> Command {
+    Command::OpenPool {
+        queue: Q,
+        pool,
+        size: 2,
+    }
+}
+
+fn close(pool: ConsumerId) -> Command {
+    Command::ResizePool {
+        queue: Q,
+        pool,
+        size: 0,
+    }
+}
+
+/// Returns the slot of the message that a get on this node receives, or `None` if the get must wait.
+fn get(set: &mut TestSet, node: u64) -> Option<u32> {
+    let get = Command::Get {
+        queue: Q,
+        holder: ConsumerId(100 + node),
+        session: SessionId(100 + node),
+        channel: 1,
+        no_ack: false,
+    };
+    match set.on(node).run(get).pop() {
+        Some(Effect::Reply(_, Reply::Got { delivery, .. })) => Some(delivery.first.slot()),
+        Some(Effect::Reply(_, Reply::Late)) => None,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// The consumer or pool, the first slot and the `redelivered` flag of each run.
+fn slots(effects: &[Effect]) -> Vec<(u64, u32, bool)> {
+    delivered(effects)
+        .into_iter()
+        .map(|(to, _, (_, slot), _, again)| (to, slot, again))
+        .collect()
+}
+
+fn with_backlog(config: QueueConfig) -> TestSet {
+    let mut set = TestSet::new(QueueConfig {
+        visibility: Millis(60_000),
+        ..config
+    });
+    set.run(Command::EnableLevel {
+        level: ClusterLevel::NEWEST,
+    });
+    set.publish(10);
+    set
+}
+
+impl TestSet {
+    /// Lets this node send the next commands.
+    fn on(&mut self, node: u64) -> &mut Self {
+        self.pipe.node = NodeId(node);
+        self.seq = self.machine.pipe(self.pipe).map_or(0, |pipe| pipe.last_seq);
+        if self.seq == 0 {
+            self.run(Command::OpenPipe);
+        }
+        self
+    }
+}
+
+#[test]
+fn each_node_with_consumers_has_its_own_pool() {
+    let mut set = with_backlog(plain());
+    set.consume(1, 1);
+    set.on(2).consume(2, 1);
+    assert_eq!(slots(&set.on(1).run(open(POOL))), [(50, 2, false)]);
+    assert_eq!(
+        slots(&set.on(2).settle(2, 1, 1, Outcome::Ack)),
+        [(2, 4, false)]
+    );
+    assert_eq!(slots(&set.run(open(OTHER_POOL))), [(51, 5, false)]);
+    set.on(1).run(close(POOL));
+    assert_eq!(
+        slots(&claim(set.on(2), 2, 3)),
+        [(51, 2, false)],
+        "an unsent message keeps its place"
+    );
+}
+
+#[test]
+fn silent_node_keeps_its_pool_and_the_queue_continues_without_it() {
+    let mut set = with_backlog(plain());
+    set.consume(1, 1);
+    set.run(open(POOL));
+    assert_eq!(get(&mut set, 2), None);
+    set.tick(limits::RECALL_WAIT_MS);
+    assert_eq!(get(&mut set, 2), Some(3));
+    set.on(1).settle(1, 1, 1, Outcome::Ack);
+    claim(&mut set, 1, 2);
+    set.run(close(POOL));
+    assert_eq!(slots(&set.settle(1, 2, 2, Outcome::Ack)), [(1, 2, true)]);
+}
+
+#[test]
+fn pool_without_a_session_is_released_when_its_node_dies() {
+    let mut set = with_backlog(plain());
+    set.on(2).run(open(POOL));
+    assert_eq!(set.machine.holders(), [(NodeId(2), 1)]);
+    set.on(1).run(Command::NodeFailed {
+        node: NodeId(2),
+        incarnation: 1,
+        failure: NodeFailure::Dead,
+    });
+    assert_eq!(get(&mut set, 1), Some(0));
+}
+
+#[test]
+fn gets_on_two_nodes_overtake_each_other_only_after_they_have_overlapped() {
+    let mut set = with_backlog(plain());
+    for slot in [0, 2] {
+        set.on(1).run(open(POOL));
+        assert_eq!(
+            set.on(2).run(open(OTHER_POOL)),
+            [Effect::Cancelled(OTHER_POOL)]
+        );
+        assert_eq!(get(&mut set, 2), None);
+        set.on(1).run(close(POOL));
+        // The second time, node 1 gets a message while the get of node 2 is still unanswered.
+        let nodes = if slot == 0 { [2, 1] } else { [1, 2] };
+        assert_eq!(
+            nodes.map(|node| get(&mut set, node)),
+            [Some(slot), Some(slot + 1)]
+        );
+    }
+    set.on(1).run(open(POOL));
+    assert_eq!(get(&mut set, 2), Some(6));
+    set.tick(limits::SHARED_GETS_MS);
+    assert_eq!(get(&mut set, 2), None);
+    set.on(1).run(close(POOL));
+    assert_eq!(get(&mut set, 2), Some(4));
+}
+
+#[test]
+fn pooled_messages_count_towards_a_limit_that_rejects_publishes() {
+    let mut set = with_backlog(QueueConfig {
+        max_length: Some(10),
+        overflow: Overflow::RejectPublish,
+        ..plain()
+    });
+    set.consume(1, 1);
+    assert_eq!(slots(&set.run(open(POOL))), [(50, 1, false)]);
+    set.publish(3);
+    assert_eq!(counts(&set), (10, 1));
 }

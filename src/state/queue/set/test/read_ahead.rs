@@ -7,7 +7,7 @@ use leveret_base::*;
 /// A broker set at the newest feature level, with a consumer that has prefetch 1 and a read-ahead of `count`.
 fn with_read_ahead(count: u32) -> TestSet {
     let mut set = TestSet::new(plain());
-    let level = ClusterLevel::NEWEST;
+    let level = ClusterLevel::SIXTH;
     set.run(Command::EnableLevel { level });
     set.consume(1, 1);
     let consumer = ConsumerId(1);
@@ -111,38 +111,6 @@ fn messages_recalled_after_another_consumer_got_later_ones_are_marked_as_redeliv
 }
 
 #[test]
-fn messages_recalled_after_a_get_took_a_later_one_are_marked_as_redelivered() {
-    let mut set = with_read_ahead(3);
-    let config = Box::new(QueueConfig {
-        visibility: Millis(60_000),
-        ..plain()
-    });
-    set.run(Command::Configure { queue: Q, config });
-    set.publish(9);
-    let get = |set: &mut TestSet| {
-        let effects = set.run(Command::Get {
-            queue: Q,
-            holder: ConsumerId(9),
-            session: SessionId(9),
-            channel: 1,
-            no_ack: false,
-        });
-        match effects[..] {
-            [Effect::Reply(_, Reply::Got { delivery, .. })] => {
-                Some((delivery.first.slot(), delivery.redelivered))
-            }
-            _ => None,
-        }
-    };
-    assert_eq!(get(&mut set), None);
-    set.tick(limits::RECALL_WAIT_MS);
-    assert_eq!(get(&mut set), Some((4, false)));
-    let consumer = ConsumerId(1);
-    set.run(Command::Recall { consumer, first: 2 });
-    assert_eq!(get(&mut set), Some((1, true)));
-}
-
-#[test]
 fn no_read_ahead_where_a_higher_priority_may_arrive() {
     for (max_priority, default_priority, ahead) in [(None, 0, 1), (Some(9), 0, 0), (Some(31), 4, 1)]
     {
@@ -151,7 +119,7 @@ fn no_read_ahead_where_a_higher_priority_may_arrive() {
             default_priority,
             ..plain()
         });
-        let level = ClusterLevel::NEWEST;
+        let level = ClusterLevel::SIXTH;
         set.run(Command::EnableLevel { level });
         set.consume(1, 1);
         let consumer = ConsumerId(1);

@@ -8,6 +8,7 @@ pub(super) const Q: QueueId = QueueId(1);
 
 pub(super) struct TestSet {
     pub(super) machine: SetMachine,
+    pub(super) pipe: PipeId,
     pub(super) seq: u64,
     pub(super) index: u64,
     pub(super) now: u64,
@@ -22,6 +23,10 @@ impl TestSet {
         let machine = SetMachine::new(pages);
         let mut set = Self {
             machine,
+            pipe: PipeId {
+                node: NodeId(1),
+                incarnation: 1,
+            },
             seq: 0,
             index: 0,
             now: 1000,
@@ -49,10 +54,7 @@ impl TestSet {
         } else {
             1
         };
-        let pipe = PipeId {
-            node: NodeId(1),
-            incarnation: 1,
-        };
+        let pipe = self.pipe;
         let source = Source {
             pipe,
             seq: self.seq + 1,
@@ -88,10 +90,7 @@ impl TestSet {
 
     /// Publishes each message in an entry of its own. Checking the invariants after each would take too long.
     pub(super) fn publish_singly(&mut self, count: u64) {
-        let pipe = PipeId {
-            node: NodeId(1),
-            incarnation: 1,
-        };
+        let pipe = self.pipe;
         for _ in 0..count {
             self.index += 1;
             self.seq += 1;

@@ -111,7 +111,9 @@ struct ModelQueue {
     /// The group of the last message taken by the current receive.
     receiving_group: Option<u32>,
     lanes: fair::ModelLanes,
-    pool: Option<pool::ModelPool>,
+    pools: Vec<pool::ModelPool>,
+    waiting_get: Option<(ConsumerId, NodeId, u64)>,
+    gets_shared_until: u64,
     tracking: tracking::ModelTracking,
 }
 
@@ -132,7 +134,6 @@ struct ModelConsumer {
     ahead: usize,
     /// The highest delivery number that its node may have sent.
     announced: u64,
-    overtaken: bool,
     pipe: Option<PipeId>,
 }
 
@@ -164,7 +165,6 @@ impl ModelConsumer {
             read: None,
             ahead: 0,
             announced: 0,
-            overtaken: false,
             pipe: None,
         }
     }
@@ -267,10 +267,7 @@ impl ReferenceModel {
                     self.dispatch(queue);
                 }
                 5 => self.end_contention(queue),
-                6 => {
-                    self.close_pool(queue, true);
-                    self.dispatch(queue);
-                }
+                6 => self.end_pool_recall(queue, at),
                 4 => {
                     self.queues
                         .get_mut(&queue)
@@ -348,7 +345,7 @@ impl ReferenceModel {
         for (id, q) in &self.queues {
             events.extend(q.contended.map(|(_, until)| (until, 5, id.0)));
             events.extend(
-                q.pool
+                q.pools
                     .iter()
                     .filter_map(|pool| Some((pool.recalled?, 6, id.0))),
             );
@@ -468,7 +465,7 @@ impl ReferenceModel {
                 annotations: Annotations::new(),
             };
             let refuses = q.refuses_when_full();
-            if refuses && q.refuses(run.size) {
+            if refuses && q.refuses(run.size, self.seventh) {
                 let dlx = q.config.overflow == Overflow::RejectPublishDlx;
                 let seq = source.seq + u64::from(slot);
                 self.seen
@@ -504,10 +501,11 @@ impl ReferenceModel {
             }
             self.dispatch(run.queue);
         }
+        self.check_pools_after_publish(run.queue);
     }
 
     fn delete(&mut self, queue: QueueId) -> u64 {
-        self.close_pool(queue, false);
+        let pooled = self.purge_pools(queue, true);
         self.deleted.extend([queue]);
         let Some(q) = self.queues.remove(&queue) else {
             return 0;
@@ -541,7 +539,7 @@ impl ReferenceModel {
         self.remove_idle_consumers();
         touched.retain(|other| *other != queue);
         self.dispatch_all(touched);
-        q.ready.len() as u64
+        pooled + q.ready.len() as u64
     }
 
     fn stats(&self) -> Vec<(QueueId, QueueStats)> {

@@ -112,7 +112,7 @@ impl SetMachine {
         if handover < queue.part().epoch() {
             return Reply::Late;
         }
-        queue.recall_pool(&mut self.context, effects);
+        queue.recall_pools(|_| true, &mut self.context, effects);
         let must_stay = |(holder, one): (_, &Consumer)| {
             let is_own = one.queue == id;
             // The get holders of early releases served several queues.
@@ -126,8 +126,9 @@ impl SetMachine {
             (is_own && one.session != SessionId(0) && absent.contains(&one.pipe.node))
                 || ((is_own || queue.holders().contains(holder)) && is_shared())
         };
-        let is_busy =
-            queue.pool().is_some() || queue.is_rescued() || self.context.unfinished.has_queue(id);
+        let is_busy = !queue.pools().is_empty()
+            || queue.is_rescued()
+            || self.context.unfinished.has_queue(id);
         if is_busy || self.context.consumers.iter().any(must_stay) {
             return Reply::InUse;
         }

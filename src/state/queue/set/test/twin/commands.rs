@@ -16,7 +16,12 @@ impl ReferenceModel {
         | Command::Configure { queue, .. }
         | Command::ChangePart { queue, .. } = command
         {
-            self.recall_pool(queue);
+            match command {
+                Command::Get { holder, .. } => {
+                    self.recall_pools_for_get(queue, holder, source.pipe)
+                }
+                _ => self.recall_pools(queue, |_| true),
+            }
         }
         let never_used = self.seventh
             && matches!(
@@ -51,8 +56,9 @@ impl ReferenceModel {
                 queue,
                 consumer,
                 no,
+                count,
                 no_ack,
-            } => return self.claim(source.pipe, queue, consumer, no, no_ack),
+            } => return self.claim(source.pipe, queue, consumer, (no, count), no_ack),
             Command::Enqueue(run) => return self.enqueue(source, run),
             Command::Settle {
                 consumer,

@@ -55,34 +55,37 @@ impl ReferenceModel {
         {
             return None;
         }
-        if self.queues[&queue].pooled().count() > 0 {
+        if self.queues[&queue].waits_for_pool(None) {
             return None;
         }
-        if self.queues[&queue].config.single_active {
-            let first = self.first_in_line(queue);
-            let active = self.queues[&queue].active;
-            return active.filter(|id| Some(*id) == first && self.capacity(*id) > 0);
-        }
-        self.next_in_rotation(queue)
+        self.next_with_capacity(queue, |q, pipe| !q.waits_for_pool(pipe))
     }
 
-    pub(super) fn next_in_rotation(&mut self, queue: QueueId) -> Option<ConsumerId> {
-        let priorities: Vec<_> = self.queues[&queue].ring.keys().copied().collect();
-        for priority in priorities {
-            while let Some(&id) = self.queues[&queue].ring[&priority].front() {
-                if self.capacity(id) > 0 {
-                    return Some(id);
-                }
-                self.queues
-                    .get_mut(&queue)
-                    .unwrap()
-                    .ring
-                    .get_mut(&priority)
-                    .unwrap()
-                    .pop_front();
+    pub(super) fn next_with_capacity(
+        &mut self,
+        queue: QueueId,
+        on_node: impl Fn(&ModelQueue, Option<PipeId>) -> bool,
+    ) -> Option<ConsumerId> {
+        let q = &self.queues[&queue];
+        let can_take =
+            |id: &ConsumerId| self.capacity(*id) > 0 && on_node(q, self.consumers[id].pipe);
+        if q.config.single_active {
+            return q
+                .active
+                .filter(|id| Some(*id) == self.first_in_line(queue) && can_take(id));
+        }
+        let (mut rings, mut next) = (q.ring.clone(), None);
+        for ring in rings.values_mut() {
+            ring.retain(|id| {
+                next = next.or(Some(*id).filter(can_take));
+                next.is_some() || self.capacity(*id) > 0
+            });
+            if let Some(at) = ring.iter().position(|id| Some(*id) == next) {
+                ring.swap(0, at);
             }
         }
-        None
+        self.queues.get_mut(&queue).unwrap().ring = rings;
+        next
     }
 
     /// The consumer that should be active: the current one, unless priority decides and another has a higher one.
@@ -164,13 +167,7 @@ impl ReferenceModel {
             return;
         }
         self.elect(queue);
-        if self.queues[&queue]
-            .pool
-            .as_ref()
-            .is_some_and(|pool| pool.recalled.is_some())
-        {
-            self.recall_pool(queue);
-        }
+        self.check_pools(queue);
         if self.queues[&queue].is_stream() {
             return self.dispatch_stream(queue);
         }
@@ -181,8 +178,8 @@ impl ReferenceModel {
             let message = self.take_next(queue, index);
             self.deliver(queue, id, message);
         }
-        self.fill_pool(queue);
-        if self.queues[&queue].pool.is_none() {
+        self.fill_pools(queue);
+        if self.queues[&queue].pools.is_empty() {
             self.dispatch_read_ahead(queue);
         }
         while let Some(index) = self.queues[&queue].top_regular()

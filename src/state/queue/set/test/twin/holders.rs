@@ -21,6 +21,10 @@ impl ReferenceModel {
         }
         let q = self.queues.get_mut(&queue)?;
         q.attached.retain(|other| *other != id);
+        q.pools
+            .iter_mut()
+            .filter(|_| self.seventh)
+            .for_each(|pool| pool.until = 0);
         q.ring
             .values_mut()
             .for_each(|ring| ring.retain(|other| *other != id));
@@ -221,7 +225,6 @@ impl ReferenceModel {
                 read: Some(older.map(|m| m.position).collect()),
                 ahead: 0,
                 announced: 0,
-                overtaken: false,
                 pipe: Some(source.pipe),
             };
             self.opened.insert((source.pipe, config.session));
@@ -260,7 +263,6 @@ impl ReferenceModel {
             read: None,
             ahead: 0,
             announced: 0,
-            overtaken: false,
             pipe: Some(source.pipe),
         };
         self.consumers.insert(id, consumer);
@@ -292,7 +294,7 @@ impl ReferenceModel {
         self.start_contention(queue);
         let q = &self.queues[&queue];
         if self.awaited_recall(queue).is_some()
-            || q.pooled().count() > 0
+            || q.waits_for_pool(Some(source.pipe))
             || self.awaits_release(queue)
         {
             return Reply::Late;
@@ -314,7 +316,7 @@ impl ReferenceModel {
         self.dispatch(queue);
         Reply::Got {
             delivery,
-            ready: self.queues[&queue].ready.len() as u64,
+            ready: self.queues[&queue].ready_count(),
         }
     }
 

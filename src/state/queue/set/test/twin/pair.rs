@@ -288,16 +288,18 @@ proptest! {
     #[test]
     fn pools_match_the_reference_model(
         first in prop::collection::vec(config(), 3),
-        steps in prop::collection::vec((pool_step(), 0..14u64, 0..16u8, prop::sample::select(&[0, 0, 0, 0, 0, 1][..]), 1..4u64), 1..80),
+        steps in prop::collection::vec((pool_step(), 0..14u64, 0..16u8, prop::sample::select(&[0, 0, 1][..]), 1..4u64), 1..120),
+        (level, only_polls) in (5..10usize, prop::bool::weighted(0.3)),
     ) {
-        let mut first = first;
+        let (mut first, mut steps) = (first, steps);
+        steps.retain(|step| !(only_polls && matches!(step.0, Command::Subscribe { .. })));
         first[0] = QueueConfig {
             message_ttl: first[0].message_ttl.filter(|ttl| ttl.0 > 30).map(|ttl| Millis(limits::RECALL_WAIT_MS + ttl.0)),
-            max_length: None, max_length_bytes: None, single_active: false, stream: None, retain: None, groups: false, fair: false,
-            pause: PauseState::INITIAL, expires: None, auto_delete: false, visibility: Millis(600_000),
+            max_length: first[0].max_length.map(|max| max * 6), max_length_bytes: first[0].max_length_bytes.map(|max| max * 6),
+            stream: None, groups: false, pause: PauseState::INITIAL, expires: None, auto_delete: false, visibility: Millis(600_000),
             ..first[0].clone()
         };
-        compare_runs(7, first, steps);
+        compare_runs(level, first, steps);
     }
 }
 
@@ -332,10 +334,10 @@ fn pool_step() -> impl Strategy<Value = Command> {
             let config = ConsumerConfig { credit: Credit::Prefetch(prefetch), ..ModelConsumer::getter(queue, SessionId(id), 1).config };
             Command::Subscribe { consumer: ConsumerId(id), queue, config }
         }),
-        1 => any::<bool>().prop_map(move |no_ack| Command::Get { queue, holder: ConsumerId(102), session: SessionId(1), channel: 0, no_ack }),
+        2 => any::<bool>().prop_map(move |no_ack| Command::Get { queue, holder: ConsumerId(102), session: SessionId(1), channel: 0, no_ack }),
         4 => (1..6u32).prop_map(move |size| Command::OpenPool { queue, pool: ConsumerId(300), size }),
         1 => (0..3u32).prop_map(move |size| Command::ResizePool { queue, pool: ConsumerId(300), size: size * 3 }),
-        6 => (consumer(), 1..20u64, any::<bool>()).prop_map(move |(consumer, no, no_ack)| Command::Claim { queue, consumer, no, no_ack }),
+        6 => (consumer(), 1..20u64, any::<bool>()).prop_map(move |(consumer, no, no_ack)| Command::Claim { queue, consumer, no, no_ack, count: if consumer.0 > 100 { 1 } else { 1 + no as u32 % 3 } }),
         3 => (consumer(), 0..40u64, outcome()).prop_map(|(consumer, last, outcome)| Command::Settle { consumer, first: 0, last, outcome }),
     ]
 }
@@ -392,11 +394,18 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
             Command::EnqueueDeduplicated(publish) => publish.0.first = Position::new(pair.index, 0),
             _ => {}
         }
+        if let Command::OpenPool { pool, .. } | Command::ResizePool { pool, .. } = &mut command {
+            pool.0 += node as u64;
+        }
         claim_one(&mut command, &pair.received);
         if let Command::Claim { queue, no, .. } = &mut command
             && roll != 4
         {
-            let pool = pair.model.queues.get(queue).and_then(|q| q.pool.as_ref());
+            let pool = pair.model.queues.get(queue).and_then(|q| {
+                q.pools
+                    .iter()
+                    .find(|pool| pool.pipe == pair.source(node).pipe)
+            });
             *no = pool
                 .and_then(|pool| pool.messages.front())
                 .map_or(*no, |(first, _)| *first);

@@ -5,7 +5,7 @@ use super::*;
 impl ReferenceModel {
     /// Removes the ready messages. In a queue with groups, also removes those leased by HTTP receives.
     pub(super) fn purge_ready(&mut self, queue: QueueId) -> Reply {
-        self.close_pool(queue, false);
+        let pooled = self.purge_pools(queue, false);
         let Some(q) = self.queues.get_mut(&queue) else {
             return Reply::NoQueue;
         };
@@ -16,7 +16,7 @@ impl ReferenceModel {
             q.dead.clear();
         }
         q.previous_replay = None;
-        let count = q.ready.drain(..).count() as u64;
+        let count = pooled + q.ready.drain(..).count() as u64;
         if q.config.groups {
             let holder = receiver_of(queue);
             self.end(holder, |lease| lease.consumer == holder, |_, _| {});
@@ -33,6 +33,7 @@ impl ReferenceModel {
         let count = q.ready_count() as usize + q.delayed.drain(..).count() + holders.len();
         q.retained.clear();
         q.retention_check_at = None;
+        self.purge_pools(queue, true);
         self.purge_ready(queue);
         for consumer in self.consumers.values_mut().filter(|c| c.queue == queue) {
             consumer.in_flight.iter_mut().for_each(|m| m.purged = true);

@@ -44,7 +44,9 @@ impl ModelQueue {
 
             epoch: 0,
             contended: None,
-            pool: None,
+            pools: Vec::new(),
+            waiting_get: None,
+            gets_shared_until: 0,
             tracking: tracking::ModelTracking::default(),
             waiting_nodes: BTreeMap::new(),
             receiving_group: None,
@@ -116,7 +118,17 @@ impl ModelQueue {
         let mut rewound = Rewound::default();
         let mut own: Vec<Message> = self.ready.iter().filter(|m| !m.replayed).cloned().collect();
         let delayed = self.delayed.iter().map(|(_, m)| m.position);
-        let away: BTreeSet<Position> = own.iter().map(|m| m.position).chain(delayed).collect();
+        let pooled = self
+            .pools
+            .iter()
+            .flat_map(|pool| &pool.messages)
+            .map(|(_, m)| m);
+        let away: BTreeSet<Position> = own
+            .iter()
+            .chain(pooled)
+            .map(|m| m.position)
+            .chain(delayed)
+            .collect();
         let is_replayed = |m: &&Message| match (to, &self.previous_replay) {
             (Rewind::Time(time), _) => {
                 let free = !away.contains(&m.position) && !out.contains(&m.position);
@@ -240,13 +252,14 @@ impl ModelQueue {
     }
 
     /// Whether one more message exceeds a length limit, counting pending at-least-once dead letters.
-    pub(super) fn refuses(&self, size: u32) -> bool {
+    pub(super) fn refuses(&self, size: u32, seventh: bool) -> bool {
         let dead = self.dead.iter().filter(|_| self.config.at_least_once);
         let bytes: u64 = dead.clone().map(|(m, _)| u64::from(m.size)).sum();
+        let pooled = if seventh { self.pooled_size() } else { (0, 0) };
         let older = self.older.unwrap_or_default();
         self.over(
-            1 + dead.count() as u64 + older.0,
-            bytes + u64::from(size) + older.1,
+            1 + dead.count() as u64 + older.0 + pooled.0,
+            bytes + u64::from(size) + older.1 + pooled.1,
         )
     }
 

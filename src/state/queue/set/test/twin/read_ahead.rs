@@ -10,10 +10,8 @@ impl ReferenceModel {
 
     pub(super) fn set_read_ahead(&mut self, id: ConsumerId, count: u32) {
         if self.can_read_ahead(id) {
-            let is_ahead = self.leased_ahead(id) > 0;
             let consumer = self.consumers.get_mut(&id).unwrap();
             consumer.ahead = count as usize;
-            consumer.overtaken &= is_ahead;
             let mut touched = Vec::new();
             self.rejoin(id, &mut touched);
             self.dispatch_all(touched);
@@ -26,7 +24,6 @@ impl ReferenceModel {
             return;
         }
         self.consumers.get_mut(&id).unwrap().ahead = 0;
-        let overtaken = std::mem::take(&mut self.consumers.get_mut(&id).unwrap().overtaken);
         self.seen.recalled.insert(id);
         let awaited = self.awaited_recall(self.consumers[&id].queue) == Some(id);
         let unsent = |lease: &ModelLease| lease.consumer == id && lease.no >= first;
@@ -35,7 +32,7 @@ impl ReferenceModel {
             let others = |q: &ModelQueue| {
                 !q.config.single_active && q.attached.iter().any(|other| *other != id)
             };
-            if overtaken || (q.is_some_and(others) && !awaited) {
+            if q.is_some_and(others) && !awaited {
                 return model.requeue(lease, false);
             }
             let mut message = lease.message;
@@ -94,7 +91,7 @@ impl ReferenceModel {
     pub(super) fn end_contention(&mut self, queue: QueueId) {
         if let Some(id) = self.awaited_recall(queue) {
             let consumer = self.consumers.get_mut(&id).unwrap();
-            (consumer.ahead, consumer.overtaken) = (0, self.seventh);
+            consumer.ahead = 0;
         }
         self.queues.get_mut(&queue).unwrap().contended = None;
         self.dispatch(queue);

@@ -95,7 +95,7 @@ impl SecondSet {
         if first
             .queues
             .get(&queue)
-            .is_none_or(|queue| queue.pool().is_some())
+            .is_none_or(|queue| !queue.pools().is_empty())
             || !first.context.channels.is_empty()
         {
             return;

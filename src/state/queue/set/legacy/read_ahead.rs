@@ -1,20 +1,20 @@
-//! Read-ahead: messages leased to a consumer beyond its prefetch, so that its node has the next one ready.
+//! Read-ahead: messages leased to a consumer beyond its prefetch, so that its node has the next one ready. Lease pools have replaced it,
+//! so only releases 0.2 and 0.3 request it.
 //!
 //! Credit returns only when a settlement is committed, so a fast client with a small prefetch would wait for a commit after each message.
-//! Its node therefore requests extra leases ([`super::Command::ReadAhead`]), and gets them while the consumer is the queue's
+//! Its node therefore requests extra leases ([`crate::set::Command::ReadAhead`]), and gets them while the consumer is the queue's
 //! only one. The node recalls the messages that its client does not reach in time.
 //!
 //! When a second consumer or a basic.get arrives, the queue is *contended* (from feature level 6 on). It delivers nothing until the
 //! read-ahead messages are settled or recalled, so that the newcomer gets them in order and unmarked. The wait ends after
 //! [`limits::RECALL_WAIT_MS`], because the first consumer's node may be dead.
 //!
-//! After `dispatch`, no message is left that could be leased ahead. The broker decides which consumers are fast (`leveret_core`).
+//! After `dispatch`, no message is left that could be leased ahead.
 
-use super::command::Credit;
-use super::effect::{Effect, Effects};
-use super::lease::{Consumer, TakenLeases};
-use super::legacy::OldRule;
-use super::machine::SetMachine;
+use crate::set::command::Credit;
+use crate::set::effect::{Effect, Effects};
+use crate::set::lease::{Consumer, TakenLeases};
+use crate::set::machine::SetMachine;
 use leveret_base::{ConsumerId, QueueId, limits};
 
 impl Consumer {
@@ -50,12 +50,16 @@ impl SetMachine {
         consumes.then_some(consumer)
     }
 
-    pub(super) fn set_read_ahead(&mut self, id: ConsumerId, count: u32, effects: &mut Effects) {
+    pub(in crate::set) fn set_read_ahead(
+        &mut self,
+        id: ConsumerId,
+        count: u32,
+        effects: &mut Effects,
+    ) {
         let Some(consumer) = self.read_ahead_consumer(id) else {
             return;
         };
         consumer.read_ahead = count.min(limits::LEASES_AHEAD_MAX);
-        consumer.is_overtaken &= consumer.leased_ahead() > 0;
         let mut touched = Vec::new();
         self.unpark(id, &mut touched);
         for queue in touched {
@@ -63,7 +67,7 @@ impl SetMachine {
         }
     }
 
-    pub(super) fn recall(&mut self, id: ConsumerId, first: u64, effects: &mut Effects) {
+    pub(in crate::set) fn recall(&mut self, id: ConsumerId, first: u64, effects: &mut Effects) {
         let queue = self
             .context
             .consumers
@@ -81,7 +85,6 @@ impl SetMachine {
         let Some(consumer) = self.read_ahead_consumer(id) else {
             return;
         };
-        let is_overtaken = std::mem::take(&mut consumer.is_overtaken);
         consumer.read_ahead = 0;
         let mut taken = TakenLeases::new();
         consumer.leases.take(first, u64::MAX, &mut taken);
@@ -93,7 +96,7 @@ impl SetMachine {
                 .attached()
                 .iter()
                 .any(|other| *other != id);
-            if is_overtaken || (competes && !queue.config().single_active && !awaited) {
+            if competes && !queue.config().single_active && !awaited {
                 // Another consumer may have received later messages, so these are out of order.
                 return queue.requeue(piece, false, context, effects);
             }
@@ -102,7 +105,7 @@ impl SetMachine {
     }
 
     /// Ends the wait for read-ahead messages. A consumer that still has some gets no more until its node requests read-ahead again.
-    pub(super) fn end_contention(&mut self, id: QueueId, effects: &mut Effects) {
+    pub(in crate::set) fn end_contention(&mut self, id: QueueId, effects: &mut Effects) {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
@@ -111,7 +114,6 @@ impl SetMachine {
             && consumer.leased_ahead() > 0
         {
             consumer.read_ahead = 0;
-            consumer.is_overtaken = !self.context.rules.include(OldRule::GetsOvertakeUnmarked);
         }
         queue.dispatch(&mut self.context, effects);
     }

@@ -1,0 +1,98 @@
+//! Decides whether a node may open a pool, and which messages a pool may take.
+//!
+//! A consumer cannot tell a pooled message from one that is on its way to it. A client that polls can, so a queue without consumers has
+//! stricter rules.
+
+use super::table::PoolTerms;
+use crate::set::command::Credit;
+use crate::set::lease::{Consumer, Piece};
+use crate::set::legacy::OldRule;
+use crate::set::queue::{Queue, QueueContext};
+use leveret_base::{Millis, PipeId, limits};
+
+impl Consumer {
+    /// Whether only its own prefetch limits it, which its node can enforce.
+    pub(super) fn can_use_pool(&self) -> bool {
+        !self.no_ack && !self.limited && matches!(self.credit, Credit::Prefetch(_))
+    }
+}
+
+impl Queue {
+    pub fn accepts_pool(&self, pipe: PipeId, context: &QueueContext) -> bool {
+        self.pool_terms(pipe, context).is_some()
+    }
+
+    /// Returns the terms on which this node can open a pool now. O(consumers of the queue).
+    pub(super) fn pool_terms(&self, pipe: PipeId, context: &QueueContext) -> Option<PoolTerms> {
+        if self.is_stream()
+            || self.config.groups
+            || self.part.is_held()
+            || self.withholds_deliveries(context)
+        {
+            return None;
+        }
+        let attached = || {
+            self.subscribers
+                .attached()
+                .iter()
+                .filter_map(|id| context.consumers.get(id))
+        };
+        let serving = || {
+            self.subscribers
+                .serving(&self.config)
+                .iter()
+                .filter_map(|id| context.consumers.get(id))
+        };
+        // A consumer that is no longer the single active one has a lower priority. It must not find a pool on its node.
+        let priority = serving().next().map(|one| one.priority);
+        let has_equal_consumers = serving().all(|one| Some(one.priority) == priority)
+            && attached().all(|one| {
+                one.pipe != pipe || (one.can_use_pool() && Some(one.priority) == priority)
+            });
+        let is_plain = !(self.config.fair
+            || self.backlog.has_lanes()
+            || self.config.single_active
+            || self.config.retain.is_some());
+        let has_other_nodes = serving().any(|one| one.pipe != pipe);
+        let mut terms = PoolTerms::default();
+        let is_suitable = if context.rules.include(OldRule::OnePoolForPlainQueues) {
+            is_plain
+                && !(has_other_nodes
+                    || self.config.has_length_limit()
+                    || self.part.is_sealed()
+                    || attached().count() == 1)
+        } else if priority.is_none() {
+            terms.until = self.pools.overlap_until(context.now);
+            terms.is_shared = terms.until.is_some();
+            is_plain && !self.is_near_length_limit()
+        } else {
+            terms.is_shared = has_other_nodes;
+            serving().any(|one| one.pipe == pipe)
+                && (!self.config.single_active || self.sole_consumer().is_some())
+        };
+        let fits = self.pools.iter().all(|pool| {
+            pool.pipe != pipe
+                && (pool.terms.is_overtaken || (pool.terms.is_shared && terms.is_shared))
+        });
+        (has_equal_consumers && is_suitable && fits).then_some(terms)
+    }
+
+    /// Whether the queue is more than half full. Its limit is then likely to need the exact number of messages.
+    pub(super) fn is_near_length_limit(&self) -> bool {
+        let (waiting, pooled) = (self.limited_size(), self.pools.ready_size());
+        self.config
+            .max_length
+            .is_some_and(|max| waiting.0 + pooled.0 > max / 2)
+            || self
+                .config
+                .max_length_bytes
+                .is_some_and(|max| waiting.1 + pooled.1 > max / 2)
+    }
+
+    pub(super) fn may_pool(&self, level: u8, head: &Piece, context: &QueueContext) -> bool {
+        let is_strict = self.subscribers.attached().is_empty()
+            || context.rules.include(OldRule::OnePoolForPlainQueues);
+        let expires_soon = head.run.expires_at <= context.now.plus(Millis(limits::RECALL_WAIT_MS));
+        head.receives == 0 && self.config.allows_reserving(level) && !(is_strict && expires_soon)
+    }
+}
