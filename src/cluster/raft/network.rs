@@ -3,6 +3,8 @@
 //! [`RaftNetwork`] creates one [`MemberClient`] per member and lane. Appends are a pipelined stream; other RPCs are single requests with
 //! openraft's timeout. A client looks up its member's address for each call, because addresses can change.
 //!
+//! A response acknowledges all earlier entries, so a request that only advances the commit index gets none.
+//!
 //! A learner never starts an election, so a heartbeat that tells it nothing new is sent less often than to a voter.
 //!
 //! An undecodable response counts as a failure. Every call has a timeout, which for heartbeats is that of appends. After it, the core sees
@@ -317,9 +319,21 @@ impl MemberClient {
     ) -> BoxFuture<'s, Rpc<AppendResponses<'s>>> {
         let counters = Arc::new(AppendCounters::default());
         let sent = Arc::clone(&counters);
+        let mut last_sent = None;
         let frames = Box::pin(input.map(move |request| {
-            sent.sent();
-            wire::put_append(request)
+            let last = request
+                .entries
+                .last()
+                .map(|entry| entry.log_id)
+                .or(request.prev_log_id);
+            let is_notice = last_sent.replace(last) == Some(last) && request.entries.is_empty();
+            let mut frame = wire::put_append(request);
+            if is_notice {
+                wire::mark_commit_notice(&mut frame);
+            } else {
+                sent.sent();
+            }
+            frame
         }));
         let responses = self.transport.appends(&self.peer(), self.lane, frames);
         let (limit, set, node) = (self.append_limit, self.shared.set, self.node);
@@ -337,8 +351,15 @@ impl MemberClient {
                 }
             };
             let received = Arc::clone(&counters);
+            let mut previous = Bytes::new();
             let read = responses.map(move |response| {
-                received.answered();
+                // An older release responds to a commit notice too, and so repeats itself.
+                if response
+                    .as_ref()
+                    .is_ok_and(|bytes| std::mem::replace(&mut previous, bytes.clone()) != bytes)
+                {
+                    received.answered();
+                }
                 match response {
                     Ok(bytes) => wire::decode_append_response(&bytes).map_err(|error| {
                         if is_no_room(&error) {

@@ -6,7 +6,7 @@
 //! The sending side is in [`super::network`], and snapshots are received in [`super::receiving`].
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -80,8 +80,17 @@ impl Group {
         let admission = AppendAdmission::new(self.shared());
         let (admitting, refusing) = (Arc::clone(&admission), Arc::clone(&admission));
         let refusal = std::iter::once_with(move || refusing.refusal().map(wire::put_failure));
+        let has_notices = Arc::new(AtomicBool::new(false));
+        let (noticing, mut previous) = (Arc::clone(&has_notices), Bytes::new());
         let requests = frames
-            .map(|frame| wire::decode_append(&frame))
+            .map(move |frame| {
+                wire::decode_append(&frame).inspect(|request| {
+                    noticing.fetch_or(
+                        request.entries.is_empty() && wire::is_commit_notice(&frame),
+                        Ordering::Relaxed,
+                    );
+                })
+            })
             .take_while(readable)
             .filter_map(|request| std::future::ready(request.ok()))
             .take_while(move |request| Arc::clone(&admitting).admit(payload_bytes(request)));
@@ -98,6 +107,11 @@ impl Group {
                 wire::put_append_response(&response)
             }
             Err(fatal) => wire::put_failure(&fatal.to_string()),
+        });
+        // The response to a commit notice repeats the previous one, unless it reports a failure.
+        let responses = responses.filter(move |response| {
+            let is_new = std::mem::replace(&mut previous, response.clone()) != response;
+            std::future::ready(is_new || !has_notices.load(Ordering::Relaxed))
         });
         Box::pin(responses.chain(stream::iter(refusal.flatten())))
     }

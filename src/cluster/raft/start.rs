@@ -253,6 +253,8 @@ fn config(options: &GroupOptions) -> Result<Config, RaftError> {
     let config = Config {
         cluster_name: format!("set {}", options.set),
         heartbeat_interval: millis(options.heartbeat),
+        // An acknowledged entry proves as much as a heartbeat.
+        heartbeat_min_interval: Some(millis(options.heartbeat / 2)),
         election_timeout_min: millis(options.election_timeout_min),
         election_timeout_max: millis(options.election_timeout_max),
         enable_pre_vote: Some(true),

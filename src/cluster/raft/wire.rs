@@ -19,6 +19,8 @@ use super::types::{RaftTypes, Vote};
 use leveret_base::coding::{Reader, Writer};
 use leveret_log::Record;
 
+const COMMIT_NOTICE: u8 = 1;
+
 const VOTE: u8 = 1;
 const PRE_VOTE: u8 = 2;
 const TRANSFER: u8 = 3;
@@ -165,6 +167,16 @@ pub(super) fn put_append(request: AppendEntriesRequest<RaftTypes>) -> PeerFrame 
     }
     frame[0] = out.into();
     frame
+}
+
+/// Marks a request that only advances the commit index, and needs no response if it succeeds. Releases before 0.4.0 ignore the mark.
+pub(super) fn mark_commit_notice(frame: &mut PeerFrame) {
+    frame[0] = [&frame[0][..], &[COMMIT_NOTICE]].concat().into();
+}
+
+/// Returns whether the frame of a request without entries has that mark. It ends with a zero otherwise.
+pub(super) fn is_commit_notice(frame: &[u8]) -> bool {
+    frame.last() == Some(&COMMIT_NOTICE)
 }
 
 /// Decodes an AppendEntries request. The payloads are slices of `frame`.

@@ -9,6 +9,9 @@
 //! Invariant: within one tenure of a leader, the pipe's batches are proposed without a gap, starting at the first unapplied one. A sequence
 //! that began in one tenure, locally or on a peer's stream, never continues in another.
 
+pub(crate) mod entries;
+mod tenure;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +27,11 @@ use leveret_queue::set::{Command, Reply};
 use leveret_raft::{Group, Leadership};
 use leveret_runtime::{BoxedTask, LazyTimer, Supervisor};
 
+use self::tenure::TenureProposals;
 use super::clock::SharedLeaderClock;
 use super::outage::{LEADERLESS_MIN, OutageTracker, SUSPENSION_CHECK_INTERVAL};
 use super::outbox::Outbox;
-use super::peer::PeerLinks;
+use super::peer::{ForwardedBatches, PeerLinks};
 use super::replica::Deadline;
 
 /// Pause before a leader that cannot be reached is tried again.
@@ -88,6 +92,10 @@ pub struct Proposer<R> {
     pub group: Group,
     /// The leader's clock, while this node leads.
     pub clock: Arc<SharedLeaderClock>,
+    /// The batches of other nodes, while this node leads.
+    pub forwarded: Arc<ForwardedBatches>,
+    /// Returns whether an entry may have several batches. It is asked until it does.
+    pub may_merge: Box<dyn Fn() -> bool + Send + Sync>,
     /// The state machine's next deadline.
     pub deadline: Arc<Deadline>,
     /// Appends a tick. Does nothing for a state machine without deadlines.
@@ -182,6 +190,8 @@ impl<R: Send + 'static> Proposer<R> {
         });
         let mut timer = LazyTimer::default();
         let mut last_turn = Instant::now();
+        let mut proposals = TenureProposals::begin(tenure.term, &self.forwarded);
+        let mut may_merge = false;
         outbox.resend();
         loop {
             outbox.gather_commands().await;
@@ -197,11 +207,21 @@ impl<R: Send + 'static> Proposer<R> {
             }
             timer.expire_by(now + SUSPENSION_CHECK_INTERVAL);
             resend_timer.resend_if_overdue(outbox, now);
-            self.propose(tenure.term, stamp);
+            may_merge = may_merge || (self.may_merge)();
+            if proposals
+                .propose(&self.group, outbox, may_merge, (stamp, now))
+                .is_none()
+            {
+                proposals = TenureProposals::begin(tenure.term, &self.forwarded);
+                outbox.resend();
+            }
+            if let Some(deadline) = proposals.deadline() {
+                timer.expire_by(deadline);
+            }
             if let Some(due) = self.deadline.get() {
                 if due <= stamp {
                     outbox.wake_when_idle();
-                    if outbox.in_flight() == 0 {
+                    if outbox.in_flight() == 0 && !outbox.may_send() {
                         (self.tick)(outbox);
                         continue;
                     }
@@ -217,28 +237,7 @@ impl<R: Send + 'static> Proposer<R> {
                 () = &mut timer => {}
                 () = self.deadline.earlier() => {}
                 keep_running = &mut ended => return keep_running,
-            }
-        }
-    }
-
-    /// Proposes the pending batches in `term` only. In a later term, they could be committed without an earlier batch that was lost with
-    /// this one.
-    fn propose(&self, term: u64, now: Millis) {
-        let outbox = &*self.outbox;
-        if outbox.take_resend() {
-            for payload in outbox.unapplied_at(now) {
-                if self.group.propose_in(term, payload).is_err() {
-                    outbox.resend();
-                    return;
-                }
-            }
-        }
-        while outbox.may_send()
-            && let Some(payload) = outbox.seal(now)
-        {
-            if self.group.propose_in(term, payload).is_err() {
-                outbox.resend();
-                return;
+                () = proposals.changed() => {}
             }
         }
     }

@@ -198,11 +198,13 @@ async fn start_topology(
     );
     supervisor.spawn("addresses", follow);
     let stamp = Arc::default();
+    let forwarded = Arc::default();
     let hosted = HostedSet {
         own_node: options.pipe.node,
         handle: None,
         group: Some(group.clone()),
         clock: Arc::clone(&stamp),
+        forwarded: Arc::clone(&forwarded),
         ring: Arc::new(EventRing::new(options.pipe.node)),
     };
     options.hub.host(set, hosted);
@@ -210,6 +212,8 @@ async fn start_topology(
         outbox: Arc::clone(outbox),
         group: group.clone(),
         clock: stamp,
+        forwarded,
+        may_merge: Box::new(|| false),
         deadline: Arc::default(),
         tick: |_| (),
         links: options.links.clone(),

@@ -13,7 +13,7 @@ use super::withdraw::Withdrawals;
 use crate::latency::Latency;
 use crate::mailbox::Mailbox;
 use leveret_base::{Millis, PipeId, SetId};
-use leveret_queue::batch::{BatchBuilder, restamp};
+use leveret_queue::batch::{BatchBuilder, is_deferrable, mark_deferrable, restamp};
 
 #[derive(Debug)]
 pub(super) struct Batches<R> {
@@ -46,7 +46,7 @@ pub(super) struct ClosedBatch {
 pub(super) struct SentBatch {
     first_seq: u64,
     pub last_seq: u64,
-    /// The time at which it was first sent.
+    /// The time at which it was first sent, unless its leader may hold it back.
     pub sent_at: Option<Instant>,
     pub payload: Bytes,
     pub contributors: Vec<Arc<Mailbox>>,
@@ -85,7 +85,11 @@ impl<R> Batches<R> {
 
     /// Closes the open batch and queues it for sending.
     pub fn close(&mut self, pipe: PipeId) {
-        let payload = self.builder.close(pipe, self.first_seq);
+        let is_deferred = self.timing.defers_all(self.builder.commands());
+        let mut payload = self.builder.close(pipe, self.first_seq);
+        if is_deferred {
+            mark_deferrable(&mut payload);
+        }
         self.closed_bytes += payload.len();
         self.closed.push_back(ClosedBatch {
             seqs: self.first_seq..=self.next_seq - 1,
@@ -117,7 +121,7 @@ impl<R> Batches<R> {
         self.sent.push_back(SentBatch {
             first_seq: *batch.seqs.start(),
             last_seq: *batch.seqs.end(),
-            sent_at,
+            sent_at: sent_at.filter(|_| !is_deferrable(&payload)),
             payload: payload.clone(),
             contributors: batch.contributors,
         });

@@ -6,12 +6,15 @@
 //! - A small batch waits for the batches in flight, unless those are slow.
 //! - While tasks wait for a CPU, they run first and add their commands.
 //! - A deferred command, which no client waits for, is sent with the next other command or after [`DEFERRAL_MAX`].
+//!   Another node's leader then lets it [wait for an entry](crate::proposer::entries) as long again.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
+use leveret_base::Millis;
 use leveret_base::limits::ENTRIES_IN_FLIGHT_MAX;
 use leveret_queue::set::Command;
 use leveret_runtime::inline::{has_queued_tasks, yield_to_others};
@@ -23,7 +26,7 @@ use super::{Outbox, Pushed};
 const WORTHWHILE_BYTES: usize = 64 * 1024;
 /// Commands that arrive this long after the last batch was sent do not wait for it.
 const SLOW_COMMIT: Duration = Duration::from_millis(1);
-const DEFERRAL_MAX: Duration = Duration::from_millis(5);
+pub(crate) const DEFERRAL_MAX: Duration = Duration::from_millis(10);
 /// The proposer stops yielding to other tasks after this many rounds or this long.
 const GATHER_ROUNDS_MAX: u32 = 8;
 const GATHER_TIME_MAX: Duration = Duration::from_millis(2);
@@ -37,6 +40,8 @@ pub(super) struct SendTiming {
     /// The number of deferred commands in the open batch. They alone do not cause it to be sent.
     deferred: u32,
     deferred_until: Option<Instant>,
+    /// Whether they have waited long enough.
+    is_due: bool,
     is_timer_running: bool,
     /// Whether the proposer has work of its own for when no batch is in flight.
     pub wakes_when_idle: bool,
@@ -47,7 +52,11 @@ pub(super) struct SendTiming {
 
 impl SendTiming {
     pub fn end_deferral(&mut self) {
-        (self.deferred, self.deferred_until) = (0, None);
+        (self.deferred, self.deferred_until, self.is_due) = (0, None, false);
+    }
+
+    pub fn defers_all(&self, commands: u32) -> bool {
+        self.deferred >= commands
     }
 
     pub fn record_batch(&mut self, bytes: usize, connections: usize) {
@@ -59,7 +68,7 @@ impl SendTiming {
 impl<R> Batches<R> {
     /// Returns whether a pending command is not deferred.
     pub fn has_urgent_commands(&self) -> bool {
-        self.has_closed() || self.builder.commands() > self.timing.deferred
+        self.has_closed() || self.timing.is_due || !self.timing.defers_all(self.builder.commands())
     }
 
     fn may_send(&self) -> bool {
@@ -105,6 +114,12 @@ impl<R> Outbox<R> {
         }
     }
 
+    /// Seals the pending commands, including deferred ones, for an entry that is written anyway.
+    pub(crate) fn seal_early(&self, stamp: Millis) -> Option<Bytes> {
+        self.inner.lock().timing.end_deferral();
+        (self.in_flight() < ENTRIES_IN_FLIGHT_MAX).then(|| self.seal(stamp))?
+    }
+
     /// Returns whether the proposer should seal a batch now. If commands have to wait, it is woken when a batch has been applied.
     #[must_use]
     pub fn may_send(&self) -> bool {
@@ -121,7 +136,12 @@ impl<R> Outbox<R> {
         loop {
             let until = {
                 let mut inner = self.inner.lock();
-                // A deferred command can have filled its batch, which closes it.
+                let timing = &mut inner.timing;
+                timing.is_due |= timing
+                    .deferred_until
+                    .take_if(|until| *until <= Instant::now())
+                    .is_some();
+                // A deferred command can also have filled its batch, which closes it.
                 if inner.may_send() {
                     self.kick.notify_one();
                 }
@@ -130,8 +150,7 @@ impl<R> Outbox<R> {
             };
             match until {
                 None => self.deferred.notified().await,
-                Some(until) if until > Instant::now() => sleep_until(until).await,
-                Some(_) => self.kick(),
+                Some(until) => sleep_until(until).await,
             }
         }
     }

@@ -24,6 +24,8 @@ pub struct HostedSet {
     pub group: Option<Group>,
     /// The leader's clock.
     pub clock: Arc<SharedLeaderClock>,
+    /// The input of the leader's proposer.
+    pub forwarded: Arc<super::ForwardedBatches>,
     /// Buffered results for nodes without a replica.
     pub ring: Arc<EventRing>,
 }

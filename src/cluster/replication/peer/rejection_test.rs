@@ -1,5 +1,5 @@
 //! Tests of rejections. If Raft rejects a proposal within a term, the leader proposes its own batches again, and ends its peers' streams so
-//! that they resend theirs. A request that is meant for another node is rejected. Forwarded batches are merged in order.
+//! that they resend theirs. A request that is meant for another node is rejected.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,20 +8,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::forwarded::{ForwardedBatches, propose_batches};
+use super::forwarded::ForwardedBatches;
 use super::frame;
 use super::{HostedSet, Messages, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, serve};
-use crate::clock::SharedLeaderClock;
 use crate::outbox::Outbox;
 use crate::proposer::Proposer;
 use crate::ring::EventRing;
 use leveret_base::{Millis, NodeId, PipeId, SetId};
 use leveret_log::OsDisk;
-use leveret_queue::batch::{Batch, BatchBuilder, restamped, resumption, stamp};
+use leveret_queue::batch::{restamped, resumption, stamp};
 use leveret_queue::set::Command;
 use leveret_raft::{Group, GroupOptions, Lane, Machine, MachineError, Peer, PeerFrame, Transport};
 use leveret_runtime::Supervisor;
@@ -57,71 +56,7 @@ async fn single_node_group(dir: &tempfile::TempDir) -> (Group, watch::Receiver<V
 }
 
 #[tokio::test]
-async fn peer_pipe_ends_when_raft_rejects_a_proposal() {
-    let dir = tempfile::tempdir().unwrap();
-    let (group, _) = single_node_group(&dir).await;
-    let hosted = HostedSet {
-        own_node: NodeId(1),
-        handle: None,
-        group: Some(group.clone()),
-        clock: Arc::default(),
-        ring: Arc::new(EventRing::new(NodeId(1))),
-    };
-    hosted.clock.set_leadership(Some(Millis(1)));
-    let forwarded = ForwardedBatches::default();
-    let waiting = frame::body(stream::pending::<Result<PeerFrame, Status>>());
-    let messages = Messages::new(waiting);
-    let pipe = forwarded.propose(SetId(1), &hosted, &group, messages);
-    let rejection = async { group.inject_rejection() };
-    let both = async { tokio::join!(biased; pipe, rejection) };
-    let (ended, ()) = timeout(TIMEOUT, both).await.unwrap();
-    assert_eq!(ended.code(), Code::Unavailable);
-    group.shutdown().await.unwrap();
-}
-
-#[tokio::test]
-async fn small_forwarded_batches_are_merged_in_order_only_if_the_set_allows_it() {
-    for may_merge in [true, false] {
-        let dir = tempfile::tempdir().unwrap();
-        let (group, mut applied) = single_node_group(&dir).await;
-        let clock = Arc::new(SharedLeaderClock::default());
-        clock.set_leadership(Some(Millis(1)));
-        let (input, batches) = mpsc::channel(100);
-        for node in (0..100).map(NodeId) {
-            let mut builder = BatchBuilder::default();
-            builder.command(&Command::Tick);
-            let batch = builder.close(
-                PipeId {
-                    node,
-                    incarnation: 1,
-                },
-                1,
-            );
-            input.try_send(batch.to_vec()).unwrap();
-        }
-        drop(input);
-        let term = group.metrics().term;
-        propose_batches(group.clone(), term, clock, batches, || may_merge).await;
-        let senders = |entries: &Vec<Bytes>| {
-            let mut senders = Vec::new();
-            for entry in entries {
-                let mut batch = Batch::new(entry).unwrap();
-                while let Some((chunk, _)) = batch.next_chunk().unwrap() {
-                    senders.push(chunk.pipe.node.0);
-                }
-            }
-            senders
-        };
-        let complete = applied.wait_for(|entries| senders(entries).len() >= 100);
-        let entries = timeout(TIMEOUT, complete).await.unwrap().unwrap().clone();
-        assert!(senders(&entries).into_iter().eq(0..100));
-        assert_eq!(entries.len() < 100, may_merge);
-        group.shutdown().await.unwrap();
-    }
-}
-
-#[tokio::test]
-async fn leader_retries_a_proposal_that_raft_rejected() {
+async fn leader_retries_its_proposal_and_ends_the_pipes_of_peers_after_a_rejection() {
     let dir = tempfile::tempdir().unwrap();
     let (group, mut applied) = single_node_group(&dir).await;
     let pipe = PipeId {
@@ -133,7 +68,10 @@ async fn leader_retries_a_proposal_that_raft_rejected() {
         Arc::new(OwnIdentity::default()),
         PeerSecurity::new("secret", None),
     );
+    let forwarded = Arc::new(ForwardedBatches::default());
     let proposer = Proposer {
+        forwarded: Arc::clone(&forwarded),
+        may_merge: Box::new(|| true),
         outbox: Arc::clone(&outbox),
         group: group.clone(),
         clock: Arc::default(),
@@ -158,7 +96,14 @@ async fn leader_retries_a_proposal_that_raft_rejected() {
         .await
         .unwrap()
         .unwrap();
-    group.inject_rejection();
+    let pipe = forwarded.serve(Messages::new(frame::body(stream::pending::<
+        Result<PeerFrame, Status>,
+    >())));
+    let rejection = async { group.inject_rejection() };
+    let (ended, ()) = timeout(TIMEOUT, async { tokio::join!(biased; pipe, rejection) })
+        .await
+        .unwrap();
+    assert_eq!(ended.code(), Code::Unavailable);
     let all = timeout(TIMEOUT, applied.wait_for(count(2)))
         .await
         .unwrap()
@@ -186,6 +131,7 @@ async fn request_for_the_previous_node_at_an_address_is_rejected() {
     let hub = Arc::new(PeerHub::default());
     let hosted = HostedSet {
         own_node: current,
+        forwarded: Arc::default(),
         handle: None,
         group: Some(group.clone()),
         clock: Arc::default(),

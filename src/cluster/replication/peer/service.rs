@@ -38,7 +38,6 @@ use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 use super::control;
 use super::events::WatchRequest;
 use super::executor::InlineExecutor;
-use super::forwarded::ForwardedBatches;
 use super::frame::{self, Messages};
 use super::hub::{HostedSet, PeerHub};
 use super::links::{CONNECTION_WINDOW, HTTP_FRAME_BYTES, OwnIdentity, STREAM_WINDOW};
@@ -78,7 +77,6 @@ struct PeerService {
     wrong_cluster_log: LogThrottle,
     refused_certificate_log: LogThrottle,
     unauthenticated: Arc<Unauthenticated>,
-    forwarded: Arc<ForwardedBatches>,
 }
 
 /// The address that a request came from, if it is known.
@@ -149,7 +147,6 @@ where
         wrong_cluster_log: LogThrottle::default(),
         refused_certificate_log: LogThrottle::default(),
         unauthenticated: Arc::default(),
-        forwarded: Arc::default(),
     });
     let mut incoming = std::pin::pin!(incoming.take_until(supervisor.stopping()));
     let failure_log = LogThrottle::default();
@@ -379,9 +376,7 @@ impl PeerService {
             }
             super::PIPE => {
                 let hosted = self.hosted(&head.headers)?;
-                let set = set_header(&head.headers)?;
-                let end =
-                    async move { Err(serve_pipe(&self.forwarded, set, hosted, messages).await) };
+                let end = async move { Err(serve_pipe(hosted, messages).await) };
                 Ok(Box::pin(futures_util::stream::once(end)))
             }
             super::WATCH => {
@@ -490,14 +485,9 @@ fn group(hosted: &HostedSet) -> Result<&Group, Status> {
 }
 
 /// Proposes or applies a peer's batches until one fails, and returns the reason.
-async fn serve_pipe(
-    forwarded: &ForwardedBatches,
-    set: SetId,
-    hosted: HostedSet,
-    messages: Messages,
-) -> Status {
+async fn serve_pipe(hosted: HostedSet, messages: Messages) -> Status {
     match (&hosted.group, &hosted.handle) {
-        (Some(group), _) => forwarded.propose(set, &hosted, group, messages).await,
+        (Some(_), _) => hosted.forwarded.serve(messages).await,
         (None, Some(SetHandle::Local { set, .. })) => apply_batches(set, messages).await,
         (None, _) => Status::invalid_argument("the set does not accept batches"),
     }

@@ -5,6 +5,19 @@ use bytes::BufMut;
 use super::reader::Batch;
 use super::{HEADER_SIZE, MAGIC_BATCH, VERSION};
 
+const DEFERRABLE_AT: usize = 2;
+
+/// Tells the leader that a closed batch may wait for an entry that is written anyway.
+pub fn mark_deferrable(payload: &mut [u8]) {
+    payload[DEFERRABLE_AT] = 1;
+}
+
+/// See [`mark_deferrable`].
+#[must_use]
+pub fn is_deferrable(payload: &[u8]) -> bool {
+    payload.get(DEFERRABLE_AT) == Some(&1)
+}
+
 /// The parts of a sealed batch that a merge copies.
 struct BatchParts<'a> {
     epoch: u64,

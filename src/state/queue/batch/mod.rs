@@ -6,7 +6,7 @@
 //! | --- | --- | --- |
 //! | 0 | 1 | Magic: 0xB1 for a batch, 0xB2 for a compacted entry, 0xB3 for a step of a [`transfer`] |
 //! | 1 | 1 | Version, 1 |
-//! | 2 | 2 | Reserved, 0 |
+//! | 2 | 2 | 1 if no client waits for the batch, otherwise 0. State machines ignore this |
 //! | 4 | 4 | Number of chunks (0 if compacted) |
 //! | 8 | 8 | Stamp: the leader's clock, in Unix milliseconds |
 //! | 16 | 4 | Number of slots (messages) in the directory |
@@ -46,7 +46,7 @@ mod writer;
 pub use annotations::{get_annotations, put_annotations};
 pub(crate) use command::{decode_outcome, encode_outcome};
 pub use extract::{extract, extract_by_reading, message_count};
-pub use merge::merge;
+pub use merge::{is_deferrable, mark_deferrable, merge};
 pub use message::{
     Message, MessageError, MessageFlags, MessageParts, MessageView, message, stamp, view,
 };

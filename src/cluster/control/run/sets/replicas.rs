@@ -113,18 +113,24 @@ async fn start_set(
         group: group.clone(),
         replica,
     };
+    let forwarded = Arc::default();
     let hosted = HostedSet {
         own_node: cluster.pipe.node,
         handle: Some(handle.clone()),
         group: Some(group.clone()),
         clock: Arc::clone(&stamp),
+        forwarded: Arc::clone(&forwarded),
         ring,
     };
     options.hub.host(set, hosted);
+    let replica = Arc::clone(&clock);
+    let may_merge = move || replica.lock().machine().level() >= leveret_base::ClusterLevel::SIXTH;
     let proposer = Proposer {
         outbox: Arc::clone(&outbox),
         group: group.clone(),
         clock: stamp,
+        forwarded,
+        may_merge: Box::new(may_merge),
         deadline,
         tick: proposer::push_tick,
         links: options.links.clone(),

@@ -240,6 +240,7 @@ impl Startup {
             handle: Some(handle.clone()),
             group: None,
             clock: Arc::default(),
+            forwarded: Arc::default(),
             ring,
         };
         self.cluster.options().hub.host(own, hosted);

@@ -1,0 +1,150 @@
+//! Decides when a leader turns the batches of all nodes into an entry. This module does no I/O.
+//!
+//! An entry costs every replica a durable write, and a disk does one at a time. So a batch that arrives during a commit loses little by
+//! waiting for its end, and all that have waited become one entry. A deferrable batch waits for any other, so that no publish queues behind
+//! the write of an acknowledgement.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::outbox::DEFERRAL_MAX;
+use leveret_base::Millis;
+use leveret_queue::batch::{is_deferrable, merge, restamp};
+
+/// Batches of this size do not wait, because their entry costs little compared to its contents.
+const WORTHWHILE_BYTES: usize = 256 * 1024;
+const MERGED_BYTES_MAX: u32 = 2 * WORTHWHILE_BYTES as u32;
+/// No batch waits longer for a commit, which may be slow because the replicas are far apart.
+const COMMIT_WAIT_MAX: Duration = Duration::from_millis(10);
+
+/// The batches that a leader has not proposed yet, in the order of their arrival.
+#[derive(Default)]
+pub(crate) struct WaitingBatches {
+    batches: VecDeque<Vec<u8>>,
+    bytes: usize,
+    is_urgent: bool,
+    deadline: Option<Instant>,
+}
+
+impl WaitingBatches {
+    pub fn push(&mut self, batch: Vec<u8>, now: Instant) {
+        if is_deferrable(&batch) {
+            self.deadline.get_or_insert(now + DEFERRAL_MAX);
+        } else {
+            self.mark_urgent(now);
+        }
+        self.bytes += batch.len();
+        self.batches.push_back(batch);
+    }
+
+    /// Notes that a client waits for the next entry.
+    pub fn mark_urgent(&mut self, now: Instant) {
+        self.is_urgent = true;
+        self.deadline.get_or_insert(now + COMMIT_WAIT_MAX);
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.bytes >= WORTHWHILE_BYTES
+    }
+
+    pub fn is_urgent(&self) -> bool {
+        self.is_urgent
+    }
+
+    pub fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+
+    /// Returns whether the next entry must be proposed now. The leader's own node would add `own_bytes`.
+    pub fn is_due(&self, is_committing: bool, own_bytes: usize, now: Instant) -> bool {
+        (self.is_urgent && !is_committing)
+            || self.bytes + own_bytes >= WORTHWHILE_BYTES
+            || self.deadline.is_some_and(|at| at <= now)
+    }
+
+    /// Returns the entries for all batches, with `None` in place of a malformed one. `own` comes last, and has its stamp already.
+    pub fn take_entries(
+        &mut self,
+        mut own: Option<Bytes>,
+        may_merge: bool,
+        stamp: Millis,
+    ) -> impl Iterator<Item = Option<Bytes>> + use<> {
+        let mut batches = std::mem::take(self).batches;
+        std::iter::from_fn(move || {
+            let all = batches.iter().map(Vec::as_slice).chain(own.as_deref());
+            let mut entry = if may_merge
+                && !batches.is_empty()
+                && let Some((merged, count)) = merge(all, MERGED_BYTES_MAX)
+            {
+                own.take_if(|_| count > batches.len());
+                batches.drain(..count.min(batches.len()));
+                merged
+            } else if let Some(batch) = batches.pop_front() {
+                batch
+            } else {
+                return own.take().map(Some);
+            };
+            Some(restamp(&mut entry, stamp).then(|| entry.into()))
+        })
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+    use leveret_base::{NodeId, PipeId};
+    use leveret_queue::batch::{Batch, BatchBuilder, mark_deferrable};
+    use leveret_queue::set::Command;
+
+    fn batch(node: u64) -> Vec<u8> {
+        let mut builder = BatchBuilder::default();
+        builder.command(&Command::Tick);
+        builder
+            .close(
+                PipeId {
+                    node: NodeId(node),
+                    incarnation: 1,
+                },
+                1,
+            )
+            .to_vec()
+    }
+
+    #[test]
+    fn batches_are_merged_in_order_only_if_the_set_allows_it() {
+        for (may_merge, expected) in [
+            (true, vec![vec![1, 2, 3]]),
+            (false, vec![vec![1], vec![2], vec![3]]),
+        ] {
+            let mut waiting = WaitingBatches::default();
+            (1..3).for_each(|node| waiting.push(batch(node), Instant::now()));
+            let senders = waiting
+                .take_entries(Some(batch(3).into()), may_merge, Millis(7))
+                .map(|entry| {
+                    let mut batch = Batch::new(entry.as_ref().unwrap()).unwrap();
+                    Vec::from_iter(std::iter::from_fn(|| {
+                        Some(batch.next_chunk().unwrap()?.0.pipe.node.0)
+                    }))
+                });
+            assert_eq!(Vec::from_iter(senders), expected);
+        }
+    }
+
+    #[test]
+    fn deferrable_batch_waits_for_another_and_that_waits_only_for_a_commit() {
+        let (mut waiting, now, mut deferrable) =
+            (WaitingBatches::default(), Instant::now(), batch(1));
+        mark_deferrable(&mut deferrable);
+        waiting.push(deferrable, now);
+        assert!(!waiting.is_due(false, 0, now) && waiting.is_due(false, 0, now + DEFERRAL_MAX));
+        waiting.push(batch(2), now);
+        assert!(waiting.is_due(false, 0, now) && !waiting.is_due(true, 0, now));
+        assert!(
+            waiting.is_due(true, WORTHWHILE_BYTES, now)
+                && waiting.is_due(true, 0, now + COMMIT_WAIT_MAX)
+        );
+    }
+}
