@@ -79,3 +79,21 @@ fn the_protocol_suite_passes_its_lints() {
     let (succeeded, text) = run(&install_dir(SUITE), ruff);
     assert!(succeeded, "{text}");
 }
+
+#[test]
+fn the_benchmark_scripts_pass_their_lints_and_type_checks() {
+    let Some(python) = python(SUITE) else {
+        return;
+    };
+    for arguments in [
+        "-m ruff check --no-cache",
+        "-m mypy --strict --cache-dir /dev/null .",
+    ] {
+        let mut check = Command::new(&python);
+        check
+            .args(arguments.split(' '))
+            .current_dir(source_dir("../benches/deployed"));
+        let (succeeded, text) = run(&install_dir(SUITE), check);
+        assert!(succeeded, "{text}");
+    }
+}

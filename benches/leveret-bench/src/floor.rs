@@ -1,12 +1,14 @@
 //! The floor: a server that makes only the system calls that any durable broker needs for a load, and keeps almost no state.
 //!
-//! It is not a broker. It has one queue, understands only this load generator, and never reads its log. One thread reads every ready
+//! It is not a broker. It has one queue, understands only the load generators, and never reads its log. One thread reads every ready
 //! socket, makes the new messages durable with one direct write to a preallocated file, and then writes confirms and deliveries.
 //! Acknowledgements are not stored. Its CPU time per message is therefore close to the kernel's own cost.
+//!
+//! With followers, it sends each write to them too, and waits for them. All clients use the leader, so no command is forwarded.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, IoSlice, Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
@@ -14,7 +16,6 @@ use std::path::Path;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
 
-use crate::connection::CHANNEL;
 use crate::wire::{ArgReader, BODY, Frame, FrameWriter, HEADER, METHOD, frame, method_id};
 
 const BLOCK: usize = 4096;
@@ -23,6 +24,7 @@ const READ_BYTES: usize = 512 * 1024;
 const FRAME_MAX: u32 = 131_072;
 /// Publishers are not limited, so the oldest messages are dropped beyond this many.
 const QUEUE_MAX: usize = 2_000_000;
+const READY: &str = "Server startup complete";
 const LISTENER: Token = Token(usize::MAX);
 
 #[cfg(target_os = "linux")]
@@ -38,6 +40,7 @@ struct Log {
     start: usize,
     pending: usize,
     offset: usize,
+    followers: Vec<std::net::TcpStream>,
 }
 
 impl Log {
@@ -56,6 +59,7 @@ impl Log {
             start,
             pending: 0,
             offset: 0,
+            followers: Vec::new(),
         };
         for _ in 0..4 {
             log.pending = LOG_BYTES / 4;
@@ -74,6 +78,18 @@ impl Log {
     }
 
     fn commit(&mut self) -> io::Result<()> {
+        if self.pending == 0 {
+            return Ok(());
+        }
+        let (size, bytes) = (
+            self.pending.to_le_bytes(),
+            &self.memory[self.start..][..self.pending],
+        );
+        for follower in &mut self.followers {
+            let sent = follower.write_vectored(&[IoSlice::new(&size), IoSlice::new(bytes)])?;
+            follower.write_all(&size[sent.min(size.len())..])?;
+            follower.write_all(&bytes[sent.saturating_sub(size.len())..])?;
+        }
         let length = std::mem::take(&mut self.pending).next_multiple_of(BLOCK);
         if self.offset + length > LOG_BYTES {
             self.offset = 0;
@@ -81,7 +97,9 @@ impl Log {
         self.file
             .write_all_at(&self.memory[self.start..][..length], self.offset as u64)?;
         self.offset += length;
-        Ok(())
+        self.followers
+            .iter_mut()
+            .try_for_each(|follower| follower.read_exact(&mut [0]))
     }
 }
 
@@ -90,6 +108,8 @@ struct Client {
     input: Vec<u8>,
     filled: usize,
     is_greeted: bool,
+    /// The channel that it has used last.
+    channel: u16,
     out: FrameWriter,
     /// The bytes of `out` that have been sent.
     sent: usize,
@@ -120,6 +140,7 @@ impl Client {
             input: vec![0; READ_BYTES],
             filled: 0,
             is_greeted: false,
+            channel: 0,
             out: FrameWriter::default(),
             sent: 0,
             message: Vec::new(),
@@ -144,7 +165,16 @@ impl Client {
             let (mut input, end, mut at) =
                 (std::mem::take(&mut self.input), self.filled + count, 0);
             if !std::mem::replace(&mut self.is_greeted, true) {
-                self.out.method(0, 10, 10, |_| ());
+                self.out.method(0, 10, 10, |out| {
+                    out.u16(9);
+                    out.table(|table| {
+                        table.short("version");
+                        table.u8(b'S');
+                        table.long(b"4.0.0");
+                    });
+                    out.long(b"PLAIN");
+                    out.long(b"en_US");
+                });
                 at = end;
             }
             while let Some((frame, length)) = frame(&input[at..end]) {
@@ -161,7 +191,10 @@ impl Client {
 
     fn handle(&mut self, frame: &Frame<'_>, bytes: &[u8], server: &mut Server) -> io::Result<()> {
         match frame.kind {
-            METHOD => self.handle_method(frame.payload, server),
+            METHOD => {
+                self.channel = u16::from_be_bytes([bytes[1], bytes[2]]);
+                self.handle_method(frame.payload, server);
+            }
             HEADER => self.missing = ArgReader::of(frame.payload).u64(),
             BODY => self.missing -= frame.payload.len() as u64,
             _ => {}
@@ -188,18 +221,22 @@ impl Client {
         match (class, method) {
             (10, 11) => {
                 return self.out.method(0, 10, 30, |out| {
-                    out.u16(1);
+                    out.u16(0);
                     out.u32(FRAME_MAX);
+                    out.u16(0);
                 });
             }
             (10, 31) | (60, 40) => return,
             (60, 80) => return self.acknowledged = args.u64(),
-            (60, 70) if server.queue.is_empty() => return self.out.method(CHANNEL, 60, 72, |_| ()),
+            (60, 70) if server.queue.is_empty() => {
+                return self.out.method(self.channel, 60, 72, empty_fields);
+            }
             (60, 70) => return self.deliver(71, server),
             (50, 10) => {
-                return self.out.method(CHANNEL, 50, 11, |out| {
-                    out.short("");
+                return self.out.method(self.channel, 50, 11, |out| {
+                    out.short("floor");
                     out.u32(server.queue.len() as u32);
+                    out.u32(0);
                 });
             }
             (50, 30 | 40) => server.queue.clear(),
@@ -213,7 +250,8 @@ impl Client {
             (85, 10) => self.confirmed = Some(0),
             _ => {}
         }
-        self.out.method(CHANNEL, class, method + 1, |_| ());
+        self.out
+            .method(self.channel, class, method + 1, empty_fields);
     }
 
     /// Sends the queue's first message in a `basic.deliver` (60) or a `basic.get-ok` (71).
@@ -222,13 +260,18 @@ impl Client {
             return;
         };
         self.delivered += 1;
-        self.out.method(CHANNEL, 60, method, |out| {
+        self.out.method(self.channel, 60, method, |out| {
             if method == 60 {
                 out.short("");
             }
             out.u64(self.delivered);
-            out.u8(0);
+            empty_fields(out);
         });
+        let mut at = 0;
+        while let Some((_, length)) = frame(&message[at..]) {
+            message[at + 1..at + 3].copy_from_slice(&self.channel.to_be_bytes());
+            at += length;
+        }
         self.out.0.append(&mut message);
         server.spare.push(message);
     }
@@ -244,7 +287,7 @@ impl Client {
             .filter(|confirmed| **confirmed < self.published)
         {
             *confirmed = self.published;
-            self.out.method(CHANNEL, 60, 80, |out| {
+            self.out.method(self.channel, 60, 80, |out| {
                 out.u64(self.published);
                 out.u8(1);
             });
@@ -260,17 +303,46 @@ impl Client {
     }
 }
 
+/// Ends a method with enough zeros for its remaining fields.
+fn empty_fields(out: &mut FrameWriter) {
+    out.u64(0);
+}
+
+/// Stores the writes of one leader.
+pub fn follow(address: SocketAddr, log: &Path) -> io::Result<()> {
+    let (mut log, listener) = (Log::create(log)?, std::net::TcpListener::bind(address)?);
+    eprintln!("{READY}");
+    let (mut leader, mut size) = (
+        BufReader::new(listener.accept()?.0),
+        [0; size_of::<usize>()],
+    );
+    leader.get_ref().set_nodelay(true)?;
+    loop {
+        leader.read_exact(&mut size)?;
+        log.pending = usize::from_le_bytes(size);
+        leader.read_exact(&mut log.memory[log.start..][..log.pending])?;
+        log.commit()?;
+        leader.get_mut().write_all(&[0])?;
+    }
+}
+
 /// Serves clients until the process is killed. `log` is the path of a new file.
-pub fn serve(address: SocketAddr, log: &Path) -> io::Result<()> {
+pub fn serve(address: SocketAddr, log: &Path, followers: &[SocketAddr]) -> io::Result<()> {
     let mut server = Server {
         log: Log::create(log)?,
         queue: VecDeque::new(),
         spare: Vec::new(),
     };
+    for address in followers {
+        let follower = std::net::TcpStream::connect(address)?;
+        follower.set_nodelay(true)?;
+        server.log.followers.push(follower);
+    }
     let (mut poll, mut events) = (Poll::new()?, Events::with_capacity(1024));
     let mut listener = TcpListener::bind(address)?;
     poll.registry()
         .register(&mut listener, LISTENER, Interest::READABLE)?;
+    eprintln!("{READY}");
     let mut clients: Vec<Option<Client>> = Vec::new();
     loop {
         match poll.poll(&mut events, None) {

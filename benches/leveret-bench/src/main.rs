@@ -32,7 +32,15 @@ use run::{Consumed, Shared, histogram};
 fn main() -> ExitCode {
     let options = Options::parse();
     let result = match &options.serve_floor {
-        Some(log) => floor::serve(([127, 0, 0, 1], options.port).into(), log).map_err(Error::Io),
+        Some(log) if options.as_follower => {
+            floor::follow(([127, 0, 0, 1], options.port).into(), log).map_err(Error::Io)
+        }
+        Some(log) => floor::serve(
+            ([127, 0, 0, 1], options.port).into(),
+            log,
+            &options.follower,
+        )
+        .map_err(Error::Io),
         None => bench(&options),
     };
     match result {

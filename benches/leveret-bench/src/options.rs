@@ -167,6 +167,12 @@ pub struct Options {
     /// Generate no load, but serve it on --port with the fewest system calls possible, writing to this new file
     #[arg(long, value_name = "FILE")]
     pub serve_floor: Option<std::path::PathBuf>,
+    /// Replicate the floor's writes to this follower. Can be repeated
+    #[arg(long, value_name = "IP:PORT", requires = "serve_floor")]
+    pub follower: Vec<std::net::SocketAddr>,
+    /// Be such a follower
+    #[arg(long, requires = "serve_floor", conflicts_with = "follower")]
+    pub as_follower: bool,
 }
 
 impl Options {
