@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use compat_tests::cluster::TestCluster;
 use compat_tests::{Broker, eventually_async, skip_on_external_broker};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -14,7 +15,7 @@ use lapin::options::{
     BasicConsumeOptions, BasicGetOptions, BasicNackOptions, BasicPublishOptions, BasicQosOptions,
     QueueDeclareOptions,
 };
-use lapin::types::FieldTable;
+use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Connection};
 
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
@@ -32,6 +33,14 @@ fn metric(metrics: &str, name: &str) -> u64 {
 
 fn pooled_deliveries(broker: &Broker) -> u64 {
     metric(&broker.metrics(), "leveret_messages_claimed_total")
+}
+
+fn pooled_on(cluster: &TestCluster, node: usize) -> u64 {
+    let stream = std::net::TcpStream::connect(cluster.metrics_address(node)).unwrap();
+    metric(
+        &crate::common::web::get(stream, "/metrics", None).1,
+        "leveret_messages_claimed_total",
+    )
 }
 
 async fn publish(channel: &Channel, numbers: std::ops::Range<u32>) {
@@ -171,6 +180,15 @@ async fn start_worker(
     jobs: usize,
     received: &Received,
 ) -> (Connection, tokio::task::JoinHandle<()>) {
+    start_worker_with(url, jobs, true, received).await
+}
+
+async fn start_worker_with(
+    url: &str,
+    jobs: usize,
+    is_ordered: bool,
+    received: &Received,
+) -> (Connection, tokio::task::JoinHandle<()>) {
     let connection = connect(url).await;
     let channel = connection.create_channel().await.unwrap();
     channel
@@ -188,7 +206,7 @@ async fn start_worker(
         let (mut count, mut last) = (0, None);
         while let Some(Ok(delivery)) = consumer.next().await {
             assert!(count <= jobs, "the prefetch was exceeded");
-            if !delivery.redelivered {
+            if is_ordered && !delivery.redelivered {
                 assert!(
                     last.replace(number(&delivery)) < Some(number(&delivery)),
                     "out of order"
@@ -300,4 +318,67 @@ async fn no_message_is_lost_when_the_node_of_the_workers_or_the_leader_dies() {
             "message {number} was repeated without the redelivered flag"
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn workers_on_every_node_use_pools_despite_a_limit_a_ttl_and_rewind() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    // One node has no replica of the queue.
+    let cluster = start(4, Vec::new());
+    let (connection, mut arguments) = (connect(&cluster.url(0)).await, FieldTable::default());
+    for name in ["x-max-length", "x-message-ttl", "x-rewind"] {
+        arguments.insert(name.into(), AMQPValue::LongInt(3_600_000));
+    }
+    let channel = channel_with_queue(&connection, QUEUE, arguments).await;
+    let (received, mut workers, mut end) = (Received::default(), Vec::new(), 0);
+    for node in 0..4 {
+        for jobs in [usize::MAX, 100] {
+            workers.push(start_worker_with(&cluster.url(node), jobs, false, &received).await);
+        }
+    }
+    let begin = std::time::Instant::now();
+    while (0..4).any(|node| pooled_on(&cluster, node) == 0) {
+        assert!(begin.elapsed() < TIMEOUT, "a node has used no pool");
+        publish(&channel, end..end + 1000).await;
+        end += 1000;
+        eventually_async(TIMEOUT, async || {
+            (received.lock().unwrap().len() >= end as usize).then_some(())
+        })
+        .await;
+    }
+    let mut numbers = Vec::from_iter(received.lock().unwrap().iter().map(|(number, _)| *number));
+    numbers.sort_unstable();
+    assert!(numbers.into_iter().eq(0..end));
+    assert!(workers.iter().all(|(_, work)| !work.is_finished()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gets_that_follow_one_another_are_in_order_on_any_nodes() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let (cluster, mut clients) = (start(3, Vec::new()), Vec::new());
+    for node in 0..3 {
+        let connection = connect(&cluster.url(node)).await;
+        clients.push((
+            channel_with_queue(&connection, QUEUE, FieldTable::default()).await,
+            connection,
+        ));
+    }
+    eventually_async(TIMEOUT, async || {
+        publish(&clients[0].0, 0..600).await;
+        let mut numbers = Vec::new();
+        for turn in (0..450).map(|at| at / 75).chain(0..150) {
+            let got = get(&clients[turn % 3].0, false).await.unwrap();
+            got.ack(Default::default()).await.unwrap();
+            // Only a node that has stalled for seconds returns its pool as redelivered.
+            numbers.extend((!got.redelivered).then(|| number(&got)));
+        }
+        assert!(numbers.is_sorted(), "{numbers:?}");
+        let was_pooled = (0..3).any(|node| pooled_on(&cluster, node) > 0);
+        (was_pooled && numbers.len() == 600).then_some(())
+    })
+    .await;
 }

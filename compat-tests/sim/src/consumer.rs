@@ -98,14 +98,20 @@ fn is_off_shift(world: &World, queue: usize) -> bool {
         && world.now().as_secs() % SHIFT_EVERY_S < SHIFT_EVERY_S / 2
 }
 
-/// Waits for the next shift of a queue that has shifts, and returns the node that all its consumers use.
+/// Waits for the next shift of a queue that has shifts, and returns the node for a consumer. In every second shift, all use the same.
 async fn wait_for_shift(world: &World, queue: usize) -> Option<usize> {
     while is_off_shift(world, queue) {
         sleep(RETRY_EVERY).await;
     }
     let (present, shift) = (world.present(), world.now().as_secs() / SHIFT_EVERY_S);
     let pooled = world.plan.queues[queue].pooled;
-    pooled.then(|| present[shift as usize % present.len()])
+    pooled.then(|| {
+        if shift % 2 == 0 {
+            present[shift as usize % present.len()]
+        } else {
+            world.any_node()
+        }
+    })
 }
 
 impl Consumer {

@@ -341,8 +341,10 @@ impl Faults {
             self.world.with(|state| {
                 state.cut_off = Some(at);
                 state.were_cut_off.insert(at);
-// Several victims may have the quorum of the topology, and the other side then misses its changes.
-state.were_cut_off.extend(others.iter().filter(|_| victims.len() > 1));
+                // Several victims may have the quorum of the topology, and the other side then misses its changes.
+                state
+                    .were_cut_off
+                    .extend(others.iter().filter(|_| victims.len() > 1));
             });
             for &other in &others {
                 self.cut(sim, at, other, duration_ms);

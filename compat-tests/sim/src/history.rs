@@ -169,6 +169,10 @@ pub struct History {
     pub clocks_jumped: bool,
     /// The first and the last time at which any node saw each transfer, by its ID.
     pub transfers: BTreeMap<u64, (Duration, Duration)>,
+    /// The last time at which each queue had a lease pool on each node.
+    pub pools: BTreeMap<(String, usize), Duration>,
+    /// The node of each consumer.
+    consumers: BTreeMap<u64, usize>,
     /// Number of deliveries whose order was checked.
     pub ordered: u64,
 }
@@ -188,6 +192,8 @@ impl History {
             deleted: BTreeMap::new(),
             clocks_jumped: false,
             transfers: BTreeMap::new(),
+            pools: BTreeMap::new(),
+            consumers: BTreeMap::new(),
             ordered: 0,
         }
     }
@@ -249,6 +255,7 @@ impl History {
     }
 
     pub fn consumer_starts(&mut self, consumer: u64, at: usize, queue: usize) {
+        self.consumers.insert(consumer, at);
         if self.plan.only_outage && self.plan.queues[queue].serves_all() {
             self.watched
                 .insert(consumer, ((at, queue), 0, Duration::ZERO));
@@ -427,11 +434,23 @@ impl History {
             let later = &self.records[&MessageId { number, ..id }];
             record.failover == FailoverView::Known && later.failover == FailoverView::MayHaveMissed
         };
+        // The other one: a message returns from another node's lease pool.
+        let was_pooled_elsewhere = || {
+            let own = self.consumers.get(&delivery.consumer);
+            !queue.exclusive()
+                && self.pools.iter().any(|((name, at), last)| {
+                    *name == queue.name && Some(at) != own && *last >= record.published
+                })
+        };
         match sequence.numbers.insert(publisher, id.number) {
-            Some(before) if before >= id.number && !may_overtake(before) => Err(format!(
-                "order: consumer {} received {id} after number {before}",
-                delivery.consumer
-            )),
+            Some(before)
+                if before >= id.number && !may_overtake(before) && !was_pooled_elsewhere() =>
+            {
+                Err(format!(
+                    "order: consumer {} received {id} after number {before}",
+                    delivery.consumer
+                ))
+            }
             _ => Ok(()),
         }
     }

@@ -160,7 +160,7 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     supervisor.spawn("shovels", shovels);
     let federation = leveret_federation::run(Federation::new(Arc::clone(&node)));
     supervisor.spawn("federation", federation);
-    let pooled = count_pooled(world.clone(), Arc::clone(&node));
+    let pooled = count_pooled(world.clone(), at, Arc::clone(&node));
     supervisor.spawn_cancellable("lease pool counts", pooled);
     supervisor.spawn_cancellable(
         "transfers",
@@ -283,14 +283,26 @@ async fn report_disk(world: World, at: usize, alarms: Arc<Alarms>) {
     }
 }
 
-/// Adds the node's deliveries from lease pools to the counts of the run.
-async fn count_pooled(world: World, node: Arc<Broker>) {
+/// Adds the node's deliveries from lease pools to the counts of the run, and records its pools for the check of the order.
+async fn count_pooled(world: World, at: usize, node: Arc<Broker>) {
     let mut counted = 0;
     loop {
         let claimed = node.stats.claimed.get();
         let new = claimed - std::mem::replace(&mut counted, claimed);
-        world.with(|state| state.counts.pooled += new);
-        tokio::time::sleep(MEASURE_INTERVAL).await;
+        let pools = node.queues_with_pools().into_iter();
+        let names: Vec<_> = node.topology().read(|topology| {
+            pools
+                .filter_map(|id| Some(topology.queue_by_id(id)?.name.clone()))
+                .collect()
+        });
+        world.with(|state| {
+            state.counts.pooled += new;
+            state
+                .history
+                .pools
+                .extend(names.into_iter().map(|name| ((name, at), state.now)));
+        });
+        tokio::time::sleep(Duration::from_millis(4)).await;
     }
 }
 

@@ -48,7 +48,7 @@ pub struct Queue {
     pub single_active: bool,
     /// The queue has `x-max-priority`, and AMQP publishers use all priorities.
     pub priorities: bool,
-    /// Its consumers work in shifts on one node, so that the backlog lets that node open a lease pool.
+    /// Its consumers work in shifts, so that the backlog lets their nodes open lease pools.
     pub pooled: bool,
     /// Some consumers do not acknowledge.
     pub auto_ack: bool,

@@ -395,18 +395,18 @@ async fn a_get_from_an_expiring_queue_waits_until_its_home_has_recorded_the_use(
     }
     partition(&mut cluster);
     // Each get begins with another partition. Meanwhile the home is marked as unavailable.
-    let mut gets = futures_util::future::select_all(
-        channels
-            .iter()
-            .map(|channel| get_body(channel, queue).boxed()),
-    );
+    let mut gets = futures_util::future::select_all(channels.iter().map(|channel| {
+        channel
+            .basic_get(queue.as_str().into(), BasicGetOptions::default())
+            .boxed()
+    }));
     assert!(
         tokio::time::timeout(Duration::from_secs(16), &mut gets)
             .await
             .is_err()
     );
     cluster.net().heal();
-    assert!(gets.await.0.is_some());
+    assert!(with_timeout(gets).await.0.unwrap().is_some());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

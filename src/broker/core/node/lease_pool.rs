@@ -59,6 +59,16 @@ impl LeasePools {
 }
 
 impl Broker {
+    /// Returns the queues for which this node has a lease pool, or has just closed one.
+    pub fn queues_with_pools(&self) -> Vec<QueueId> {
+        self.pools
+            .pools
+            .lock()
+            .keys()
+            .map(|(_, queue)| *queue)
+            .collect()
+    }
+
     /// Opens a pool if commits hold back a client that needs `message_time` for each message. A client without a `prefetch` polls.
     pub(crate) fn try_open_pool(
         self: &Arc<Self>,
@@ -354,7 +364,7 @@ impl LeasePool {
 /// The most processing time that is buffered on a node, because a consumer on another may become idle in the meantime.
 const WORK_MAX: Duration = Duration::from_millis(40);
 /// The least processing time that is buffered. A commit costs as much as several deliveries, however fast the disk is.
-const WORK_MIN: Duration = Duration::from_millis(4);
+const WORK_MIN: Duration = Duration::from_millis(8);
 
 /// Returns the processing time for which messages are buffered on a node: that of four commits, within limits.
 fn buffered_work(commit_latency: Duration) -> Duration {

@@ -20,6 +20,14 @@ pub(super) async fn get_from_partitions<'a>(
     loop {
         let (mut last, mut late) = (None, false);
         for (handle, get) in requests {
+            if sent.is_none()
+                && node
+                    .topology()
+                    .read(|topology| topology.skips_part(queue, handle.outbox().set()))
+            {
+                last = Some((handle, Some(Reply::GotNothing)));
+                continue;
+            }
             let pending = sent.take().unwrap_or_else(|| handle.send_request(get));
             let set = pending.set();
             let reply = if matches!(get, Command::Get { no_ack: true, .. }) {
