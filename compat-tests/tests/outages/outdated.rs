@@ -410,6 +410,34 @@ async fn a_get_from_an_expiring_queue_waits_until_its_home_has_recorded_the_use(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_expiring_queue_that_has_moved_serves_gets_without_its_old_set() {
+    let Some((mut cluster, _)) = start_with_links(10).await else {
+        return;
+    };
+    change(
+        &site(&cluster, 0),
+        "PUT",
+        "policies/%2F/available",
+        &json!({"pattern": "^moved", "definition": {"failover": "available"}}),
+    );
+    let queue = &declare_on_smaller_side(
+        &cluster,
+        "moved",
+        &json!({"durable": true, "arguments": {"x-expires": 3_600_000}}),
+    );
+    let client = site(&cluster, 4).open("other").await;
+    publish_until_confirmed(&client.channel, queue, b"old").await;
+    eventually(TIMEOUT, || {
+        cluster
+            .run_cluster_command(0, &["move", queue, "3", "--leave-messages"])
+            .ok()
+    });
+    partition(&mut cluster);
+    publish_until_confirmed(&client.channel, queue, b"new").await;
+    assert_eq!(next_body(&client.channel, queue).await, b"new");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiting_deletion_checks_its_condition_again_after_a_failover() {
     let Some((mut cluster, _)) = start_with_links(10).await else {
         return;

@@ -33,8 +33,10 @@ const SIZE_MIN: u32 = 4;
 
 /// A pool is closed if it has had messages for a whole interval and none was claimed. Another node may have idle consumers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// It is also closed if one message has stayed, or none has arrived, for this many intervals.
-const CHECKS_PER_TURNOVER: u32 = 8;
+/// It is also closed if, twice in a row, its messages would last for more than this many intervals.
+const SUPPLY_INTERVALS_MAX: u64 = 4;
+/// An empty pool is closed after this many intervals without a claim.
+const IDLE_INTERVALS_MAX: u32 = 8;
 
 /// The time without a pool after one that was used, and after one that was refused or unused.
 const PAUSE_AFTER_USE: Duration = Duration::from_millis(20);
@@ -161,11 +163,10 @@ struct PoolState {
     /// The claims since the size was last checked, and those that may not have been sent to the broker set yet.
     recent_claims: u32,
     unflushed_claims: u32,
-    /// Whether it had messages at the last check.
-    had_messages: bool,
-    checks: u32,
-    /// The value of `end` when the present turnover began.
-    turnover_end: u64,
+    /// The number of its messages at the last check, and whether they were too many.
+    supply: u64,
+    was_oversupplied: bool,
+    idle_intervals: u32,
     was_used: bool,
     is_closed: bool,
 }
@@ -180,12 +181,17 @@ impl PoolState {
     /// Ends an interval. Returns the size that covers `work` of the clients' time, or `None` if the pool must be closed.
     fn check(&mut self, work: Duration) -> Option<u32> {
         let claims = std::mem::take(&mut self.recent_claims);
-        let is_stalled =
-            std::mem::replace(&mut self.had_messages, !self.messages.is_empty()) && claims == 0;
-        self.checks = (self.checks + 1) % CHECKS_PER_TURNOVER;
-        if is_stalled
-            || (self.checks == 0
-                && self.next_no() <= std::mem::replace(&mut self.turnover_end, self.end))
+        let supply = self.end - self.next_no();
+        let is_oversupplied =
+            std::mem::replace(&mut self.supply, supply) > u64::from(claims) * SUPPLY_INTERVALS_MAX;
+        let was_oversupplied = std::mem::replace(&mut self.was_oversupplied, is_oversupplied);
+        self.idle_intervals = if claims == 0 {
+            self.idle_intervals + 1
+        } else {
+            0
+        };
+        if (is_oversupplied && (was_oversupplied || claims == 0))
+            || self.idle_intervals >= IDLE_INTERVALS_MAX
         {
             return None;
         }
@@ -193,7 +199,7 @@ impl PoolState {
             .clamp(SIZE_MIN, POOLED_MESSAGES_MAX);
         // The clients of an empty pool could have claimed more.
         let changes = wanted > self.size + self.size / 4
-            || (wanted < self.size / 3 && self.had_messages && claims > 0);
+            || (wanted < self.size * 2 / 3 && supply > 0 && claims > 0);
         Some(if changes {
             wanted.max(self.size / 2)
         } else {
@@ -456,7 +462,7 @@ mod test {
     #[test]
     fn pool_closes_when_its_messages_wait() {
         assert_eq!(sizes([100, 0, 100]).len(), 1);
-        assert_eq!(sizes([1; 50]).len() as u32, 2 * CHECKS_PER_TURNOVER - 1);
+        assert_eq!(sizes([1; 50]).len(), 2);
     }
 
     #[test]
@@ -464,7 +470,7 @@ mod test {
         let mut state = PoolState::default();
         assert_eq!(
             std::iter::from_fn(|| state.check(WORK_MAX)).count() as u32,
-            CHECKS_PER_TURNOVER - 1
+            IDLE_INTERVALS_MAX - 1
         );
     }
 }

@@ -544,7 +544,9 @@ impl Queue {
     pub fn remaining_capacity(&self, size: u32, rules: Rules) -> u64 {
         let (own, others) = (self.limited_size(), self.others_size.unwrap_or_default());
         let (mut length, mut bytes) = (own.0 + others.0, own.1 + others.1);
-        if !rules.include(OldRule::OnePoolForPlainQueues) {
+        // Consumers may have received their pooled messages already, so those do not prove that the queue is full.
+        if self.subscribers.attached().is_empty() && !rules.include(OldRule::OnePoolForPlainQueues)
+        {
             let pooled = self.pools.ready_size();
             length += pooled.0;
             bytes += pooled.1;

@@ -80,6 +80,14 @@ pub(super) async fn reroute(mover: &Arc<Mover>) {
     }
 }
 
+/// Returns whether clients wait for a draining partition in an unavailable set, because it could still expire or auto-delete their queue.
+fn has_lost_old_home(topology: &Topology, record: &QueueRecord) -> bool {
+    topology.level() >= leveret_base::ClusterLevel::SEVENTH
+        && topology.scheduling().is_unavailable(record.home)
+        && !record.is_active_in(record.home)
+        && record.ends_with_home()
+}
+
 impl Mover {
     /// Marks the sets that have lost their quorum, and unmarks those that have a leader again.
     async fn mark_sets(&self) {
@@ -159,6 +167,13 @@ impl Mover {
             if topology.scheduling().unavailable_sets().is_empty() {
                 return;
             }
+            queues.extend(
+                topology
+                    .queue_table()
+                    .draining()
+                    .filter(|record| has_lost_old_home(topology, record))
+                    .map(|record| record.id),
+            );
             for record in topology.queues().filter(|record| {
                 record
                     .active_sets()
@@ -238,6 +253,17 @@ impl Mover {
         drop(self.switch(id).await);
         let queue = self.queue_snapshot(id)?;
         let record = &queue.record;
+        if self
+            .cluster
+            .topology()
+            .read(|topology| has_lost_old_home(topology, record))
+        {
+            // The topology then records that the queue has failed over.
+            return self
+                .replace_parts(record, record.parts.clone())
+                .await
+                .map(|()| record.set());
+        }
         let (mode, unavailable): (_, BTreeSet<SetId>) = self.cluster.topology().read(|topology| {
             (
                 self.failover_mode(topology, record),

@@ -275,7 +275,7 @@ fn gets_on_two_nodes_overtake_each_other_only_after_they_have_overlapped() {
 }
 
 #[test]
-fn pooled_messages_count_towards_a_limit_that_rejects_publishes() {
+fn no_publish_is_rejected_for_messages_that_a_consumer_may_have_received() {
     let mut set = with_backlog(QueueConfig {
         max_length: Some(10),
         overflow: Overflow::RejectPublish,
@@ -283,6 +283,6 @@ fn pooled_messages_count_towards_a_limit_that_rejects_publishes() {
     });
     set.consume(1, 1);
     assert_eq!(slots(&set.run(open(POOL))), [(50, 1, false)]);
-    set.publish(3);
-    assert_eq!(counts(&set), (10, 1));
+    set.publish(5);
+    assert_eq!(counts(&set), (12, 1));
 }

@@ -255,7 +255,11 @@ impl ModelQueue {
     pub(super) fn refuses(&self, size: u32, seventh: bool) -> bool {
         let dead = self.dead.iter().filter(|_| self.config.at_least_once);
         let bytes: u64 = dead.clone().map(|(m, _)| u64::from(m.size)).sum();
-        let pooled = if seventh { self.pooled_size() } else { (0, 0) };
+        let pooled = if seventh && self.attached.is_empty() {
+            self.pooled_size()
+        } else {
+            (0, 0)
+        };
         let older = self.older.unwrap_or_default();
         self.over(
             1 + dead.count() as u64 + older.0 + pooled.0,
