@@ -15,7 +15,8 @@ test('dragging over one chart zooms all charts', async (t) => {
   const canvas = page.locator('[data-testid=chart-lengths] [role=slider]');
   const span = async (id) => {
     const slider = page.locator(`[data-testid=chart-${id}] [role=slider]`);
-    return Number(await slider.getAttribute('aria-valuemax')) - Number(await slider.getAttribute('aria-valuemin'));
+    // Both ends are read at once, because new samples move them.
+    return slider.evaluate((chart) => Number(chart.getAttribute('aria-valuemax')) - Number(chart.getAttribute('aria-valuemin')));
   };
   const box = await canvas.boundingBox();
   await page.mouse.move(box.x + box.width * 0.25, box.y + 40);

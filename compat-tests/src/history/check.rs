@@ -10,7 +10,8 @@
 //! | order | an unflagged message follows a later one of the same publisher and queue; see below |
 //!
 //! Order is compared with the consumer's own deliveries, and with those seen before the consumer started. For partitioned or moved queues,
-//! see [`super::order`]. Messages published twice are not checked for order.
+//! see [`super::order`]. Messages published twice are not checked for order. Neither are those that were waiting while acknowledging
+//! consumers used several nodes, because each node may then have a lease pool.
 //!
 //! In no-ack mode, a message is lost if the connection that it was written to breaks. That is possible only if it was sent before the
 //! consumer noticed the break, and the consumer had received nothing that was published after the message's confirm, since such a message
@@ -117,6 +118,8 @@ struct Checker {
     epochs: HashMap<u16, PlacementEpoch>,
     /// The unflagged deliveries of each queue while it had one partition.
     seen: HashMap<u16, OrderTracker>,
+    /// For each queue, the time until which it has had acknowledging consumers on several nodes.
+    shared_until_ms: HashMap<u16, u32>,
     report: Report,
 }
 
@@ -230,6 +233,16 @@ impl Checker {
 
     fn start(&mut self, event: &Event, end_ms: Option<u32>) {
         let (node, queue, mode) = event.consumer_details();
+        let others = self.consumers.values().filter(|one| {
+            one.queue == queue
+                && one.node != node
+                && [one.mode, mode] == [ConsumerMode::ManualAck; 2]
+        });
+        let other_end = others.map(|one| one.end_ms.unwrap_or(u32::MAX)).max();
+        if let Some(other_end) = other_end.filter(|end| *end > event.at_ms) {
+            let until = self.shared_until_ms.entry(queue).or_default();
+            *until = other_end.min(end_ms.unwrap_or(u32::MAX)).max(*until);
+        }
         let consumer = Consumer {
             queue,
             node,
@@ -314,7 +327,10 @@ impl Checker {
         } else if flagged {
             self.report.flagged_at_first += 1;
         }
-        if !flagged && !state.delivered && state.attempts == 1 {
+        let shared_until = self.shared_until_ms.get(&state.queue);
+        let was_shared = shared_until
+            .is_some_and(|until| state.attempt_ms <= until.saturating_add(rules.grace_ms));
+        if !flagged && !state.delivered && state.attempts == 1 && !was_shared {
             self.order(event, state);
         }
         if let Some(state) = self.state(message) {

@@ -246,6 +246,17 @@ fn order_holds_from_a_consumer_to_the_next_but_not_between_two_at_once() {
 }
 
 #[test]
+fn only_a_consumer_on_another_node_excuses_a_late_message() {
+    for node in [0, 1] {
+        let history = published(2);
+        history.start_consumer(0, node);
+        history.delivered(m(0, 2), 0, false);
+        history.delivered(m(0, 1), 0, false);
+        assert_eq!(check(&history, STRICT).is_clean(), node == 1);
+    }
+}
+
+#[test]
 fn a_returned_message_may_come_after_later_ones() {
     let history = published(2);
     history.delivered(m(0, 2), 0, false);

@@ -190,7 +190,7 @@ pub async fn publish(session: &Session<'_>, publisher: &mut Publisher) -> Result
 pub async fn consume(session: &Session<'_>) -> Result<()> {
     let (journal, queue) = (&session.clients.journal, session.queue);
     let client = Client::connect(session.host).await?;
-    // With a prefetch limit, a node may lease messages ahead and return them unsent. A second consumer then gets them late and without
+    // With a prefetch limit, a node may pool messages and return them unsent. A second consumer then gets them late and without
     // the redelivered flag, which the check would take for a wrong order. That cannot happen with a single active consumer.
     if queue.has(Feature::SingleActive) {
         let options = BasicQosOptions::default();
