@@ -9,7 +9,7 @@
 //! Invariant: within one tenure of a leader, the pipe's batches are proposed without a gap, starting at the first unapplied one. A sequence
 //! that began in one tenure, locally or on a peer's stream, never continues in another.
 
-pub(crate) mod entries;
+mod entries;
 mod tenure;
 
 use std::pin::pin;

@@ -264,7 +264,7 @@ impl WorkQueue {
     }
 
     /// Returns a payload with a delivery's messages if one is in memory. Otherwise parks its consumer, and reads them together with those
-    /// of its queued and `buffered` deliveries.
+    /// of its queued and `pooled` deliveries.
     pub fn payload(
         &mut self,
         node: &Broker,

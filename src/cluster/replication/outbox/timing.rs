@@ -6,7 +6,7 @@
 //! - A small batch waits for the batches in flight, unless those are slow.
 //! - While tasks wait for a CPU, they run first and add their commands.
 //! - A deferred command, which no client waits for, is sent with the next other command or after [`DEFERRAL_MAX`].
-//!   Another node's leader then lets it [wait for an entry](crate::proposer::entries) as long again.
+//!   A leader on another node then lets it [wait for an entry](crate::proposer) as long again.
 
 use std::convert::Infallible;
 use std::time::Duration;

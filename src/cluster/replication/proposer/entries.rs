@@ -22,7 +22,7 @@ const COMMIT_WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// The batches that a leader has not proposed yet, in the order of their arrival.
 #[derive(Default)]
-pub(crate) struct WaitingBatches {
+pub(super) struct WaitingBatches {
     batches: VecDeque<Vec<u8>>,
     bytes: usize,
     is_urgent: bool,
