@@ -198,16 +198,19 @@ async fn proposer_is_woken_only_when_it_can_send() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn timer_releases_deferred_commands_after_five_milliseconds() {
+async fn timer_releases_deferred_commands_as_a_deferrable_batch() {
     let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let mut timer = std::pin::pin!(outbox.run_deferral_timer());
     for seq in 1..=2 {
         outbox.push_deferred(&Command::Tick);
         for is_due in [false, true] {
-            let step = std::time::Duration::from_millis(4);
+            let step = super::DEFERRAL_MAX * 4 / 5;
             tokio::time::timeout(step, &mut timer).await.unwrap_err();
             assert_eq!(was_proposer_woken(&outbox), is_due);
-            assert_eq!(outbox.seal(Millis(1)).is_some(), is_due);
+            let is_deferrable = outbox
+                .seal(Millis(1))
+                .map(|batch| leveret_queue::batch::is_deferrable(&batch));
+            assert_eq!(is_deferrable, is_due.then_some(true));
         }
         outbox.applied(seq);
     }

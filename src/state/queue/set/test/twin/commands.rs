@@ -20,6 +20,7 @@ impl ReferenceModel {
                 Command::Get { holder, .. } => {
                     self.recall_pools_for_get(queue, holder, source.pipe)
                 }
+                Command::ChangePart { ref change, .. } if self.lacks_change(change) => {}
                 _ => self.recall_pools(queue, |_| true),
             }
         }

@@ -273,7 +273,7 @@ impl ReferenceModel {
         let no = consumer.next_no;
         consumer.next_no += 1;
         if let Credit::Window(left) = &mut consumer.config.credit {
-            *left -= 1;
+            *left = left.saturating_sub(1);
         }
         let delivery = message.delivery(id, no);
         let window = matches!(consumer.config.credit, Credit::Window(_));

@@ -397,6 +397,10 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
         if let Command::OpenPool { pool, .. } | Command::ResizePool { pool, .. } = &mut command {
             pool.0 += node as u64;
         }
+        if let Command::Claim { no_ack, .. } = &mut command {
+            // Only nodes of release 0.3 claim without acknowledgements.
+            *no_ack &= !pair.model.seventh;
+        }
         claim_one(&mut command, &pair.received);
         if let Command::Claim { queue, no, .. } = &mut command
             && roll != 4

@@ -120,14 +120,17 @@ impl ReferenceModel {
             .map_or(Reply::NoQueue, |_| Reply::Window(entries))
     }
 
-    pub(super) fn change_part(&mut self, queue: QueueId, epoch: u64, change: PartChange) -> Reply {
+    pub(super) fn lacks_change(&self, change: &PartChange) -> bool {
         use PartChange::{Abandon, AwaitGroups, CountOthers, HoldNew, ReleaseUpTo};
-        if !self.seventh
+        !self.seventh
             && matches!(
                 change,
                 CountOthers { .. } | HoldNew | ReleaseUpTo { .. } | AwaitGroups(_) | Abandon
             )
-        {
+    }
+
+    pub(super) fn change_part(&mut self, queue: QueueId, epoch: u64, change: PartChange) -> Reply {
+        if self.lacks_change(&change) {
             return Reply::Late;
         }
         let Some(status) = self.part_status(queue) else {
@@ -160,15 +163,15 @@ impl ReferenceModel {
                     }
                 }
             }
-            CountOthers { size } => self.count_others(queue, size),
-            HoldNew => q.hold_after(epoch, self.index),
-            ReleaseUpTo { hold, active } => self.release_holds(queue, hold, active),
-            AwaitGroups(groups) => {
+            PartChange::CountOthers { size } => self.count_others(queue, size),
+            PartChange::HoldNew => q.hold_after(epoch, self.index),
+            PartChange::ReleaseUpTo { hold, active } => self.release_holds(queue, hold, active),
+            PartChange::AwaitGroups(groups) => {
                 q.holds.awaited =
                     Some(groups).filter(|_| q.config.groups && !q.holds.all.is_empty())
             }
-            Abandon if q.never_used => (q.abandoned, q.failed_node) = (true, None),
-            Abandon => {}
+            PartChange::Abandon if q.never_used => (q.abandoned, q.failed_node) = (true, None),
+            PartChange::Abandon => {}
             PartChange::Survey { .. }
             | PartChange::ExportKeys(_)
             | PartChange::ImportKeys { .. } => {
