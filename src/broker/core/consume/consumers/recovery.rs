@@ -55,6 +55,8 @@ impl Consumers {
                 if is_live && !consumer.is_cancelling() {
                     self.stop(io, id);
                 }
+            } else if consumer.ignores_deliveries_from(set) {
+                // Its queue has moved here, and the broker set has yet to repeat all unsent deliveries.
             } else if !reads {
                 missed.for_each(|delivery| io.work.push(Work::Deliver(set, delivery, None)));
             } else if !consumer.has_cursor() {
