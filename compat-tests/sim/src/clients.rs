@@ -142,8 +142,11 @@ where
 
 /// Declares every queue, and declares it again after it was deleted.
 async fn declare(world: World) {
-    while world.phase() <= Phase::Load {
-        for (index, queue) in world.plan.queues.iter().enumerate() {
+    // An at-least-once queue cannot be drained without its dead-letter queue.
+    let (target, mut has_target) = (world.plan.dead_letter_queue(), false);
+    while world.phase() <= Phase::Load || !has_target {
+        let is_loaded = world.phase() <= Phase::Load;
+        for (index, queue) in world.plan.queues.iter().enumerate().filter(|(index, _)| is_loaded || *index == target) {
             let at = world.any_node();
             let known = world.queue_id(at, index);
             if known.is_some_and(|id| world.with(|state| state.history.declared.contains(&id))) {
@@ -157,6 +160,7 @@ async fn declare(world: World) {
             if let Ok(Some(id)) = declared.await {
                 world.note(&format!("{} is declared as queue {id}", queue.name));
                 world.with(|state| state.history.declared.insert(id));
+ has_target |= index == target;
             }
         }
         sleep(RETRY_EVERY).await;

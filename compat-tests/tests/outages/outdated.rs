@@ -365,6 +365,43 @@ async fn a_queue_does_not_expire_while_the_other_side_may_have_its_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_does_not_expire_before_a_partition_is_detected() {
+    let Some((mut cluster, _)) = start_with_links(3600).await else {
+        return;
+    };
+    let queue = &declare_on_smaller_side(&cluster, "short", &json!({"durable": true}));
+    let consumer = site(&cluster, 0).open("other").await;
+    publish_until_confirmed(&consumer.channel, queue, b"stored").await;
+    let _deliveries = consumer
+        .channel
+        .basic_consume(
+            queue.as_str().into(),
+            "only".into(),
+            Default::default(),
+            Default::default(),
+        )
+        .await
+        .unwrap();
+    change(
+        &site(&cluster, 0),
+        "PUT",
+        "policies/%2F/short",
+        &json!({"pattern": "^short", "definition": {"expires": 100}}),
+    );
+    cut_first_two(&mut cluster);
+    with_timeout(consumer.channel.close(200, "".into()))
+        .await
+        .unwrap();
+    // A longer wait on a busy host does no harm.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let connection = connect(&cluster.url(0)).await;
+    assert_eq!(
+        next_body(&connection.create_channel().await.unwrap(), queue).await,
+        b"stored"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_get_from_an_expiring_queue_waits_until_its_home_has_recorded_the_use() {
     let Some((mut cluster, _)) = start_with_links(10).await else {
         return;

@@ -102,11 +102,8 @@ impl Broker {
         home: SetId,
         reply: impl Future<Output = T>,
     ) -> Option<T> {
-        tokio::select! {
-            biased;
-            reply = reply => Some(reply),
-            () = self.topology().until(|topology| outlives_home(topology, queue, home)) => None,
-        }
+        self.unless(|topology| outlives_home(topology, queue, home), reply)
+            .await
     }
 
     /// Waits for `reply` from the partition of `queue` in `set`. Returns `None` if clients go on without that partition first.
@@ -116,10 +113,19 @@ impl Broker {
         set: SetId,
         reply: impl Future<Output = T>,
     ) -> Option<T> {
+        self.unless(|topology| topology.skips_part(queue, set), reply)
+            .await
+    }
+
+    async fn unless<T>(
+        &self,
+        condition: impl Fn(&Topology) -> bool + Send + Sync,
+        reply: impl Future<Output = T>,
+    ) -> Option<T> {
         tokio::select! {
             biased;
             reply = reply => Some(reply),
-            () = self.topology().until(|topology| topology.skips_part(queue, set)) => None,
+            () = self.topology().until(condition) => None,
         }
     }
 

@@ -136,7 +136,7 @@ async fn start_groups(
     );
     supervisor.spawn_cancellable("queue repair", crate::run::queue_repair::run(shared()));
     supervisor.spawn_cancellable("deleted queues", crate::run::deleted_queues::run(shared()));
-    supervisor.spawn_cancellable("network split", crate::run::split::run(shared()));
+    supervisor.spawn_cancellable("expiry", crate::run::expiry::run(shared()));
     supervisor.spawn_cancellable("policies", policies::run(shared()));
     supervisor.spawn_cancellable(
         "index budget",

@@ -19,6 +19,7 @@ const WORTHWHILE_BYTES: usize = 256 * 1024;
 const MERGED_BYTES_MAX: u32 = 2 * WORTHWHILE_BYTES as u32;
 /// No batch waits longer for a commit, which may be slow because the replicas are far apart.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(10);
+const SHARED_FOR: Duration = Duration::from_millis(50);
 
 /// The batches that a leader has not proposed yet, in the order of their arrival.
 #[derive(Default)]
@@ -27,6 +28,8 @@ pub(super) struct WaitingBatches {
     bytes: usize,
     is_urgent: bool,
     deadline: Option<Instant>,
+    /// Until this time, other nodes are expected to send batches. Otherwise the outbox alone decides, and no batch waits twice.
+    shared_until: Option<Instant>,
 }
 
 impl WaitingBatches {
@@ -36,6 +39,7 @@ impl WaitingBatches {
         } else {
             self.mark_urgent(now);
         }
+        self.shared_until = Some(now + SHARED_FOR);
         self.bytes += batch.len();
         self.batches.push_back(batch);
     }
@@ -60,7 +64,8 @@ impl WaitingBatches {
 
     /// Returns whether the next entry must be proposed now. The leader's own node would add `own_bytes`.
     pub fn is_due(&self, is_committing: bool, own_bytes: usize, now: Instant) -> bool {
-        (self.is_urgent && !is_committing)
+        let may_wait = is_committing && self.shared_until.is_some_and(|until| now < until);
+        (self.is_urgent && !may_wait)
             || self.bytes + own_bytes >= WORTHWHILE_BYTES
             || self.deadline.is_some_and(|at| at <= now)
     }
@@ -72,7 +77,12 @@ impl WaitingBatches {
         may_merge: bool,
         stamp: Millis,
     ) -> impl Iterator<Item = Option<Bytes>> + use<> {
-        let mut batches = std::mem::take(self).batches;
+        let Self {
+            mut batches,
+            shared_until,
+            ..
+        } = std::mem::take(self);
+        self.shared_until = shared_until;
         std::iter::from_fn(move || {
             let all = batches.iter().map(Vec::as_slice).chain(own.as_deref());
             let mut entry = if may_merge
@@ -130,6 +140,17 @@ mod test {
                     }))
                 });
             assert_eq!(Vec::from_iter(senders), expected);
+        }
+    }
+
+    #[test]
+    fn own_batch_waits_for_a_commit_only_while_other_nodes_send() {
+        for (pause, waits) in [(Duration::ZERO, true), (SHARED_FOR, false)] {
+            let (mut waiting, now) = (WaitingBatches::default(), Instant::now());
+            waiting.push(batch(1), now);
+            assert_eq!(waiting.take_entries(None, true, Millis(0)).count(), 1);
+            waiting.mark_urgent(now + pause);
+            assert_eq!(waiting.is_due(true, 1, now + pause), !waits);
         }
     }
 

@@ -84,11 +84,9 @@ impl TenureProposals {
                 own_bytes = outbox.depth().0;
                 self.waiting.mark_urgent(now);
             }
-            // Without other nodes' pipes, the outbox's own rule is enough. `ForwardedBatches` keeps one sender.
-            let may_wait = may_merge && self.incoming.sender_strong_count() > 1;
             if !self
                 .waiting
-                .is_due(may_wait && !self.in_flight.is_empty(), own_bytes, now)
+                .is_due(may_merge && !self.in_flight.is_empty(), own_bytes, now)
             {
                 break;
             }

@@ -113,7 +113,10 @@ impl SetReplica {
                     self.leader_effects
                         .send(SetEffect::QueueGone(self.set, queue));
                 }
-                Effect::DeadLetter(_) | Effect::QueueDeleted(_) => {}
+                Effect::ExpiryDue(queue) if self.leading => {
+                    self.leader_effects.report_overdue(self.set, queue)
+                }
+                Effect::DeadLetter(_) | Effect::QueueDeleted(_) | Effect::ExpiryDue(_) => {}
             }
         }
         self.effects = effects;

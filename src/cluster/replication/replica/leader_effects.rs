@@ -1,10 +1,11 @@
 //! The effects that only a broker set's leader runs, and the channel that takes them to its worker.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use leveret_base::{QueueId, SetId};
 
@@ -24,6 +25,7 @@ pub struct SetEffects {
     missed: Arc<AtomicBool>,
     /// The deleted queues whose effect did not fit. Unlike a dead letter, the state machine does not remember them.
     gone_queues: Arc<Mutex<Vec<(SetId, QueueId)>>>,
+    overdue_queues: watch::Sender<BTreeSet<(SetId, QueueId)>>,
 }
 
 impl SetEffects {
@@ -36,6 +38,7 @@ impl SetEffects {
                 tx,
                 missed: Arc::default(),
                 gone_queues: Arc::default(),
+                overdue_queues: watch::Sender::default(),
             },
             rx,
         )
@@ -48,6 +51,22 @@ impl SetEffects {
             }
             self.missed.store(true, Ordering::Release);
         }
+    }
+
+    pub(super) fn report_overdue(&self, set: SetId, queue: QueueId) {
+        self.overdue_queues
+            .send_if_modified(|queues| queues.insert((set, queue)));
+    }
+
+    /// Waits for queues whose `x-expires` has passed, and takes them.
+    pub async fn take_overdue_queues(&self) -> BTreeSet<(SetId, QueueId)> {
+        drop(
+            self.overdue_queues
+                .subscribe()
+                .wait_for(|queues| !queues.is_empty())
+                .await,
+        );
+        self.overdue_queues.send_replace(BTreeSet::new())
     }
 
     /// Returns the deleted queues that were missed since the last call.

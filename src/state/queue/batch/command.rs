@@ -40,6 +40,10 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             put_configuration(out, CONFIGURE_AT, *queue, config);
             out.put_varint(*epoch);
         }
+        Command::Expire { queue } => {
+            out.put_u8(EXPIRE);
+            out.put_varint(queue.0);
+        }
         Command::ShareIndexBudget { shares } => {
             out.put_u8(SHARE_INDEX_BUDGET);
             out.put_u32_le(*shares);
@@ -326,6 +330,9 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             queue: get_queue(reader)?,
             config: decode_config(reader)?,
             epoch: reader.varint()?,
+        },
+        EXPIRE => Command::Expire {
+            queue: get_queue(reader)?,
         },
         SHARE_INDEX_BUDGET => Command::ShareIndexBudget {
             shares: reader.u32()?,

@@ -50,3 +50,4 @@ pub(super) const SHARE_INDEX_BUDGET: u8 = 46;
 pub(super) const NODE_FAILED: u8 = 47;
 pub(super) const TRANSFER: u8 = 48;
 pub(super) const CLAIM_RUN: u8 = 49;
+pub(super) const EXPIRE: u8 = 50;

@@ -254,6 +254,9 @@ fn every_command_round_trips() {
     };
     let commands = [
         Command::ShareIndexBudget { shares: 25 },
+        Command::Expire {
+            queue: QueueId(300),
+        },
         Command::RequireEpoch {
             epoch: u64::MAX,
             replaces: 3,

@@ -283,7 +283,8 @@ impl SetMachine {
                 })
             }
             MessageState::Rewindable(time) => {
-                let mut outstanding = queue.outstanding(&self.context.consumers, store);
+                let mut outstanding =
+                    queue.outstanding(&self.context.consumers, self.context.rules, store);
                 for (at, level) in queue.backlog().levels().iter().enumerate().rev() {
                     let Some(history) = &level.history else {
                         continue;

@@ -45,6 +45,8 @@ pub enum Command {
     RequireEpoch { epoch: u64, replaces: u64 },
     /// Limits the indexes in memory to one of this many shares of a node's budget. From [`ClusterLevel::SEVENTH`] on.
     ShareIndexBudget { shares: u32 },
+    /// Deletes a queue if it is still unused after its `x-expires`. From [`ClusterLevel::SEVENTH`] on.
+    Expire { queue: QueueId },
     /// Replaces the configuration of a queue (a policy changed).
     Configure {
         queue: QueueId,

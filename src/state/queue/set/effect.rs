@@ -47,6 +47,8 @@ pub enum Effect {
     DeadLetter(DeadLetter),
     /// Set: the queue deleted itself (auto-delete or expiry), so its topology record must be removed.
     QueueDeleted(QueueId),
+    /// Set: the queue's `x-expires` has passed. This is repeated until the leader sends `Command::Expire`, or a client uses the queue.
+    ExpiryDue(QueueId),
 }
 
 /// A run of messages leased to one consumer: delivery numbers `first_no ..`, positions `first ..`, `count` of them.

@@ -82,6 +82,15 @@ impl SetMachine {
                 .pools()
                 .messages()
                 .for_each(|piece| add(piece.run.first, piece.run.count));
+            for pool in queue.pools().iter() {
+                assert_eq!(
+                    pool.messages()
+                        .map(|piece| u64::from(piece.run.count))
+                        .sum::<u64>(),
+                    pool.count(),
+                    "queue {id}"
+                );
+            }
             let mut delayed = 0;
             for piece in self.pieces(queue.delayed().runs()) {
                 add(piece.run.first, piece.run.count);

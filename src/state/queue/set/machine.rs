@@ -207,7 +207,7 @@ impl SetMachine {
                     queue.dispatch(&mut self.context, effects);
                 }
             }
-            Timer::QueueExpiry(id) => self.expire_queue(id, at, effects),
+            Timer::QueueExpiry(id) => self.on_expiry_timer(id, at, effects),
             Timer::Retention(id) => {
                 if let Some(queue) = self.queues.get_mut(&id) {
                     queue.timer_fired(QueueTimer::Retention);
@@ -224,19 +224,31 @@ impl SetMachine {
         }
     }
 
-    fn expire_queue(&mut self, id: QueueId, at: Millis, effects: &mut Effects) {
-        let Some(queue) = self.queues.get_mut(&id) else {
-            return;
-        };
-        let keeps_dead_letters = !self
-            .context
-            .rules
-            .include(OldRule::DeadLettersGoWithTheirQueue);
-        if !queue.on_expiry_timer(at, keeps_dead_letters, &mut self.context) {
+    fn on_expiry_timer(&mut self, id: QueueId, at: Millis, effects: &mut Effects) {
+        let context = &mut self.context;
+        if !self
+            .queues
+            .get_mut(&id)
+            .is_some_and(|queue| queue.on_expiry_timer(at, context))
+        {
             return;
         }
-        self.delete(id, effects);
-        effects.push(Effect::QueueDeleted(id));
+        if self.is_durable && !context.rules.include(OldRule::OutageCountsAsDisuse) {
+            effects.push(Effect::ExpiryDue(id));
+        } else {
+            self.expire_if_due(id, effects);
+        }
+    }
+
+    pub(super) fn expire_if_due(&mut self, id: QueueId, effects: &mut Effects) {
+        if self
+            .queues
+            .get(&id)
+            .is_some_and(|queue| queue.may_expire(&self.context))
+        {
+            self.delete(id, effects);
+            effects.push(Effect::QueueDeleted(id));
+        }
     }
 
     /// Applies one command of the current entry.

@@ -137,6 +137,10 @@ impl SetMachine {
                 positions,
                 effects,
             ),
+            Command::Expire { queue } => {
+                self.expire_if_due(queue, effects);
+                Reply::Done
+            }
             Command::ShareIndexBudget { shares } => {
                 self.share_index_budget(shares);
                 Reply::Done

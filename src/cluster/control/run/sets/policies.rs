@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use leveret_base::{ClusterLevel, QueueId, SetId};
 use leveret_queue::set::{Command, IfMissing, QueueConfig};
-use leveret_topology::{NodeRecord, QueueRecord, SetRecord};
+use leveret_topology::{NodeRecord, QueueRecord};
 
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
@@ -263,40 +263,37 @@ impl Cluster {
         }
     }
 
-    /// Waits until the reachable nodes route by the current policies and the queues follow them, so that a client's next request finds
-    /// them in effect. Returns the broker sets that have not confirmed this.
+    /// Waits until the broker sets have committed the current policies, as a declaration waits for its queue's set. Returns the sets that
+    /// have not confirmed this.
     pub async fn await_policies(&self) -> Vec<SetId> {
         let (mut nodes, sets) = self.records();
         let unreachable = self.neighbours.unreachable_ids();
         nodes.retain(|node| !unreachable.contains(&node.id));
-        // A node of an earlier release does not answer.
-        let can_all_answer =
-            self.topology.read(|topology| topology.level()) >= ClusterLevel::SEVENTH;
-        let confirmed = watch::Sender::new(BTreeSet::new());
-        let is_confirmed = |confirmed: &BTreeSet<SetId>, set: &SetRecord| {
-            !can_all_answer || confirmed.contains(&set.id)
-        };
-        let is_complete = |confirmed: &BTreeSet<SetId>| {
-            sets.iter()
-                .all(|set| is_confirmed(confirmed, set) || !has_quorum(&set.members, &unreachable))
-        };
-        let ask_until_confirmed = join_all(nodes.iter().map(|node| async {
+        if self.topology.read(|topology| topology.level()) < ClusterLevel::SEVENTH {
+            // There are no topology leases, and a node of an earlier release confirms no set.
+            drop(
+                timeout(
+                    Self::POLICY_TIMEOUT,
+                    join_all(nodes.iter().map(|node| self.ask_for_policies(node))),
+                )
+                .await,
+            );
+            return Vec::new();
+        }
+        let (late, mut changes) = watch::channel(sets);
+        let ask_all = join_all(nodes.iter().map(|node| async {
             loop {
-                let answered = self.ask_for_policies(node).await;
-                confirmed.send_modify(|confirmed| confirmed.extend(answered));
-                if timeout(ASK_INTERVAL, confirmed.subscribe().wait_for(is_complete))
-                    .await
-                    .is_ok()
-                {
-                    return;
-                }
+                let confirmed = self.ask_for_policies(node).await;
+                late.send_modify(|late| late.retain(|set| !confirmed.contains(&set.id)));
+                tokio::time::sleep(ASK_INTERVAL).await;
             }
         }));
-        drop(timeout(Self::POLICY_TIMEOUT, ask_until_confirmed).await);
-        let late = sets
-            .iter()
-            .filter(|set| !is_confirmed(&confirmed.borrow(), set));
-        late.map(|set| set.id).collect()
+        tokio::select! {
+            biased;
+            _ = changes.wait_for(|late| !late.iter().any(|set| has_quorum(&set.members, &unreachable))) => {}
+            _ = timeout(Self::POLICY_TIMEOUT, ask_all) => {}
+        }
+        late.borrow().iter().map(|set| set.id).collect()
     }
 
     async fn ask_for_policies(&self, node: &NodeRecord) -> Vec<SetId> {
@@ -311,8 +308,12 @@ impl Cluster {
         }
     }
 
-    /// Waits until this node's exclusive and non-durable queues follow the policies in its copy of the topology.
+    /// Waits until this node's exclusive and non-durable queues follow the policies in its copy of the topology. Its topology lease
+    /// therefore covers them.
     pub(super) async fn await_policies_of_local_set(&self) {
+        if !self.lifecycle.is_serving() {
+            return;
+        }
         let (set, version) = (SetId::local(self.node()), self.topology.policies_version());
         let mut applied = self.applied_policies.subscribe();
         drop(

@@ -77,7 +77,9 @@ impl SetMachine {
             {
                 Reply::Late
             }
-            Command::RequireEpoch { .. } | Command::ShareIndexBudget { .. }
+            Command::RequireEpoch { .. }
+            | Command::ShareIndexBudget { .. }
+            | Command::Expire { .. }
                 if is_below(ClusterLevel::SEVENTH) =>
             {
                 Reply::Done

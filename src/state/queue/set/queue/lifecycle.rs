@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use crate::set::command::QueueConfig;
 use crate::set::effect::{Effect, Effects};
+use crate::set::legacy::OldRule;
 use crate::set::queue::tracked::TrackedMessages;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use crate::set::stored::{In, Out, Stored};
 use leveret_base::coding::Truncated;
 use leveret_base::{Millis, PipeId};
 
-/// An at-least-once queue that has dead letters when it would expire counts as used for this long.
-const DEAD_LETTER_GRACE: Millis = Millis(1_000);
+/// A queue that stays after its `x-expires` has passed is checked again at this interval.
+const EXPIRY_RETRY: Millis = Millis(1_000);
 
 /// The reason why a queue has no consumer. Any use by a client clears it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -91,12 +92,17 @@ impl Queue {
     /// Restarts the `x-expires` timer, if the queue has no consumers.
     pub fn restart_expiry(&mut self, context: &mut QueueContext) {
         self.last_used = context.now;
-        if let Some(expires) = self.config.expires
-            && self.subscribers.attached().is_empty()
-        {
-            let at = context.now.plus(expires);
+        if let Some(at) = self.expires_at() {
             self.arm(QueueTimer::QueueExpiry, at, context);
         }
+    }
+
+    fn expires_at(&self) -> Option<Millis> {
+        let expires = self.config.expires?;
+        self.subscribers
+            .attached()
+            .is_empty()
+            .then(|| self.last_used.plus(expires))
     }
 
     pub fn abandon(&mut self, abandonment: Abandonment) {
@@ -107,29 +113,27 @@ impl Queue {
         self.abandonment
     }
 
-    /// Handles the `x-expires` timer. Returns whether the queue must be deleted, and otherwise arms the timer again if that is needed.
-    pub fn on_expiry_timer(
-        &mut self,
-        at: Millis,
-        keeps_dead_letters: bool,
-        context: &mut QueueContext,
-    ) -> bool {
+    /// Arms the `x-expires` timer again after it has fired. Returns whether the queue may be deleted.
+    pub fn on_expiry_timer(&mut self, at: Millis, context: &mut QueueContext) -> bool {
         self.timers.fired(QueueTimer::QueueExpiry);
-        let is_unused = self.subscribers.attached().is_empty();
-        let Some(expires) = self.config.expires.filter(|_| is_unused) else {
+        let Some(due) = self.expires_at() else {
             return false;
         };
+        let next = if due > at {
+            due
+        } else {
+            context.now.plus(EXPIRY_RETRY)
+        };
+        self.arm(QueueTimer::QueueExpiry, next, context);
+        due <= at && self.may_expire(context)
+    }
+
+    pub fn may_expire(&self, context: &QueueContext) -> bool {
         // The dead letters of a deleted queue do not wait for a missing or full target.
-        let must_stay =
-            keeps_dead_letters && self.config.at_least_once && self.dead_letters.count() > 0;
-        if must_stay && self.last_used.plus(expires) <= at {
-            self.last_used = context.now.plus(DEAD_LETTER_GRACE);
-        }
-        let due = self.last_used.plus(expires);
-        if due > at {
-            self.arm(QueueTimer::QueueExpiry, due, context);
-        }
-        due <= at
+        let must_stay = self.config.at_least_once
+            && self.dead_letters.count() > 0
+            && !context.rules.include(OldRule::DeadLettersGoWithTheirQueue);
+        !must_stay && self.expires_at().is_some_and(|at| at <= context.now)
     }
 
     /// Drops the waiting messages and the timers, and cancels the consumers. Returns the number of ready messages.

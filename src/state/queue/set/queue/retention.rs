@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::set::lease::{Consumer, Piece, Timer};
+use crate::set::legacy::{OldRule, Rules};
 use crate::set::page_access::PageContext;
 use crate::set::pages::Run;
 use crate::set::queue::stream_rules::retention_slack;
@@ -16,7 +17,8 @@ const PAGES_PER_ENTRY_MAX: usize = 4;
 
 impl Queue {
     pub fn rewind(&mut self, to: Rewind, dry_run: bool, context: &mut QueueContext) -> Reply {
-        let outstanding = self.outstanding(&context.consumers, context.store.get_mut());
+        let outstanding =
+            self.outstanding(&context.consumers, context.rules, context.store.get_mut());
         self.backlog.rewind(to, dry_run, outstanding, context)
     }
 
@@ -40,6 +42,7 @@ impl Queue {
     pub fn outstanding(
         &self,
         consumers: &BTreeMap<ConsumerId, Consumer>,
+        rules: Rules,
         store: &mut PageContext,
     ) -> BTreeMap<u8, BTreeMap<u64, (u32, u32)>> {
         let mut outstanding: BTreeMap<u8, BTreeMap<u64, (u32, u32)>> = BTreeMap::new();
@@ -56,7 +59,9 @@ impl Queue {
                 consumer.in_flight.iter().for_each(&mut add);
             }
         }
-        self.pools.messages().for_each(&mut add);
+        if !rules.include(OldRule::OnePoolForPlainQueues) {
+            self.pools.messages().for_each(&mut add);
+        }
         let returned = self.backlog.levels().iter().map(|level| &level.returned);
         for runs in std::iter::once(self.delayed.runs()).chain(returned) {
             runs.visit(

@@ -53,10 +53,30 @@ fn expiry_starts_again_after_an_outage() {
         set.now += 10_000;
         set.machine.resume(Millis(set.now));
         set.tick(499);
+        set.run(Command::Expire { queue: Q });
         assert_eq!(set.machine.has_queue(Q), survives);
         set.tick(1);
+        set.run(Command::Expire { queue: Q });
         assert!(!set.machine.has_queue(Q));
     }
+}
+
+#[test]
+fn overdue_queue_stays_until_its_leader_expires_it() {
+    let expires = Some(Millis(500));
+    let mut set = at_level(ClusterLevel::SEVENTH, QueueConfig { expires, ..plain() });
+    assert_eq!(set.tick(500), [Effect::ExpiryDue(Q)]);
+    set.machine =
+        SetMachine::restore(&set.machine.snapshot(), Box::new(MemoryPages::default())).unwrap();
+    assert_eq!(set.tick(1_000), [Effect::ExpiryDue(Q)]);
+    set.run(Command::Inspect {
+        queue: Q,
+        touch: true,
+    });
+    set.run(Command::Expire { queue: Q });
+    assert_eq!(set.tick(500), [Effect::ExpiryDue(Q)]);
+    set.run(Command::Expire { queue: Q });
+    assert!(set.machine.has_nothing_of(Q));
 }
 
 #[test]
@@ -386,6 +406,7 @@ fn dead_letters_outlive_their_queue_from_level_7_on() {
     let mut set = with_one_dead_letter(ClusterLevel::SEVENTH, false);
     let letter = set.machine.pending_dead_letters()[0];
     set.tick(200);
+    set.run(Command::Expire { queue: Q });
     let pages = Box::new(MemoryPages::default());
     set.machine = SetMachine::restore(&set.machine.snapshot(), pages).unwrap();
     assert!(!set.machine.has_queue(Q) && !set.machine.has_nothing_of(Q));
@@ -403,11 +424,13 @@ fn dead_letters_outlive_their_queue_from_level_7_on() {
 #[test]
 fn at_least_once_queue_expires_only_after_its_dead_letters() {
     let mut set = with_one_dead_letter(ClusterLevel::SEVENTH, true);
-    set.tick(60_000);
+    assert_eq!(set.tick(60_000), []);
+    set.run(Command::Expire { queue: Q });
     assert!(set.machine.has_queue(Q));
     let id = set.machine.pending_dead_letters()[0].id;
     set.run(Command::DeadLettered { queue: Q, id });
-    set.tick(1_500);
+    assert_eq!(set.tick(1_000), [Effect::ExpiryDue(Q)]);
+    set.run(Command::Expire { queue: Q });
     assert!(set.machine.has_nothing_of(Q));
 }
 

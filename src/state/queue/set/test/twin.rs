@@ -294,12 +294,6 @@ impl ReferenceModel {
                     }
                     self.dispatch(queue);
                 }
-                _ if self.seventh
-                    && self.queues[&queue].config.at_least_once
-                    && !self.queues[&queue].dead.is_empty() =>
-                {
-                    self.queues.get_mut(&queue).unwrap().last_used = self.now + 1_000;
-                }
                 _ => {
                     self.delete(queue);
                     self.seen.deleted.insert(queue);
@@ -362,6 +356,7 @@ impl ReferenceModel {
             }
             if let Some(expires) = q.config.expires
                 && q.attached.is_empty()
+                && !self.seventh
             {
                 events.push((q.last_used + expires.0, 3, id.0));
             }

@@ -135,6 +135,7 @@ fn rejected_messages_are_dead_lettered_although_their_queue_expires() {
     );
     set.settle(1, 1, 20, Outcome::Reject);
     set.tick(1);
+    set.run(Command::Expire { queue: Q });
     assert_eq!(
         (
             set.machine.has_queue(Q),

@@ -95,11 +95,13 @@ impl Cluster {
     async fn renew_lease(&self, awaited: u64, closings: u64) -> Option<u64> {
         let (group, lease) = (&self.topology_group, &self.lease);
         group.wait_applied(awaited).await.ok()?;
+        let applied = group.applied_index();
+        self.await_policies_of_local_set().await;
         let (sent, request) = (
             lease.begin.elapsed(),
             LeaseRequest::Renew {
                 node: self.node(),
-                applied: group.applied_index(),
+                applied,
                 awaited,
                 excluded: self.excluded_nodes().into_iter().collect(),
             },
@@ -114,10 +116,7 @@ impl Cluster {
             .send_modify(|visible| *visible = grant.visible.max(*visible));
         group.wait_applied(grant.required).await.ok()?;
         (self.closings() == closings).then_some(())?;
-        if lease.end() <= Instant::now() && self.lifecycle.is_serving() {
-            // The lease has lapsed, so a change of a policy may have been answered without this node.
-            self.await_policies_of_local_set().await;
-        }
+        self.await_policies_of_local_set().await;
         lease
             .held_until
             .fetch_max((sent + grant.validity).as_millis() as u64, Ordering::AcqRel);

@@ -88,7 +88,11 @@ impl Pool {
         self.pipe
     }
 
-    pub(super) fn count(&self) -> u64 {
+    pub fn messages(&self) -> impl Iterator<Item = &Piece> {
+        self.messages.iter()
+    }
+
+    pub fn count(&self) -> u64 {
         self.count
     }
 
@@ -191,7 +195,7 @@ impl QueuePools {
     }
 
     pub fn messages(&self) -> impl Iterator<Item = &Piece> {
-        self.iter().flat_map(|pool| &pool.messages)
+        self.iter().flat_map(Pool::messages)
     }
 
     /// The number and the size of the messages that count as ready.

@@ -34,6 +34,21 @@ impl ReferenceModel {
             );
         let reply = match command {
             Command::ShareIndexBudget { .. } => Reply::Done,
+            Command::Expire { queue } => {
+                if let Some(q) = self
+                    .queues
+                    .get(&queue)
+                    .filter(|q| self.seventh && q.attached.is_empty())
+                    && q.config
+                        .expires
+                        .is_some_and(|expires| q.last_used + expires.0 <= self.now)
+                    && (q.dead.is_empty() || !q.config.at_least_once)
+                {
+                    self.delete(queue);
+                    self.seen.deleted.insert(queue);
+                }
+                Reply::Done
+            }
             Command::RequireEpoch { epoch, replaces } => {
                 let kept = if replaces == self.required_epoch {
                     0

@@ -66,6 +66,17 @@ impl ReferenceModel {
         !self.queues[&queue].is_stream() && self.next_released(queue).is_some()
     }
 
+    /// The part of a survey that does not depend on pages or on earlier moves.
+    pub(super) fn survey(&self, queue: QueueId, status: PartStatus) -> PartSurvey {
+        let q = &self.queues[&queue];
+        PartSurvey {
+            status,
+            first_hold: q.held.then(|| q.holds.all.first().map_or(0, |(id, _)| *id)),
+            has_later_hold: q.holds.all.len() > 1,
+            ..PartSurvey::default()
+        }
+    }
+
     pub(super) fn awaits_release(&self, queue: QueueId) -> bool {
         let q = &self.queues[&queue];
         (q.is_wholly_held() || !q.holds.general().is_empty())

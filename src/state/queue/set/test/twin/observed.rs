@@ -50,6 +50,7 @@ impl ObservedEffects {
                 Effect::SettledByReceipt(id, no) => seen.settled_by_receipt.push((id, no)),
                 Effect::Recalled(id) => drop(seen.recalled.insert(id)),
                 Effect::DeadLetter(d) => seen.dead.push((d.queue, d.position, d.reason as u8)),
+                Effect::ExpiryDue(_) => {}
                 Effect::QueueDeleted(id) => drop(seen.deleted.insert(id)),
             }
         }
@@ -67,10 +68,24 @@ impl ObservedEffects {
     }
 }
 
-/// Splits the runs in a reply into single messages.
+/// Splits the runs in a reply into single messages, and removes what the model does not know.
 pub fn split_runs(mut reply: Reply) -> Reply {
     if let Reply::Window(entries) = &mut reply {
         entries.iter_mut().for_each(|entry| entry.gaps.clear());
+    }
+    if let Reply::Survey(survey) = &mut reply {
+        let PartSurvey {
+            status,
+            first_hold,
+            has_later_hold,
+            ..
+        } = **survey;
+        **survey = PartSurvey {
+            status,
+            first_hold,
+            has_later_hold,
+            ..PartSurvey::default()
+        };
     }
     let Reply::Received { runs, at, ready } = reply else {
         return reply;

@@ -212,6 +212,10 @@ fn part_change() -> impl Strategy<Value = PartChange> {
             .prop_map(|hold| PartChange::ReleaseUpTo { hold, active: None }),
         prop::collection::vec(1..4u32, 0..3).prop_map(PartChange::AwaitGroups),
         Just(PartChange::Abandon),
+        Just(PartChange::Survey {
+            set: leveret_base::SetId(1),
+            active: vec![leveret_base::SetId(2)]
+        }),
         Just(PartChange::Open),
     ]
 }
@@ -229,6 +233,7 @@ fn extra() -> impl Strategy<Value = Command> {
         1 => ((0..4u64).prop_map(NodeId), 0..4u64, prop::sample::select(&[NodeFailure::Silent, NodeFailure::Dead][..]))
             .prop_map(|(node, incarnation, failure)| Command::NodeFailed { node, incarnation, failure }),
         1 => Just(Command::NodeReturned),
+        2 => (1..4u64).prop_map(|queue| Command::Expire { queue: QueueId(queue) }),
         1 => (0..99u32).prop_map(|shares| Command::ShareIndexBudget { shares }),
         1 => (0..3u64, 0..3u64).prop_map(|(epoch, replaces)| Command::RequireEpoch { epoch, replaces }),
         1 => ((1..4u64).prop_map(QueueId), 0..3u64, config())

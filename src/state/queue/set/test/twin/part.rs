@@ -121,11 +121,16 @@ impl ReferenceModel {
     }
 
     pub(super) fn lacks_change(&self, change: &PartChange) -> bool {
-        use PartChange::{Abandon, AwaitGroups, CountOthers, HoldNew, ReleaseUpTo};
+        use PartChange::{Abandon, AwaitGroups, CountOthers, HoldNew, ReleaseUpTo, Survey};
         !self.seventh
             && matches!(
                 change,
-                CountOthers { .. } | HoldNew | ReleaseUpTo { .. } | AwaitGroups(_) | Abandon
+                CountOthers { .. }
+                    | HoldNew
+                    | ReleaseUpTo { .. }
+                    | AwaitGroups(_)
+                    | Abandon
+                    | Survey { .. }
             )
     }
 
@@ -172,10 +177,11 @@ impl ReferenceModel {
             }
             PartChange::Abandon if q.never_used => (q.abandoned, q.failed_node) = (true, None),
             PartChange::Abandon => {}
-            PartChange::Survey { .. }
-            | PartChange::ExportKeys(_)
-            | PartChange::ImportKeys { .. } => {
-                unreachable!("the model has neither pages nor encoded keys")
+            PartChange::Survey { .. } => {
+                return Reply::Survey(Box::new(self.survey(queue, status)));
+            }
+            PartChange::ExportKeys(_) | PartChange::ImportKeys { .. } => {
+                unreachable!("the tests of the deduplication window cover encoded keys")
             }
             PartChange::Release { active } => self.release_holds(queue, u64::MAX, active),
             PartChange::Seal => q.sealed = true,
