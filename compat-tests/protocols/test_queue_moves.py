@@ -26,9 +26,15 @@ FEATURES = {
     "groups": {"x-message-groups": True},
     "fair queuing": {"x-fair-queuing": True},
     "rewind": {"x-rewind": 3_600_000},
+    "reject-publish": {"x-max-length-bytes": 1_000_000_000, "x-overflow": "reject-publish"},
+    "dead-lettering": {"x-dead-letter-exchange": "amq.direct"},
+    "delivery limit": {"x-queue-type": "quorum", "x-delivery-limit": 50},
+    "delays": {},
+    "auto-delete": {},
 }
 # A declaration refuses these pairs.
 INVALID_PAIRS = [("priorities", "groups"), ("groups", "fair queuing"), ("groups", "rewind")]
+INVALID_PAIRS += [("priorities", "delivery limit"), ("delivery limit", "auto-delete")]
 PAIRS = [pair for pair in itertools.combinations(FEATURES, 2) if pair not in INVALID_PAIRS]
 
 
@@ -40,7 +46,8 @@ def nodes(tmp_path_factory):
 
 
 class MovingQueue:
-    def __init__(self, node, arguments=None, auto_delete=False):
+    def __init__(self, node, arguments=None, auto_delete=False, headers=None):
+        self.headers = headers or {}
         self.node, self.name, self.published = node, uuid.uuid4().hex, 0
         self.connection = node.connect("guest", "guest")
         self.channel = self.connection.channel()
@@ -53,7 +60,7 @@ class MovingQueue:
 
     def publish(self, count, size=0, groups=1):
         for number in range(self.published, self.published + count):
-            properties = pika.BasicProperties(message_id=str(number), headers={"x-group-id": str(number % groups)})
+            properties = pika.BasicProperties(message_id=str(number), headers={"x-group-id": str(number % groups)} | self.headers)
             self.channel.basic_publish("", self.name, b"%d" % number + b" " * size, properties)
             self.published += 1
 
@@ -89,6 +96,10 @@ class MovingQueue:
         wait_for(lambda: self.request_move(target)[0] == 0 and self.sets() == [target], "the queue to move")
 
 
+def queue_with(node, pair):
+    return MovingQueue(node, FEATURES[pair[0]] | FEATURES[pair[1]], "auto-delete" in pair, {"x-delay": 1} if "delays" in pair else {})
+
+
 def expect(deliveries, number):
     method, _, body = next(deliveries)
     assert (body and int(body), method and method.redelivered) == (number, False)
@@ -97,7 +108,7 @@ def expect(deliveries, number):
 
 @pytest.mark.parametrize("pair", PAIRS, ids=" and ".join)
 def test_every_pair_of_features_moves_with_a_backlog_and_an_unacknowledged_delivery(nodes, pair):
-    with contextlib.closing(MovingQueue(nodes[0], FEATURES[pair[0]] | FEATURES[pair[1]])) as queue:
+    with contextlib.closing(queue_with(nodes[0], pair)) as queue:
         queue.publish(3)
         queue.channel.basic_qos(prefetch_count=1)
         deliveries = queue.channel.consume(queue.name, inactivity_timeout=DEADLINE)
@@ -352,9 +363,8 @@ def test_groups_keep_their_order_when_the_partitions_change_and_only_busy_ones_w
 
 
 def test_every_pair_of_features_fails_over_unless_its_state_is_in_the_set(tmp_path):
-    with cluster(tmp_path, 5, {"leveret.cluster.failover_after": 8, "leveret.cluster.balance": "off"}) as nodes:
-        queues = {pair: MovingQueue(nodes[4], FEATURES[pair[0]] | FEATURES[pair[1]]) for pair in PAIRS}
-        queues["auto-delete",] = MovingQueue(nodes[4], auto_delete=True)
+    with cluster(tmp_path, 5, {"leveret.cluster.failover_after": 8, "leveret.cluster.balance": "off", "heartbeat": 0}) as nodes:
+        queues = {pair: queue_with(nodes[4], pair) for pair in PAIRS}
         left_early, left_late = MovingQueue(nodes[4], auto_delete=True), MovingQueue(nodes[4], auto_delete=True)
         for queue in [*queues.values(), left_early, left_late]:
             queue.move(1)

@@ -338,6 +338,14 @@ async fn workers_on_every_node_use_pools_despite_a_limit_a_ttl_and_rewind() {
             workers.push(start_worker_with(&cluster.url(node), jobs, false, &received).await);
         }
     }
+    // The workers must get pools in a partition that is newer than they are.
+    for set in ["1", "2"] {
+        compat_tests::eventually(TIMEOUT, || {
+            cluster
+                .run_cluster_command(0, &["move", QUEUE, set, "--leave-messages"])
+                .ok()
+        });
+    }
     let begin = std::time::Instant::now();
     while (0..4).any(|node| pooled_on(&cluster, node) == 0) {
         assert!(begin.elapsed() < TIMEOUT, "a node has used no pool");

@@ -11,8 +11,10 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::amqp::Client;
+use crate::amqp::Field;
 use crate::node::{NodeRequest, Services};
 use crate::plan::Scenario;
+use crate::queues::EXPIRING_NAME;
 use crate::world::{Phase, World};
 use crate::{
     amqp10, backup, consumer, links, mqtt, operator, publisher, removals, routing, sqs, stream,
@@ -28,6 +30,7 @@ const DECLARE_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn run_all(world: World) -> turmoil::Result {
     wait_for_phase(&world, Phase::Declaring).await;
     tokio::spawn(declare(world.clone()));
+    tokio::spawn(declare_expiring(world.clone()));
     if !world.plan.upgrades() {
         sqs::create_key(&world).await;
         operator::put_policies(&world).await;
@@ -140,13 +143,34 @@ where
     timeout(limit, response).await.ok()?.ok()
 }
 
+/// Declares a queue at about the times when it expires. It must be gone at the end of the run.
+async fn declare_expiring(world: World) {
+    const EXPIRES_MS: u32 = 2_000;
+    while world.phase() <= Phase::Load {
+        let declared = timeout(DECLARE_TIMEOUT, async {
+            let mut client = connect(&world, world.any_node(), usize::MAX).await?;
+            client
+                .declare(EXPIRING_NAME, &[("x-expires", Field::Number(EXPIRES_MS))])
+                .await
+        });
+        _ = declared.await;
+        sleep(Duration::from_millis(EXPIRES_MS.into())).await;
+    }
+}
+
 /// Declares every queue, and declares it again after it was deleted.
 async fn declare(world: World) {
     // An at-least-once queue cannot be drained without its dead-letter queue.
     let (target, mut has_target) = (world.plan.dead_letter_queue(), false);
     while world.phase() <= Phase::Load || !has_target {
         let is_loaded = world.phase() <= Phase::Load;
-        for (index, queue) in world.plan.queues.iter().enumerate().filter(|(index, _)| is_loaded || *index == target) {
+        for (index, queue) in world
+            .plan
+            .queues
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| is_loaded || *index == target)
+        {
             let at = world.any_node();
             let known = world.queue_id(at, index);
             if known.is_some_and(|id| world.with(|state| state.history.declared.contains(&id))) {
@@ -160,7 +184,7 @@ async fn declare(world: World) {
             if let Ok(Some(id)) = declared.await {
                 world.note(&format!("{} is declared as queue {id}", queue.name));
                 world.with(|state| state.history.declared.insert(id));
- has_target |= index == target;
+                has_target |= index == target;
             }
         }
         sleep(RETRY_EVERY).await;

@@ -176,6 +176,26 @@ pub fn drained(world: &World) -> Result<(), String> {
     serving.try_for_each(|(at, cluster)| check_empty(world, at, &cluster))
 }
 
+/// Checks that the unused queue has expired.
+pub fn expired(world: &World) -> Result<(), String> {
+    let has_queue = |cluster: &Cluster| {
+        cluster
+            .topology()
+            .read(|topology| topology.queue("/", crate::queues::EXPIRING_NAME).is_some())
+    };
+    match world
+        .serving()
+        .iter()
+        .find(|(_, cluster)| has_queue(cluster))
+    {
+        Some((at, _)) => Err(format!(
+            "n{} still has the queue that should expire",
+            at + 1
+        )),
+        None => Ok(()),
+    }
+}
+
 /// Checks that every publish was answered and every confirmed message was consumed.
 pub fn consumed(world: &World) -> Result<(), String> {
     if let Some((at, _)) = world.with(|state| state.busy.first().copied()) {

@@ -9,6 +9,8 @@ use crate::plan::pick;
 /// Number of queues that clients publish to and subscribe to, except in the scheduling scenario.
 const LIVE: usize = 4;
 const DEAD_NAME: &str = "dead";
+/// A queue with `x-expires` that gets no messages, and is not part of the plan.
+pub const EXPIRING_NAME: &str = "expiring";
 /// Time for which a queue with `x-rewind` keeps consumed messages. A move of such a queue takes at least as long.
 pub const REWIND_MS: u32 = 3_000;
 pub const PRIORITY_MAX: u8 = 2;

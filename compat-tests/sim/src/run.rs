@@ -191,6 +191,7 @@ impl Run<'_> {
             let recovered = self.run_until(DEADLINE, invariants::drained);
             recovered.map_err(|reason| format!("not recovered from an upgrade: {reason}"))?;
         }
+        self.run_until(DEADLINE, invariants::expired)?;
         let settled = self.run_until(DEADLINE, placement::settled);
         settled.map_err(|reason| format!("not settled: {reason}"))?;
         let cleaned = self.run_until(DEADLINE, invariants::cleaned);

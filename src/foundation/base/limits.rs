@@ -47,6 +47,10 @@ pub const DEDUPLICATION_KEYS_PER_COMMAND: usize = 4_096;
 pub const RECALL_WAIT_MS: u64 = 2_000;
 /// Time, in milliseconds, for which each node may have its own lease pool after gets on two nodes have overlapped.
 pub const SHARED_GETS_MS: u64 = 1_000;
+/// Time, in milliseconds, after which a lease pool without a claim is no longer filled. A running node has closed it by then.
+pub const POOL_IDLE_MS: u64 = 300;
+/// A lease pool holds at most one of this many parts of its queue's length limit, which does not count pooled messages.
+pub const POOL_SHARES_OF_LIMIT: u64 = 32;
 /// Maximum number of access keys per user.
 pub const KEYS_PER_USER_MAX: usize = 100;
 /// Minimum `x-retention`, in milliseconds (CMQ: 60 s).

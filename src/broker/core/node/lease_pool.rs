@@ -115,6 +115,7 @@ impl Broker {
             claims_runs: is_seventh,
             state: Mutex::new(PoolState {
                 size,
+                checked_at: Some(Instant::now()),
                 ..PoolState::default()
             }),
         });
@@ -167,6 +168,7 @@ struct PoolState {
     supply: u64,
     was_oversupplied: bool,
     idle_intervals: u32,
+    checked_at: Option<Instant>,
     was_used: bool,
     is_closed: bool,
 }
@@ -178,8 +180,18 @@ impl PoolState {
             .map_or(self.end, |(run, _)| run.first_no)
     }
 
+    /// Returns whether this process was suspended. The messages may have expired or been purged meanwhile.
+    fn has_missed_checks(&self) -> bool {
+        self.checked_at
+            .is_some_and(|at| at.elapsed() > CHECK_INTERVAL * IDLE_INTERVALS_MAX)
+    }
+
     /// Ends an interval. Returns the size that covers `work` of the clients' time, or `None` if the pool must be closed.
     fn check(&mut self, work: Duration) -> Option<u32> {
+        if self.has_missed_checks() {
+            return None;
+        }
+        self.checked_at = Some(Instant::now());
         let claims = std::mem::take(&mut self.recent_claims);
         let supply = self.end - self.next_no();
         let is_oversupplied =
@@ -261,6 +273,9 @@ impl LeasePool {
     /// Leases up to `max` messages of the first run to `consumer`, unless its delivery number is `end` or higher.
     pub fn claim(&self, consumer: ConsumerId, max: u64, end: u64) -> ClaimOutcome {
         let mut state = self.lock();
+        if state.has_missed_checks() {
+            self.close_locked(&mut state);
+        }
         if state.is_closed {
             return ClaimOutcome::Closed;
         }
@@ -427,22 +442,7 @@ mod test {
         let sizes = claims.into_iter().map_while(|claims| {
             first_no += u64::from(claims);
             state.end = state.end.max(first_no + u64::from(state.size));
-            state.messages = [(
-                Delivery {
-                    first_no,
-                    consumer: ConsumerId(1),
-                    first: leveret_base::Position(0),
-                    count: state.size,
-                    size: 1,
-                    redelivered: false,
-                    acquired: 0,
-                    failed: 0,
-                    read_ahead: false,
-                    offset: None,
-                },
-                None,
-            )]
-            .into();
+            state.messages = [(crate::work::test::delivery(1, first_no, state.size), None)].into();
             state.recent_claims = claims;
             state.size = state.check(CHECK_INTERVAL)?;
             Some(state.size)
@@ -450,8 +450,8 @@ mod test {
         sizes.collect()
     }
 
-    #[test]
-    fn size_follows_the_claims() {
+    #[tokio::test(start_paused = true)]
+    async fn size_follows_the_claims() {
         assert_eq!(
             sizes([90, 400, 300, 20, 5000]),
             [100, 400, 400, 200, POOLED_MESSAGES_MAX]
@@ -459,14 +459,22 @@ mod test {
         assert_eq!(sizes([100; 50]).len(), 50);
     }
 
-    #[test]
-    fn pool_closes_when_its_messages_wait() {
+    #[tokio::test(start_paused = true)]
+    async fn pool_closes_when_its_messages_wait() {
         assert_eq!(sizes([100, 0, 100]).len(), 1);
         assert_eq!(sizes([1; 50]).len(), 2);
     }
 
-    #[test]
-    fn empty_pool_outlasts_a_slow_commit() {
+    #[tokio::test(start_paused = true)]
+    async fn pool_closes_after_a_suspension() {
+        let mut state = PoolState::default();
+        assert!(state.check(WORK_MAX).is_some());
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(state.check(WORK_MAX).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn empty_pool_outlasts_a_slow_commit() {
         let mut state = PoolState::default();
         assert_eq!(
             std::iter::from_fn(|| state.check(WORK_MAX)).count() as u32,

@@ -1,95 +1,95 @@
-//! Lets queues and MQTT sessions expire only while no network partition hides their clients.
+//! Keeps queues and MQTT sessions from expiring while their clients may be unable to reach them.
 //!
-//! If both sides of a partition can serve, neither can prove that something is unused. A leader therefore asks the other nodes before it
-//! expires a queue. Once a partition is detected, each leader repeats the [`resumption`] that follows an outage. A single silent node cannot
-//! serve by itself, and stops no expiry.
+//! A leader expires a queue only after all nodes that have not failed have confirmed that they hold a topology lease.
 //!
-//! The side with the topology's quorum can create queues and sessions, so it waits only for [`SUSPENSION_MAX`]. The clients of the other
-//! side then count as absent.
+//! If both sides of a network partition can serve, neither can prove that something is unused. Each leader then also repeats the
+//! [`resumption`] that follows an outage. A single failed node cannot serve by itself, and stops no expiry.
+//!
+//! The side with the topology's quorum can create queues and sessions, so it waits only for [`SUSPENSION_MAX`]. The other nodes' clients
+//! then count as absent.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use crate::LeaseStatus;
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
 use leveret_base::{ClusterLevel, NodeId};
 use leveret_queue::batch::resumption;
 use leveret_queue::set::Command;
-use leveret_topology::{NodeRecord, Topology};
+use leveret_topology::Topology;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 const SUSPENSION_MAX: Duration = Duration::from_secs(600);
-/// The time that the waiting requests of clients get to arrive after a partition.
+/// The time that the waiting requests of clients get to arrive after a disruption.
 const RECONNECT_TIME: Duration = Duration::from_secs(10);
-/// This limits a node to 100 probes a second, whatever the cluster's size.
-const PAUSE_PER_PROBE: Duration = Duration::from_millis(10);
+/// This limits a node to 100 polls a second, whatever the cluster's size.
+const PAUSE_PER_POLL: Duration = Duration::from_millis(10);
 
-/// What a node remembers of network partitions.
+/// The first and the last time at which this node has noticed that clients may be held up.
 #[derive(Default)]
-struct PartitionHistory {
-    last_noticed: Option<Instant>,
-    /// The silent nodes for which it has stopped waiting.
-    absent: BTreeSet<NodeId>,
+struct Disruption(Option<(Instant, Instant)>);
+
+impl Disruption {
+    fn began_at(&self, now: Instant) -> Option<Instant> {
+        self.0
+            .and_then(|(first, last)| (now < last + RECONNECT_TIME).then_some(first))
+    }
+
+    fn notice(&mut self, now: Instant) {
+        self.0 = Some((self.began_at(now).unwrap_or(now), now));
+    }
+
+    fn allows_expiry(&self, lease: LeaseStatus, now: Instant) -> bool {
+        lease == LeaseStatus::Held
+            && self
+                .began_at(now)
+                .is_none_or(|first| first + SUSPENSION_MAX < now)
+    }
 }
 
 /// Runs until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {
-    let history = Mutex::default();
-    tokio::join!(biased; expire_queues(&cluster, &history), restart_timers(&cluster, &history));
+    let disruption = Mutex::default();
+    tokio::join!(biased; expire_queues(&cluster, &disruption), restart_timers(&cluster, &disruption));
 }
 
 /// A queue that this skips is reported again.
-async fn expire_queues(cluster: &Cluster, history: &Mutex<PartitionHistory>) {
+async fn expire_queues(cluster: &Cluster, disruption: &Mutex<Disruption>) {
     loop {
         let overdue = cluster.effects().take_overdue_queues().await;
-        let (mut others, ignored) = (
-            cluster.neighbours().others(),
-            &cluster.stopped_nodes() | &history.lock().absent,
+        let (mut nodes, failed, stopped) = (
+            cluster.records().0,
+            cluster.failed_nodes(),
+            cluster.stopped_nodes(),
         );
-        others.retain(|node| !ignored.contains(&node.id));
-        if !rules_out_partition(cluster, &others).await {
-            history.lock().last_noticed = Some(Instant::now());
-        } else if history
+        nodes.retain(|node| !failed.contains_key(&node.id) && !stopped.contains(&node.id));
+        let holders = join_all(nodes.iter().map(|node| cluster.holds_lease(node.id))).await;
+        if holders.contains(&false) || may_be_split(cluster, &silent_nodes(cluster)) {
+            disruption.lock().notice(Instant::now());
+        }
+        if disruption
             .lock()
-            .last_noticed
-            .is_none_or(|at| at.elapsed() >= RECONNECT_TIME)
+            .allows_expiry(cluster.topology_lease().status(), Instant::now())
         {
             for (set, queue) in overdue {
                 if let Some(handle) = cluster.set(set) {
-                    handle
-                        .outbox()
-                        .abandon_if_fenced([handle.push(&Command::Expire { queue }).seq]);
+                    let pushed = handle.push(&Command::Expire { queue });
+                    handle.outbox().abandon_if_fenced([pushed.seq]);
                     handle.kick();
                 }
             }
         }
-        sleep(PAUSE_PER_PROBE * others.len() as u32).await;
+        sleep(PAUSE_PER_POLL * nodes.len() as u32).await;
     }
 }
 
-/// Returns true as soon as so many of these nodes have responded that the rest have no quorum.
-async fn rules_out_partition(cluster: &Cluster, nodes: &[NodeRecord]) -> bool {
-    let mut silent = nodes.iter().map(|node| node.id).collect();
-    let mut probes: FuturesUnordered<_> = nodes
-        .iter()
-        .map(|node| async { cluster.neighbours().responds(node).await.then_some(node.id) })
-        .collect();
-    while may_be_split(cluster, &silent) {
-        let Some(responder) = probes.next().await else {
-            return false;
-        };
-        silent.retain(|node| Some(*node) != responder);
-    }
-    true
-}
-
-async fn restart_timers(cluster: &Cluster, history: &Mutex<PartitionHistory>) {
+async fn restart_timers(cluster: &Cluster, disruption: &Mutex<Disruption>) {
     let (mut was_suspended, mut silent, mut split_for) = (false, BTreeSet::new(), Duration::ZERO);
     loop {
         sleep(INTERVAL).await;
@@ -99,16 +99,14 @@ async fn restart_timers(cluster: &Cluster, history: &Mutex<PartitionHistory>) {
         } else {
             Duration::ZERO
         };
-        let waits =
-            split_for <= SUSPENSION_MAX || cluster.topology_lease().status().serves_last_copy();
-        history.lock().absent = if waits {
-            BTreeSet::new()
-        } else {
-            silent.clone()
-        };
-        let is_suspended = waits
-            && cluster.topology().read(Topology::level) >= ClusterLevel::SEVENTH
+        let is_split = cluster.topology().read(Topology::level) >= ClusterLevel::SEVENTH
             && may_be_split(cluster, &silent);
+        if is_split {
+            disruption.lock().notice(Instant::now());
+        }
+        let is_suspended = is_split
+            && (split_for <= SUSPENSION_MAX
+                || cluster.topology_lease().status().serves_last_copy());
         if std::mem::replace(&mut was_suspended, is_suspended) != is_suspended {
             let state = if is_suspended {
                 "is suspended, because the unreachable nodes may have a quorum"
@@ -120,7 +118,6 @@ async fn restart_timers(cluster: &Cluster, history: &Mutex<PartitionHistory>) {
         if !is_suspended {
             continue;
         }
-        history.lock().last_noticed = Some(Instant::now());
         for (set, group) in cluster.all_groups() {
             let term = group.leadership().borrow().term;
             if let Some(stamp) = cluster
@@ -153,4 +150,28 @@ fn may_be_split(cluster: &Cluster, silent: &BTreeSet<NodeId>) -> bool {
         .into_keys()
         .collect();
     has_quorum(&voters, &others) || sets.iter().any(|set| has_quorum(&set.members, &others))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn disruption_delays_expiry_until_it_is_over_or_has_lasted_too_long() {
+        let (mut disruption, begin) = (Disruption::default(), Instant::now());
+        let at = |seconds| begin + Duration::from_secs(seconds);
+        disruption.notice(begin);
+        assert_eq!(
+            [9, 10].map(|seconds| disruption.allows_expiry(LeaseStatus::Held, at(seconds))),
+            [false, true]
+        );
+        for seconds in 1000..1700 {
+            disruption.notice(at(seconds));
+            assert_eq!(
+                disruption.allows_expiry(LeaseStatus::Held, at(seconds)),
+                seconds > 1600
+            );
+            assert!(!disruption.allows_expiry(LeaseStatus::CutOff, at(seconds)));
+        }
+    }
 }

@@ -207,7 +207,7 @@ impl Neighbours {
         self.announced.store(true, Ordering::Release);
     }
 
-    pub(super) fn others(&self) -> Vec<NodeRecord> {
+    fn others(&self) -> Vec<NodeRecord> {
         let others = |node: &&NodeRecord| node.id != self.own.node;
         let known: Vec<NodeRecord> = self
             .topology

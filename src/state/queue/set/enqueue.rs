@@ -49,6 +49,6 @@ impl SetMachine {
             return;
         };
         queue.enqueue(source, skip, run, &mut self.context, effects);
-        queue.check_pools_after_publish(&mut self.context, effects);
+        queue.check_pools_after_publish(run.priority, &mut self.context, effects);
     }
 }

@@ -38,7 +38,7 @@ use super::dead_letters::DeadLetters;
 use super::deduplication::DeduplicationWindow;
 use super::effect::{DeadLetter, DeathReason, Effect, Effects};
 use super::lease::{ChannelLimit, Consumer, Piece, Timer};
-use super::legacy::{OldRule, Rules};
+use super::legacy::Rules;
 use super::page_access::PageAccess;
 use super::pages::{NEVER, PageRef};
 use super::stream::StreamIndex;
@@ -540,17 +540,10 @@ impl Queue {
         self.backlog.len()
     }
 
-    /// Number of messages of `size` bytes that fit within the length limits.
-    pub fn remaining_capacity(&self, size: u32, rules: Rules) -> u64 {
+    /// Number of messages of `size` bytes that fit within the length limits. Pooled messages do not count, because clients may have them.
+    pub fn remaining_capacity(&self, size: u32) -> u64 {
         let (own, others) = (self.limited_size(), self.others_size.unwrap_or_default());
         let (mut length, mut bytes) = (own.0 + others.0, own.1 + others.1);
-        // Consumers may have received their pooled messages already, so those do not prove that the queue is full.
-        if self.subscribers.attached().is_empty() && !rules.include(OldRule::OnePoolForPlainQueues)
-        {
-            let pooled = self.pools.ready_size();
-            length += pooled.0;
-            bytes += pooled.1;
-        }
         if self.config.at_least_once {
             length += self.dead_letters.count();
             bytes += self.dead_letters.bytes();

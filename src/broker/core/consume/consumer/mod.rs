@@ -92,8 +92,7 @@ impl LocalConsumer {
         let flow = match settings.flow {
             FlowKind::Prefetch(limit) => {
                 // Leases that outlive their connection are excluded, because unsent messages would stay leased.
-                let is_eligible = main.is_none()
-                    && !(config.keep_leases || config.read_only || settings.has_credit)
+                let is_eligible = !(config.keep_leases || config.read_only || settings.has_credit)
                     && leases.queue_type() != QueueType::Stream
                     && !leases.set().is_local();
                 Flow::Prefetch(Box::new(PrefetchFlow::new(limit, is_eligible)))

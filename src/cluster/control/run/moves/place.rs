@@ -101,8 +101,22 @@ impl Mover {
                     true => format!("; too few broker sets are available for {parts} partitions"),
                     false => String::new(),
                 };
+                let draining: Vec<SetId> = self.cluster.topology().read(|topology| {
+                    let all = topology
+                        .queue(vhost, queue)
+                        .into_iter()
+                        .flat_map(QueueRecord::sets);
+                    all.filter(|set| !sets.contains(set)).collect()
+                });
+                let rest = match draining.is_empty() {
+                    true => String::new(),
+                    false => format!(
+                        "; any older messages stay in their sets until they are consumed: {}",
+                        list_sets(&draining)
+                    ),
+                };
                 PeerResponse::Text(format!(
-                    "{title} is now in broker {noun} {}{shortfall}",
+                    "{title} is now in broker {noun} {}{shortfall}{rest}",
                     list_sets(&sets)
                 ))
             }

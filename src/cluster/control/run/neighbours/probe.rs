@@ -14,7 +14,10 @@ use leveret_topology::NodeRecord;
 impl Neighbours {
     /// Returns the result, and the reason why the direct link has failed, if it has.
     pub(super) async fn probe(&self, node: &NodeRecord, stopping: bool) -> (ProbeResult, String) {
-        let address = self.address_of(node);
+        let address = self
+            .links
+            .address(node.id)
+            .unwrap_or_else(|| node.address.clone());
         let current = self.links.relay_to(&address);
         let route = current.clone().or_else(|| self.relay_to_try(node.id));
         let relayed = OptionFuture::from(
@@ -48,21 +51,6 @@ impl Neighbours {
             tracing::info!(node = node.name, "the link to a node works again");
         }
         (relayed.unwrap_or(direct), reason)
-    }
-
-    /// Returns whether a member responds now, on its present route.
-    pub(in crate::run) async fn responds(&self, node: &NodeRecord) -> bool {
-        let address = self.address_of(node);
-        self.probe_through(&address, self.links.relay_to(&address), false)
-            .await
-            .0
-            == ProbeResult::Reachable
-    }
-
-    fn address_of(&self, node: &NodeRecord) -> String {
-        self.links
-            .address(node.id)
-            .unwrap_or_else(|| node.address.clone())
     }
 
     /// Returns a route through a random healthy member, if `node` has missed its last probe.

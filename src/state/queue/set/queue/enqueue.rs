@@ -60,7 +60,7 @@ impl Queue {
             return admit_drop_head(self, piece, due, ttl, context, effects);
         }
         loop {
-            let room = self.remaining_capacity(piece.run.size, context.rules);
+            let room = self.remaining_capacity(piece.run.size);
             let all = room >= u64::from(piece.run.count);
             if room == 0 {
                 break;
@@ -91,7 +91,7 @@ impl Queue {
 
     /// Returns whether the queue is too full to accept a message of this size.
     pub(super) fn refuses(&mut self, size: u32, context: &mut QueueContext) -> bool {
-        self.refuses_when_full(context) && self.remaining_capacity(size, context.rules) == 0
+        self.refuses_when_full(context) && self.remaining_capacity(size) == 0
     }
 
     /// No held message is dropped to make room, because the consumers have had no chance to receive it.

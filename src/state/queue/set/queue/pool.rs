@@ -53,9 +53,9 @@ impl Queue {
                 .map(|one| one.next_no)
                 .max()
         };
-        self.pools
-            .all
-            .push(Pool::new(id, pipe, size, next_no.unwrap_or(1), terms));
+        let mut pool = Pool::new(id, pipe, size, next_no.unwrap_or(1), terms);
+        pool.mark_used(context);
+        self.pools.all.push(pool);
         self.dispatch(context, effects);
     }
 
@@ -92,6 +92,7 @@ impl Queue {
             && let Some(pool) = self.pools.of(pipe).filter(|pool| pool.first_no() == no)
             && let Some(piece) = pool.take(count, &mut context.totals)
         {
+            pool.mark_used(context);
             if let Some(consumer) = context.consumers.get_mut(&id).filter(|_| is_valid) {
                 consumer.next_no = no;
                 if consumer.is_get_holder {
@@ -159,7 +160,10 @@ impl Queue {
         }
         let mut best: Option<(usize, u64)> = None;
         for at in 0..self.pools.all.len() {
-            let (pipe, room) = (self.pools.all[at].pipe, self.pools.all[at].room());
+            let (pipe, room) = (
+                self.pools.all[at].pipe,
+                self.pools.all[at].room(&self.config, context.now),
+            );
             if room > 0
                 && self
                     .subscribers
@@ -187,13 +191,26 @@ impl Queue {
         );
     }
 
-    /// Recalls the pools of polling clients when publishes have brought the queue near its length limit.
+    /// Recalls the pools of polling clients when a publish outranks their messages, or has brought the queue near its length limit.
     #[inline]
-    pub fn check_pools_after_publish(&mut self, context: &mut QueueContext, effects: &mut Effects) {
-        if !self.pools.is_empty()
-            && self.subscribers.attached().is_empty()
-            && self.is_near_length_limit()
+    pub fn check_pools_after_publish(
+        &mut self,
+        priority: Option<u8>,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        if self.pools.is_empty()
+            || !self.subscribers.attached().is_empty()
+            || context.rules.include(OldRule::OnePoolForPlainQueues)
         {
+            return;
+        }
+        let outranks = priority.is_some()
+            && self
+                .pools
+                .messages()
+                .any(|piece| piece.level < self.config.level_of(priority));
+        if outranks || self.is_near_length_limit() {
             self.recall_pools(|_| true, context, effects);
         }
     }
@@ -316,7 +333,7 @@ impl Queue {
                 }
             }
             while let Some(piece) = pool.take(u32::MAX, &mut context.totals) {
-                if pool.terms.is_purged {
+                if pool.terms.is_purged && !may_be_sent {
                     self.discard(&piece, context);
                 } else if may_be_sent || pool.terms.is_overtaken {
                     self.requeue(piece, false, context, effects);

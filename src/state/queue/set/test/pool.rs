@@ -275,14 +275,65 @@ fn gets_on_two_nodes_overtake_each_other_only_after_they_have_overlapped() {
 }
 
 #[test]
-fn no_publish_is_rejected_for_messages_that_a_consumer_may_have_received() {
+fn length_limit_ignores_pooled_messages_and_bounds_their_number() {
+    for consumers in [0, 1] {
+        let mut set = with_backlog(QueueConfig {
+            max_length: Some(32),
+            overflow: Overflow::RejectPublish,
+            ..plain()
+        });
+        (0..consumers).for_each(|_| drop(set.consume(1, 1)));
+        set.run(open(POOL));
+        set.publish(50);
+        assert_eq!(counts(&set), (33, consumers));
+    }
+}
+
+#[test]
+fn purged_pool_of_a_dead_node_returns_because_a_client_may_have_held_its_messages() {
+    let mut set = with_backlog(plain());
+    set.on(2).run(open(POOL));
+    set.on(1).run(Command::Purge { queue: Q });
+    set.run(Command::NodeFailed {
+        node: NodeId(2),
+        incarnation: 1,
+        failure: NodeFailure::Dead,
+    });
+    assert_eq!(slots(&set.consume(1, 9)), [(1, 0, true)]);
+    assert_eq!(counts(&set), (0, 2));
+}
+
+#[test]
+fn pool_of_a_silent_node_takes_no_further_messages() {
+    let mut set = with_backlog(plain());
+    set.consume(1, 10);
+    set.run(open(POOL));
+    assert_eq!(slots(&set.publish(1)), [(50, 0, false)]);
+    set.tick(limits::POOL_IDLE_MS);
+    assert_eq!(slots(&set.publish(1)), []);
+}
+
+#[test]
+fn higher_priority_recalls_the_pool_of_a_polled_queue() {
     let mut set = with_backlog(QueueConfig {
-        max_length: Some(10),
-        overflow: Overflow::RejectPublish,
+        max_priority: Some(31),
+        default_priority: 4,
         ..plain()
     });
-    set.consume(1, 1);
-    assert_eq!(slots(&set.run(open(POOL))), [(50, 1, false)]);
-    set.publish(5);
-    assert_eq!(counts(&set), (12, 1));
+    set.run(open(POOL));
+    for (priority, effects) in [(4, vec![]), (9, vec![Effect::Recalled(POOL)])] {
+        let run = Enqueue {
+            queue: Q,
+            first: Position::new(100, priority.into()),
+            count: 1,
+            size: 1,
+            overhead: 0,
+            ttl: None,
+            priority: Some(priority),
+            delay: None,
+            group: 0,
+            fair: false,
+        };
+        assert_eq!(set.run(Command::Enqueue(run)), effects);
+    }
 }

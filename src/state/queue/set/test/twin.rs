@@ -460,7 +460,7 @@ impl ReferenceModel {
                 annotations: Annotations::new(),
             };
             let refuses = q.refuses_when_full();
-            if refuses && q.refuses(run.size, self.seventh) {
+            if refuses && q.refuses(run.size) {
                 let dlx = q.config.overflow == Overflow::RejectPublishDlx;
                 let seq = source.seq + u64::from(slot);
                 self.seen
@@ -496,7 +496,7 @@ impl ReferenceModel {
             }
             self.dispatch(run.queue);
         }
-        self.check_pools_after_publish(run.queue);
+        self.check_pools_after_publish(run.queue, run.priority);
     }
 
     fn delete(&mut self, queue: QueueId) -> u64 {

@@ -51,6 +51,14 @@ impl Cluster {
         Some(links.ask(&links.address(node)?, request, limit).await)
     }
 
+    /// Returns whether a node responds that it holds a lease.
+    pub(in crate::run) async fn holds_lease(&self, node: NodeId) -> bool {
+        let response = self
+            .send_lease_request(node, LeaseRequest::Poll { applied: u64::MAX })
+            .await;
+        matches!(response, Some(Ok(PeerResponse::Acknowledged)))
+    }
+
     async fn keep_lease(&self) {
         let (mut changes, mut leadership) =
             (self.topology.changes(), self.topology_group.leadership());

@@ -26,6 +26,10 @@ impl Queue {
     pub(super) fn pool_terms(&self, pipe: PipeId, context: &QueueContext) -> Option<PoolTerms> {
         if self.is_stream()
             || self.config.groups
+            || [self.config.max_length, self.config.max_length_bytes]
+                .into_iter()
+                .flatten()
+                .any(|limit| limit < limits::POOL_SHARES_OF_LIMIT)
             || self.part.is_held()
             || self.withholds_deliveries(context)
         {

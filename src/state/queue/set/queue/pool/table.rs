@@ -2,7 +2,10 @@
 
 use std::collections::VecDeque;
 
+use crate::set::QueueConfig;
 use crate::set::lease::Piece;
+use crate::set::legacy::OldRule;
+use crate::set::queue::QueueContext;
 use crate::set::stored::{In, Out, Stored, fields};
 use crate::set::totals::SetTotals;
 use leveret_base::coding::Truncated;
@@ -53,13 +56,16 @@ pub(super) struct PoolTerms {
     pub is_overtaken: bool,
     /// Whether a purge has removed those of its messages that the node has not sent.
     pub is_purged: bool,
+    /// The time from which it is not filled, unless its node claims a message.
+    pub idle_at: Option<Millis>,
 }
 
 fields!(PoolTerms {
     is_shared,
     until,
     is_overtaken,
-    is_purged
+    is_purged,
+    idle_at
 });
 
 impl Pool {
@@ -110,12 +116,25 @@ impl Pool {
     }
 
     /// The number of messages that may be added.
-    pub(super) fn room(&self) -> u64 {
-        if self.is_ending() {
-            0
-        } else {
-            u64::from(self.size).saturating_sub(self.count)
+    pub(super) fn room(&self, config: &QueueConfig, now: Millis) -> u64 {
+        if self.is_ending() || self.terms.idle_at.is_some_and(|at| at <= now) {
+            return 0;
         }
+        let share = |limit: u64| limit / limits::POOL_SHARES_OF_LIMIT;
+        let size = config
+            .max_length
+            .map_or(u64::MAX, share)
+            .min(self.size.into());
+        let by_bytes = config
+            .max_length_bytes
+            .map_or(u64::MAX, |max| u64::from(self.bytes < share(max)));
+        size.saturating_sub(self.count).min(by_bytes)
+    }
+
+    /// Notes that its node has opened it or claimed a message.
+    pub(super) fn mark_used(&mut self, context: &QueueContext) {
+        self.terms.idle_at = (!context.rules.include(OldRule::OnePoolForPlainQueues))
+            .then(|| context.now.plus(Millis(limits::POOL_IDLE_MS)));
     }
 
     pub(super) fn push(&mut self, piece: Piece, totals: &mut SetTotals) {

@@ -300,7 +300,7 @@ proptest! {
         steps.retain(|step| !(only_polls && matches!(step.0, Command::Subscribe { .. })));
         first[0] = QueueConfig {
             message_ttl: first[0].message_ttl.filter(|ttl| ttl.0 > 30).map(|ttl| Millis(limits::RECALL_WAIT_MS + ttl.0)),
-            max_length: first[0].max_length.map(|max| max * 6), max_length_bytes: first[0].max_length_bytes.map(|max| max * 6),
+            max_length: first[0].max_length.map(|max| max * 16), max_length_bytes: first[0].max_length_bytes.map(|max| max * 16),
             stream: None, groups: false, pause: PauseState::INITIAL, expires: None, auto_delete: false, visibility: Millis(600_000),
             ..first[0].clone()
         };

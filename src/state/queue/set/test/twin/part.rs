@@ -47,7 +47,7 @@ impl ReferenceModel {
                 return;
             }
             let limited = q.refuses_when_full();
-            let refused = sixth && limited && q.refuses(run.size, self.seventh);
+            let refused = sixth && limited && q.refuses(run.size);
             let last = known.as_ref().map(|known| known.last);
             let mut missing = known.map(|known| known.missing).unwrap_or_default();
             match last {

@@ -14,6 +14,7 @@ pub(super) struct ModelPool {
     pub until: u64,
     overtaken: bool,
     purged: bool,
+    last_used: Option<u64>,
 }
 
 impl ModelQueue {
@@ -43,6 +44,12 @@ impl ModelQueue {
             Some(pool.pipe) == pipe
                 || (!pool.overtaken && (!pool.shared || pool.recalled.is_some()))
         })
+    }
+
+    /// The most messages and bytes in one pool.
+    fn pool_limits(&self) -> [u64; 2] {
+        [self.config.max_length, self.config.max_length_bytes]
+            .map(|max| max.unwrap_or(u64::MAX) / limits::POOL_SHARES_OF_LIMIT)
     }
 
     pub(super) fn is_over_half_full(&self) -> bool {
@@ -94,6 +101,7 @@ impl ReferenceModel {
             .collect();
         if q.is_stream()
             || config.groups
+            || q.pool_limits().contains(&0)
             || stopped
             || priorities.len() > 1
             || !local.iter().all(can_claim)
@@ -155,6 +163,7 @@ impl ReferenceModel {
             until,
             overtaken: false,
             purged: false,
+            last_used: self.seventh.then_some(self.now),
         });
         self.dispatch(queue);
     }
@@ -182,8 +191,10 @@ impl ReferenceModel {
         let is_next = |pool: &&mut ModelPool| {
             pool.pipe == pipe && pool.messages.front().is_some_and(|(first, _)| *first == no)
         };
+        let used = self.seventh.then_some(self.now);
         let pool = self.pools(queue).find(is_next);
         let claimed: Option<Vec<_>> = pool.map(|pool| {
+            pool.last_used = used;
             (0..count)
                 .filter_map(|_| pool.messages.pop_front())
                 .collect()
@@ -232,8 +243,22 @@ impl ReferenceModel {
         if self.pools(queue).any(|pool| pool.recalled.is_some()) {
             return None;
         }
+        let ([count, bytes], now) = (self.queues[&queue].pool_limits(), self.now);
         let with_room = self
             .pools(queue)
+            .filter(|pool| {
+                pool.last_used
+                    .is_none_or(|at| now < at + limits::POOL_IDLE_MS)
+            })
+            .filter(|pool| {
+                (pool.messages.len() as u64) < count
+                    && pool
+                        .messages
+                        .iter()
+                        .map(|(_, m)| u64::from(m.size))
+                        .sum::<u64>()
+                        < bytes
+            })
             .filter(|pool| !pool.overtaken && pool.messages.len() < pool.size);
         let mut candidates: Vec<_> = with_room
             .map(|pool| (pool.messages.len() * 1024 / pool.size, pool.pipe))
@@ -289,11 +314,17 @@ impl ReferenceModel {
         });
     }
 
-    pub(super) fn check_pools_after_publish(&mut self, queue: QueueId) {
-        if self
-            .queues
-            .get(&queue)
-            .is_some_and(|q| !q.sealed && q.attached.is_empty() && q.is_over_half_full())
+    pub(super) fn check_pools_after_publish(&mut self, queue: QueueId, priority: Option<u8>) {
+        let outranks = |q: &ModelQueue| {
+            q.pools
+                .iter()
+                .flat_map(|pool| &pool.messages)
+                .any(|(_, m)| Some(m.level) < priority.min(q.config.max_priority))
+        };
+        if self.seventh
+            && self.queues.get(&queue).is_some_and(|q| {
+                !q.sealed && q.attached.is_empty() && (outranks(q) || q.is_over_half_full())
+            })
         {
             self.recall_pools(queue, |_| true);
         }
@@ -391,7 +422,11 @@ impl ReferenceModel {
                     c.next_no = c.next_no.max(pool.next_no);
                 }
             }
-            for (_, message) in pool.messages.into_iter().filter(|_| !pool.purged) {
+            for (_, message) in pool
+                .messages
+                .into_iter()
+                .filter(|_| may_be_sent || !pool.purged)
+            {
                 if may_be_sent || pool.overtaken {
                     self.requeue_pooled(queue, message);
                 } else {

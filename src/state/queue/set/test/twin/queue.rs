@@ -252,18 +252,13 @@ impl ModelQueue {
     }
 
     /// Whether one more message exceeds a length limit, counting pending at-least-once dead letters.
-    pub(super) fn refuses(&self, size: u32, seventh: bool) -> bool {
+    pub(super) fn refuses(&self, size: u32) -> bool {
         let dead = self.dead.iter().filter(|_| self.config.at_least_once);
         let bytes: u64 = dead.clone().map(|(m, _)| u64::from(m.size)).sum();
-        let pooled = if seventh && self.attached.is_empty() {
-            self.pooled_size()
-        } else {
-            (0, 0)
-        };
         let older = self.older.unwrap_or_default();
         self.over(
-            1 + dead.count() as u64 + older.0 + pooled.0,
-            bytes + u64::from(size) + older.1 + pooled.1,
+            1 + dead.count() as u64 + older.0,
+            bytes + u64::from(size) + older.1,
         )
     }
 
