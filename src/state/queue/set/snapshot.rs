@@ -14,7 +14,7 @@
 //! | | | Per consumer, the number of unsent messages that were purged; per queue, fair queuing and its lanes |
 //! | | | Per queue, its lease pool; the numbers of recently forwarded messages |
 //! | From version 12 | | The announced deliveries of no-ack consumers; recently deleted queues; the dead letters of deleted queues |
-//! | | | Per queue, the terms of its lease pools |
+//! | | | Per queue, the conditions of its lease pools |
 //! | | | Per queue, the pages of delayed and returned messages; the purged pages; the growth of the indexes; the required epoch |
 //! | | | The unfinished settlements; the queues whose last consumer has just left |
 //! | | | The shares of the index budget; per queue, the average overhead of a message |

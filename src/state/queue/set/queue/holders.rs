@@ -34,7 +34,7 @@ impl Queue {
     pub fn detach(&mut self, id: ConsumerId, context: &mut QueueContext) {
         self.subscribers.detach(id);
         if !context.rules.include(OldRule::OnePoolForPlainQueues) {
-            // Their terms depend on the consumers.
+            // Their conditions depend on the consumers.
             self.pools.expire();
         }
         if let Some(stream) = &mut self.stream {

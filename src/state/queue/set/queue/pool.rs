@@ -37,7 +37,7 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        let Some(terms) = self.pool_terms(pipe, context) else {
+        let Some(conditions) = self.pool_conditions(pipe, context) else {
             return effects.push(Effect::Cancelled(id));
         };
         // Any consumer or get holder may claim, so the numbers start above all of theirs.
@@ -53,7 +53,7 @@ impl Queue {
                 .map(|one| one.next_no)
                 .max()
         };
-        let mut pool = Pool::new(id, pipe, size, next_no.unwrap_or(1), terms);
+        let mut pool = Pool::new(id, pipe, size, next_no.unwrap_or(1), conditions);
         pool.mark_used(context);
         self.pools.all.push(pool);
         self.dispatch(context, effects);
@@ -181,7 +181,7 @@ impl Queue {
         best
     }
 
-    /// Recalls the pools whose terms have expired, and removes those whose node has claimed the last message instead of closing them.
+    /// Recalls the pools whose conditions have expired, and removes those whose node has claimed the last message instead of closing them.
     pub(super) fn check_pools(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         let now = context.now;
         self.recall_pools(
@@ -225,7 +225,12 @@ impl Queue {
     ) {
         let (now, needs_all) = (context.now, self.backlog.is_empty());
         self.recall_pools(
-            |pool| needs_all || pool.pipe == pipe || !pool.terms.is_shared || pool.has_expired(now),
+            |pool| {
+                needs_all
+                    || pool.pipe == pipe
+                    || !pool.conditions.is_shared
+                    || pool.has_expired(now)
+            },
             context,
             effects,
         );
@@ -276,7 +281,7 @@ impl Queue {
             self.close_pools(|_| true, true, context, effects);
         }
         for pool in &mut self.pools.all {
-            pool.terms.is_overtaken |= pool.recalled.take_if(|until| *until <= at).is_some();
+            pool.conditions.is_overtaken |= pool.recalled.take_if(|until| *until <= at).is_some();
         }
         self.dispatch(context, effects);
     }
@@ -333,9 +338,9 @@ impl Queue {
                 }
             }
             while let Some(piece) = pool.take(u32::MAX, &mut context.totals) {
-                if pool.terms.is_purged && !may_be_sent {
+                if pool.conditions.is_purged && !may_be_sent {
                     self.discard(&piece, context);
-                } else if may_be_sent || pool.terms.is_overtaken {
+                } else if may_be_sent || pool.conditions.is_overtaken {
                     self.requeue(piece, false, context, effects);
                 } else {
                     self.put_back(piece, context);

@@ -102,7 +102,7 @@ impl Queue {
             QueueSection::Pause => config.pause != PauseState::INITIAL,
             QueueSection::FairQueuing => config.fair || self.backlog.has_lanes(),
             QueueSection::Pool => !self.pools.is_empty(),
-            QueueSection::PoolTerms => self.pools.has_terms(),
+            QueueSection::PoolTerms => self.pools.has_conditions(),
             QueueSection::Moved => {
                 self.transfer_history.is_some()
                     || self.others_size.is_some()
@@ -153,7 +153,7 @@ impl Queue {
                 self.backlog.put_lanes(out);
             }
             QueueSection::Pool => self.pools.put(out),
-            QueueSection::PoolTerms => self.pools.put_terms(out),
+            QueueSection::PoolTerms => self.pools.put_conditions(out),
             QueueSection::Moved => {
                 self.transfer_history.put(out);
                 self.others_size.put(out);
@@ -217,7 +217,7 @@ impl Queue {
                 self.backlog.get_lanes(from)?;
             }
             QueueSection::Pool => self.pools = Stored::get(from)?,
-            QueueSection::PoolTerms => self.pools.get_terms(from)?,
+            QueueSection::PoolTerms => self.pools.get_conditions(from)?,
             QueueSection::Moved => {
                 (self.transfer_history, self.others_size) = Stored::get(from)?;
                 self.get_holds(from)?;

@@ -3,7 +3,7 @@
 //! A consumer cannot tell a pooled message from one that is on its way to it. A client that polls can, so a queue without consumers has
 //! stricter rules.
 
-use super::table::PoolTerms;
+use super::table::PoolConditions;
 use crate::set::command::Credit;
 use crate::set::lease::{Consumer, Piece};
 use crate::set::legacy::OldRule;
@@ -19,11 +19,15 @@ impl Consumer {
 
 impl Queue {
     pub fn accepts_pool(&self, pipe: PipeId, context: &QueueContext) -> bool {
-        self.pool_terms(pipe, context).is_some()
+        self.pool_conditions(pipe, context).is_some()
     }
 
-    /// Returns the terms on which this node can open a pool now. O(consumers of the queue).
-    pub(super) fn pool_terms(&self, pipe: PipeId, context: &QueueContext) -> Option<PoolTerms> {
+    /// Returns the conditions on which this node can open a pool now. O(consumers of the queue).
+    pub(super) fn pool_conditions(
+        &self,
+        pipe: PipeId,
+        context: &QueueContext,
+    ) -> Option<PoolConditions> {
         if self.is_stream()
             || self.config.groups
             || [self.config.max_length, self.config.max_length_bytes]
@@ -58,7 +62,7 @@ impl Queue {
             || self.config.single_active
             || self.config.retain.is_some());
         let has_other_nodes = serving().any(|one| one.pipe != pipe);
-        let mut terms = PoolTerms::default();
+        let mut conditions = PoolConditions::default();
         let is_suitable = if context.rules.include(OldRule::OnePoolForPlainQueues) {
             is_plain
                 && !(has_other_nodes
@@ -66,19 +70,20 @@ impl Queue {
                     || self.part.is_sealed()
                     || attached().count() == 1)
         } else if priority.is_none() {
-            terms.until = self.pools.overlap_until(context.now);
-            terms.is_shared = terms.until.is_some();
+            conditions.until = self.pools.overlap_until(context.now);
+            conditions.is_shared = conditions.until.is_some();
             is_plain && !self.is_near_length_limit()
         } else {
-            terms.is_shared = has_other_nodes;
+            conditions.is_shared = has_other_nodes;
             serving().any(|one| one.pipe == pipe)
                 && (!self.config.single_active || self.sole_consumer().is_some())
         };
         let fits = self.pools.iter().all(|pool| {
             pool.pipe != pipe
-                && (pool.terms.is_overtaken || (pool.terms.is_shared && terms.is_shared))
+                && (pool.conditions.is_overtaken
+                    || (pool.conditions.is_shared && conditions.is_shared))
         });
-        (has_equal_consumers && is_suitable && fits).then_some(terms)
+        (has_equal_consumers && is_suitable && fits).then_some(conditions)
     }
 
     /// Whether the queue is more than half full. Its limit is then likely to need the exact number of messages.

@@ -29,7 +29,7 @@ pub(in crate::set) struct Pool {
     bytes: u64,
     /// The time until which the queue waits for the node to close it.
     pub(super) recalled: Option<Millis>,
-    pub(super) terms: PoolTerms,
+    pub(super) conditions: PoolConditions,
 }
 
 fields!(
@@ -42,12 +42,12 @@ fields!(
         count,
         bytes,
         recalled
-    } + { terms }
+    } + { conditions }
 );
 
 /// The part of a pool that feature level 7 has added.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct PoolTerms {
+pub(super) struct PoolConditions {
     /// Whether the clients of other nodes may receive later messages meanwhile.
     pub is_shared: bool,
     /// The time from which it is recalled.
@@ -60,7 +60,7 @@ pub(super) struct PoolTerms {
     pub idle_at: Option<Millis>,
 }
 
-fields!(PoolTerms {
+fields!(PoolConditions {
     is_shared,
     until,
     is_overtaken,
@@ -74,7 +74,7 @@ impl Pool {
         pipe: PipeId,
         size: u32,
         next_no: u64,
-        terms: PoolTerms,
+        conditions: PoolConditions,
     ) -> Self {
         let size = size.min(limits::POOLED_MESSAGES_MAX);
         Self {
@@ -86,7 +86,7 @@ impl Pool {
             count: 0,
             bytes: 0,
             recalled: None,
-            terms,
+            conditions,
         }
     }
 
@@ -108,16 +108,16 @@ impl Pool {
 
     /// Whether its node has been asked to close it.
     pub(super) fn is_ending(&self) -> bool {
-        self.recalled.is_some() || self.terms.is_overtaken
+        self.recalled.is_some() || self.conditions.is_overtaken
     }
 
     pub(super) fn has_expired(&self, now: Millis) -> bool {
-        self.terms.until.is_some_and(|until| until <= now)
+        self.conditions.until.is_some_and(|until| until <= now)
     }
 
     /// The number of messages that may be added.
     pub(super) fn room(&self, config: &QueueConfig, now: Millis) -> u64 {
-        if self.is_ending() || self.terms.idle_at.is_some_and(|at| at <= now) {
+        if self.is_ending() || self.conditions.idle_at.is_some_and(|at| at <= now) {
             return 0;
         }
         let share = |limit: u64| limit / limits::POOL_SHARES_OF_LIMIT;
@@ -133,7 +133,7 @@ impl Pool {
 
     /// Notes that its node has opened it or claimed a message.
     pub(super) fn mark_used(&mut self, context: &QueueContext) {
-        self.terms.idle_at = (!context.rules.include(OldRule::OnePoolForPlainQueues))
+        self.conditions.idle_at = (!context.rules.include(OldRule::OnePoolForPlainQueues))
             .then(|| context.now.plus(Millis(limits::POOL_IDLE_MS)));
     }
 
@@ -161,7 +161,7 @@ impl Pool {
         let (count, bytes) = (u64::from(piece.run.count), piece.run.bytes());
         self.count -= count;
         self.bytes -= bytes;
-        if !self.terms.is_purged {
+        if !self.conditions.is_purged {
             totals.ready -= count;
             totals.ready_bytes -= bytes;
         }
@@ -169,7 +169,7 @@ impl Pool {
     }
 
     pub(super) fn purge(&mut self, totals: &mut SetTotals) {
-        if !std::mem::replace(&mut self.terms.is_purged, true) {
+        if !std::mem::replace(&mut self.conditions.is_purged, true) {
             totals.ready -= self.count;
             totals.ready_bytes -= self.bytes;
         }
@@ -220,7 +220,7 @@ impl QueuePools {
     /// The number and the size of the messages that count as ready.
     #[inline]
     pub fn ready_size(&self) -> (u64, u64) {
-        let counted = self.iter().filter(|pool| !pool.terms.is_purged);
+        let counted = self.iter().filter(|pool| !pool.conditions.is_purged);
         counted.fold((0, 0), |(count, bytes), pool| {
             (count + pool.count, bytes + pool.bytes)
         })
@@ -230,7 +230,7 @@ impl QueuePools {
     pub fn ready_before(&self, pipe: PipeId, no: u64) -> u64 {
         let own = self
             .iter()
-            .find(|pool| pool.pipe == pipe && !pool.terms.is_purged);
+            .find(|pool| pool.pipe == pipe && !pool.conditions.is_purged);
         own.map_or(0, |pool| no.saturating_sub(pool.first_no()).min(pool.count))
     }
 
@@ -239,7 +239,8 @@ impl QueuePools {
     pub fn withhold_all(&self) -> bool {
         self.iter().any(|pool| {
             pool.count > 0
-                && (pool.recalled.is_some() || !(pool.terms.is_shared || pool.terms.is_overtaken))
+                && (pool.recalled.is_some()
+                    || !(pool.conditions.is_shared || pool.conditions.is_overtaken))
         })
     }
 
@@ -258,7 +259,7 @@ impl QueuePools {
     pub fn expire(&mut self) {
         self.all
             .iter_mut()
-            .for_each(|pool| pool.terms.until = Some(Millis(0)));
+            .for_each(|pool| pool.conditions.until = Some(Millis(0)));
     }
 
     /// The time until which gets justify shared pools, if they do now.
@@ -287,18 +288,18 @@ impl QueuePools {
             .take_if(|overlap| overlap.waiting.is_none() && overlap.shared_until <= now);
     }
 
-    pub fn has_terms(&self) -> bool {
+    pub fn has_conditions(&self) -> bool {
         !self.is_empty() || self.overlap.is_some()
     }
 
-    pub fn put_terms(&self, out: &mut Out) {
-        self.iter().for_each(|pool| pool.terms.put(out));
+    pub fn put_conditions(&self, out: &mut Out) {
+        self.iter().for_each(|pool| pool.conditions.put(out));
         self.overlap.put(out);
     }
 
-    pub fn get_terms(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    pub fn get_conditions(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
         for pool in &mut self.all {
-            pool.terms = Stored::get(from)?;
+            pool.conditions = Stored::get(from)?;
         }
         self.overlap = Stored::get(from)?;
         Ok(())

@@ -67,7 +67,7 @@ impl ReferenceModel {
     }
 
     /// Whether a new pool would be shared, and until when it would be valid.
-    fn pool_terms(&self, pipe: PipeId, queue: QueueId) -> Option<(bool, u64)> {
+    fn pool_conditions(&self, pipe: PipeId, queue: QueueId) -> Option<(bool, u64)> {
         let q = self.queues.get(&queue).filter(|_| self.sixth)?;
         let config = &q.config;
         let stopped = q.held
@@ -144,7 +144,7 @@ impl ReferenceModel {
     }
 
     pub(super) fn open_pool(&mut self, pipe: PipeId, queue: QueueId, id: ConsumerId, size: u32) {
-        let Some((shared, until)) = self.pool_terms(pipe, queue) else {
+        let Some((shared, until)) = self.pool_conditions(pipe, queue) else {
             self.seen.cancelled.insert(id);
             return;
         };
