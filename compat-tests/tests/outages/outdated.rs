@@ -526,3 +526,30 @@ async fn the_smaller_side_confirms_nothing_for_a_session_that_the_other_side_can
     waiting.await;
     assert_eq!(next_body(&client.channel, &session).await, b"waits");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_returning_set_applies_a_missed_policy_before_the_waiting_publishes() {
+    let Some((mut cluster, queue)) = start_with_links(3600).await else {
+        return;
+    };
+    let (majority, path) = (site(&cluster, 2), "policies/%2F/limit");
+    let policy = |length: u32| json!({"pattern": "^q", "definition": {"max-length": length}});
+    change(&majority, "PUT", path, &policy(1));
+    let client = majority.open("other").await;
+    (0..2).for_each(|node| cluster.kill(node));
+    change(&majority, "PUT", path, &policy(100));
+    let confirm = client
+        .channel
+        .basic_publish(
+            "".into(),
+            queue.as_str().into(),
+            Default::default(),
+            b"second",
+            persistent(),
+        )
+        .await
+        .unwrap();
+    (0..2).for_each(|node| cluster.spawn(node));
+    with_timeout(confirm).await.unwrap();
+    assert_eq!(next_body(&client.channel, &queue).await, queue.as_bytes());
+}

@@ -501,6 +501,12 @@ impl<R> Outbox<R> {
         self.in_flight() > 0 || self.depth().0 > 0
     }
 
+    /// Returns a test for whether the commands that are pending now have been applied or have failed.
+    pub fn watch_pending(&self) -> impl Fn() -> bool {
+        let next = self.inner.lock().next_seq;
+        move || self.applied_seq() + 1 >= next || !self.is_busy()
+    }
+
     /// How long batches took, for metrics.
     #[must_use]
     pub fn latency(&self) -> Latency {

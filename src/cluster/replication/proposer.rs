@@ -17,11 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use leveret_base::{Clock, Millis, NodeId, SystemClock};
+use leveret_base::{Clock, Millis, NodeId, SystemClock, limits};
 use leveret_queue::batch;
 use leveret_queue::set::{Command, Reply};
 use leveret_raft::{Group, Leadership};
@@ -84,6 +85,9 @@ impl ResendTimer {
     }
 }
 
+/// See [`Proposer::first_commands`].
+pub type FirstCommands = Box<dyn Fn() -> BoxFuture<'static, Vec<Command>> + Send + Sync>;
+
 /// The task that moves one outbox's commands to the broker set's leader.
 pub struct Proposer<R> {
     /// The pipe.
@@ -96,6 +100,8 @@ pub struct Proposer<R> {
     pub forwarded: Arc<ForwardedBatches>,
     /// Returns whether an entry may have several batches. It is asked until it does.
     pub may_merge: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Returns the commands with which a new leader must begin, before it takes any from the pipes.
+    pub first_commands: Option<FirstCommands>,
     /// The state machine's next deadline.
     pub deadline: Arc<Deadline>,
     /// Appends a tick. Does nothing for a state machine without deadlines.
@@ -136,11 +142,19 @@ impl<R: Send + 'static> Proposer<R> {
             let leader = state.leader.filter(|leader| *leader != self.node);
             outages.observe(state.leading || leader.is_some(), Instant::now());
             let keep_running = if state.leading {
-                // No other entry can be proposed before the clock runs. If this one is rejected, the tenure has ended.
-                if outages.is_after_outage(Instant::now()) {
-                    let entry = batch::resumption(SystemClock.now().max(last_stamp()));
-                    drop(self.group.propose_in(state.term, entry));
+                let commands = match &self.first_commands {
+                    Some(find) => find().await,
+                    None => Vec::new(),
+                };
+                if *leadership.borrow() != state {
+                    continue;
                 }
+                self.begin_tenure(
+                    state.term,
+                    &commands,
+                    outages.is_after_outage(Instant::now()),
+                    last_stamp(),
+                );
                 self.clock.set_leadership(Some(last_stamp()));
                 let keep_running = self
                     .run_as_leader(&mut leadership, &mut resend_timer, &supervisor)
@@ -162,6 +176,29 @@ impl<R: Send + 'static> Proposer<R> {
             if !keep_running {
                 return;
             }
+        }
+    }
+
+    /// Proposes a leader's first entries. No other can be proposed before the clock runs. If one is rejected, the tenure has ended.
+    fn begin_tenure(
+        &self,
+        term: u64,
+        commands: &[Command],
+        is_after_outage: bool,
+        last_stamp: Millis,
+    ) {
+        // The old stamp keeps deadlines from passing before these commands.
+        for commands in commands.chunks(limits::ENTRY_COMMANDS_MAX) {
+            drop(
+                self.group
+                    .propose_in(term, batch::leader_entry(commands, last_stamp)),
+            );
+        }
+        if is_after_outage || !commands.is_empty() {
+            drop(
+                self.group
+                    .propose_in(term, batch::resumption(SystemClock.now().max(last_stamp))),
+            );
         }
     }
 

@@ -309,6 +309,12 @@ impl SetReplica {
         self.machine.begin(meta, &mut self.effects);
         let sent_in = batch.epoch;
         while let Some((chunk, mut items)) = batch.next_chunk()? {
+            if chunk.first_seq == Source::LEADER.seq {
+                while let Some(BatchItem::Command(command)) = items.next_item()? {
+                    self.machine.apply_for_leader(command, &mut self.effects);
+                }
+                continue;
+            }
             let epoch = self.machine.epoch(chunk.pipe);
             if sent_in < epoch {
                 while items.next_item()?.is_some() {}

@@ -1,12 +1,13 @@
 //! Keeps queues and MQTT sessions from expiring while their clients may be unable to reach them.
 //!
-//! A leader expires a queue only after all nodes that have not failed have confirmed that they hold a topology lease.
+//! A leader expires a queue only after all nodes that have not failed have confirmed that they serve their clients. Any use that
+//! was on its way has then restarted the queue's timer.
 //!
 //! If both sides of a network partition can serve, neither can prove that something is unused. Each leader then also repeats the
 //! [`resumption`] that follows an outage. A single failed node cannot serve by itself, and stops no expiry.
 //!
 //! The side with the topology's quorum can create queues and sessions, so it waits only for [`SUSPENSION_MAX`]. The other nodes' clients
-//! then count as absent.
+//! then count as absent. That time starts again when a further node falls silent.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,7 +43,10 @@ impl Disruption {
     }
 
     fn notice(&mut self, now: Instant) {
-        self.0 = Some((self.began_at(now).unwrap_or(now), now));
+        let first = self.began_at(now).unwrap_or_else(|| {
+tracing::info!("unused queues do not expire for now, because a node may be unable to serve its clients");
+now });
+        self.0 = Some((first, now));
     }
 
     fn allows_expiry(&self, lease: LeaseStatus, now: Instant) -> bool {
@@ -69,9 +73,13 @@ async fn expire_queues(cluster: &Cluster, disruption: &Mutex<Disruption>) {
             cluster.stopped_nodes(),
         );
         nodes.retain(|node| !failed.contains_key(&node.id) && !stopped.contains(&node.id));
-        let holders = join_all(nodes.iter().map(|node| cluster.holds_lease(node.id))).await;
-        if holders.contains(&false) || may_be_split(cluster, &silent_nodes(cluster)) {
+        let begin = Instant::now();
+        let serving = join_all(nodes.iter().map(|node| cluster.is_serving_clients(node.id))).await;
+        if serving.contains(&false) || may_be_split(cluster, &silent_nodes(cluster)) {
             disruption.lock().notice(Instant::now());
+        } else {
+            // A client that was held up gets as much time again for its next request.
+            sleep(begin.elapsed()).await;
         }
         if disruption
             .lock()
@@ -90,32 +98,21 @@ async fn expire_queues(cluster: &Cluster, disruption: &Mutex<Disruption>) {
 }
 
 async fn restart_timers(cluster: &Cluster, disruption: &Mutex<Disruption>) {
-    let (mut was_suspended, mut silent, mut split_for) = (false, BTreeSet::new(), Duration::ZERO);
+    let mut silent = BTreeSet::new();
     loop {
         sleep(INTERVAL).await;
         let earlier = std::mem::replace(&mut silent, silent_nodes(cluster));
-        split_for = if silent.is_subset(&earlier) {
-            split_for + INTERVAL
-        } else {
-            Duration::ZERO
-        };
-        let is_split = cluster.topology().read(Topology::level) >= ClusterLevel::SEVENTH
-            && may_be_split(cluster, &silent);
-        if is_split {
-            disruption.lock().notice(Instant::now());
+        if cluster.topology().read(Topology::level) < ClusterLevel::SEVENTH
+            || !may_be_split(cluster, &silent)
+        {
+            continue;
         }
-        let is_suspended = is_split
-            && (split_for <= SUSPENSION_MAX
-                || cluster.topology_lease().status().serves_last_copy());
-        if std::mem::replace(&mut was_suspended, is_suspended) != is_suspended {
-            let state = if is_suspended {
-                "is suspended, because the unreachable nodes may have a quorum"
-            } else {
-                "has resumed"
-            };
-            tracing::info!("the expiry of queues and MQTT sessions {state}");
+        let (mut disruption, now) = (disruption.lock(), Instant::now());
+        if !silent.is_subset(&earlier) {
+            *disruption = Disruption::default();
         }
-        if !is_suspended {
+        disruption.notice(now);
+        if disruption.allows_expiry(cluster.topology_lease().status(), now) {
             continue;
         }
         for (set, group) in cluster.all_groups() {

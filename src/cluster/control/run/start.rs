@@ -214,6 +214,7 @@ async fn start_topology(
         clock: stamp,
         forwarded,
         may_merge: Box::new(|| false),
+        first_commands: None,
         deadline: Arc::default(),
         tick: |_| (),
         links: options.links.clone(),

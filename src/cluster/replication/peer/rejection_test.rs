@@ -72,6 +72,7 @@ async fn leader_retries_its_proposal_and_ends_the_pipes_of_peers_after_a_rejecti
     let proposer = Proposer {
         forwarded: Arc::clone(&forwarded),
         may_merge: Box::new(|| true),
+        first_commands: None,
         outbox: Arc::clone(&outbox),
         group: group.clone(),
         clock: Arc::default(),

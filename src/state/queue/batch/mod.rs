@@ -18,6 +18,8 @@
 //! the commands u32, then the commands (see [`command`]). Each command has one sequence number. A node sends one chunk per batch, and from
 //! feature level 6 on, a leader may [`merge()`] several batches into one entry.
 //!
+//! From level 7 on, a chunk whose first sequence number is 0 has [commands of the leader](leader_entry), and belongs to no pipe.
+//!
 //! An entry without chunks is a [`resumption`]: a leader's first entry after the Raft group could not serve clients.
 //!
 //! The directory has one u32 per slot: the offset of the slot's message record. In a compacted entry it has pairs of slot u32 and offset
@@ -56,8 +58,8 @@ pub use part::{
 pub use reader::{Batch, BatchError, BatchItem, Chunk, ChunkItems, PublishItem};
 pub use transfer::{FirstPlace, TransferEntry, first_place, published_at, transfer_step};
 pub use writer::{
-    BatchBuilder, PublishOptions, detach_payload, restamp, restamped, resumption, rewrite,
-    set_epoch, withdraw,
+    BatchBuilder, PublishOptions, detach_payload, leader_entry, restamp, restamped, resumption,
+    rewrite, set_epoch, withdraw,
 };
 
 const MAGIC_BATCH: u8 = 0xB1;

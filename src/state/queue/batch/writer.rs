@@ -6,7 +6,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::set::{Command, PublishIdentity};
+use crate::set::{Command, PublishIdentity, Source};
 #[cfg(doc)]
 use leveret_base::ClusterLevel;
 use leveret_base::coding::{Reader, Writer};
@@ -224,6 +224,15 @@ pub fn resumption(stamp: Millis) -> Bytes {
     let mut entry = BytesMut::with_capacity(HEADER_SIZE);
     put_header(&mut entry, 0, stamp, (0, HEADER_SIZE as u32));
     entry.freeze()
+}
+
+/// Returns an entry with commands that must precede those of all pipes. They get no reply, and are never resent.
+#[must_use]
+pub fn leader_entry(commands: &[Command], stamp: Millis) -> Bytes {
+    let mut builder = BatchBuilder::default();
+    commands.iter().for_each(|command| builder.command(command));
+    let Source { pipe, seq } = Source::LEADER;
+    builder.seal(pipe, seq, stamp)
 }
 
 /// Writes an entry's header, with the number of slots and the offset of their directory.

@@ -597,3 +597,14 @@ pub enum Credit {
     /// A window the node renews with [`Command::Grant`] as messages reach the socket (prefetch 0, and `no_ack`).
     Window(u32),
 }
+
+impl Source {
+    /// The source of the commands in a [`leader_entry`](crate::batch::leader_entry).
+    pub const LEADER: Self = Self {
+        pipe: PipeId {
+            node: NodeId(0),
+            incarnation: 0,
+        },
+        seq: 0,
+    };
+}

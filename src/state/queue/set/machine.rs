@@ -293,6 +293,14 @@ impl SetMachine {
         Applied::Done
     }
 
+    /// Applies one command of a [`leader_entry`](crate::batch::leader_entry).
+    pub fn apply_for_leader(&mut self, command: Command, effects: &mut Effects) {
+        if self.page_error().is_none() {
+            self.perform(Source::LEADER, 0, command, effects);
+            effects.pop_if(|effect| matches!(effect, Effect::Reply(Source::LEADER, _)));
+        }
+    }
+
     /// Adds the message of the last applied publish to another of its target queues, under the same sequence number.
     pub fn enqueue_also(
         &mut self,

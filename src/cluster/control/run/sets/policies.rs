@@ -6,6 +6,8 @@
 //! those that any node has just created or configured, because that command may have been outdated. From feature level 7
 //! on, it first makes the set refuse configurations from before the change.
 //!
+//! A set that has had no leader cannot have followed a change. Its next leader therefore begins with the [`missed_changes`].
+//!
 //! The node that received a policy change waits for the leaders before it answers. [`leveret_topology`] decides which policy applies.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,9 +23,11 @@ use leveret_base::{ClusterLevel, QueueId, SetId};
 use leveret_queue::set::{Command, IfMissing, QueueConfig};
 use leveret_topology::{NodeRecord, QueueRecord};
 
+use crate::LeaseStatus;
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::proposer::FirstCommands;
 use leveret_replication::set_handle::SetHandle;
 
 /// The interval at which leadership is checked.
@@ -32,6 +36,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(1_000);
 const CHUNK_SIZE: usize = 256;
 /// A node reports the sets that follow the policies after at most this time, which leaves time for its response.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The longest time for which a new leader waits for its node's copy of the topology.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before the nodes are asked again about a set that had no leader.
 const ASK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -84,6 +90,51 @@ async fn follow(
             return;
         }
     }
+}
+
+/// Returns the function with which a new leader finds the changes that its set has missed. The requests that have waited for the set must
+/// not meet an old length limit, TTL or dead-letter exchange.
+pub(super) fn missed_changes(cluster: &Arc<Cluster>, handle: SetHandle) -> FirstCommands {
+    let cluster = Arc::downgrade(cluster);
+    Box::new(move || {
+        let (cluster, handle) = (cluster.upgrade(), handle.clone());
+        Box::pin(async move {
+            match cluster {
+                Some(cluster) => find_missed_changes(&cluster, &handle).await,
+                None => Vec::new(),
+            }
+        })
+    })
+}
+
+async fn find_missed_changes(cluster: &Cluster, handle: &SetHandle) -> Vec<Command> {
+    if handle.with(|replica| replica.machine().level()) < Some(ClusterLevel::SEVENTH) {
+        return Vec::new();
+    }
+    drop(
+        timeout(
+            LEASE_TIMEOUT,
+            cluster.lease.wait_for(LeaseStatus::allows_service),
+        )
+        .await,
+    );
+    // The set refuses these commands if an earlier leader has known newer policies.
+    let set = handle.outbox().set();
+    let differing = find_differences(cluster, set, handle, None).await;
+    configurations(cluster, set, &differing).collect()
+}
+
+fn configurations(
+    cluster: &Cluster,
+    set: SetId,
+    queues: &[QueueId],
+) -> impl Iterator<Item = Command> {
+    let records = queues.iter().filter_map(|queue| {
+        cluster
+            .topology
+            .read(|topology| topology.queue_by_id(*queue).cloned())
+    });
+    records.map(move |record| cluster.configuration_of(&record, set))
 }
 
 fn leads(set: SetId, handle: &SetHandle) -> bool {
@@ -148,14 +199,9 @@ async fn synchronise(
 }
 
 async fn configure(cluster: &Cluster, set: SetId, handle: &SetHandle, queues: &[QueueId]) {
-    let record_of = |queue: &QueueId| {
-        cluster
-            .topology
-            .read(|topology| topology.queue_by_id(*queue).cloned())
-    };
     for chunk in queues.chunks(CHUNK_SIZE) {
-        for record in chunk.iter().filter_map(record_of) {
-            let pushed = handle.push(&cluster.configuration_of(&record, set));
+        for command in configurations(cluster, set, chunk) {
+            let pushed = handle.push(&command);
             // If this node is declared lost, the next leader configures the queue from newer policies.
             handle.outbox().abandon_if_fenced([pushed.seq]);
         }

@@ -22,7 +22,7 @@ use leveret_replication::set_handle::SetHandle;
 
 impl Cluster {
     /// Starts this node's replica of a set, if it does not run yet.
-    pub(crate) async fn host(&self, record: &SetRecord) -> Result<(), StartError> {
+    pub(crate) async fn host(self: &Arc<Self>, record: &SetRecord) -> Result<(), StartError> {
         match self.table.get(record.id) {
             Some(SetHandle::Remote { outbox, remote }) if !remote.has_replica() => {
                 remote.attach_replica(start_set(self, record, Arc::clone(outbox), true).await?);
@@ -66,7 +66,7 @@ impl Cluster {
 /// Starts the replica. Entries after its snapshot are applied as soon as they are known to be committed. A `muted` replica does not report
 /// results to this node's clients yet.
 async fn start_set(
-    cluster: &Cluster,
+    cluster: &Arc<Cluster>,
     record: &SetRecord,
     outbox: Arc<Outbox<Reply>>,
     muted: bool,
@@ -131,6 +131,7 @@ async fn start_set(
         clock: stamp,
         forwarded,
         may_merge: Box::new(may_merge),
+        first_commands: Some(super::policies::missed_changes(cluster, handle.clone())),
         deadline,
         tick: proposer::push_tick,
         links: options.links.clone(),

@@ -29,6 +29,9 @@ pub enum LeaseRequest {
         /// The last entry that the sender has applied.
         applied: u64,
     },
+    /// Asks whether the recipient serves its clients. It responds `Acknowledged` once their present requests have been applied, if it
+    /// holds a lease.
+    ConfirmService,
 }
 
 /// A lease.
@@ -55,6 +58,7 @@ impl LeaseRequest {
             } => (1, &[node.0, applied, awaited]),
             Self::Return(pipe) => (2, &[pipe.node.0, pipe.incarnation]),
             Self::Poll { applied } => (3, &[applied]),
+            Self::ConfirmService => (4, &[]),
         };
         out.put_u8(tag);
         numbers.iter().for_each(|number| out.put_varint(*number));
@@ -75,6 +79,7 @@ impl LeaseRequest {
                 node: NodeId(reader.varint()?),
                 incarnation: reader.varint()?,
             }),
+            4 => Self::ConfirmService,
             3 => Self::Poll {
                 applied: reader.varint()?,
             },

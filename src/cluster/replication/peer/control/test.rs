@@ -40,6 +40,7 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
             incarnation: 2,
         })),
         PeerRequest::Lease(LeaseRequest::Poll { applied: 9 }),
+        PeerRequest::Lease(LeaseRequest::ConfirmService),
         PeerRequest::CheckIn { node: NodeId(3) },
         PeerRequest::Follow {
             set: SetId(2),

@@ -31,6 +31,10 @@ impl Cluster {
             LeaseRequest::Return(pipe) => self
                 .take_lease_back(pipe)
                 .map(|_| PeerResponse::Acknowledged),
+            LeaseRequest::ConfirmService => self
+                .confirm_service()
+                .await
+                .then_some(PeerResponse::Acknowledged),
             LeaseRequest::Poll { applied } => {
                 let changed = self.topology.last_change().map_or(0, |(index, _)| index);
                 let has_missed_change = applied < changed.min(*self.lease.visible.borrow());

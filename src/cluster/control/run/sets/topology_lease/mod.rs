@@ -12,6 +12,7 @@
 mod grants;
 mod leader;
 pub(crate) mod renewal;
+mod service;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::LeaseStatus;
+use super::service::SERVICE_TIMEOUT;
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
 use leveret_base::NodeId;
@@ -32,7 +33,7 @@ impl Cluster {
         self.lease.duration / RENEWALS_PER_LEASE
     }
 
-    async fn send_lease_request(
+    pub(super) async fn send_lease_request(
         &self,
         node: NodeId,
         request: LeaseRequest,
@@ -40,23 +41,14 @@ impl Cluster {
         if node == self.node() {
             return Some(Ok(self.handle_lease_request(request).await));
         }
-        // Two polls and the pause between them must be shorter than the time for which a poll's result is used.
-        let limit = self.lease.duration
-            / if matches!(request, LeaseRequest::Poll { .. }) {
-                3
-            } else {
-                2
-            };
+        let limit = match request {
+            // Two polls and the pause between them must be shorter than the time for which a poll's result is used.
+            LeaseRequest::Poll { .. } => self.lease.duration / 3,
+            LeaseRequest::ConfirmService => SERVICE_TIMEOUT,
+            _ => self.lease.duration / 2,
+        };
         let (links, request) = (&self.options.links, PeerRequest::Lease(request));
         Some(links.ask(&links.address(node)?, request, limit).await)
-    }
-
-    /// Returns whether a node responds that it holds a lease.
-    pub(in crate::run) async fn holds_lease(&self, node: NodeId) -> bool {
-        let response = self
-            .send_lease_request(node, LeaseRequest::Poll { applied: u64::MAX })
-            .await;
-        matches!(response, Some(Ok(PeerResponse::Acknowledged)))
     }
 
     async fn keep_lease(&self) {
