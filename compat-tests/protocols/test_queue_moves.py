@@ -95,6 +95,13 @@ class MovingQueue:
         target = target or self.next_set()
         wait_for(lambda: self.request_move(target)[0] == 0 and self.sets() == [target], "the queue to move")
 
+    def move_partitions(self):
+        """Moves each partition to a free set, so that most take the place of another."""
+        for source in self.sets():
+            expected = [min({1, 2, 3, 4, 5} - set(self.sets())) if one == source else one for one in self.sets()]
+            request = (expected[self.sets().index(source)], "--from", str(source))
+            wait_for(lambda request=request, expected=expected: self.request_move(*request) and self.sets() == expected, "the move")
+
 
 def queue_with(node, pair):
     return MovingQueue(node, FEATURES[pair[0]] | FEATURES[pair[1]], "auto-delete" in pair, {"x-delay": 1} if "delays" in pair else {})
@@ -360,6 +367,52 @@ def test_groups_keep_their_order_when_the_partitions_change_and_only_busy_ones_w
                 acknowledge(*delivery)
             for _ in range(60):
                 acknowledge(*receive())
+
+
+@pytest.mark.parametrize("feature", ["expiry", "single active consumer", "groups"])
+def test_draining_and_held_partitions_move_and_keep_their_order(nodes, feature):
+    with contextlib.closing(MovingQueue(nodes[0], FEATURES[feature])) as queue:
+        for _ in range(2):
+            queue.publish(3)
+            queue.redirect(max({1, 2, 3, 4, 5} - set(queue.sets())))
+        queue.publish(3)
+        queue.channel.basic_qos(prefetch_count=1)
+        deliveries = queue.channel.consume(queue.name, inactivity_timeout=DEADLINE)
+        held = expect(deliveries, 0)
+        queue.move_partitions()
+        queue.publish(3)
+        queue.channel.basic_ack(held)
+        for number in range(1, 12):
+            queue.channel.basic_ack(expect(deliveries, number))
+
+
+def test_groups_and_receipts_follow_their_partitions(nodes):
+    with contextlib.closing(MovingQueue(nodes[0], FEATURES["groups"] | {"x-parts": 3, "x-receipt-handle": True})) as queue:
+        queue.publish(20, groups=20)
+        deliveries = queue.channel.consume(queue.name, inactivity_timeout=DEADLINE)
+        held = [next(deliveries) for _ in range(20)]
+        queue.move_partitions()
+        queue.publish(20, groups=20)
+        for _, properties, body in held:
+            queue.channel.basic_publish("amq.receipts", "ack", b"", properties)
+            expect(deliveries, int(body) + 20)
+
+
+def test_a_dead_letter_is_not_repeated_for_a_target_that_had_it_before_the_move(nodes):
+    key = uuid.uuid4().hex
+    arguments = {"x-queue-type": "quorum", "x-dead-letter-exchange": "amq.direct", "x-dead-letter-routing-key": key, "x-message-ttl": 0}
+    source = MovingQueue(nodes[0], arguments | {"x-dead-letter-strategy": "at-least-once", "x-overflow": "reject-publish"})
+    roomy, full = MovingQueue(nodes[0]), MovingQueue(nodes[0], {"x-max-length": 1, "x-overflow": "reject-publish"})
+    with contextlib.closing(source), contextlib.closing(roomy), contextlib.closing(full):
+        for target in [roomy, full]:
+            target.channel.queue_bind(target.name, "amq.direct", key)
+        full.publish(1)
+        source.publish(1)
+        wait_for(roomy.length, "the dead letter")
+        source.move()
+        full.channel.basic_get(full.name, True)
+        wait_for(full.length, "the retry")
+        assert roomy.length() == 1
 
 
 def test_every_pair_of_features_fails_over_unless_its_state_is_in_the_set(tmp_path):

@@ -193,7 +193,16 @@ impl Operator {
             0 => Vec::new(),
             _ => named.collect(),
         };
+        let partitions = serving(&self.world).first().and_then(|cluster| {
+            cluster
+                .topology()
+                .read(|topology| Some(Vec::from_iter(topology.queue("/", &queue.name)?.sets())))
+        });
+        let from = partitions
+            .filter(|all| all.len() > 1 && count == 1 && self.world.random_in(0..2) == 0)
+            .map(|all| self.world.pick(&all));
         self.command(PeerRequest::Place {
+            from,
             vhost: "/".to_owned(),
             queue: queue.name.clone(),
             sets,

@@ -88,6 +88,9 @@ pub enum ClusterCommand {
         /// Leave the stored messages in the old broker set until they are consumed
         #[arg(long)]
         leave_messages: bool,
+        /// Move only the partition in this broker set
+        #[arg(long, value_name = "SET", conflicts_with = "leave_messages")]
+        from: Option<u32>,
         /// The queue's virtual host
         #[arg(short = 'p', long, default_value = "/")]
         vhost: String,
@@ -153,6 +156,7 @@ impl ClusterCommand {
                 queue,
                 set,
                 leave_messages,
+                from,
                 vhost,
             } => PeerRequest::Place {
                 vhost,
@@ -160,6 +164,7 @@ impl ClusterCommand {
                 sets: vec![SetId(set)],
                 parts: 1,
                 leaves_messages: leave_messages,
+                from: from.map(SetId),
             },
             Self::Release { queue, vhost } => PeerRequest::Release { vhost, queue },
             Self::Spread { queue, sets, vhost } => PeerRequest::Place {
@@ -168,6 +173,7 @@ impl ClusterCommand {
                 sets: Vec::new(),
                 parts: sets,
                 leaves_messages: false,
+                from: None,
             },
         }
     }

@@ -66,6 +66,7 @@ pub use policy::{ApplyTo, EffectivePolicy, Policy, PolicyError, PolicyScope, val
 pub use queue::consumer_arguments::{ConsumerArguments, StreamFilter};
 pub use queue::groups::GroupUsage;
 pub use queue::lease_timeout::UNLIMITED_LEASE;
+pub use queue::partition_keys::PartitionKeys;
 pub use queue::pause::PauseQueue;
 pub use queue::record::{
     BindingRef, DeadLetterTarget, ExchangeName, Part, PartState, QueueDefaults, QueueKind,

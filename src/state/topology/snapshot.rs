@@ -301,7 +301,7 @@ pub(super) fn get_queue(
         arguments: arguments.into(),
         home: parts[0].set,
         has_failed_over: false,
-        transfers: 0,
+        keys: crate::PartitionKeys::default(),
         parts,
         node,
         incarnation,

@@ -3,7 +3,7 @@
 //! A frozen queue would ignore commands. A suspended connection therefore starts no request, handles no event and sends no delivery. It
 //! then continues with the set that owns the queue.
 
-use leveret_base::ConsumerId;
+use leveret_base::{ConsumerId, SetId};
 use leveret_queue::set::TransferAction;
 use leveret_topology::{QueueTransfer, Topology};
 
@@ -13,10 +13,21 @@ use super::gate::ResumeWhen;
 /// A connection's wait for a handover, with the work that its front end has asked for meanwhile.
 pub(super) struct Suspension {
     transfer: QueueTransfer,
+    /// The key of the partition that moves.
+    key: SetId,
     /// The consumers whose user has lost the permission to read.
     pub revoked: Vec<ConsumerId>,
     /// Whether the client has closed the connection.
     pub is_closing: bool,
+}
+
+fn handover_with_key(topology: &Topology) -> Option<(QueueTransfer, SetId)> {
+    let transfer = topology.transfers().handover()?;
+    let owner = transfer.owner();
+    Some((
+        transfer,
+        topology.queue_by_id(transfer.queue)?.keys.key_in(owner),
+    ))
 }
 
 fn has_ended(transfer: QueueTransfer, topology: &Topology) -> bool {
@@ -46,10 +57,10 @@ impl Connection {
         let (version, handover) = io
             .node
             .topology()
-            .read(|topology| (topology.parts_version(), topology.transfers().handover()));
-        if let Some(transfer) = handover
-            .filter(|transfer| receivers.uses(transfer.queue) && !io.node.supervisor.is_stopping())
-        {
+            .read(|topology| (topology.parts_version(), handover_with_key(topology)));
+        if let Some((transfer, key)) = handover.filter(|(transfer, _)| {
+            receivers.uses(transfer.queue) && !io.node.supervisor.is_stopping()
+        }) {
             // This opens the pipe to the target while the source is being frozen.
             _ = io.node.cluster.set(transfer.to);
             receivers.consumers.suspend(io, &transfer);
@@ -57,6 +68,7 @@ impl Connection {
             self.gate.pause_next_request();
             self.suspension = Some(Box::new(Suspension {
                 transfer,
+                key,
                 revoked: Vec::new(),
                 is_closing: false,
             }));
@@ -80,7 +92,11 @@ impl Connection {
         let transfer @ QueueTransfer {
             queue, handover, ..
         } = suspension.transfer;
-        let (owner, mut moved) = (node.record_of(queue).map(|record| record.home), Vec::new());
+        let (owner, mut moved) = (
+            node.record_of(queue)
+                .map(|record| record.keys.set_of(suspension.key)),
+            Vec::new(),
+        );
         if let Some(owner) = owner.filter(|_| {
             node.topology()
                 .read(|topology| has_ended(transfer, topology))

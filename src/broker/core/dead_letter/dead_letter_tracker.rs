@@ -30,6 +30,8 @@ pub(crate) const FETCH: u64 = 0;
 #[derive(Debug, Default)]
 struct Attempts {
     accepted_by: Vec<QueueId>,
+    /// How many of them have been reported to the state machine.
+    recorded: usize,
     failures: u32,
 }
 
@@ -127,6 +129,24 @@ impl DeadLetterTracker {
         if let Some(attempts) = self.attempts_mut(key) {
             attempts.accepted_by.push(target);
         }
+    }
+
+    /// Takes over the acceptances that an earlier leader has recorded.
+    pub fn inherit_accepted(&mut self, key: DeadLetterKey, targets: Vec<QueueId>) {
+        if let Some(attempts) = self
+            .attempts_mut(key)
+            .filter(|attempts| attempts.accepted_by.len() < targets.len())
+        {
+            (attempts.recorded, attempts.accepted_by) = (targets.len(), targets);
+        }
+    }
+
+    /// Returns the targets that have accepted the dead letter since the last call.
+    pub fn take_unrecorded(&mut self, key: DeadLetterKey) -> &[QueueId] {
+        self.attempts_mut(key).map_or(&[], |attempts| {
+            let first = std::mem::replace(&mut attempts.recorded, attempts.accepted_by.len());
+            &attempts.accepted_by[first..]
+        })
     }
 
     /// Returns whether a target queue has accepted the dead letter.

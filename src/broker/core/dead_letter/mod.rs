@@ -284,16 +284,18 @@ impl Worker {
         let Some(source_use) = self.node.topology().try_use(letter.queue) else {
             return self.paused.push_back((set, letter));
         };
-        let has_moved = self
-            .node
-            .cluster
-            .set(set)
-            .and_then(|handle| handle.with(|replica| replica.machine().has_moved(&letter)));
-        if has_moved != Some(false) {
+        let accepted_by = self.node.cluster.set(set).and_then(|handle| {
+            handle.with(|replica| {
+                let machine = replica.machine();
+                (!machine.has_moved(&letter)).then(|| machine.dead_letter_accepted_by(&letter))
+            })?
+        });
+        let Some(accepted_by) = accepted_by else {
             return self
                 .retained
                 .retry_at(key, Instant::now() + MISROUTED_RETRY_AFTER);
-        }
+        };
+        self.retained.inherit_accepted(key, accepted_by);
         let (record, retains) = self.node.topology().read(|topology| {
             match topology.queue_table().governing_queue(letter.queue) {
                 Some(record) => (Some(record.clone()), retains(record)),

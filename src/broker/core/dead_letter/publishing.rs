@@ -4,7 +4,7 @@ use tokio::sync::oneshot;
 
 use leveret_base::{ChannelId, ClusterLevel, QueueId, SetId};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
-use leveret_queue::set::Reply;
+use leveret_queue::set::{Command, Reply};
 
 use super::dead_letter_routing::OutgoingLetter;
 use super::dead_letter_tracker::DeadLetterKey;
@@ -156,6 +156,19 @@ impl Worker {
         }
         if is_finished && let Some(flight) = self.in_flight.remove(&key) {
             self.finish_letter(key, &flight);
+            self.record_acceptances(key);
+        }
+    }
+
+    /// Tells the state machine which targets have a dead letter that will be retried, because another leader or broker set may do that.
+    fn record_acceptances(&mut self, key @ (set, queue, id): DeadLetterKey) {
+        let targets = self.retained.take_unrecorded(key);
+        if !targets.is_empty() && self.node.level() >= ClusterLevel::SEVENTH {
+            for &target in targets {
+                self.context
+                    .push(set, &Command::DeadLetterAccepted { queue, id, target });
+            }
+            self.context.flush_commands();
         }
     }
 }

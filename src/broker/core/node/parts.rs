@@ -32,25 +32,27 @@ impl Broker {
             .read(|topology| topology.queue_by_id(queue).cloned())
     }
 
-    /// Keeps a queue from being transferred until the returned use is dropped. Also returns its record, which is read again if the queue
-    /// has left its broker set. An operation must not begin a second use of the same queue, because that would wait for the first.
+    /// Keeps a queue from being transferred until the returned use is dropped. Also returns its record, which is read again if a
+    /// partition has left its broker set. An operation must not begin a second use of the same queue, because that would wait for the first.
     pub async fn use_queue<'a>(&self, record: &'a QueueRecord) -> (QueueUse, Cow<'a, QueueRecord>) {
         let begun = self.topology().use_queue(record.id).await;
-        let has_left = |now: &&QueueRecord| !record.sets().any(|set| now.has_part_in(set));
+        let has_left = |now: &&QueueRecord| {
+            now.keys != record.keys || !record.sets().any(|set| now.has_part_in(set))
+        };
         let moved = self
             .topology()
             .read(|topology| topology.queue_by_id(record.id).filter(has_left).cloned());
         (begun, moved.map_or(Cow::Borrowed(record), Cow::Owned))
     }
 
-    /// Returns the broker set that now has what a queue had in `set`.
+    /// Returns `set` if the queue still has a partition there, and otherwise a broker set that takes its messages.
     pub(crate) fn present_set(&self, queue: QueueId, set: SetId) -> SetId {
         let moved = self.topology().read(|topology| {
             Some(
                 topology
                     .queue_by_id(queue)
                     .filter(|record| !record.has_part_in(set))?
-                    .home,
+                    .set(),
             )
         });
         moved.unwrap_or(set)

@@ -50,8 +50,8 @@ pub(crate) struct Receipt {
     pub lease: Lease,
     /// The position and receive time of a message that was received without a connection.
     pub claim: Option<ReceiptClaim>,
-    /// The number of the queue's transfers when the receipt was signed. After a further one, a partition in `set` is a new one.
-    pub transfers: u32,
+    /// The [key](leveret_topology::PartitionKeys) of its partition, which may have left `set`.
+    pub key: SetId,
 }
 
 impl Receipt {
@@ -62,7 +62,7 @@ impl Receipt {
             queue,
             lease,
             claim: None,
-            transfers: 0,
+            key: set,
         }
     }
 
@@ -73,7 +73,7 @@ impl Receipt {
             queue,
             lease: Lease { consumer, no },
             claim,
-            transfers,
+            key,
         } = self;
         let command = Command::SettleByReceipt {
             consumer,
@@ -81,11 +81,10 @@ impl Receipt {
             outcome,
             claim,
         };
-        let home = node.topology().read(|topology| {
-            let record = topology.queue_by_id(queue)?;
-            (record.transfers != transfers || !record.has_part_in(set)).then_some(record.home)
-        });
-        match home.unwrap_or(set) {
+        let present = node
+            .topology()
+            .read(|topology| Some(topology.queue_by_id(queue)?.keys.set_of(key)));
+        match node.present_set(queue, present.unwrap_or(set)) {
             present if present != set && node.level() >= ClusterLevel::SEVENTH => {
                 (present, command.after_move_from(set, queue))
             }
@@ -95,12 +94,10 @@ impl Receipt {
 
     /// Returns the signed text that is sent to the client.
     pub fn to_signed_string(mut self, cluster: &Cluster) -> String {
-        self.transfers = cluster.topology().read(|topology| {
-            let record = topology
-                .queue_by_id(self.queue)
-                .filter(|record| record.has_part_in(self.set));
-            record.map_or(0, |record| record.transfers)
-        });
+        let key = cluster
+            .topology()
+            .read(|topology| Some(topology.queue_by_id(self.queue)?.keys.key_in(self.set)));
+        self.key = key.unwrap_or(self.set);
         self.encode(|bytes| cluster.seal(bytes))
     }
 
@@ -118,8 +115,8 @@ impl Receipt {
             bytes.put_varint(claim.position.0);
             bytes.put_varint(claim.at.0);
         }
-        if self.transfers > 0 {
-            bytes.put_varint(self.transfers.into());
+        if self.key != self.set {
+            bytes.put_varint(self.key.0.into());
         }
         let signature = sign(&bytes);
         bytes.extend_from_slice(&signature);
@@ -140,8 +137,9 @@ impl Receipt {
         let mut reader = Reader::new(bytes);
         let version = reader.u8().ok()?;
         let mut number = || reader.varint().ok();
+        let set = number()?;
         Some(Self {
-            set: SetId(u32::try_from(number()?).ok()?),
+            set: SetId(u32::try_from(set).ok()?),
             queue: QueueId(number()?),
             lease: Lease {
                 consumer: ConsumerId(number()?),
@@ -155,7 +153,7 @@ impl Receipt {
                 }),
                 _ => return None,
             },
-            transfers: u32::try_from(number().unwrap_or(0)).ok()?,
+            key: SetId(u32::try_from(number().unwrap_or(set)).ok()?),
         })
     }
 
@@ -252,7 +250,7 @@ mod test {
                 position: Position::new(1 << 40, 3),
                 at: Millis(1 << 41),
             }),
-            transfers: 2,
+            key: SetId(2),
             ..receipt
         };
         for receipt in [receipt, claimed] {

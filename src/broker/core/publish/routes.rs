@@ -27,8 +27,8 @@ const ROUTES_MAX: usize = 4096;
 pub(crate) struct SpreadTarget {
     pub queue: QueueId,
     sets: Vec<SetId>,
-    /// Whether each message group belongs to one partition.
-    has_groups: bool,
+    /// The keys of the partitions in `sets`, if each message group belongs to one of them.
+    group_keys: Option<Vec<SetId>>,
 }
 
 /// The destination of a publish: its queues, grouped by broker set.
@@ -217,12 +217,12 @@ pub(crate) fn avoid_full_sets(
     }
     let mut is_blocked = targets.iter().any(|target| full.contains(&target.set));
     for SpreadTarget {
-        sets, has_groups, ..
+        sets, group_keys, ..
     } in partitioned
     {
         match sets.iter().filter(|set| full.contains(set)).count() {
             0 => {}
-            count if count == sets.len() || *has_groups => is_blocked = true,
+            count if count == sets.len() || group_keys.is_some() => is_blocked = true,
             _ => sets.retain(|set| !full.contains(set)),
         }
     }
@@ -242,12 +242,17 @@ pub(crate) fn select_partitions<'a>(
     for SpreadTarget {
         queue,
         sets,
-        has_groups,
+        group_keys,
     } in partitioned
     {
-        let selected = match *has_groups && group > 0 {
-            true => leveret_queue::set::partition_of_group(group, sets),
-            false => sets
+        let selected = match group_keys.as_ref().filter(|_| group > 0) {
+            Some(keys) => {
+                let key = leveret_queue::set::partition_of_group(group, keys);
+                keys.iter()
+                    .position(|one| Some(*one) == key)
+                    .map(|at| sets[at])
+            }
+            None => sets
                 .get((count / PUBLISHES_PER_PARTITION) as usize % sets.len().max(1))
                 .copied(),
         };
@@ -271,10 +276,15 @@ pub(crate) fn extract_partitioned(
     let mut partitioned = Vec::new();
     targets.retain(|target| {
         let parts = topology.queue_table().spread(target.queue);
-        partitioned.extend(parts.map(|parts| SpreadTarget {
-            queue: target.queue,
-            sets: parts.to_vec(),
-            has_groups: topology.router().group_usage(&[*target]).ordered,
+        partitioned.extend(parts.map(|parts| {
+            SpreadTarget {
+                queue: target.queue,
+                sets: parts.to_vec(),
+                group_keys: topology
+                    .queue_by_id(target.queue)
+                    .filter(|_| topology.router().group_usage(&[*target]).ordered)
+                    .map(|record| record.active_keys()),
+            }
         }));
         parts.is_none()
     });

@@ -1,6 +1,6 @@
 //! Moves a queue to another broker set, spreads it over several, or gathers it into one again.
 //!
-//! A [`transfer`] takes the queue's messages along. All other changes leave them where they are, and only redirect new messages.
+//! A [`transfer`] moves one partition with its messages. All other changes leave them where they are, and only redirect new messages.
 //!
 //! The topology's leader coordinates those, with one change per queue at a time. Each step starts from the queue's record, so a new leader
 //! resumes where the old one stopped. From feature level 6 on, a redirection from one broker set to another keeps the message order:
@@ -188,13 +188,19 @@ impl Mover {
                 .await?
                 .map(PartSurvey::from));
         }
-        let active = queue.record.active_sets().collect();
-        match self
-            .command_part(queue, set, PartChange::Survey { set, active })
-            .await?
-        {
+        let survey = PartChange::Survey {
+            set: queue.record.keys.key_in(set),
+            active: queue.record.active_keys(),
+        };
+        match self.command_part(queue, set, survey).await? {
             Reply::Survey(survey) => Ok(Some(*survey)),
-            Reply::NoQueue => Ok(None),
+            Reply::NoQueue => {
+                // The partition may have moved with its messages.
+                self.catch_up_topology().await?;
+                let is_same =
+                    self.queue_snapshot(queue.record.id)?.record.keys == queue.record.keys;
+                is_same.then_some(None).ok_or(MoveError::Superseded)
+            }
             _ => Err(MoveError::Superseded),
         }
     }

@@ -96,6 +96,8 @@ pub enum PeerRequest {
         parts: u32,
         /// Whether the stored messages stay in their broker set. Releases up to 0.3.0 ignore this, and always leave them.
         leaves_messages: bool,
+        /// The broker set of the only partition to move (feature level 7).
+        from: Option<SetId>,
     },
     /// See `run::moves::transfer`.
     Transfer(TransferRequest),
@@ -267,13 +269,17 @@ impl PeerRequest {
                 sets,
                 parts,
                 leaves_messages,
+                from,
             } => {
                 out.put_u8(6);
                 put_text(&mut out, vhost);
                 put_text(&mut out, queue);
                 put_sets(&mut out, sets);
                 out.put_u32_le(*parts);
-                out.extend(leaves_messages.then_some(1));
+                out.extend(
+                    (*leaves_messages || from.is_some()).then_some(u8::from(*leaves_messages)),
+                );
+                from.iter().for_each(|set| out.put_u32_le(set.0));
             }
             Self::Transfer(request) => {
                 out.put_u8(44);
@@ -364,7 +370,8 @@ impl PeerRequest {
                     queue,
                     sets,
                     parts: reader.u32()?,
-                    leaves_messages: !reader.is_empty(),
+                    leaves_messages: reader.u8() == Ok(1),
+                    from: reader.u32().ok().map(SetId),
                 }
             }
             32 => Self::Stats(Bytes::copy_from_slice(reader.blob()?)),

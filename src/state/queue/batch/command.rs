@@ -219,6 +219,12 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_u16_le(channel.unwrap_or(0));
         }
         Command::OpenPipe => out.put_u8(OPEN_PIPE),
+        Command::DeadLetterAccepted { queue, id, target } => {
+            out.put_u8(DEAD_LETTER_ACCEPTED);
+            out.put_varint(queue.0);
+            out.put_varint(*id);
+            out.put_varint(target.0);
+        }
         Command::DeadLettered { queue, id } => {
             out.put_u8(DEAD_LETTERED);
             out.put_varint(queue.0);
@@ -461,6 +467,11 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             }
         }
         OPEN_PIPE => Command::OpenPipe,
+        DEAD_LETTER_ACCEPTED => Command::DeadLetterAccepted {
+            queue: get_queue(reader)?,
+            id: reader.varint()?,
+            target: get_queue(reader)?,
+        },
         DEAD_LETTERED => Command::DeadLettered {
             queue: get_queue(reader)?,
             id: reader.varint()?,

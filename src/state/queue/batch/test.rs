@@ -254,6 +254,11 @@ fn every_command_round_trips() {
     };
     let commands = [
         Command::ShareIndexBudget { shares: 25 },
+        Command::DeadLetterAccepted {
+            queue: QueueId(3),
+            id: 12,
+            target: QueueId(4),
+        },
         Command::Expire {
             queue: QueueId(300),
         },

@@ -242,6 +242,12 @@ pub enum Command {
     NodeReturned,
     /// Removes dead letter `id` of `queue`, after it was published or found unroutable.
     DeadLettered { queue: QueueId, id: u64 },
+    /// Records that a target has accepted a dead letter that must be retried for others. From [`ClusterLevel::SEVENTH`] on.
+    DeadLetterAccepted {
+        queue: QueueId,
+        id: u64,
+        target: QueueId,
+    },
     /// Only advances the time, so that deadlines fire.
     Tick,
     /// Switches the state machine to the rules of this feature level. The level never decreases.

@@ -2,6 +2,8 @@
 //!
 //! From feature level 7 on, dead letters outlive their queue: deleting it moves them to `SetMachine::orphaned`.
 
+use std::collections::BTreeSet;
+
 use super::effect::{DeadLetter, DeathReason};
 use super::lease::Piece;
 use super::legacy::OldRule;
@@ -15,6 +17,9 @@ use super::stored::{In, Out, PutLen, Stored};
 use leveret_base::coding::Truncated;
 use leveret_base::{Millis, Position, QueueId};
 
+/// The most acceptances that one queue remembers. Beyond this, a new leader sends a dead letter to all its targets again.
+const ACCEPTANCES_MAX: usize = 65_536;
+
 /// The pending dead letters of one queue. Each holds a reference to its log entry in the [`LiveMap`](super::LiveMap).
 pub(super) struct DeadLetters {
     /// A run of one message for each. Its due time is the ID, its level the reason, and its expiry [`DeadLetter::expired_at`].
@@ -22,6 +27,8 @@ pub(super) struct DeadLetters {
     count: u64,
     bytes: u64,
     next_id: u64,
+    /// The IDs of those that are being retried, each with a target that has accepted it.
+    accepted: BTreeSet<(u64, QueueId)>,
 }
 
 impl Default for DeadLetters {
@@ -31,6 +38,7 @@ impl Default for DeadLetters {
             count: 0,
             bytes: 0,
             next_id: 1,
+            accepted: BTreeSet::new(),
         }
     }
 }
@@ -80,6 +88,7 @@ impl Stored for DeadLetters {
             count,
             bytes,
             next_id,
+            accepted: BTreeSet::new(),
         })
     }
 }
@@ -132,11 +141,13 @@ impl DeadLetters {
     pub fn clear(&mut self, context: &mut QueueContext) {
         context.release_runs(&std::mem::take(&mut self.runs));
         (self.count, self.bytes) = (0, 0);
+        self.accepted.clear();
     }
 
     /// Removes the lost pages, and returns the number of their messages.
     pub fn give_up_pages(&mut self, lost: &LostPages, store: &mut PageContext) -> u64 {
         let (count, bytes) = self.runs.give_up_pages(lost, store);
+        self.accepted.clear();
         (self.count, self.bytes) = (self.count - count, self.bytes - bytes);
         count
     }
@@ -147,6 +158,16 @@ impl DeadLetters {
             self.bytes -= piece.run.bytes();
             context.release_entries(&piece);
         }
+        for target in self.accepted_by(id) {
+            self.accepted.remove(&(id, target));
+        }
+    }
+
+    fn accepted_by(&self, id: u64) -> Vec<QueueId> {
+        self.accepted
+            .range((id, QueueId(0))..=(id, QueueId(u64::MAX)))
+            .map(|(_, target)| *target)
+            .collect()
     }
 
     /// Encodes what snapshots have from feature level 7 on.
@@ -156,6 +177,7 @@ impl DeadLetters {
             .iter()
             .for_each(|(_, piece)| piece.run.expires_at.put(out));
         self.count.put(out);
+        self.accepted.put(out);
         self.runs.put_later(out);
     }
 
@@ -164,6 +186,7 @@ impl DeadLetters {
         let times: Vec<Millis> = times.collect::<Result<_, _>>()?;
         self.set_expiry_times(times);
         self.count = Stored::get(from)?;
+        self.accepted = Stored::get(from)?;
         self.runs.get_later(from)
     }
 
@@ -281,6 +304,31 @@ impl SetMachine {
             queue
                 .dead_letters_mut()
                 .set_expiry_times(std::iter::repeat(Millis(0)));
+        }
+    }
+
+    /// Returns the targets that a retry of a dead letter must leave out.
+    #[must_use]
+    pub fn dead_letter_accepted_by(&self, letter: &DeadLetter) -> Vec<QueueId> {
+        self.dead_letters_of(letter.queue)
+            .map_or_else(Vec::new, |letters| letters.accepted_by(letter.id))
+    }
+
+    pub(super) fn accept_dead_letter(&mut self, queue: QueueId, id: u64, target: QueueId) {
+        let Some(letters) = self
+            .queues
+            .get_mut(&queue)
+            .map(|queue| queue.dead_letters_mut())
+        else {
+            return;
+        };
+        let next = letters
+            .runs
+            .starting_at(Millis(id), 1, self.context.store.get_mut());
+        if next.first().is_some_and(|(pending, _)| pending.0 == id)
+            && letters.accepted.len() < ACCEPTANCES_MAX
+        {
+            letters.accepted.insert((id, target));
         }
     }
 

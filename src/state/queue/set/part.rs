@@ -54,6 +54,7 @@ pub enum PartChange {
     /// Without keys, that applies to all publishers that this partition knows.
     ImportKeys { keys: Vec<u8>, is_partial: bool },
     /// Change nothing, and reply `Reply::Survey`. New messages go to `active`. `set` is normally the partition's own.
+    /// For message groups, both are the keys that partitions keep when they move.
     Survey { set: SetId, active: Vec<SetId> },
 }
 

@@ -102,6 +102,9 @@ impl SetMachine {
                 count,
                 no_ack,
             } => return self.claim(source.pipe, queue, (consumer, no, count), no_ack, effects),
+            Command::DeadLetterAccepted { queue, id, target } => {
+                return self.accept_dead_letter(queue, id, target);
+            }
             Command::DeadLettered { queue, id } => return self.remove_dead_letter(queue, id),
             Command::OpenPipe => {
                 self.release_older(source.pipe, effects);
@@ -160,6 +163,8 @@ impl SetMachine {
             }
             Command::Declare { queue, .. }
             | Command::Create { queue, .. }
+            | Command::ChangePart { queue, .. }
+            | Command::Retire { queue }
             | Command::Delete { queue, .. }
                 if self.transfers.contains(queue) =>
             {

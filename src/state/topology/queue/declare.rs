@@ -94,7 +94,7 @@ impl Topology {
             arguments: arguments.into(),
             home: parts[0].set,
             has_failed_over: false,
-            transfers: 0,
+            keys: crate::PartitionKeys::default(),
             parts,
             node: declare.node,
             incarnation: declare.incarnation,

@@ -129,7 +129,7 @@ impl DeletedQueues {
             parts: queue.parts.clone(),
             home: queue.home,
             has_failed_over: false,
-            transfers: 0,
+            keys: crate::PartitionKeys::default(),
             node: queue.node,
             incarnation: queue.incarnation,
             effective: None,

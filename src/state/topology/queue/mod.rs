@@ -6,6 +6,7 @@ pub(crate) mod declare;
 pub(crate) mod deleted;
 pub(crate) mod groups;
 pub(crate) mod lease_timeout;
+pub(crate) mod partition_keys;
 pub(crate) mod parts;
 pub(crate) mod pause;
 pub(crate) mod record;

@@ -5,7 +5,7 @@ use bytes::BufMut;
 use crate::command::{CodecError, TopologyCommand, TopologyReply};
 use crate::legacy::TopologyRule;
 use crate::queue::record::{Part, PartState, QueueRecord};
-use crate::{QueueTable, Topology, precondition};
+use crate::{PartitionKeys, QueueTable, Topology, precondition};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, ClusterLevel, QueueId, SetId};
 
@@ -14,6 +14,20 @@ impl QueueRecord {
     #[must_use]
     pub fn is_active_in(&self, set: SetId) -> bool {
         self.active_sets().any(|active| active == set)
+    }
+
+    /// Returns the [keys](PartitionKeys) of the partitions that take publishes.
+    #[must_use]
+    pub fn active_keys(&self) -> Vec<SetId> {
+        self.active_sets()
+            .map(|set| self.keys.key_in(set))
+            .collect()
+    }
+
+    /// Returns whether the partition in `from` could move to `to` with its messages.
+    #[must_use]
+    pub fn can_transfer(&self, from: SetId, to: SetId) -> bool {
+        self.has_part_in(from) && !self.has_part_in(to) && !self.is_switching()
     }
 
     /// Returns whether the topology can remove this durable queue while one of its broker sets is unreachable. Any other deletion waits
@@ -111,14 +125,16 @@ impl QueueTable {
     /// Writes the home sets that are not that of the first partition, or whose queues have failed over or been transferred.
     pub(crate) fn encode_homes(&self, out: &mut Vec<u8>) {
         let differs = |queue: &&QueueRecord| {
-            queue.sets().next() != Some(queue.home) || queue.has_failed_over || queue.transfers > 0
+            queue.sets().next() != Some(queue.home)
+                || queue.has_failed_over
+                || queue.keys != PartitionKeys::default()
         };
         out.put_varint(self.all().filter(differs).count() as u64);
         for queue in self.all().filter(differs) {
             out.put_varint(queue.id.0);
             out.put_u32_le(queue.home.0);
             out.put_flag(queue.has_failed_over);
-            out.put_u32_le(queue.transfers);
+            queue.keys.encode(out);
         }
     }
 
@@ -126,10 +142,14 @@ impl QueueTable {
         for _ in 0..reader.varint()? {
             let (queue, home) = (
                 QueueId(reader.varint()?),
-                (SetId(reader.u32()?), reader.flag()?, reader.u32()?),
+                (
+                    SetId(reader.u32()?),
+                    reader.flag()?,
+                    PartitionKeys::decode(reader)?,
+                ),
             );
             let record = self.change(queue, |record| {
-                (record.home, record.has_failed_over, record.transfers) = home
+                (record.home, record.has_failed_over, record.keys) = home
             });
             record.ok_or(CodecError::Inconsistent)?;
         }

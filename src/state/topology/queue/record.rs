@@ -154,8 +154,8 @@ pub struct QueueRecord {
     pub home: SetId,
     /// Whether the queue has served clients without its home, which then no longer knows all its uses (from feature level 7 on).
     pub has_failed_over: bool,
-    /// The number of times that it has moved with its messages.
-    pub transfers: u32,
+    /// The lasting names of its partitions.
+    pub keys: crate::PartitionKeys,
     /// The node that declared it.
     pub node: NodeId,
     /// That node's incarnation.

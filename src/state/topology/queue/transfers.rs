@@ -1,6 +1,6 @@
 //! The transfers in progress (feature level 7). The topology alone decides which broker set owns a queue after its handover.
 //!
-//! Invariants: a queue has exactly one partition during its transfer, and at most one transfer is past [`TransferPhase::Copying`]. A
+//! Invariants: only its transfer changes a queue's partitions meanwhile, and at most one transfer is past [`TransferPhase::Copying`]. A
 //! connection therefore never waits for two handovers that wait for each other.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::BufMut;
 
 use crate::command::{CodecError, TopologyReply};
-use crate::queue::record::{Part, PartState};
+use crate::queue::record::Part;
 use crate::{Topology, precondition};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, QueueId, SetId};
@@ -28,7 +28,7 @@ pub enum TransferPhase {
     Cancelled,
 }
 
-/// The move of one queue with its messages.
+/// The move of one partition of a queue with its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueTransfer {
     /// The queue.
@@ -63,6 +63,16 @@ impl QueueTransfer {
     #[must_use]
     pub fn stage(self) -> (u64, u64, TransferPhase) {
         (self.id, self.handover, self.phase)
+    }
+
+    /// Returns the broker set that owns the partition in this phase.
+    #[must_use]
+    pub fn owner(self) -> SetId {
+        if self.phase == TransferPhase::Committed {
+            self.to
+        } else {
+            self.from
+        }
     }
 
     /// Returns the same transfer in another phase.
@@ -193,6 +203,29 @@ impl Topology {
         &self.queues.transfers
     }
 
+    /// Gives the target the source's place among the queue's partitions, its key, and its role as the home.
+    fn commit_transfer(
+        &mut self,
+        QueueTransfer {
+            queue, from, to, ..
+        }: QueueTransfer,
+    ) -> Result<(), BrokerError> {
+        let Some(before) = self.queue_by_id(queue).cloned() else {
+            return Ok(());
+        };
+        let moved = |set| if set == from { to } else { set };
+        let parts = before.parts.iter().map(|part| Part {
+            set: moved(part.set),
+            ..*part
+        });
+        self.replace_parts(queue, None, parts.collect())?;
+        self.queues.change(queue, |record| {
+            (record.home, record.has_failed_over) = (moved(before.home), before.has_failed_over);
+            record.keys.exchange(from, to);
+        });
+        Ok(())
+    }
+
     pub(crate) fn change_transfer(
         &mut self,
         TransferChange { expected, new }: TransferChange,
@@ -208,23 +241,13 @@ impl Topology {
                 has_turn
                     && self
                         .queue_by_id(queue)
-                        .is_some_and(|record| record.sets().eq([new.from]))
+                        .is_some_and(|record| record.can_transfer(new.from, new.to))
             };
             if current != expected.map(QueueTransfer::stage) || !new.is_none_or(is_possible) {
                 return Err(superseded());
             }
             if let Some(new) = new.filter(|new| new.phase == TransferPhase::Committed) {
-                self.replace_parts(
-                    queue,
-                    None,
-                    vec![Part {
-                        set: new.to,
-                        state: PartState::Active,
-                    }],
-                )?;
-                self.queues.change(queue, |record| {
-                    record.transfers = record.transfers.wrapping_add(1)
-                });
+                self.commit_transfer(new)?;
             }
             self.version.bump_parts();
             self.version.bump();

@@ -246,8 +246,12 @@ impl<'a> Planner<'a> {
     fn move_queues(&self, from: &SetView, to: &SetView, of: Bottleneck) -> Option<Step> {
         let is_candidate = |load: &&QueueLoad| {
             self.queue(load.queue, from.id).is_some_and(|queue| {
-                let is_whole = queue.active.len() == 1 && queue.draining.is_empty();
-                is_whole
+                // A spread queue first gets all the partitions that it may have.
+                let parts = queue.active.len();
+                (parts == 1
+                    || (self.view.allows_return && parts == queue.max_parts.max(queue.min_parts)))
+                    && queue.draining.is_empty()
+                    && !queue.has_part_in(to.id)
                     && queue.can_move(Some(load))
                     && !self.damping.is_resting(load.queue, self.now)
             })
@@ -277,7 +281,10 @@ impl<'a> Planner<'a> {
             };
             let load = candidates.remove(at);
             moved += load.rate;
-            changes.push((load.queue, vec![to.id]));
+            changes.push((
+                load.queue,
+                self.queue(load.queue, from.id)?.replaced(from.id, to.id),
+            ));
         }
         (busier(moved) <= enough).then(|| Step {
             remedy: Remedy::Move,

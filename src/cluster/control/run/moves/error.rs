@@ -11,6 +11,12 @@ pub(in crate::run) enum MoveError {
     Deleted,
     #[error("there is no broker set {0}; `leveret cluster status` lists the sets")]
     NoSuchSet(SetId),
+    #[error("it has no partition in broker set {0}")]
+    NoPartition(SetId),
+    #[error("it already has a partition in broker set {0}; choose another set")]
+    HasPartition(SetId),
+    #[error("only feature level 7 moves stored messages; finish the upgrade of all nodes first")]
+    NoTransfers,
     #[error("this node is still starting; try again")]
     Starting,
     #[error("exclusive and transient queues stay on the node that declared them")]

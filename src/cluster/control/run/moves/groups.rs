@@ -61,7 +61,7 @@ impl Mover {
         queue: &QueueSnapshot,
         parts: Vec<(SetId, PartSurvey)>,
     ) -> Result<usize, MoveError> {
-        let active: Vec<SetId> = queue.record.active_sets().collect();
+        let (keys, active) = (&queue.record.keys, queue.record.active_keys());
         let held = parts.iter().filter(|(_, part)| part.status.held);
         let mut held: BTreeMap<SetId, Vec<u32>> = held.map(|(set, _)| (*set, Vec::new())).collect();
         let leaving: Option<Vec<_>> = parts
@@ -73,7 +73,7 @@ impl Mover {
         };
         for &group in &leaving {
             if let Some(awaited) =
-                partition_of_group(group, &active).and_then(|set| held.get_mut(&set))
+                partition_of_group(group, &active).and_then(|key| held.get_mut(&keys.set_of(key)))
             {
                 awaited.push(group);
             }

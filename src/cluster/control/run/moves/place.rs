@@ -63,6 +63,7 @@ impl Mover {
             sets,
             parts,
             leaves_messages,
+            from,
         } = &request
         else {
             return PeerResponse::Refused("the request does not name a queue to move".to_owned());
@@ -75,6 +76,9 @@ impl Mover {
         };
         let refused =
             |error: MoveError| PeerResponse::Refused(format!("cannot {verb} {title}: {error}"));
+        if from.is_some() && !self.holds_only_new_messages() {
+            return refused(MoveError::NoTransfers);
+        }
         match tokio::time::timeout(
             PLACE_TIMEOUT + FORWARD_MARGIN,
             self.forward_to_leader(&request),
@@ -90,39 +94,54 @@ impl Mover {
         } else {
             StoredMessages::Take
         };
-        let placed = self.place_locally((vhost, queue), sets.clone(), *parts as usize, stored);
+        let placed = self.place_locally(
+            (vhost, queue),
+            (*from, sets.clone()),
+            *parts as usize,
+            stored,
+        );
         match tokio::time::timeout(PLACE_TIMEOUT, placed).await {
             Ok(Ok(None)) => PeerResponse::Text(format!(
                 "{title} is being copied; `leveret cluster status` shows its progress"
             )),
-            Ok(Ok(Some(sets))) => {
-                let noun = if sets.len() > 1 { "sets" } else { "set" };
-                let shortfall = match sets.len() < *parts as usize {
-                    true => format!("; too few broker sets are available for {parts} partitions"),
-                    false => String::new(),
-                };
-                let draining: Vec<SetId> = self.cluster.topology().read(|topology| {
-                    let all = topology
-                        .queue(vhost, queue)
-                        .into_iter()
-                        .flat_map(QueueRecord::sets);
-                    all.filter(|set| !sets.contains(set)).collect()
-                });
-                let rest = match draining.is_empty() {
-                    true => String::new(),
-                    false => format!(
-                        "; any older messages stay in their sets until they are consumed: {}",
-                        list_sets(&draining)
-                    ),
-                };
-                PeerResponse::Text(format!(
-                    "{title} is now in broker {noun} {}{shortfall}{rest}",
-                    list_sets(&sets)
-                ))
-            }
+            Ok(Ok(Some(sets))) if from.is_some() => PeerResponse::Text(format!(
+                "that partition of {title} is now in broker set {}",
+                list_sets(&sets)
+            )),
+            Ok(Ok(Some(sets))) => PeerResponse::Text(format!(
+                "{title} is now in {}",
+                self.describe_placement((vhost, queue), &sets, *parts)
+            )),
             Ok(Err(error)) => refused(error),
             Err(_) => refused(MoveError::TimedOut),
         }
+    }
+
+    fn describe_placement(
+        &self,
+        (vhost, queue): (&str, &str),
+        sets: &[SetId],
+        wanted: u32,
+    ) -> String {
+        let noun = if sets.len() > 1 { "sets" } else { "set" };
+        let mut text = format!("broker {noun} {}", list_sets(sets));
+        if sets.len() < wanted as usize {
+            text += &format!("; too few broker sets are available for {wanted} partitions");
+        }
+        let draining: Vec<SetId> = self.cluster.topology().read(|topology| {
+            let all = topology
+                .queue(vhost, queue)
+                .into_iter()
+                .flat_map(QueueRecord::sets);
+            all.filter(|set| !sets.contains(set)).collect()
+        });
+        if !draining.is_empty() {
+            text += &format!(
+                "; any older messages stay in their sets until they are consumed, or moved with --from: {}",
+                list_sets(&draining)
+            );
+        }
+        text
     }
 
     /// Handles [`PeerRequest::Release`].
@@ -172,11 +191,11 @@ impl Mover {
     }
 
     /// Places a queue in `sets`, or in `count` sets of this node's choice if none is named. Returns the sets, unless a transfer is
-    /// still in progress.
+    /// still in progress. With `from`, only the partition in that set moves.
     async fn place_locally(
         &self,
         (vhost, name): (&str, &str),
-        mut sets: Vec<SetId>,
+        (from, mut sets): (Option<SetId>, Vec<SetId>),
         count: usize,
         stored: StoredMessages,
     ) -> Result<Option<Vec<SetId>>, MoveError> {
@@ -197,16 +216,20 @@ impl Mover {
             sets = self.choose_sets(&self.queue_snapshot(queue)?.record, count.max(1));
         }
         self.check_sets_exist(&sets)?;
-        if let Some(other) = self
-            .transfer_of(queue)
-            .filter(|other| sets != [other.to] || stored == StoredMessages::Leave)
-        {
+        if let Some(other) = self.transfer_of(queue).filter(|other| {
+            sets != [other.to]
+                || from.is_some_and(|from| from != other.from)
+                || stored == StoredMessages::Leave
+        }) {
             self.cancel_transfer(other).await?;
             self.await_transfer(queue, &[]).await?;
         }
         if self.transfer_of(queue).is_none() {
-            self.place_in(&self.queue_snapshot(queue)?.record, &sets, stored)
-                .await?;
+            let record = self.queue_snapshot(queue)?.record;
+            match from.zip(sets.first().copied()) {
+                Some(route) => self.move_partition(&record, route).await?,
+                None => self.place_in(&record, &sets, stored).await?,
+            }
         }
         self.pin(queue, true)
             .await
@@ -214,6 +237,25 @@ impl Mover {
         drop(lock);
         let ended = tokio::time::timeout_at(deadline, self.await_transfer(queue, &sets)).await;
         Ok(ended.ok().transpose()?.map(|()| sets))
+    }
+
+    async fn move_partition(
+        &self,
+        record: &QueueRecord,
+        (from, to): (SetId, SetId),
+    ) -> Result<(), MoveError> {
+        if record.is_local() {
+            Err(MoveError::Local)
+        } else if !record.has_part_in(from) {
+            Err(MoveError::NoPartition(from))
+        } else if from == to {
+            Ok(())
+        } else if record.has_part_in(to) {
+            Err(MoveError::HasPartition(to))
+        } else {
+            self.begin_transfer(record, (from, to), self.stored_bytes(record, from).await?)
+                .await
+        }
     }
 
     /// Places a queue in `sets` for the scheduler, unless an operator has placed it meanwhile.
@@ -253,15 +295,19 @@ impl Mover {
         &self,
         record: &QueueRecord,
         rules: &QueueRules,
-        target: SetId,
+        (source, target): (SetId, SetId),
         stored: StoredMessages,
     ) -> Result<Option<u64>, MoveError> {
-        if !rules.can_transfer || stored == StoredMessages::Leave {
+        if !rules.can_transfer
+            || !record.can_transfer(source, target)
+            || stored == StoredMessages::Leave
+        {
             return Ok(None);
         }
         let (can_stay, prefers_leaving) = (
             stored != StoredMessages::Take
                 && rules.redirectable == Movable::Always
+                && (rules.one_part.is_none() || record.active_sets().count() == 1)
                 && self.check_backlog(record).await.is_ok(),
             stored == StoredMessages::PreferLeaving,
         );
@@ -271,7 +317,7 @@ impl Mover {
             return Ok(None);
         }
         let (bytes, options) = (
-            self.stored_bytes(record).await?,
+            self.stored_bytes(record, source).await?,
             self.cluster.options().balance,
         );
         let duration = Duration::from_secs(bytes / options.move_rate);
@@ -303,15 +349,20 @@ impl Mover {
         let config = self.cluster.config_of(record);
         let rules = QueueRules::of(record, &config, self.level());
         let active: Vec<SetId> = record.active_sets().collect();
-        if active.len() == sets.len() && sets.iter().all(|set| active.contains(set)) {
-            return Ok(());
-        }
-        if let [target] = sets
-            && let Some(bytes) = self
-                .bytes_to_transfer(record, &rules, *target, stored)
-                .await?
-        {
-            return self.begin_transfer(record, *target, bytes).await;
+        let without = |all: &[SetId], others: &[SetId]| {
+            Vec::from_iter(all.iter().copied().filter(|set| !others.contains(set)))
+        };
+        match (&without(&active, sets)[..], &without(sets, &active)[..]) {
+            ([], []) => return Ok(()),
+            (&[from], &[to]) => {
+                if let Some(bytes) = self
+                    .bytes_to_transfer(record, &rules, (from, to), stored)
+                    .await?
+                {
+                    return self.begin_transfer(record, (from, to), bytes).await;
+                }
+            }
+            _ => {}
         }
         if let Some(error) = rules.fixed {
             return Err(error);

@@ -82,7 +82,10 @@ impl Mover {
             let leads_set = handle.group().is_some_and(|group| group.is_leader());
             let overdue = leads_set && drain.empty_since.elapsed() >= EMPTY_MAX;
             let coordinates = self.cluster.topology_group().is_leader() || overdue;
-            if !coordinates || drain.since.elapsed() < DRAIN_MIN {
+            if !coordinates
+                || self.transfer_of(queue).is_some()
+                || drain.since.elapsed() < DRAIN_MIN
+            {
                 continue;
             }
             let applied = || self.cluster.topology_group().metrics().applied.unwrap_or(0);
@@ -123,7 +126,7 @@ impl Mover {
         self.catch_up_topology().await?;
         let queue = self.queue_snapshot(id)?;
         let record = &queue.record;
-        if !drains_in(record, set) {
+        if !drains_in(record, set) || self.transfer_of(id).is_some() {
             return Ok(());
         }
         let hands_over = set == record.home && self.cluster.config_of(record).deletes_itself();

@@ -1,6 +1,6 @@
 //! The one table of what each queue feature allows. Operators' requests, the scheduler, failover, `doctor` and the manual all follow it.
 //!
-//! A [transfer](super::transfer) keeps a queue in one piece, so no feature limits it. The other changes give the queue a second partition.
+//! A [transfer](super::transfer) keeps a partition in one piece, so no feature limits it. The other changes give the queue a second partition.
 
 use super::MoveError;
 use leveret_base::ClusterLevel;
@@ -118,7 +118,7 @@ const FEATURES: [FeatureRule; 9] = [
 pub(in crate::run) struct QueueRules {
     /// The reason why the queue can never have a second partition.
     pub(in crate::run) fixed: Option<MoveError>,
-    /// Whether the queue can move with its messages.
+    /// Whether its partitions can move with their messages.
     pub can_transfer: bool,
     /// Whether one of its active partitions may leave its messages behind.
     pub redirectable: Movable,
@@ -179,7 +179,7 @@ impl QueueRules {
                 QueueKind::Stream => Some(MoveError::Stream),
                 _ => (record.has_groups() && !is_seventh).then_some(MoveError::Groups),
             },
-            can_transfer: is_seventh && record.parts.len() == 1 && !record.is_local(),
+            can_transfer: is_seventh && !record.is_local(),
             redirectable: movables.max().unwrap_or(Movable::Always),
             one_backlog: first(&|Allowance(movable, ..)| movable != Movable::Always),
             one_part,

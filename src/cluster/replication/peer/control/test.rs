@@ -64,6 +64,7 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
         },
         PeerRequest::Place {
             leaves_messages: false,
+            from: None,
             vhost: "/".into(),
             queue: "q".into(),
             sets: vec![SetId(2), SetId(1)],

@@ -84,7 +84,9 @@ impl SetMachine {
             {
                 Reply::Done
             }
-            Command::Detach { .. } | Command::NodeFailed { .. }
+            Command::Detach { .. }
+            | Command::NodeFailed { .. }
+            | Command::DeadLetterAccepted { .. }
                 if is_below(ClusterLevel::SEVENTH) =>
             {
                 return ControlFlow::Break(None);

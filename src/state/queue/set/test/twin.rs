@@ -214,6 +214,8 @@ struct ReferenceModel {
     moved: BTreeSet<QueueId>,
     /// The queues that were deleted at feature level 7.
     deleted: BTreeSet<QueueId>,
+    /// Each pending dead letter that a target has accepted: its queue, its ID and the target.
+    accepted: BTreeSet<(QueueId, u64, QueueId)>,
     /// The dead letters of those queues.
     orphaned: BTreeMap<QueueId, Vec<(Message, DeathReason)>>,
     /// For each node, its incarnation and how often that has returned.

@@ -1,4 +1,4 @@
-//! Moves a queue with its messages and consumers to another broker set (feature level 7).
+//! Moves a partition of a queue with its messages and consumers to another broker set (feature level 7).
 //!
 //! | Who | Job |
 //! | --- | --- |
@@ -56,13 +56,17 @@ impl Mover {
             .await
     }
 
-    /// Estimates the size of a queue that has one partition.
-    pub(super) async fn stored_bytes(&self, record: &QueueRecord) -> Result<u64, MoveError> {
-        self.inspect_part(record.home, record.id)
+    /// Estimates the size of a queue's partition.
+    pub(super) async fn stored_bytes(
+        &self,
+        record: &QueueRecord,
+        set: SetId,
+    ) -> Result<u64, MoveError> {
+        self.inspect_part(set, record.id)
             .await?
             .ok_or(MoveError::Deleted)?;
         Ok(self
-            .ask_source(record.id, record.home, TransferCall::Measure, 0)
+            .ask_source(record.id, set, TransferCall::Measure, 0)
             .await?
             .queue_bytes)
     }
@@ -95,11 +99,11 @@ impl Mover {
         Ok(())
     }
 
-    /// Starts the transfer of a queue that has one partition. The caller holds the queue's lock.
+    /// Starts the transfer of a queue's partition. The caller holds the queue's lock.
     pub(super) async fn begin_transfer(
         &self,
         record: &QueueRecord,
-        to: SetId,
+        (from, to): (SetId, SetId),
         total_bytes: u64,
     ) -> Result<(), MoveError> {
         let queue = self.queue_snapshot(record.id)?;
@@ -113,7 +117,7 @@ impl Mover {
         let transfer = QueueTransfer {
             queue: record.id,
             id: queue.epoch,
-            from: record.home,
+            from,
             to,
             phase: TransferPhase::Copying,
             handover: 0,

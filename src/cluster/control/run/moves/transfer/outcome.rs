@@ -12,8 +12,15 @@ use leveret_topology::{QueueTransfer, Topology, TransferPhase};
 /// A handover that takes this long is cancelled.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Any active partition counts, because the queue cannot fail over during its transfer.
 fn lacks_a_set(topology: &Topology, transfer: &QueueTransfer) -> bool {
-    [transfer.from, transfer.to].into_iter().any(|set| {
+    let record = topology.queue_by_id(transfer.queue).into_iter();
+    let needed = record.flat_map(|record| {
+        record
+            .active_sets()
+            .chain(record.ends_with_home().then_some(record.home))
+    });
+    needed.chain([transfer.from, transfer.to]).any(|set| {
         topology.members().set(set).is_none() || topology.scheduling().is_unavailable(set)
     })
 }
@@ -69,7 +76,7 @@ pub(super) async fn conclude_handovers(mover: &Mover) {
             ) = (mover.cluster.load(), transfer);
             let name = load.describe_queues(&[queue]);
             load.log_decision(format!(
-                "is cancelling the move of {name}, because set {from} or set {to} does not respond"
+                "is cancelling the move of {name} from set {from} to set {to}, because one of its sets does not respond"
             ));
             mover.cancel_transfer(transfer).await
         } else {
@@ -149,11 +156,7 @@ impl Mover {
             ..
         } = transfer;
         let record = self.queue_snapshot(queue)?.record;
-        let owner = if phase == TransferPhase::Committed {
-            to
-        } else {
-            from
-        };
+        let owner = transfer.owner();
         let handle = self.cluster.set(owner).ok_or(MoveError::NoSuchSet(owner))?;
         handle.push(&TransferAction::Adopt { handover }.on(queue));
         // A policy may have changed while the queue was frozen.

@@ -159,7 +159,9 @@ impl ReferenceModel {
             Command::TrackStream { queue, change } => self.track_stream(queue, change.0, change.1),
             Command::ReadAhead { consumer, count } => return self.set_read_ahead(consumer, count),
             Command::Recall { consumer, first } => return self.recall(consumer, first),
-            Command::DeadLettered { .. } | Command::Tick => return,
+            Command::DeadLettered { .. } | Command::DeadLetterAccepted { .. } | Command::Tick => {
+                return;
+            }
             Command::EnableLevel { level } => {
                 self.third |= level >= ClusterLevel::THIRD;
                 self.fourth |= level >= ClusterLevel::FOURTH;

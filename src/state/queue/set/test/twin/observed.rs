@@ -73,6 +73,12 @@ pub fn split_runs(mut reply: Reply) -> Reply {
     if let Reply::Window(entries) = &mut reply {
         entries.iter_mut().for_each(|entry| entry.gaps.clear());
     }
+    if let Reply::Keys(page) = &mut reply {
+        (page.keys, page.next) = (
+            part::encode_keys(part::decode_keys(&page.keys)),
+            (Millis(0), 0),
+        );
+    }
     if let Reply::Survey(survey) = &mut reply {
         let PartSurvey {
             status,

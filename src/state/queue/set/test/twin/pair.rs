@@ -85,6 +85,12 @@ impl Pair {
             Command::Enqueue(run) => u64::from(run.count),
             _ => 1,
         };
+        if let Command::DeadLetterAccepted { queue, id, target } = command
+            && self.model.seventh
+            && self.model.queues.contains_key(&queue)
+        {
+            self.model.accepted.insert((queue, id, target));
+        }
         if let Command::DeadLettered { queue, id } = &command {
             let pending = self.machine.pending_dead_letters();
             if let Some(letter) = pending.iter().find(|d| (d.queue, d.id) == (*queue, *id)) {
@@ -108,7 +114,25 @@ impl Pair {
         );
         self.model.apply(source, command);
         self.pipes[node].1 += count;
+        self.compare_acceptances();
         self.machine.check();
+    }
+
+    /// The model does not number dead letters, so the state machine says which ones are pending.
+    fn compare_acceptances(&mut self) {
+        let pending = self.machine.pending_dead_letters();
+        self.model.accepted.retain(|(queue, id, _)| {
+            pending
+                .iter()
+                .any(|letter| (letter.queue, letter.id) == (*queue, *id))
+        });
+        let accepted = pending.iter().flat_map(|letter| {
+            self.machine
+                .dead_letter_accepted_by(letter)
+                .into_iter()
+                .map(|target| (letter.queue, letter.id, target))
+        });
+        assert_eq!(accepted.collect::<BTreeSet<_>>(), self.model.accepted);
     }
 
     /// Checks that a command changes nothing with a duplicate number, after a gap, or from an old incarnation.
@@ -201,6 +225,13 @@ fn part_change() -> impl Strategy<Value = PartChange> {
     let channel = ((1..4u64).prop_map(SessionId), 1..3u16);
     prop_oneof![
         Just(PartChange::Hold),
+        (990..1400u64, 0..5u128).prop_map(|(at, name)| PartChange::ExportKeys((Millis(at), name))),
+        (prop::collection::vec(entry.clone(), 0..3), any::<bool>()).prop_map(
+            |(entries, is_partial)| PartChange::ImportKeys {
+                keys: part::encode_keys(entries),
+                is_partial
+            }
+        ),
         prop::collection::vec(entry.clone(), 0..3).prop_map(PartChange::Import),
         prop::collection::vec(entry, 0..3).prop_map(PartChange::ImportForwarded),
         prop::option::of(channel).prop_map(|active| PartChange::Release { active }),
@@ -233,6 +264,8 @@ fn extra() -> impl Strategy<Value = Command> {
         1 => ((0..4u64).prop_map(NodeId), 0..4u64, prop::sample::select(&[NodeFailure::Silent, NodeFailure::Dead][..]))
             .prop_map(|(node, incarnation, failure)| Command::NodeFailed { node, incarnation, failure }),
         1 => Just(Command::NodeReturned),
+        1 => ((1..4u64).prop_map(QueueId), 1..4u64, (1..3u64).prop_map(QueueId))
+            .prop_map(|(queue, id, target)| Command::DeadLetterAccepted { queue, id, target }),
         2 => (1..4u64).prop_map(|queue| Command::Expire { queue: QueueId(queue) }),
         1 => (0..99u32).prop_map(|shares| Command::ShareIndexBudget { shares }),
         1 => (0..3u64, 0..3u64).prop_map(|(epoch, replaces)| Command::RequireEpoch { epoch, replaces }),

@@ -1,6 +1,8 @@
 //! Queue moves and deduplication in the reference model.
 
 use super::*;
+use crate::set::deduplication::{ExportedKeys, KeyCursor};
+use crate::set::stored::{Decoder, Stored};
 
 /// Sequence numbers below this are modelled one by one.
 pub(super) const NUMBERS: u64 = 4;
@@ -13,7 +15,73 @@ pub(super) struct ModelKey {
     missing: BTreeSet<u64>,
 }
 
+/// Encodes keys without their gaps and first publishes.
+pub(super) fn encode_keys(entries: Vec<WindowEntry>) -> Vec<u8> {
+    let mut keys = Vec::new();
+    for mut entry in entries {
+        entry.gaps.clear();
+        (entry, None::<OriginalPublish>).put(&mut keys);
+    }
+    keys
+}
+
+pub(super) fn decode_keys(keys: &[u8]) -> Vec<WindowEntry> {
+    let from = &mut Decoder::new(keys);
+    std::iter::from_fn(|| Some(<(WindowEntry, Option<OriginalPublish>)>::get(from).ok()?.0))
+        .collect()
+}
+
 impl ReferenceModel {
+    fn export_keys(&self, queue: QueueId, from: KeyCursor) -> Reply {
+        let Reply::Window(mut entries) = self.export_window(queue, None) else {
+            return Reply::NoQueue;
+        };
+        let cursor = |entry: &WindowEntry| (Millis(self.now - entry.age.0), entry.name);
+        entries.retain(|entry| {
+            cursor(entry) >= from && Some(entry.age) <= self.queues[&queue].config.deduplication
+        });
+        entries.sort_by_key(cursor);
+        Reply::Keys(Box::new(ExportedKeys {
+            keys: encode_keys(entries),
+            ..ExportedKeys::default()
+        }))
+    }
+
+    fn import_keys(&mut self, queue: QueueId, entries: &[WindowEntry], is_partial: bool) {
+        let (now, q) = (self.now, self.queues.get_mut(&queue).unwrap());
+        let Some(window) = q.config.deduplication else {
+            return;
+        };
+        let keys = &mut q.deduplication_keys;
+        for entry in entries {
+            let own = keys
+                .get(&entry.name)
+                .filter(|own| own.at + window.0 > now)
+                .map(|own| own.last);
+            let (last, missing) = match (entry.last, own) {
+                (0, Some(_)) => continue,
+                (0, None) => (0, 0..0),
+                (last, own) if is_partial => (last.max(own.unwrap_or(0)), 0..NUMBERS),
+                (last, own) if own > Some(last) => continue,
+                (last, _) => (last, last + 1..NUMBERS),
+            };
+            keys.insert(
+                entry.name,
+                ModelKey {
+                    at: now - entry.age.0,
+                    last,
+                    missing: missing.collect(),
+                },
+            );
+        }
+        for key in keys
+            .values_mut()
+            .filter(|key| key.last > 0 && is_partial && entries.is_empty())
+        {
+            key.missing.extend(0..NUMBERS);
+        }
+    }
+
     pub(super) fn enqueue_once(&mut self, source: Source, run: Enqueue, identity: PublishIdentity) {
         let is_checked = self.seventh || (self.sixth && identity.key.is_none());
         let number = identity
@@ -131,6 +199,8 @@ impl ReferenceModel {
                     | AwaitGroups(_)
                     | Abandon
                     | Survey { .. }
+                    | PartChange::ExportKeys(_)
+                    | PartChange::ImportKeys { .. }
             )
     }
 
@@ -180,8 +250,9 @@ impl ReferenceModel {
             PartChange::Survey { .. } => {
                 return Reply::Survey(Box::new(self.survey(queue, status)));
             }
-            PartChange::ExportKeys(_) | PartChange::ImportKeys { .. } => {
-                unreachable!("the tests of the deduplication window cover encoded keys")
+            PartChange::ExportKeys(from) => return self.export_keys(queue, from),
+            PartChange::ImportKeys { keys, is_partial } => {
+                self.import_keys(queue, &decode_keys(&keys), is_partial)
             }
             PartChange::Release { active } => self.release_holds(queue, u64::MAX, active),
             PartChange::Seal => q.sealed = true,
