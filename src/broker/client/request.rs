@@ -192,6 +192,8 @@ pub struct LinkOptions {
     pub queue: Option<Bytes>,
     /// Lets the queues recognise the message if it is forwarded again.
     pub sequence: Option<SourceSequence>,
+    /// Whether a broker has written the message's `x-death` header, so that a further dead-lettering continues it.
+    pub is_dead_letter: bool,
 }
 
 /// Consecutive publishes whose properties need no validation or rewriting.

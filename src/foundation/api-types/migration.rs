@@ -93,6 +93,8 @@ pub struct MigrationStatus {
     pub clients: Vec<String>,
     /// The messages that wait in the source's delayed-message exchanges, or in this cluster's during an abort.
     pub delayed: u64,
+    /// At the end: the messages that have stayed on the side that was left, in words.
+    pub left_behind: Vec<String>,
     /// Every queue of the source.
     pub queues: Vec<MigratedQueue>,
 }
@@ -137,4 +139,14 @@ pub struct MigratedQueue {
     pub next_message_bytes: Option<u64>,
     /// Whether its messages are left to expire at the source, unless a consumer in this cluster wants them.
     pub waits_for_expiry: bool,
+    /// If their own TTLs are the reason: the time by which those that were seen have expired, in ms since the Unix epoch.
+    pub expires_by: Option<u64>,
+}
+
+impl SideCounts {
+    /// Returns the number of ready and unacknowledged messages.
+    #[must_use]
+    pub fn messages(self) -> u64 {
+        self.ready + self.unacknowledged
+    }
 }

@@ -23,29 +23,29 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options of `leveret migrate`.
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("action").required(true).args(["from", "status", "abort"])))]
+#[command(group(ArgGroup::new("action").required(true).args(["from", "status", "abort", "finish"])))]
 pub struct MigrateArgs {
     /// RabbitMQ's management API with an administrator's login, such as http://admin:secret@old:15672, or `-` to read it from standard
     /// input
     #[arg(long, value_name = "URL")]
     from: Option<String>,
     /// Only list what prevents the migration and what will differ
-    #[arg(long, requires = "from", conflicts_with_all = ["status", "abort"])]
+    #[arg(long, requires = "from", conflicts_with_all = ["status", "abort", "finish"])]
     dry_run: bool,
     /// RabbitMQ's AMQP URI [default: the host and login of --from, and the port that RabbitMQ reports]
-    #[arg(long, value_name = "URI", conflicts_with_all = ["status", "abort"])]
+    #[arg(long, value_name = "URI", conflicts_with_all = ["status", "abort", "finish"])]
     amqp: Option<String>,
     /// CA certificates that verify RabbitMQ. The file must exist on every node
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["status", "abort"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["status", "abort", "finish"])]
     cacertfile: Option<std::path::PathBuf>,
     /// Keep the order of the queues whose names match, by holding new publishes until RabbitMQ's queue is empty and idle
-    #[arg(long, value_name = "REGEX", conflicts_with_all = ["status", "abort"])]
+    #[arg(long, value_name = "REGEX", conflicts_with_all = ["status", "abort", "finish"])]
     ordered: Option<String>,
     /// Copy the messages of streams too
-    #[arg(long, conflicts_with_all = ["status", "abort"])]
+    #[arg(long, conflicts_with_all = ["status", "abort", "finish"])]
     streams: bool,
     /// End after this long without messages or clients at RabbitMQ
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, conflicts_with_all = ["status", "abort"])]
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, conflicts_with_all = ["status", "abort", "finish"])]
     quiet_period: u64,
     /// Show the progress, or the report of the last migration
     #[arg(long)]
@@ -53,6 +53,12 @@ pub struct MigrateArgs {
     /// Move the messages back to RabbitMQ
     #[arg(long)]
     abort: bool,
+    /// End the abort now, and report the messages that stay here
+    #[arg(long, conflicts_with_all = ["from", "status", "finish"])]
+    force: bool,
+    /// Finish now, even if RabbitMQ is gone: release the held messages, and report those that stay there
+    #[arg(long)]
+    finish: bool,
     /// Return at once instead of following the progress
     #[arg(long)]
     detach: bool,
@@ -97,7 +103,19 @@ pub fn migrate(config: &Config, args: &MigrateArgs) -> Result<String, String> {
             .to_owned());
         }
     } else if args.abort {
-        success_body(api_request(config, "DELETE", PATH, &Value::Null)?)?;
+        success_body(api_request(
+            config,
+            "DELETE",
+            &format!("{PATH}?force={}", args.force),
+            &Value::Null,
+        )?)?;
+    } else if args.finish {
+        success_body(api_request(
+            config,
+            "PUT",
+            &format!("{PATH}/finish"),
+            &Value::Null,
+        )?)?;
     }
     let status = if args.status || args.detach {
         status(config)?
@@ -195,15 +213,14 @@ fn progress(status: &MigrationStatus) -> String {
     };
     let mut line = match status.phase {
         MigrationPhase::Running => {
-            let left =
-                left(|queue| queue.source.ready + queue.source.unacknowledged) + status.delayed;
+            let left = left(|queue| queue.source.messages()) + status.delayed;
             format!(
                 "Migrating from {}: {moved} messages moved; {left} messages and {clients} clients at the source",
                 status.source
             )
         }
         MigrationPhase::Aborting => {
-            let left = left(|queue| queue.here.ready + queue.here.unacknowledged) + status.delayed;
+            let left = left(|queue| queue.here.messages()) + status.delayed;
             format!(
                 "Returning to {}: {returned} messages returned; {left} messages and {clients} clients here",
                 status.source
@@ -307,6 +324,12 @@ fn report(status: &MigrationStatus) -> String {
             .problems
             .iter()
             .map(|problem| format!("not copied: {problem}")),
+    );
+    lines.extend(
+        status
+            .left_behind
+            .iter()
+            .map(|messages| format!("left behind: {}", messages.replace(char::is_control, "?"))),
     );
     let resumed = "The migration was interrupted in this cluster, so the counts of moved messages may be low.";
     lines.extend(status.resumed.then(|| resumed.to_owned()));

@@ -122,6 +122,10 @@ impl Inbox {
         Some(delivery)
     }
 
+    pub fn deliveries(&self) -> impl Iterator<Item = &Delivery> {
+        self.deliveries.iter()
+    }
+
     pub fn buffered(&self) -> usize {
         self.deliveries.len()
     }

@@ -14,6 +14,7 @@ mod local;
 mod local_channel;
 mod relay;
 mod remote;
+mod stream;
 mod uri;
 mod worker;
 
@@ -31,6 +32,7 @@ use leveret_core::{Broker, Publication};
 
 pub use error::EndpointError;
 pub use relay::{AckMode, Disposition, Relay, RelayEvent, Settled};
+pub use remote::SharedConnection;
 pub use uri::{BrokerUri, InvalidUri, UriTls};
 pub use worker::{Link, run_link};
 
@@ -147,15 +149,42 @@ impl Endpoint {
         uri: &BrokerUri,
         name: &str,
     ) -> Result<Self, EndpointError> {
-        let connecting = async {
-            let transport = match &uri.host {
+        let opening = async {
+            Ok(match &uri.host {
                 None => Transport::Local(Box::new(LocalEndpoint::open(node, uri, name).await?)),
-                Some(address) => Transport::Remote(Box::new(
-                    RemoteEndpoint::open(node, uri, address, name).await?,
-                )),
-            };
+                Some(_) => {
+                    Transport::Remote(Box::new(RemoteEndpoint::open(node, uri, name).await?))
+                }
+            })
+        };
+        Self::open(end, uri, opening).await
+    }
+
+    /// Like [`Self::connect`], but opens only a channel. Any channel error ends this endpoint.
+    ///
+    /// # Errors
+    /// [`EndpointError::Unreachable`].
+    pub async fn open_channel(
+        node: &Broker,
+        end: &'static str,
+        connection: &SharedConnection,
+    ) -> Result<Self, EndpointError> {
+        let opening = async {
+            Ok(Transport::Remote(Box::new(
+                RemoteEndpoint::open_on(node, connection).await?,
+            )))
+        };
+        Self::open(end, &connection.uri, opening).await
+    }
+
+    async fn open(
+        end: &'static str,
+        uri: &BrokerUri,
+        opening: impl Future<Output = Result<Transport, EndpointError>>,
+    ) -> Result<Self, EndpointError> {
+        let connecting = async {
             let mut endpoint = Self {
-                transport,
+                transport: opening.await?,
                 consumer: None,
                 has_acknowledged: false,
             };
@@ -401,6 +430,11 @@ impl Endpoint {
     fn was_cancelled(&mut self) -> bool {
         self.consumer
             .is_some_and(|consumer| !self.inbox().has_consumer(consumer))
+    }
+
+    /// Returns the deliveries that have arrived, without taking them.
+    pub fn arrived(&mut self) -> impl Iterator<Item = &Delivery> {
+        self.inbox().deliveries()
     }
 
     /// Returns the next delivery if it has already arrived.

@@ -1,10 +1,11 @@
 //! An endpoint on another broker: an AMQP 0-9-1 client with one channel for messages, and one for requests that may fail.
 //!
 //! Requests are written without waiting for earlier answers. `socket` moves the bytes, `handshake` opens the connection, and `methods`
-//! converts requests and answers.
+//! converts requests and answers. On a [`shared`] connection, an endpoint has only the channel for messages.
 
 mod handshake;
 mod methods;
+mod shared;
 mod socket;
 
 use std::collections::VecDeque;
@@ -17,19 +18,68 @@ use bytes::{Bytes, BytesMut};
 
 use leveret_amqp::oversized::{fits_frame, omit_largest_headers};
 use leveret_amqp::value::as_text;
-use leveret_amqp::{AMQPValue, DeliverMethod, FieldTable, Frame, Method, RawProperties, encode};
+use leveret_amqp::{AMQPValue, DeliverMethod, Frame, Method, RawProperties, encode};
 use leveret_base::{ChannelId, ConsumerId};
 use leveret_client::{ChannelAnswer, ChannelRequest};
 use leveret_core::Broker;
 use leveret_core::Publication;
 
+use self::handshake::Negotiated;
+use self::shared::SharedChannel;
+pub use self::shared::SharedConnection;
 use self::socket::{Incoming, Socket};
 use super::inbox::Inbox;
 use super::{BrokerUri, Delivery, EndpointError, Outgoing, PublishOutcome, Settle};
 
 const CONNECTION: ChannelId = ChannelId(0);
-const MESSAGES: ChannelId = ChannelId(1);
 const REQUESTS: ChannelId = ChannelId(2);
+
+/// The way of an endpoint's frames.
+enum Wire {
+    Own(Socket),
+    Shared(SharedChannel),
+}
+
+impl Wire {
+    fn output(&mut self) -> &mut BytesMut {
+        match self {
+            Self::Own(socket) => socket.output(),
+            Self::Shared(channel) => &mut channel.output,
+        }
+    }
+
+    fn send(&mut self, channel: ChannelId, method: &AMQPClass) {
+        encode::method(self.output(), channel, method);
+    }
+
+    fn mark_closed(&mut self) {
+        if let Self::Own(socket) = self {
+            socket.mark_closed();
+        }
+    }
+
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Incoming, EndpointError>> {
+        match self {
+            Self::Own(socket) => socket.poll_frame(cx),
+            Self::Shared(channel) => channel.poll_frame(cx),
+        }
+    }
+
+    /// Completes when all output has been written, with any heartbeat that is due.
+    fn poll_flush(
+        &mut self,
+        cx: &mut Context<'_>,
+        is_reading: bool,
+    ) -> Poll<Result<(), EndpointError>> {
+        match self {
+            Self::Own(socket) => {
+                socket.poll_heartbeats(cx, is_reading)?;
+                socket.poll_flush(cx)
+            }
+            Self::Shared(channel) => channel.poll_flush(cx).map(Ok),
+        }
+    }
+}
 
 /// A request that was sent.
 struct PendingRequest {
@@ -55,8 +105,10 @@ pub(super) struct RemoteEndpoint {
     pub bind_no_wait: bool,
     /// Whether the next request must be answered after the earlier deliveries.
     pub follows_deliveries: bool,
-    socket: Socket,
-    server_properties: FieldTable,
+    wire: Wire,
+    negotiated: Negotiated,
+    /// The channel for messages.
+    channel: ChannelId,
     pending: VecDeque<PendingRequest>,
     has_request_channel: bool,
     consumers_started: u64,
@@ -74,18 +126,26 @@ fn refusal(code: u16, text: &str) -> EndpointError {
 }
 
 impl RemoteEndpoint {
-    pub async fn open(
+    pub async fn open(node: &Broker, uri: &BrokerUri, name: &str) -> Result<Self, EndpointError> {
+        let (socket, negotiated) = handshake::connect(node, uri, name).await?;
+        Ok(Self::new(ChannelId(1), Wire::Own(socket), negotiated))
+    }
+
+    pub async fn open_on(
         node: &Broker,
-        uri: &BrokerUri,
-        address: &(String, u16),
-        name: &str,
+        connection: &SharedConnection,
     ) -> Result<Self, EndpointError> {
-        let tls = uri.tls.as_ref();
-        let tls = tls.map(|tls| tls.with_defaults(&node.options.link_tls, &address.0));
-        let mut socket = Socket::connect(&node.supervisor, address, tls.as_ref()).await?;
-        Ok(Self {
-            server_properties: handshake::open(&mut socket, uri, name).await?,
-            socket,
+        let (channel, negotiated, blocked) = connection.reserve_channel(node).await?;
+        let mut endpoint = Self::new(channel.id, Wire::Shared(channel), negotiated);
+        (endpoint.inbox.blocked, endpoint.single_channel) = (blocked, true);
+        Ok(endpoint)
+    }
+
+    fn new(channel: ChannelId, wire: Wire, negotiated: Negotiated) -> Self {
+        Self {
+            wire,
+            negotiated,
+            channel,
             inbox: Inbox::default(),
             single_channel: false,
             bind_no_wait: false,
@@ -96,15 +156,16 @@ impl RemoteEndpoint {
             partial: None,
             mandatory: VecDeque::new(),
             has_unsent: false,
-        })
+        }
     }
 
     pub fn frame_max(&self) -> u32 {
-        self.socket.frame_max()
+        self.negotiated.frame_max
     }
 
     pub fn cluster_name(&self) -> &str {
-        self.server_properties
+        self.negotiated
+            .server_properties
             .inner()
             .get("cluster_name")
             .and_then(as_text)
@@ -113,6 +174,7 @@ impl RemoteEndpoint {
 
     pub fn has_capability(&self, name: &str) -> bool {
         let capabilities = self
+            .negotiated
             .server_properties
             .inner()
             .get("capabilities")
@@ -121,7 +183,11 @@ impl RemoteEndpoint {
     }
 
     fn write_request(&mut self, channel: ChannelId, method: &AMQPClass, is_reported: bool) {
-        self.socket.send(channel, method);
+        self.wire.send(channel, method);
+        self.expect_answer(channel, is_reported);
+    }
+
+    fn expect_answer(&mut self, channel: ChannelId, is_reported: bool) {
         self.pending.push_back(PendingRequest {
             channel,
             is_reported,
@@ -142,9 +208,13 @@ impl RemoteEndpoint {
         let open = AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {}));
         let follows_deliveries = std::mem::take(&mut self.follows_deliveries);
         let channel = match &request {
-            ChannelRequest::Open => return self.write_request(MESSAGES, &open, true),
+            ChannelRequest::Open => return self.write_request(self.channel, &open, true),
             ChannelRequest::Close => {
-                return self.write_request(CONNECTION, &methods::close(), true);
+                let Wire::Shared(channel) = &mut self.wire else {
+                    return self.write_request(CONNECTION, &methods::close(), true);
+                };
+                channel.close();
+                return self.expect_answer(self.channel, true);
             }
             ChannelRequest::Consume(consume) => {
                 let qos = basic::Qos {
@@ -152,17 +222,17 @@ impl RemoteEndpoint {
                     global: false,
                 };
                 self.write_request(
-                    MESSAGES,
+                    self.channel,
                     &AMQPClass::Basic(basic::AMQPMethod::Qos(qos)),
                     false,
                 );
-                MESSAGES
+                self.channel
             }
-            ChannelRequest::Cancel { .. } => MESSAGES,
-            _ if self.single_channel || follows_deliveries => MESSAGES,
+            ChannelRequest::Cancel { .. } => self.channel,
+            _ if self.single_channel || follows_deliveries => self.channel,
             _ => REQUESTS,
         };
-        if channel == REQUESTS && !std::mem::replace(&mut self.has_request_channel, true) {
+        if channel != self.channel && !std::mem::replace(&mut self.has_request_channel, true) {
             self.write_request(REQUESTS, &open, false);
         }
         let no_wait = self.bind_no_wait
@@ -172,7 +242,7 @@ impl RemoteEndpoint {
             );
         match methods::request(request, no_wait, &self.inbox.consumers) {
             Ok(method) if no_wait => {
-                self.socket.send(channel, &method);
+                self.wire.send(channel, &method);
                 self.answer_at_once(Ok(ChannelAnswer::Done));
             }
             Ok(method) => self.write_request(channel, &method, true),
@@ -181,18 +251,18 @@ impl RemoteEndpoint {
     }
 
     pub fn settle(&mut self, settle: Settle) {
-        let out = &mut self.socket.output;
+        let out = self.wire.output();
         match settle {
-            Settle::Ack(tag) => encode::ack(out, MESSAGES, tag, false),
-            Settle::AckThrough(tag) => encode::ack(out, MESSAGES, tag, true),
-            Settle::Requeue(tag) => encode::nack(out, MESSAGES, tag, false, true),
-            Settle::RequeueAll => encode::nack(out, MESSAGES, 0, true, true),
+            Settle::Ack(tag) => encode::ack(out, self.channel, tag, false),
+            Settle::AckThrough(tag) => encode::ack(out, self.channel, tag, true),
+            Settle::Requeue(tag) => encode::nack(out, self.channel, tag, false, true),
+            Settle::RequeueAll => encode::nack(out, self.channel, 0, true, true),
         }
     }
 
     pub fn select_confirms(&mut self) {
         self.write_request(
-            MESSAGES,
+            self.channel,
             &AMQPClass::Confirm(confirm::AMQPMethod::Select(confirm::Select {
                 nowait: false,
             })),
@@ -212,15 +282,15 @@ impl RemoteEndpoint {
             false => omit_largest_headers(&message.properties, frame_max),
         };
         encode::publish(
-            &mut self.socket.output,
-            MESSAGES,
+            self.wire.output(),
+            self.channel,
             &message.exchange,
             &message.routing_key,
             mandatory,
         );
         encode::content(
-            &mut self.socket.output,
-            MESSAGES,
+            self.wire.output(),
+            self.channel,
             frame_max,
             &properties,
             &message.body,
@@ -296,13 +366,13 @@ impl RemoteEndpoint {
     fn transfer(&mut self, cx: &mut Context<'_>) -> Result<bool, EndpointError> {
         let mut has_changed = false;
         while self.inbox.has_room()
-            && let Poll::Ready(incoming) = self.socket.poll_frame(cx)
+            && let Poll::Ready(incoming) = self.wire.poll_frame(cx)
         {
             self.receive(incoming?)?;
             has_changed = true;
         }
-        self.socket.poll_heartbeats(cx, self.inbox.has_room())?;
-        if self.socket.poll_flush(cx)?.is_ready() {
+
+        if self.wire.poll_flush(cx, self.inbox.has_room())?.is_ready() {
             has_changed |= std::mem::take(&mut self.has_unsent);
         }
         Ok(has_changed)
@@ -310,7 +380,7 @@ impl RemoteEndpoint {
 
     fn receive(&mut self, incoming: Incoming) -> Result<(), EndpointError> {
         match incoming {
-            Incoming::Deliver(method) => self.begin_content(Some(method)),
+            Incoming::Deliver(_, method) => self.begin_content(Some(method)),
             Incoming::Frame(Frame::Header { header, .. }) => {
                 let partial = self.partial.as_mut().ok_or(super::UNEXPECTED_ANSWER)?;
                 (partial.properties, partial.size) = (header.properties, header.body_size);
@@ -393,11 +463,15 @@ impl RemoteEndpoint {
     ) -> Result<(), EndpointError> {
         let answer = match method {
             AMQPClass::Connection(connection::AMQPMethod::Close(close)) => {
-                self.socket.acknowledge_close();
+                self.wire.send(
+                    CONNECTION,
+                    &AMQPClass::Connection(connection::AMQPMethod::CloseOk(connection::CloseOk {})),
+                );
+                self.wire.mark_closed();
                 return Err(refusal(close.reply_code, close.reply_text.as_str()));
             }
             AMQPClass::Channel(channel::AMQPMethod::Close(close)) => {
-                self.socket.send(
+                self.wire.send(
                     channel,
                     &AMQPClass::Channel(channel::AMQPMethod::CloseOk(channel::CloseOk {})),
                 );
@@ -452,7 +526,7 @@ impl RemoteEndpoint {
                 }
             }
             AMQPClass::Connection(connection::AMQPMethod::CloseOk(_)) => {
-                self.socket.mark_closed();
+                self.wire.mark_closed();
                 ChannelAnswer::Done
             }
             other => methods::answer(other),
@@ -476,7 +550,7 @@ impl RemoteEndpoint {
             .iter_mut()
             .filter(|request| request.channel == REQUESTS && request.answer.is_none())
             .peekable();
-        if channel != REQUESTS || requests.peek().is_none() {
+        if channel == self.channel || requests.peek().is_none() {
             return Err(error);
         }
         requests.for_each(|request| request.answer = Some(Err(error.clone())));

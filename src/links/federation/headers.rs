@@ -47,8 +47,8 @@ impl Rewriter {
             *properties = properties.without_user_id();
         }
         Box::new(LinkOptions {
-            queue: None,
             sequence: take_sequence(properties, &self.sequence_header),
+            ..LinkOptions::default()
         })
     }
 

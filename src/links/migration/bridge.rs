@@ -5,6 +5,7 @@
 //! quorum queue's delivery limit, so the bridge fetches only messages that it has room for, and moves them before it stops.
 
 mod convert;
+mod delay_queue;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration};
 use leveret_core::{Broker, DirectClient, QueueDemand, SEQUENCE_HEADER_ARGUMENT};
 use leveret_endpoint::{
     AckMode, BrokerUri, DeclaredQueue, Delivery, Disposition, Endpoint, EndpointError, Link, Relay,
-    RelayEvent, Settled, passive_declaration, run_link,
+    RelayEvent, Settled, SharedConnection, passive_declaration, run_link,
 };
 
 use super::room::{LengthLimits, Room};
@@ -36,15 +37,14 @@ const PREFETCH_GROWTH: u16 = 4;
 /// A stream is copied at most this far beyond its stored offset, so that this cluster recognises what is copied again after a failure.
 const STREAM_LEAD_MAX: i64 = 50_000;
 /// The prefix of the fanout exchanges through which an abort returns messages with their routing keys.
-const RETURN_EXCHANGE: &str = "leveret.migration.return.";
+pub(crate) const RETURN_EXCHANGE: &str = "leveret.migration.return.";
 
 /// Where a bridge takes its messages from and brings them to.
-#[derive(Clone, Debug)]
 pub(crate) enum Direction {
     /// From the source to this cluster.
-    In(BrokerUri),
+    In(Arc<SharedConnection>),
     /// From this cluster to the source.
-    Back(BrokerUri),
+    Back(Arc<SharedConnection>),
     /// From this holding queue to its queue.
     Held(String),
 }
@@ -76,8 +76,10 @@ pub(crate) struct BridgeProgress {
     pub pending: u64,
     /// The last time at which the queue had a message or another consumer.
     pub last_active: Option<Instant>,
-    /// Whether messages wait in the queue to expire, so that only a consumer's demand moves them.
-    pub is_delay_queue: bool,
+    /// The time until which messages wait in the queue to expire, so that only a consumer's demand moves them.
+    pub expires_by: Option<u64>,
+    /// Whether the queue has had a message that is not meant to expire.
+    pub is_ordinary: bool,
     /// The size of the next message, if it did not fit into the destination.
     pub next_message_bytes: Option<u64>,
     /// Whether the bridge has stopped without leaving a connection open, so that it holds no messages.
@@ -229,22 +231,34 @@ impl Bridge {
         }
     }
 
-    async fn open(&self) -> Result<Relay, EndpointError> {
+    /// Without a `connection`, the end is in this cluster.
+    async fn open_end(
+        &self,
+        end: &'static str,
+        connection: Option<&SharedConnection>,
+    ) -> Result<Endpoint, EndpointError> {
+        if let Some(connection) = connection {
+            return Endpoint::open_channel(&self.node, end, connection).await;
+        }
         let (vhost, queue) = &self.plan.queue;
-        let (local, remote) = (BrokerUri::local(vhost), |uri: &BrokerUri| BrokerUri {
-            vhost: vhost.clone(),
-            ..uri.clone()
-        });
+        Endpoint::connect(
+            &self.node,
+            end,
+            &BrokerUri::local(vhost),
+            &format!("{CONNECTION_NAME} (queue: {queue})"),
+        )
+        .await
+    }
+
+    async fn open(&self) -> Result<Relay, EndpointError> {
+        let queue = &self.plan.queue.1;
         let (from, to) = match &self.plan.direction {
-            Direction::In(uri) => (remote(uri), local),
-            Direction::Back(uri) => (local, remote(uri)),
-            Direction::Held(_) => (local.clone(), local),
+            Direction::In(connection) => (Some(&**connection), None),
+            Direction::Back(connection) => (None, Some(&**connection)),
+            Direction::Held(_) => (None, None),
         };
-        let name = format!("{CONNECTION_NAME} (queue: {queue})");
-        let mut from = Endpoint::connect(&self.node, "source", &from, &name).await?;
-        let mut to = from
-            .serve_during(Endpoint::connect(&self.node, "destination", &to, &name))
-            .await?;
+        let mut from = self.open_end("source", from).await?;
+        let mut to = from.serve_during(self.open_end("destination", to)).await?;
         if matches!(self.plan.direction, Direction::Back(_)) {
             let (exchange, arguments) = (self.return_exchange.clone(), FieldTable::default());
             let binding = BindingRequest {
@@ -354,7 +368,7 @@ impl Bridge {
             let (is_stopping, is_stream) = (self.stop.is_cancelled(), self.plan.stream.is_some());
             let (is_delay_queue, next_bytes) = {
                 let progress = self.progress.lock();
-                (progress.is_delay_queue, progress.next_message_bytes)
+                (progress.is_delay_queue(), progress.next_message_bytes)
             };
             let is_full = !room.fits(next_bytes.unwrap_or(1));
             let has_alarm = matches!(self.plan.direction, Direction::In(_))
@@ -465,11 +479,7 @@ impl Bridge {
         let waiting = intake.waiting.take_if(|delivery| room.fits(size(delivery)));
         let (mut batch, mut has_moved) = (Vec::from_iter(waiting), false);
         loop {
-            if self.finds_delay_queue(&batch, demand) {
-                let moved = relay.pause().await?;
-                self.update(|progress| {
-                    (progress.moved, progress.is_delay_queue) = (progress.moved + moved, true)
-                });
+            if self.leave_to_expire(relay, &batch, demand).await? {
                 return Ok(());
             }
             if let Some(bytes) = batch.iter().map(size).max() {
@@ -511,16 +521,6 @@ impl Bridge {
                 () = sleep_until(if must_wait { until.max(Instant::now() + STOP_TIMEOUT) } else { until }) => return Ok(()),
             }
         }
-    }
-
-    /// Returns whether a message's own TTL shows that it is meant to be dead-lettered at the source, which nothing showed before.
-    fn finds_delay_queue(&self, batch: &[Delivery], demand: QueueDemand) -> bool {
-        self.plan.has_dead_letter_exchange
-            && !demand.wants_messages
-            && batch
-                .iter()
-                .any(|delivery| delivery.message.properties.expiration().is_some())
-            && !self.progress.lock().is_delay_queue
     }
 }
 

@@ -1,5 +1,7 @@
 //! The dry run: finds what prevents a migration, and what will differ afterwards. It changes nothing on either side.
 
+mod obstacles;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -8,12 +10,11 @@ use serde_json::Value;
 use leveret_api_types::migration::{MigrationCheck, MigrationRequest};
 use leveret_api_types::rabbitmq::BUILT_IN_PLUGINS;
 use leveret_core::Broker;
-use leveret_endpoint::{BrokerUri, Endpoint};
 use leveret_topology::QueueRecord;
 
 use super::MigrationHost;
 use super::definitions::{self, SECTIONS, describe_row, is_paused};
-use super::source::{CONNECTION_NAME, Source, SourceQueue, describe_client, rows, text};
+use super::source::{Source, SourceQueue, describe_client, rows, text};
 
 /// The number of objects that one warning names.
 const NAMES_MAX: usize = 10;
@@ -46,7 +47,7 @@ pub(crate) async fn check(
     let (overview, queues) = (source.get("overview").await?, source.queues().await?);
     let (document, clients) = (
         definitions::read(source, &queues).await?,
-        source.clients().await?,
+        source.clients(Vec::new()).await?,
     );
     let moved = || {
         queues.iter().filter(|queue| {
@@ -107,10 +108,11 @@ pub(crate) async fn check(
              are moved, but publishers of larger ones will be refused"
         ));
     }
-    check_access(
-        node,
+    obstacles::find(
+        (node, host),
         source,
-        moved().map(|queue| queue.key().0).collect(),
+        &document,
+        &moved().collect::<Vec<_>>(),
         &mut check,
     )
     .await;
@@ -138,36 +140,6 @@ pub(crate) async fn check(
     );
     check_clients(source, &document, &clients, &mut check.warnings).await?;
     Ok(check)
-}
-
-async fn check_access(
-    node: &Arc<Broker>,
-    source: &Source,
-    vhosts: BTreeSet<String>,
-    check: &mut MigrationCheck,
-) {
-    let uri = match source.amqp_uri().await {
-        Ok(uri) => uri,
-        Err(error) => return check.errors.push(error),
-    };
-    for vhost in vhosts {
-        if let Err(error) = Endpoint::connect(
-            node,
-            "source",
-            &BrokerUri {
-                vhost: vhost.clone(),
-                ..uri.clone()
-            },
-            CONNECTION_NAME,
-        )
-        .await
-        {
-            let advice = "give the user all permissions there, or check --amqp";
-            return check.errors.push(format!(
-                "Cannot connect to vhost '{vhost}'; {advice}: {error}"
-            ));
-        }
-    }
 }
 
 fn check_definitions(
@@ -266,7 +238,19 @@ fn check_queues(queues: &[SourceQueue], request: &MigrationRequest, warnings: &m
         }
         false => "Without --streams, these streams are created empty",
     };
-    let findings: [(&str, &dyn Fn(&SourceQueue) -> bool); 7] = [
+    let findings: [(&str, &dyn Fn(&SourceQueue) -> bool); 9] = [
+        (
+            "These queues are unavailable at the source, and the migration waits for them",
+            &SourceQueue::is_unavailable,
+        ),
+        (
+            "If all their messages have TTLs of their own, these expire at the source unless a consumer here wants them, in",
+            &|queue| {
+                queue.has("dead-letter-exchange")
+                    && !queue.is_delay_queue()
+                    && queue.counts().consumers == 0
+            },
+        ),
         (streams, &SourceQueue::is_stream),
         (
             "Messages expire at the source, unless a consumer here wants them, in",

@@ -13,7 +13,7 @@ use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_core::{Broker, DirectClient, Overflow};
 use leveret_topology::{MIGRATION_HOLDS, PublishHold, QueueRecord, SettingsCommand};
 
-use super::bridge::{self, BridgeHandle, BridgePlan, BridgeProgress, Direction, StoppingBridge};
+use super::bridge::{self, BridgeHandle, BridgePlan, BridgeProgress, Direction};
 use super::record::change_setting;
 use super::room::LengthLimits;
 use super::source::QueueKey;
@@ -141,12 +141,19 @@ fn holding_arguments(node: &Broker, queue: &QueueRecord) -> FieldTable {
     table(texts.chain(numbers))
 }
 
-impl Hold {
-    /// Stops moving held messages. The holding queue keeps them.
-    pub fn stop(&mut self) -> Option<StoppingBridge> {
-        self.bridge.take().map(BridgeHandle::stop)
-    }
+/// Stops moving held messages, which their holding queues keep. Returns whether all bridges have closed their channels.
+pub(crate) async fn stop_all(holds: Vec<&mut Hold>) -> bool {
+    let stopping: Vec<_> = holds
+        .into_iter()
+        .filter_map(|hold| Some(hold.bridge.take()?.stop().join()))
+        .collect();
+    futures_util::future::join_all(stopping)
+        .await
+        .iter()
+        .all(|progress| progress.is_closed)
+}
 
+impl Hold {
     /// Like [`Self::release`], for a queue whose messages do not move and which may not exist in this cluster.
     pub async fn release_by_name(
         &mut self,

@@ -107,7 +107,20 @@ fn running_job(node: &Broker) -> Option<JobRecord> {
 /// No migration is running.
 pub async fn abort(node: &Arc<Broker>) -> Result<(), String> {
     let mut record = running_job(node).ok_or("no migration is running")?;
-    record.is_aborted = true;
+    (record.is_aborted, record.is_forced) = (true, false);
+    record.store(node).await
+}
+
+/// Ends the running migration without moving any further message between the two sides, as an aborted or a finished one.
+///
+/// # Errors
+/// No migration is running, or a node has an earlier release.
+pub async fn end_now(node: &Arc<Broker>, is_aborted: bool) -> Result<(), String> {
+    let mut record = running_job(node).ok_or("no migration is running")?;
+    if node.level() < ClusterLevel::SEVENTH {
+        return Err("this needs feature level 7; finish the upgrade of all nodes first".to_owned());
+    }
+    (record.is_aborted, record.is_forced) = (is_aborted, true);
     record.store(node).await
 }
 

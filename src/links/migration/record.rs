@@ -26,6 +26,9 @@ pub(crate) struct JobRecord {
     /// The source's URL, without credentials.
     pub source: String,
     pub is_aborted: bool,
+    /// Whether it must end now, whatever is left (feature level 7).
+    #[serde(default)]
+    pub is_forced: bool,
     /// The request, encrypted with the cluster's key.
     sealed_request: String,
 }
@@ -76,6 +79,7 @@ impl JobRecord {
             started_at,
             source,
             is_aborted: false,
+            is_forced: false,
             sealed_request,
         })
     }
@@ -142,5 +146,8 @@ pub(crate) async fn store_status(
     node: &Arc<Broker>,
     status: &MigrationStatus,
 ) -> Result<(), String> {
+    if self::status(node).as_ref() == Some(status) {
+        return Ok(());
+    }
     store(node, STATUS, status).await
 }

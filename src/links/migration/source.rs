@@ -17,7 +17,7 @@ use leveret_topology::Pattern;
 pub(crate) const CONNECTION_NAME: &str = "Leveret migration";
 const TIMEOUT: Duration = Duration::from_secs(20);
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
-const QUEUE_COLUMNS: &str = "vhost,name,type,exclusive,auto_delete,arguments,effective_policy_definition,messages_ready,\
+const QUEUE_COLUMNS: &str = "vhost,name,type,state,exclusive,auto_delete,arguments,effective_policy_definition,messages_ready,\
                              messages_unacknowledged,messages_delayed,message_bytes,consumers";
 
 /// Returns a string field of a row, or an empty string.
@@ -28,6 +28,10 @@ pub(crate) fn text<'a>(row: &'a Value, key: &str) -> &'a str {
 /// Returns the rows of a list, or none for any other value.
 pub(crate) fn rows(list: &Value) -> &[Value] {
     list.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+pub(crate) fn user_of(uri: &BrokerUri) -> &str {
+    uri.login.as_ref().map_or("guest", |(user, _)| user)
 }
 
 /// A queue's vhost and name.
@@ -74,6 +78,11 @@ impl SourceQueue {
         .any(|value| !value.is_null() && **value != false)
     }
 
+    /// Returns whether its node is down, or it lacks a quorum. RabbitMQ can close the whole connection over a request for such a queue.
+    pub fn is_unavailable(&self) -> bool {
+        ["down", "minority", "crashed", "stopped"].contains(&text(&self.0, "state"))
+    }
+
     pub fn is_stream(&self) -> bool {
         self.0["type"] == "stream"
     }
@@ -108,7 +117,7 @@ pub(crate) struct Source {
     /// Its URL, without credentials.
     pub address: String,
     /// The queues whose order the operator wants kept.
-    pub ordered: Option<Pattern>,
+    ordered: Option<Pattern>,
     url: String,
     /// The user, password and host of the URL, as they were written.
     login: String,
@@ -188,7 +197,9 @@ impl Source {
 
     pub async fn queues(&self) -> Result<Vec<SourceQueue>, String> {
         let list = self
-            .list(&format!("queues?columns={QUEUE_COLUMNS}"))
+            .list(&format!(
+                "queues?enable_queue_totals=true&columns={QUEUE_COLUMNS}"
+            ))
             .await?;
         Ok(rows(&list).iter().cloned().map(SourceQueue).collect())
     }
@@ -202,16 +213,67 @@ impl Source {
         }
     }
 
-    /// Returns the connections other than the migration's and the source's own.
-    pub async fn clients(&self) -> Result<Vec<Value>, String> {
+    /// Returns whether new publishes must stay behind a queue's older messages.
+    pub fn is_ordered(&self, queue: &SourceQueue) -> bool {
+        queue.is_stream()
+            || queue.has("single-active-consumer")
+            || self
+                .ordered
+                .as_ref()
+                .is_some_and(|pattern| pattern.search(text(&queue.0, "name")))
+    }
+
+    /// Returns the beginnings of the connection names of the source's own shovels and federation links.
+    async fn link_names(&self) -> Result<Vec<String>, String> {
+        // Only the shovel plugin's own list has the static shovels.
+        let (parameters, shovels) = (
+            self.list("parameters").await?,
+            self.list("shovels").await.unwrap_or_default(),
+        );
+        let names = rows(&parameters)
+            .iter()
+            .chain(rows(&shovels))
+            .filter_map(|row| match text(row, "component") {
+                "" | "shovel" => Some(format!("Shovel {},", text(row, "name"))),
+                "federation-upstream" => {
+                    Some(format!("Federation link (upstream: {},", text(row, "name")))
+                }
+                _ => None,
+            });
+        Ok(names.collect())
+    }
+
+    /// Returns the connections other than the source's own and the migration's, which are to `own`.
+    pub async fn clients(&self, mut own: Vec<&BrokerUri>) -> Result<Vec<Value>, String> {
         let list = self
             .list("connections?columns=name,user,vhost,protocol,type,client_properties")
             .await?;
+        let links = self.link_names().await?;
         let is_client = |row: &&Value| {
-            row["type"] != "direct"
-                && !text(&row["client_properties"], "connection_name").starts_with(CONNECTION_NAME)
+            if row["type"] == "direct" || text(row, "name").starts_with('<') {
+                return false;
+            }
+            if row["client_properties"].is_null() {
+                // Without statistics, RabbitMQ shows no connection names, and a proxy may have changed the addresses.
+                let same = own.iter().position(|uri| {
+                    row["vhost"] == uri.vhost && (uri.external || row["user"] == user_of(uri))
+                });
+                return same.map(|at| own.swap_remove(at)).is_none();
+            }
+            let name = format!("{},", text(&row["client_properties"], "connection_name"));
+            !name.starts_with(CONNECTION_NAME) && !links.iter().any(|link| name.starts_with(link))
         };
         Ok(rows(&list).iter().filter(is_client).cloned().collect())
+    }
+
+    /// Returns the `max-connections` and `max-channels` of a URI's user.
+    pub async fn user_limits(&self, uri: &BrokerUri) -> [Option<u64>; 2] {
+        // A user of another backend has no limits, and the source responds with 404.
+        let limits = self
+            .get(&format!("user-limits/{}", percent_encode(user_of(uri))))
+            .await
+            .unwrap_or_default();
+        ["max-connections", "max-channels"].map(|name| limits[0]["value"][name].as_u64())
     }
 
     /// Returns the number of messages in delayed-message exchanges. If the source is Leveret, its queues report them.

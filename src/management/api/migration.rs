@@ -44,7 +44,18 @@ pub async fn start(context: &Context) -> HandlerResult {
 }
 
 pub async fn abort(context: &Context) -> HandlerResult {
-    leveret_migration::abort(context.node())
+    let result = if context.request.is_set("force") {
+        leveret_migration::end_now(context.node(), true).await
+    } else {
+        leveret_migration::abort(context.node()).await
+    };
+    result
+        .map(|()| ApiResponse::NoContent)
+        .map_err(ApiError::bad_request)
+}
+
+pub async fn finish(context: &Context) -> HandlerResult {
+    leveret_migration::end_now(context.node(), false)
         .await
         .map_err(ApiError::bad_request)?;
     Ok(ApiResponse::NoContent)

@@ -273,6 +273,7 @@ const TABLE: &[ApiRoute] = table! {
     "leveret/shovels/{v}": GET Policy shovels::ended(vhost);
     "leveret/migration" "the migration":
         GET Monitor migration::get_status(), POST Admin "check or start" migration::start(), DELETE Admin "abort" migration::abort();
+    "leveret/migration/finish" "the migration": PUT Admin "finish" migration::finish();
     "leveret/event-exchange" "the event exchange":
         PUT Admin "enable" exchanges::set_event_exchange(), DELETE Admin "disable" exchanges::set_event_exchange();
     "leveret/topics": GET Any topics::list_topics();

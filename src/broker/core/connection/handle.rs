@@ -149,8 +149,8 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     ) -> Result<(), BrokerError> {
         let link = sequence.map(|_| {
             Box::new(LinkOptions {
-                queue: None,
                 sequence,
+                ..LinkOptions::default()
             })
         });
         self.admit_and_publish(

@@ -227,6 +227,7 @@ impl ClientContext {
         let parts = MessageParts {
             flags: MessageFlags {
                 traced: uid.is_some(),
+                dead_lettered: message.link.is_some_and(|link| link.is_dead_letter),
                 ..MessageFlags::default()
             },
             exchange: message.exchange,

@@ -1,6 +1,7 @@
 //! The client's side of the AMQP 0-9-1 handshake.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::Poll;
 
 use amq_protocol::protocol::AMQPClass;
@@ -8,10 +9,12 @@ use amq_protocol::protocol::connection::{AMQPMethod, Open, StartOk, TuneOk};
 
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable, Frame, Method};
+use leveret_core::Broker;
 
 use super::methods::short;
 use super::socket::{FRAME_MAX, Incoming, Socket};
 use super::{CONNECTION, refusal};
+use crate::stream::BrokerStream;
 use crate::{BrokerUri, EndpointError, UNEXPECTED_ANSWER};
 
 /// The user name and password that RabbitMQ's client uses by default.
@@ -27,13 +30,31 @@ const CAPABILITIES: [&str; 6] = [
     "publisher_confirms",
 ];
 
-/// Logs in and opens the URI's vhost. Returns the server's properties.
-pub(super) async fn open(
+/// The results of a handshake.
+#[derive(Clone)]
+pub(super) struct Negotiated {
+    pub server_properties: Arc<FieldTable>,
+    pub frame_max: u32,
+    pub channel_max: u16,
+}
+
+/// Connects, logs in and opens the URI's vhost.
+pub(super) async fn connect(
+    node: &Broker,
+    uri: &BrokerUri,
+    name: &str,
+) -> Result<(Socket, Negotiated), EndpointError> {
+    let mut socket = Socket::new(BrokerStream::connect(node, uri).await?);
+    let negotiated = open(&mut socket, uri, name).await?;
+    Ok((socket, negotiated))
+}
+
+async fn open(
     socket: &mut Socket,
     uri: &BrokerUri,
     name: &str,
-) -> Result<FieldTable, EndpointError> {
-    socket.output.extend_from_slice(b"AMQP\x00\x00\x09\x01");
+) -> Result<Negotiated, EndpointError> {
+    socket.output().extend_from_slice(b"AMQP\x00\x00\x09\x01");
     let start = next_method(socket).await.map_err(|error| match error {
         EndpointError::Connection(text) => EndpointError::Connection(format!(
             "the server did not start an AMQP 0-9-1 handshake: {text}"
@@ -78,7 +99,12 @@ pub(super) async fn open(
         frame_max: lowest_limit([tune.frame_max, uri.frame_max.unwrap_or(0), FRAME_MAX]),
         heartbeat: uri.heartbeat.unwrap_or(DEFAULT_HEARTBEAT_S),
     };
-    socket.tune(tune_ok.frame_max, tune_ok.heartbeat);
+    socket.tune(tune_ok.heartbeat);
+    let negotiated = Negotiated {
+        server_properties: Arc::new(start.server_properties),
+        frame_max: tune_ok.frame_max,
+        channel_max: lowest_limit([tune_ok.channel_max, u16::MAX]),
+    };
     socket.send(
         CONNECTION,
         &AMQPClass::Connection(AMQPMethod::TuneOk(tune_ok)),
@@ -90,7 +116,7 @@ pub(super) async fn open(
         })),
     );
     match next_method(socket).await? {
-        AMQPMethod::OpenOk(_) => Ok(start.server_properties),
+        AMQPMethod::OpenOk(_) => Ok(negotiated),
         _ => Err(UNEXPECTED_ANSWER),
     }
 }

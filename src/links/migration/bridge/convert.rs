@@ -47,17 +47,19 @@ impl Bridge {
                 .without_header(b"x-acquired-count")
                 .without_empty_headers();
         }
-        if let Direction::Back(uri) = &self.plan.direction {
+        if let Direction::Back(connection) = &self.plan.direction {
             let mut headers = vec![(
                 ORIGINAL_EXCHANGE,
                 AMQPValue::LongString(message.exchange[..].into()),
             )];
             // RabbitMQ refuses a user ID other than the publisher's.
-            if let Some(user) = message
-                .properties
-                .user_id()
-                .filter(|user| uri.login.as_ref().is_none_or(|(own, _)| own != user))
-            {
+            if let Some(user) = message.properties.user_id().filter(|user| {
+                connection
+                    .uri
+                    .login
+                    .as_ref()
+                    .is_none_or(|(own, _)| own != user)
+            }) {
                 headers.push(("x-original-user-id", AMQPValue::LongString(user[..].into())));
                 message.properties = message.properties.without_user_id();
             }
@@ -75,12 +77,15 @@ impl Bridge {
                 .without_header(ORIGINAL_EXCHANGE.as_bytes())
                 .without_empty_headers();
         }
+        let is_dead_letter = matches!(self.plan.direction, Direction::In(_))
+            && message.properties.header(b"x-death").is_some();
         Outgoing {
             message,
             mandatory: true,
             link: Some(Box::new(LinkOptions {
                 queue: Some(self.plan.queue.1.clone().into()),
                 sequence,
+                is_dead_letter,
             })),
         }
     }

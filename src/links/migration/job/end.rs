@@ -1,35 +1,25 @@
 //! Ends a migration, after checking once more that no message is left behind.
 
-use leveret_api_types::migration::MigrationPhase;
-use leveret_core::DirectClient;
-use leveret_endpoint::{BrokerUri, Endpoint};
-use leveret_topology::QueueRecord;
+use leveret_endpoint::Endpoint;
 
-use super::Job;
-use crate::source::{CONNECTION_NAME, QueueKey, SourceQueue};
-use crate::{definitions, hold};
-
-/// A holding queue with its current counts.
-struct HoldingQueue {
-    record: QueueRecord,
-    /// The queue that its messages belong to, unless that was deleted or is no part of this migration.
-    owner: Option<QueueKey>,
-    messages: u64,
-    delayed: u64,
-}
+use super::connections::SourceConnections;
+use super::{Job, holding_queues, report};
+use crate::definitions;
+use crate::source::SourceQueue;
 
 impl Job<'_> {
     /// Ends the migration if nothing remains to be moved. Otherwise the quiet period starts again.
     pub(super) async fn end(
         &mut self,
         listed: &[SourceQueue],
-        uri: &BrokerUri,
+        connections: &mut SourceConnections,
     ) -> Result<(), String> {
         let is_aborting = self.is_aborting();
         // The source may not have requeued the deliveries of a bridge that could not close its connection.
-        let is_done = self.stop_bridges().await
-            && (self.count_source(listed, uri).await? == 0 || is_aborting)
-            && self.remove_holding_queues().await?;
+        let is_done = self.stop_all().await
+            && (self.count_source(listed, connections).await? == 0 || is_aborting)
+            && holding_queues::remove(self.node, self.host, &|key| self.queues.contains_key(key))
+                .await?;
         if !is_done {
             self.quiet_since = None;
             return Ok(());
@@ -38,47 +28,32 @@ impl Job<'_> {
             let document = definitions::read(&self.source, listed).await?;
             self.copier.copy(self.node, self.host, &document).await?;
         }
-        for HoldingQueue {
-            record, messages, ..
-        } in self.holding_queues().await?
-        {
-            self.copier.problems.push(format!(
-                "{} keeps {messages} held messages, because their queue was deleted or is no part of this migration",
-                record.title()
-            ));
-        }
-        self.copier
-            .end_pause(self.node, self.host, !is_aborting)
-            .await?;
-        self.status.phase = if is_aborting {
-            MigrationPhase::Aborted
-        } else {
-            MigrationPhase::Finished
-        };
-        Ok(())
+        self.collect_status();
+        report::conclude(self.node, self.host, &mut self.status, &mut self.copier).await
     }
 
     /// Counts the source's ready messages over AMQP, because the management API's counts may be old or missing.
     async fn count_source(
         &mut self,
         listed: &[SourceQueue],
-        uri: &BrokerUri,
+        connections: &mut SourceConnections,
     ) -> Result<u64, String> {
         let (is_aborting, mut ready) = (self.is_aborting(), 0);
         let mut connection: Option<(String, Endpoint)> = None;
-        for queue in listed
+        let mut counted: Vec<_> = listed
             .iter()
-            .filter(|queue| queue.skip_reason().is_none() && !queue.is_stream())
-        {
+            .filter(|queue| {
+                queue.skip_reason().is_none() && !queue.is_stream() && !queue.is_unavailable()
+            })
+            .collect();
+        counted.sort_by_cached_key(|queue| queue.key());
+        for queue in counted {
             let key = queue.key();
             let endpoint = match connection.take().filter(|(vhost, _)| *vhost == key.0) {
                 Some((_, endpoint)) => endpoint,
                 None => {
-                    let uri = BrokerUri {
-                        vhost: key.0.clone(),
-                        ..uri.clone()
-                    };
-                    Endpoint::connect(self.node, "source", &uri, CONNECTION_NAME)
+                    connections.keep(|vhost| vhost == key.0);
+                    Endpoint::open_channel(self.node, "source", &connections.of(&key.0))
                         .await
                         .map_err(|error| error.to_string())?
                 }
@@ -120,38 +95,12 @@ impl Job<'_> {
             .sum())
     }
 
-    async fn holding_queues(&self) -> Result<Vec<HoldingQueue>, String> {
-        let (records, owners): (Vec<_>, Vec<_>) = self.node.topology().read(|topology| {
-            let queues = topology.queues().filter_map(|queue| {
-                let owner = topology.queue_by_id(queue.held_queue()?);
-                let owner = owner.map(|owner| (owner.vhost.to_string(), owner.name.clone()));
-                Some((
-                    queue.clone(),
-                    owner.filter(|key| self.queues.contains_key(key)),
-                ))
-            });
-            queues.unzip()
-        });
-        if records.is_empty() {
-            return Ok(Vec::new());
-        }
-        let stats = self.host.queue_stats(&records).await;
-        let stats = stats.ok_or("a holding queue in this cluster is unavailable")?;
-        let queues = records.into_iter().zip(owners).zip(stats);
-        Ok(queues
-            .map(|((record, owner), stats)| HoldingQueue {
-                record,
-                owner,
-                messages: stats.ready + stats.unsettled + stats.delayed + stats.dead_letters,
-                delayed: stats.delayed,
-            })
-            .collect())
-    }
-
     /// Returns whether any held message has yet to reach its queue, and explains the wait for delayed ones in that queue's state.
     pub(super) async fn has_held_messages(&mut self) -> Result<bool, String> {
         let mut has_messages = false;
-        for holding in self.holding_queues().await? {
+        let all = holding_queues::list(self.node, self.host, &|key| self.queues.contains_key(key))
+            .await?;
+        for holding in all {
             if let Some(queue) = holding.owner.and_then(|key| self.queues.get_mut(&key)) {
                 has_messages |= holding.messages > 0;
                 if holding.delayed > 0 {
@@ -161,32 +110,5 @@ impl Job<'_> {
             }
         }
         Ok(has_messages)
-    }
-
-    /// Ends all holds, and deletes the empty holding queues. Returns false if a message has yet to reach its queue.
-    async fn remove_holding_queues(&self) -> Result<bool, String> {
-        hold::end_all(self.node).await?;
-        for HoldingQueue { record, owner, .. } in self.holding_queues().await? {
-            // After this, no publish can reach the holding queue. A count through its log also waits until this node has applied the last.
-            if !self.node.flush_publishers(&record).await {
-                return Err("a node in this cluster does not respond".to_owned());
-            }
-            let client = DirectClient::operator(self.node, &record.vhost);
-            let [ready, unsettled, _] = client.counts(&record).await.map_err(|error| error.text)?;
-            if ready + unsettled > 0 && owner.is_some() {
-                return Ok(false);
-            }
-        }
-        for holding in self.holding_queues().await? {
-            if holding.messages == 0 {
-                DirectClient::operator(self.node, &holding.record.vhost)
-                    .delete_queue(&holding.record.name, false, true)
-                    .await
-                    .map_err(|error| error.text)?;
-            } else if holding.owner.is_some() {
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
 }

@@ -387,7 +387,10 @@ impl Clients {
         topology: &Topology,
     ) -> Result<(), String> {
         let (user, vhost) = (&client.user, &client.vhost);
-        let of_vhost = topology.vhost_table().settings(vhost);
+        let of_vhost = topology
+            .vhost_table()
+            .settings(vhost)
+            .filter(|_| !client.internal);
         let of_user = topology
             .user_table()
             .user(user)
@@ -412,8 +415,8 @@ impl Clients {
         }
         if !client.internal {
             *table.by_user.entry(Arc::clone(user)).or_default() += 1;
+            *table.by_vhost.entry(Arc::clone(vhost)).or_default() += 1;
         }
-        *table.by_vhost.entry(Arc::clone(vhost)).or_default() += 1;
         table.open.insert(client.session, Arc::clone(client));
         Ok(())
     }
@@ -423,8 +426,8 @@ impl Clients {
         if table.open.remove(&client.session).is_some() {
             if !client.internal {
                 decrement(&mut table.by_user, &client.user);
+                decrement(&mut table.by_vhost, &client.vhost);
             }
-            decrement(&mut table.by_vhost, &client.vhost);
         }
     }
 
