@@ -142,11 +142,7 @@ pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSu
         collect_once(context, queues).await,
         Instant::now() + HANDOVER_WAIT,
     );
-    for (summary, queue) in all
-        .iter_mut()
-        .zip(queues)
-        .filter(|(_, queue)| queue.sets.len() == 1)
-    {
+    for (summary, queue) in all.iter_mut().zip(queues) {
         while summary.in_transit
             && let Some(present) = context.node().cluster.topology().read(|topology| {
                 topology
@@ -155,7 +151,8 @@ pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSu
             })
         {
             if Instant::now() >= deadline {
-                summary.unreachable = true;
+                summary.partial = true;
+                summary.unreachable |= present.sets.len() == 1;
                 break;
             }
             sleep(HANDOVER_CHECK_INTERVAL).await;

@@ -285,6 +285,22 @@ fn a_queue_that_is_hot_by_itself_stays_unless_it_may_be_spread() {
 }
 
 #[test]
+fn one_partition_of_a_fully_spread_queue_leaves_a_busy_set() {
+    let mut model = Model::new(3);
+    model.add(1, 55, Movable::Never, 1);
+    let queue = model.add(1, 80, Movable::Always, 2);
+    model
+        .queues
+        .get_mut(&queue)
+        .unwrap()
+        .1
+        .active
+        .push(SetId(2));
+    assert_eq!(model.run(10).len(), 1);
+    assert_eq!(model.utilisations(), [55, 40, 40]);
+}
+
+#[test]
 fn the_neighbours_of_a_fixed_queue_move() {
     let mut model = Model::new(3);
     let fixed = model.add(1, 65, Movable::Never, 1);
