@@ -15,6 +15,9 @@ pub(crate) enum BackendRefusal {
     /// The backend works, and says no.
     #[error("refused: {0}")]
     Denied(String),
+    /// A token has a valid signature, but has expired.
+    #[error("refused: {0}")]
+    Expired(String),
     /// The backend is unreachable, too slow or misconfigured.
     #[error("failed: {0}")]
     Failed(String),
@@ -23,6 +26,11 @@ pub(crate) enum BackendRefusal {
 impl BackendRefusal {
     pub fn denied(reason: impl Into<String>) -> Self {
         Self::Denied(reason.into())
+    }
+
+    pub fn into_reason(self) -> String {
+        let (Self::Denied(reason) | Self::Expired(reason) | Self::Failed(reason)) = self;
+        reason
     }
 
     pub fn failed(reason: impl ToString) -> Self {

@@ -344,7 +344,11 @@ impl Authenticator for ChainAuthenticator {
             }
             let has_failed =
                 |verdict: &LoginVerdict| matches!(verdict.refusal, Some(BackendRefusal::Failed(_)));
+            let has_expired = |verdict: &LoginVerdict| {
+                matches!(verdict.refusal, Some(BackendRefusal::Expired(_)))
+            };
             principal.ok_or(match verdicts.iter().any(has_failed) {
+                _ if verdicts.iter().any(has_expired) => LoginError::ExpiredToken,
                 true => LoginError::BackendFailed,
                 false => LoginError::InvalidCredentials,
             })

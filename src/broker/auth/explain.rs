@@ -54,7 +54,9 @@ impl Authentication {
 fn tested_backend(verdict: LoginVerdict) -> TestedBackend {
     let (result, reason) = match verdict.refusal {
         None => ("accepted", None),
-        Some(BackendRefusal::Denied(reason)) => ("refused", Some(reason)),
+        Some(BackendRefusal::Denied(reason) | BackendRefusal::Expired(reason)) => {
+            ("refused", Some(reason))
+        }
         Some(BackendRefusal::Failed(reason)) => ("failed", Some(reason)),
     };
     let step = verdict.step.map(|step| {

@@ -117,11 +117,14 @@ impl PluginListener {
 /// The plugin that provides `amq.rabbitmq.event`. Enabling it explicitly creates that exchange.
 pub const EVENT_PLUGIN: &str = "rabbitmq_event_exchange";
 
+/// The plugin of the trust store. If it is listed, TLS clients must present a certificate.
+pub const TRUST_STORE_PLUGIN: &str = "rabbitmq_trust_store";
+
 /// The plugin that implies both the stream and the management listener.
 pub const STREAM_MANAGEMENT_PLUGIN: &str = "rabbitmq_stream_management";
 
 /// The plugins whose features are built in, each with the listener that it needs. A plugin without a listener is always enabled.
-pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 36] = [
+pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 38] = [
     ("oauth2_client", None),
     ("rabbitmq_amqp1_0", None),
     ("rabbitmq_auth_backend_cache", None),
@@ -144,6 +147,7 @@ pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 36] = [
         "rabbitmq_federation_prometheus",
         Some(PluginListener::Prometheus),
     ),
+    ("rabbitmq_jms_topic_exchange", None),
     ("rabbitmq_management", Some(PluginListener::Management)),
     ("rabbitmq_management_agent", None),
     ("rabbitmq_mqtt", Some(PluginListener::Mqtt)),
@@ -166,6 +170,7 @@ pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 36] = [
     ("rabbitmq_stomp", Some(PluginListener::Stomp)),
     ("rabbitmq_stream", Some(PluginListener::Stream)),
     (STREAM_MANAGEMENT_PLUGIN, Some(PluginListener::Stream)),
+    (TRUST_STORE_PLUGIN, None),
     ("rabbitmq_web_amqp", Some(PluginListener::WebAmqp)),
     ("rabbitmq_web_dispatch", None),
     ("rabbitmq_web_mqtt", Some(PluginListener::WebMqtt)),

@@ -1,4 +1,4 @@
-//! The broker's HTTP client, for push deliveries, OpenTelemetry spans and other brokers' APIs. It follows no redirects.
+//! The broker's HTTP client, for push deliveries, OpenTelemetry spans and other brokers' APIs.
 //!
 //! The caller supplies the function that opens connections, and so decides which addresses are allowed and whether to use TLS. Connections
 //! are pooled. Up to [`RESPONSE_BYTES_MAX`] of a POST's response are read, so that the connection can be reused.
@@ -28,6 +28,7 @@ use crate::tls::{self, describe_error};
 
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const REDIRECTS_MAX: usize = 5;
 const IDLE_PER_HOST: usize = 8;
 
 /// The reason why a request got no response.
@@ -143,6 +144,41 @@ fn split_credentials(url: &Uri) -> Result<(Uri, Option<HeaderValue>), HttpClient
     Ok((plain, HeaderValue::from_str(&login).ok()))
 }
 
+fn port_of(url: &Uri) -> u16 {
+    url.port_u16()
+        .unwrap_or(if url.scheme_str() == Some("https") {
+            443
+        } else {
+            80
+        })
+}
+
+/// Opens a connection to a URL's host.
+pub(crate) async fn connect_tcp(url: &Uri) -> io::Result<tokio::net::TcpStream> {
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    let stream = tokio::net::TcpStream::connect((host, port_of(url))).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// Returns the target of a redirect from `url`, unless it has another scheme or host.
+fn redirect_target(url: &str, location: &str) -> Option<String> {
+    let from: Uri = url.parse().ok()?;
+    let (scheme, authority) = (from.scheme_str()?, from.authority()?);
+    let target = match location {
+        _ if location.starts_with("//") => format!("{scheme}:{location}"),
+        _ if location.starts_with('/') => format!("{scheme}://{authority}{location}"),
+        _ if location.split(['/', '?']).next()?.contains(':') => location.to_owned(),
+        _ => format!(
+            "{scheme}://{authority}{}/{location}",
+            from.path().rsplit_once('/')?.0
+        ),
+    };
+    let to: Uri = target.parse().ok()?;
+    (to.scheme() == from.scheme() && to.host()?.eq_ignore_ascii_case(from.host()?))
+        .then_some(target)
+}
+
 /// An HTTP/1.1 client with a connection pool.
 pub struct HttpClient {
     pool: Pool<Connector, Full<Bytes>>,
@@ -183,15 +219,8 @@ impl HttpClient {
         Self::new(supervisor, timeout, move |url: Uri| {
             let tls = Arc::clone(&tls);
             async move {
-                let is_secure = url.scheme_str() == Some("https");
-                let (host, port) = (
-                    url.host().unwrap_or_default(),
-                    url.port_u16().unwrap_or(if is_secure { 443 } else { 80 }),
-                );
-                let stream =
-                    tokio::net::TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
-                stream.set_nodelay(true)?;
-                Ok::<Box<dyn Socket>, _>(match is_secure {
+                let (host, stream) = (url.host().unwrap_or_default(), connect_tcp(&url).await?);
+                Ok::<Box<dyn Socket>, _>(match url.scheme_str() == Some("https") {
                     true => Box::new(tls::connect(tls, host, stream).await?),
                     false => Box::new(stream),
                 })
@@ -236,15 +265,43 @@ impl HttpClient {
         let response = self
             .send(Method::GET, url, Vec::new(), Bytes::new(), bytes_max)
             .await?;
-        let incomplete = || {
-            HttpClientError::Connection(format!(
-                "the response is incomplete or larger than {bytes_max} bytes"
-            ))
-        };
-        Ok((
-            response.status().as_u16(),
-            response.into_body().ok_or_else(incomplete)?,
-        ))
+        status_and_body(response, bytes_max)
+    }
+
+    /// Like [`Self::get`], but follows redirects that keep the scheme and the host. No other request follows redirects.
+    ///
+    /// # Errors
+    /// As for [`Self::get`].
+    pub async fn download(
+        &self,
+        url: &str,
+        bytes_max: usize,
+    ) -> Result<(u16, Bytes), HttpClientError> {
+        let mut url = url.to_owned();
+        for _ in 0..=REDIRECTS_MAX {
+            let response = self
+                .send(Method::GET, &url, Vec::new(), Bytes::new(), bytes_max)
+                .await?;
+            let Some(location) = response
+                .headers()
+                .get(header::LOCATION)
+                .filter(|_| response.status().is_redirection())
+            else {
+                return status_and_body(response, bytes_max);
+            };
+            let target = location
+                .to_str()
+                .ok()
+                .and_then(|location| redirect_target(&url, location));
+            url = target.ok_or_else(|| {
+                HttpClientError::Connection(format!(
+                    "the redirect to {location:?} changes the host or the scheme"
+                ))
+            })?;
+        }
+        Err(HttpClientError::Connection(format!(
+            "more than {REDIRECTS_MAX} redirects"
+        )))
     }
 
     async fn send(
@@ -290,5 +347,43 @@ mod test {
         let (plain, login) = split_credentials(&url).unwrap();
         assert_eq!(plain, "http://127.0.0.1:8080/x?y");
         assert_eq!(login.unwrap(), "Basic YTpiQGM=");
+    }
+}
+
+fn status_and_body(
+    response: Response<Option<Bytes>>,
+    bytes_max: usize,
+) -> Result<(u16, Bytes), HttpClientError> {
+    let incomplete = || {
+        HttpClientError::Connection(format!(
+            "the response is incomplete or larger than {bytes_max} bytes"
+        ))
+    };
+    Ok((
+        response.status().as_u16(),
+        response.into_body().ok_or_else(incomplete)?,
+    ))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_redirect_keeps_the_scheme_and_the_host() {
+        for (location, expected) in [
+            ("/keys/", Some("https://id.test/keys/")),
+            ("next?to=a:b", Some("https://id.test/realm/next?to=a:b")),
+            ("https://id.test:8443/k", Some("https://id.test:8443/k")),
+            ("http://id.test/k", None),
+            ("//other.test/k", None),
+            ("https://id.test@other.test/k", None),
+        ] {
+            assert_eq!(
+                redirect_target("https://id.test/realm/keys", location).as_deref(),
+                expected,
+                "{location}"
+            );
+        }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::classic_names::RENAMED;
+use super::classic_names::{RENAMED, conf_key};
 use super::file::{Assignment, ConfigLocation};
 use super::keys::Effect;
 use super::lookup::{find, leads_to_keys};
@@ -161,7 +161,7 @@ impl ClassicSettings {
                     match (pair(member), scalar(member)) {
                         (Some((name, value, line)), _) => {
                             self.line = line;
-                            self.value(&format!("{path}.{name}"), value);
+                            self.value(&format!("{path}.{}", name.replace('.', "\\.")), value);
                         }
                         // A bare word among `{name, value}` pairs is an unsupported flag. Otherwise the words form a list.
                         (None, Some(_)) if members.iter().any(|other| pair(other).is_some()) => {
@@ -193,15 +193,6 @@ impl ClassicSettings {
 fn is_known_application(application: &str) -> bool {
     let mut names = RENAMED.iter().map(|(from, _)| from.split('.').next());
     names.any(|name| name == Some(application))
-}
-
-fn conf_key(path: &str) -> String {
-    let found = RENAMED.iter().find_map(|(from, to)| {
-        let rest = path.strip_prefix(from)?;
-        (rest.is_empty() || rest.starts_with('.')).then(|| format!("{to}{rest}"))
-    });
-    let key = found.unwrap_or_else(|| path.to_owned());
-    key.trim_start_matches('.').to_owned()
 }
 
 /// Matches `{name, value}`, and also returns its line.
@@ -241,6 +232,22 @@ fn listener(term: &ErlangTerm) -> Option<String> {
     }
 }
 
+/// Converts `{Module, {internal, [{dir, Path}, {http, Timeout}]}}`.
+fn revocation_sources(cache: &ErlangTerm) -> Option<Vec<(String, String)>> {
+    let ("ssl_crl_cache" | "ssl_crl_hash_dir", database, _) = pair(cache)? else {
+        return None;
+    };
+    let (_, ErlangTerm::List(sources), _) = pair(database)? else {
+        return None;
+    };
+    let convert = |(at, source)| match pair(source)? {
+        ("dir", path, _) => Some((format!("{at}.path"), scalar(path)?)),
+        ("http", timeout, _) => Some((format!("{at}.timeout"), scalar(timeout)?)),
+        _ => None,
+    };
+    (1..).zip(sources).map(convert).collect()
+}
+
 /// Converts settings that are structured differently in `rabbitmq.conf`. Returns pairs of key suffix and value.
 fn convert_special_form(key: &str, value: &ErlangTerm) -> Option<Vec<(String, String)>> {
     let own_value = |text: &str| (String::new(), text.to_owned());
@@ -258,6 +265,11 @@ fn convert_special_form(key: &str, value: &ErlangTerm) -> Option<Vec<(String, St
             Some(vec![own_value("none")])
         }
         (_, ErlangTerm::List(all)) if is_listeners => numbered(all, listener),
+        // A cache of another kind keeps its text, and is then reported as an invalid source.
+        _ if key.ends_with(".crl_sources") => {
+            revocation_sources(value).or_else(|| Some(vec![("1".to_owned(), value.to_string())]))
+        }
+        ("trust_store.refresh_interval", _) => Some(vec![own_value(&scalar(pair(value)?.1)?)]),
         ("loopback_users", ErlangTerm::List(users)) => {
             let users: Option<Vec<_>> = users.iter().map(enabled).collect();
             Some([vec![own_value("none")], users?].concat())

@@ -107,18 +107,6 @@ pub(super) const RENAMED: &[(&str, &str)] = &[
         "rabbitmq_auth_backend_ldap.pool_size",
         "auth_ldap.connection_pool_size",
     ),
-    (
-        "rabbitmq_auth_backend_oauth2.extra_scopes_source",
-        "auth_oauth2.additional_scopes_key",
-    ),
-    (
-        "rabbitmq_auth_backend_oauth2.key_config.cacertfile",
-        "auth_oauth2.https.cacertfile",
-    ),
-    (
-        "rabbitmq_auth_backend_oauth2.key_config.peer_verification",
-        "auth_oauth2.https.verify",
-    ),
     ("rabbitmq_auth_backend_oauth2.key_config", "auth_oauth2"),
     ("rabbitmq_auth_backend_ldap", "auth_ldap"),
     ("rabbitmq_auth_backend_http", "auth_http"),
@@ -155,3 +143,33 @@ pub(super) const RENAMED: &[(&str, &str)] = &[
         "distribution.listener.port_range.max",
     ),
 ];
+
+/// The TLS options in the OAuth 2 backend's `key_config`.
+const KEY_CONFIG_TLS: [&str; 8] = [
+    "cacertfile",
+    "crl_cache",
+    "crl_check",
+    "depth",
+    "fail_if_no_peer_cert",
+    "hostname_verification",
+    "peer_verification",
+    "verify",
+];
+
+/// Returns the key for the dotted path of a setting.
+pub(super) fn conf_key(path: &str) -> String {
+    let found = RENAMED.iter().find_map(|(from, to)| {
+        let rest = path.strip_prefix(from)?;
+        (rest.is_empty() || rest.starts_with('.')).then(|| format!("{to}{rest}"))
+    });
+    let key = found.unwrap_or_else(|| path.to_owned());
+    let key = key.trim_start_matches('.');
+    match key.rsplit_once('.') {
+        Some(("auth_oauth2", name)) if KEY_CONFIG_TLS.contains(&name) => {
+            conf_key(&format!("auth_oauth2.https.{name}"))
+        }
+        Some((owner, "extra_scopes_source")) => format!("{owner}.additional_scopes_key"),
+        Some((owner, "crl_cache")) => format!("{owner}.crl_sources"),
+        _ => key.to_owned(),
+    }
+}

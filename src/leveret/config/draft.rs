@@ -53,6 +53,8 @@ pub struct ConfigDraft {
     pub node_port: u16,
     /// Whether `enabled_plugins` omits the management and the Prometheus plugin.
     pub left_out: [bool; 2],
+    /// Whether the trust store has a directory, or `enabled_plugins` lists it.
+    pub(super) has_trust_store: bool,
 }
 
 /// One listener's TLS settings, as read from the sources.
@@ -145,6 +147,7 @@ impl ConfigDraft {
             node_ip: ANY,
             node_port: super::AMQP_PORT,
             left_out: [false; 2],
+            has_trust_store: false,
         }
     }
 
@@ -189,6 +192,8 @@ impl ConfigDraft {
             web_amqp,
         ] = self.tls;
         self.config.tls = amqp.finish("ssl_options")?;
+        self.config.tls.verify |= self.has_trust_store;
+        self.config.tls.require |= self.has_trust_store;
         self.config.management_tls = management.finish("management.ssl")?;
         self.config.prometheus_tls = prometheus.finish("prometheus.ssl")?;
         self.config.http_tls = http.finish("leveret.http.ssl")?;
@@ -268,7 +273,15 @@ fn check_tls_files(config: &Config) -> Result<(), InvalidKey> {
         let missing = match options {
             options if options.certificate.is_none() => "certfile",
             options if options.key.is_none() => "keyfile",
-            options if options.verify && options.authorities.is_none() => "cacertfile",
+            options if options.lacks_authorities() => "cacertfile",
+            options if options.revocation.check.is_some() && !options.verify => {
+                "verify = verify_peer"
+            }
+            options
+                if options.revocation.check.is_some() && options.revocation.sources.is_empty() =>
+            {
+                "crl_sources"
+            }
             _ => continue,
         };
         return Err((

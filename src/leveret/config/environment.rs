@@ -116,11 +116,9 @@ pub(super) fn apply(
     let plugins = EnabledPlugins::read(env, notes, &mut errors);
     draft.left_out = plugins::LISTENER_PLUGINS.map(|(listener, _)| !plugins.allows(listener));
     draft.protocols.enabled = plugins.clone();
-    draft.config.event_exchange |= plugins
-        .listed
-        .iter()
-        .flatten()
-        .any(|name| name == leveret_api_types::rabbitmq::EVENT_PLUGIN);
+    let is_listed = |plugin: &str| plugins.listed.iter().flatten().any(|name| name == plugin);
+    draft.config.event_exchange |= is_listed(leveret_api_types::rabbitmq::EVENT_PLUGIN);
+    draft.has_trust_store |= is_listed(leveret_api_types::rabbitmq::TRUST_STORE_PLUGIN);
     let base = env("RABBITMQ_MNESIA_BASE").filter(|_| env("RABBITMQ_MNESIA_DIR").is_none());
     ProcessOptions {
         pid_file: env("RABBITMQ_PID_FILE").map(PathBuf::from),

@@ -71,9 +71,12 @@ fn match_pattern(pattern: &str, key_parts: &[String]) -> Option<String> {
 /// Whether this is a key or a prefix of one.
 #[must_use]
 pub fn leads_to_keys(key: &str) -> bool {
-    let longer = format!("{key}.");
+    let (longer, parts) = (format!("{key}."), segments(key));
     find(key).is_some()
-        || all().any(|row| row.pattern.starts_with(&longer))
+        || all().any(|row| {
+            let end = row.pattern.match_indices('.').nth(parts.len() - 1);
+            end.is_some_and(|(end, _)| match_pattern(&row.pattern[..end], &parts).is_some())
+        })
         || all().any(|row| {
             let prefix = row.pattern.trim_end_matches('*');
             row.names()

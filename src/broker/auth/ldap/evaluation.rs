@@ -381,7 +381,26 @@ impl QueryEvaluation<'_> {
     ) -> Result<Vec<String>, Undecided> {
         match text {
             LdapText::Attribute(dn, name) => {
-                self.attribute_values(&self.dn(dn)?, name, is_negated).await
+                let dn = self.dn(dn)?;
+                let own = self.attribute_values(&dn, name, is_negated).await?;
+                if !own.is_empty() {
+                    return Ok(own);
+                }
+                let below = self
+                    .session
+                    .search(&dn, Scope::Subtree, &format!("({name}=*)"), Some(name))
+                    .await?;
+                if is_negated
+                    && below
+                        .iter()
+                        .any(|entry| entry.attrs.is_empty() || has_partial_values(entry))
+                {
+                    return Err(unreadable_attribute(&dn, name));
+                }
+                Ok(below
+                    .into_iter()
+                    .flat_map(|entry| entry.attrs.into_values().flatten())
+                    .collect())
             }
             LdapText::Pattern(pattern) => {
                 self.check_variables(pattern)?;
@@ -403,10 +422,9 @@ impl QueryEvaluation<'_> {
             .session
             .search(dn, Scope::Base, ANY_ENTRY, Some(name))
             .await?;
-        let attributes = entries.pop().ok_or_else(|| unreadable(dn))?.attrs;
-        // Active Directory returns only the first values of a long list, under a name such as `member;range=0-1499`.
-        let is_partial = attributes.keys().any(|name| name.contains(";range="));
-        let values: Vec<_> = attributes.into_values().flatten().collect();
+        let entry = entries.pop().ok_or_else(|| unreadable(dn))?;
+        let is_partial = has_partial_values(&entry);
+        let values: Vec<_> = entry.attrs.into_values().flatten().collect();
         if is_negated
             && (is_partial
                 || (values.is_empty() && !self.has_entry(dn, &format!("(!({name}=*))")).await?))
@@ -415,6 +433,11 @@ impl QueryEvaluation<'_> {
         }
         Ok(values)
     }
+}
+
+/// Active Directory returns only the first values of a long list, under a name such as `member;range=0-1499`.
+fn has_partial_values(entry: &ldap3::SearchEntry) -> bool {
+    entry.attrs.keys().any(|name| name.contains(";range="))
 }
 
 /// Returns whether a text contains the name as the user typed it. The directory accepts that name in any case and with extra spaces, so

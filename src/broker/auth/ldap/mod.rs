@@ -109,11 +109,10 @@ async fn probe(settings: &LdapSettings, session: &mut LdapSession) -> BackendRes
 
 /// A refused service account is a failure of the backend, and no verdict on the user.
 async fn bind_account(session: &mut LdapSession, name: &str, password: &str) -> BackendResult<()> {
-    session.bind(name, password).await.map_err(
-        |(BackendRefusal::Denied(reason) | BackendRefusal::Failed(reason))| {
-            BackendRefusal::Failed(reason)
-        },
-    )
+    session
+        .bind(name, password)
+        .await
+        .map_err(|refusal| BackendRefusal::Failed(refusal.into_reason()))
 }
 
 /// A user of the directory.
@@ -243,6 +242,9 @@ impl Backend for LdapBackend {
             variables
                 .0
                 .extend(claim.vhost.clone().map(|vhost| ("vhost", vhost)));
+            variables
+                .0
+                .extend(claim.client_id.clone().map(|id| ("client_id", id)));
             let user = LdapUser {
                 backend: Arc::clone(&self),
                 variables,

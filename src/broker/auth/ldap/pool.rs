@@ -86,8 +86,8 @@ impl LdapSession {
         Ok(entries.unwrap_or_default())
     }
 
-    /// Returns the matching entries, with the values of `attribute` only, or `None` if the base is missing or hidden. A referral is an
-    /// error.
+    /// Returns the matching entries, with the values of `attribute` only, or `None` if the base is missing, hidden, malformed or on
+    /// another server.
     pub async fn search_if_visible(
         &mut self,
         base: &str,
@@ -95,8 +95,14 @@ impl LdapSession {
         filter: &str,
         attribute: Option<&str>,
     ) -> BackendResult<Option<Vec<SearchEntry>>> {
-        self.search_unless(base, scope, filter, attribute, &[NO_SUCH_OBJECT])
-            .await
+        self.search_unless(
+            base,
+            scope,
+            filter,
+            attribute,
+            &[NO_SUCH_OBJECT, REFERRAL, INVALID_DN_SYNTAX],
+        )
+        .await
     }
 
     /// Returns an entry with the values of `attribute`, or `None` if this server does not show it, for whatever reason.
@@ -298,7 +304,12 @@ impl LdapPool {
         if let Some(tls) = &self.tls {
             settings = settings.set_config(Arc::clone(tls));
         }
-        let (connection, ldap) = LdapConnAsync::with_settings(settings, &self.urls[server])
+        let opening = async {
+            LdapConnAsync::with_settings(settings, &self.urls[server])
+                .await
+                .map_err(std::io::Error::from)
+        };
+        let (connection, ldap) = leveret_net::tls::checked(opening)
             .await
             .map_err(BackendRefusal::failed)?;
         let (driver, dropped) = tokio::sync::oneshot::channel();

@@ -32,10 +32,8 @@ pub enum BrowserLoginError {
 }
 
 impl From<BackendRefusal> for BrowserLoginError {
-    fn from(
-        (BackendRefusal::Denied(reason) | BackendRefusal::Failed(reason)): BackendRefusal,
-    ) -> Self {
-        Self::Provider(reason)
+    fn from(refusal: BackendRefusal) -> Self {
+        Self::Provider(refusal.into_reason())
     }
 }
 

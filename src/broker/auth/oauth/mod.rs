@@ -227,9 +227,12 @@ impl OAuthBackend {
                 "the token requires an extension that is not supported",
             ));
         }
-        let key = server.provider.key(header["kid"].as_str()).await?;
-        key.verify(algorithm, token.signed_text.as_bytes(), &token.signature)
-            .map_err(BackendRefusal::denied)?;
+        let mut verified = Err("there is no signing key");
+        for key in server.provider.keys(header["kid"].as_str()).await? {
+            verified = verified
+                .or_else(|_| key.verify(algorithm, token.signed_text.as_bytes(), &token.signature));
+        }
+        verified.map_err(BackendRefusal::denied)?;
         let expires_at = check_times(claims, WallClock.now(), self.settings.accepts_no_expiry)?;
         // The issuer in the discovery document does not count, because the provider, and not the operator, chooses it.
         let issuer = server.provider.settings.issuer.as_deref();
@@ -280,7 +283,7 @@ fn check_times(
         (None, _) if !accepts_no_expiry => Err(BackendRefusal::denied(
             "the token has no expiry, and auth_oauth2.require_exp is true",
         )),
-        (Some(end), _) if end <= now_s => Err(BackendRefusal::Denied(format!(
+        (Some(end), _) if end <= now_s => Err(BackendRefusal::Expired(format!(
             "the token expired {:.0} s ago",
             now_s - end
         ))),

@@ -26,8 +26,8 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 const RELOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const DISCOVERY_PATH: &str = ".well-known/openid-configuration";
 
-/// Keys by their ID. A key without an ID has the empty one.
-type KeySet = BTreeMap<String, SigningKey>;
+/// Keys by their ID. A key without an ID has the empty one. Several keys can have the same ID.
+type KeySet = BTreeMap<String, Vec<SigningKey>>;
 
 pub(super) struct TokenProvider {
     pub settings: ProviderSettings,
@@ -59,7 +59,7 @@ fn load_configured_keys(settings: &ProviderSettings) -> Result<KeySet, String> {
     settings
         .signing_keys
         .iter()
-        .map(|(id, source)| Ok((id.clone(), SigningKey::load(&source.0)?)))
+        .map(|(id, source)| Ok((id.clone(), vec![SigningKey::load(&source.0)?])))
         .collect()
 }
 
@@ -110,8 +110,8 @@ impl TokenProvider {
         }))
     }
 
-    /// Returns the key with this ID. A token without an ID uses the default key, or the only one.
-    pub async fn key(self: &Arc<Self>, id: Option<&str>) -> BackendResult<SigningKey> {
+    /// Returns the keys with this ID. A token without an ID uses the default key, or the only one.
+    pub async fn keys(self: &Arc<Self>, id: Option<&str>) -> BackendResult<Vec<SigningKey>> {
         let id = id.or(self.settings.default_key.as_deref());
         let find = || {
             let keys = self.keys.lock();
@@ -121,8 +121,8 @@ impl TokenProvider {
             )
             .cloned()
         };
-        if let Some(key) = find() {
-            return Ok(key);
+        if let Some(keys) = find() {
+            return Ok(keys);
         }
         let waiting = tokio::time::timeout(
             self.health.timeout + RELOAD_INTERVAL_MIN,
@@ -203,7 +203,9 @@ impl TokenProvider {
                     .filter_map(parse)
                     .filter(|(_, key)| !key.is_secret())
                 {
-                    keys.entry(id).or_insert(key);
+                    if !self.settings.signing_keys.contains_key(&id) {
+                        keys.entry(id).or_default().push(key);
+                    }
                 }
             }
             None if keys.is_empty() => {
@@ -256,7 +258,7 @@ impl TokenProvider {
         let failed = |reason: String| BackendRefusal::Failed(format!("{url}: {reason}"));
         match self
             .client
-            .get(url, DOCUMENT_BYTES_MAX)
+            .download(url, DOCUMENT_BYTES_MAX)
             .await
             .map_err(|error| failed(error.to_string()))?
         {

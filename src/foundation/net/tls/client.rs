@@ -9,6 +9,7 @@ use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use super::revocation::{RevocationChecker, RevocationOptions};
 use super::verify::ServerVerifier;
 use super::{ClientStream, TlsError, files};
 
@@ -29,6 +30,8 @@ pub struct TlsClientOptions {
     pub server_name: Option<String>,
     /// Requests no server name, and accepts a certificate for any name. It needs `authorities`, because public CAs certify anyone.
     pub accepts_any_name: bool,
+    /// The revocation lists that apply to the server's certificate.
+    pub revocation: RevocationOptions,
 }
 
 impl Default for TlsClientOptions {
@@ -41,6 +44,7 @@ impl Default for TlsClientOptions {
             verify: true,
             server_name: None,
             accepts_any_name: false,
+            revocation: RevocationOptions::default(),
         }
     }
 }
@@ -83,18 +87,32 @@ impl std::fmt::Debug for TlsClientOptions {
 /// # Errors
 /// [`TlsError`].
 pub fn build(options: &TlsClientOptions) -> Result<ClientConfig, TlsError> {
-    let roots = match (options.verify, &options.authorities) {
-        (false, _) => None,
-        (true, None) => Some(system_roots()),
-        (true, Some(path)) => {
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates(files::certificates(path)?);
-            Some(roots)
-        }
-    };
-    let has_own_authorities = options.authorities.is_some();
-    let accepts_any_name = options.accepts_any_name && (has_own_authorities || !options.verify);
-    config(roots, accepts_any_name, identity(options)?)
+    let mut verifier = ServerVerifier::new(None);
+    if options.verify {
+        let authorities = options
+            .authorities
+            .as_deref()
+            .map(files::certificates)
+            .transpose()?
+            .unwrap_or_default();
+        let mut roots = if authorities.is_empty() {
+            system_roots()
+        } else {
+            RootCertStore::empty()
+        };
+        verifier.revocation = RevocationChecker::open(&options.revocation, &authorities)?;
+        roots.add_parsable_certificates(authorities);
+        verifier.roots = Some(roots);
+    }
+    verifier.accepts_any_name =
+        options.accepts_any_name && (options.authorities.is_some() || !options.verify);
+    let name = options
+        .server_name
+        .clone()
+        .map(TryInto::try_into)
+        .transpose();
+    verifier.name = name.map_err(|_| TlsError::ServerName)?;
+    config(verifier, identity(options)?)
 }
 
 /// Like [`build`], but the server must have a certificate from one of `roots`, whatever `options` say about verification.
@@ -105,7 +123,7 @@ pub fn build_with_roots(
     options: &TlsClientOptions,
     roots: RootCertStore,
 ) -> Result<ClientConfig, TlsError> {
-    config(Some(roots), false, identity(options)?)
+    config(ServerVerifier::new(Some(roots)), identity(options)?)
 }
 
 /// Loads the CA certificates that the host trusts.
@@ -134,26 +152,25 @@ fn identity(options: &TlsClientOptions) -> Result<Option<Arc<SingleCertAndKey>>,
     }
 }
 
-/// Builds a client configuration. Without `roots`, it accepts any server certificate.
+/// Builds a client configuration.
 pub(super) fn config(
-    roots: Option<RootCertStore>,
-    accepts_any_name: bool,
+    verifier: ServerVerifier,
     identity: Option<Arc<SingleCertAndKey>>,
 ) -> Result<ClientConfig, TlsError> {
     let provider = Arc::new(ring::default_provider());
-    let algorithms = provider.signature_verification_algorithms;
+    let (accepts_any_name, checks_revocation) =
+        (verifier.accepts_any_name, verifier.revocation.is_some());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ServerVerifier {
-            roots,
-            accepts_any_name,
-            algorithms,
-        }));
+        .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match identity {
         Some(identity) => builder.with_client_cert_resolver(identity),
         None => builder.with_no_client_auth(),
     };
     config.enable_sni = !accepts_any_name;
+    if checks_revocation {
+        config.resumption = rustls::client::Resumption::disabled();
+    }
     Ok(config)
 }

@@ -21,9 +21,9 @@ const ENCRYPTED_END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
 const RSA_BITS_MIN: usize = 2048;
 const EC_BITS_MAX: usize = 384;
 /// The maximum length of a completed chain. A longer one indicates a loop.
-const CHAIN_MAX: usize = 10;
+pub(super) const CHAIN_MAX: usize = 10;
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::Read {
         path: path.to_owned(),
         error,
@@ -50,6 +50,7 @@ pub(super) fn parse_certificates(
     path: &Path,
     bytes: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     let found: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(bytes).collect();
     let found = found.map_err(|_| content_error(path, "malformed PEM"))?;
     for one in &found {

@@ -4,8 +4,10 @@ use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{CertificateError, ClientConfig, Error, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
@@ -14,6 +16,18 @@ use super::refusal::explain;
 tokio::task_local! {
     /// The certificate that the peer presented in the current handshake. rustls's errors do not include it.
     static PEER_CERTIFICATE: Cell<Option<CertificateDer<'static>>>;
+    /// A check of that certificate that must wait for a file or a download. A verifier of rustls cannot wait.
+    static DEFERRED_CHECK: Cell<Option<BoxFuture<'static, Result<(), Error>>>>;
+}
+
+/// Returns the result of `check` if it needs no waiting. Otherwise [`checked`] runs it again when the handshake has ended.
+pub(super) fn check_or_defer<F: Future<Output = Result<(), Error>> + Send + 'static>(
+    check: impl Fn() -> F,
+) -> Result<(), Error> {
+    check().now_or_never().unwrap_or_else(|| {
+        let deferred = DEFERRED_CHECK.try_with(|slot| slot.set(Some(check().boxed())));
+        deferred.map_err(|_| CertificateError::UnknownRevocationStatus.into())
+    })
 }
 
 /// Records the peer's certificate for the error message of the current handshake, if [`accept`] or [`connect`] performs it.
@@ -23,9 +37,22 @@ pub(super) fn record_peer_certificate(certificate: &CertificateDer<'_>) {
     recorded.unwrap_or_default();
 }
 
-async fn with_explained_error<T>(handshake: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+/// Runs a future that performs one handshake, and completes the checks of the peer's certificate before the connection can be used.
+///
+/// # Errors
+/// The handshake or a check failed.
+pub async fn checked<T>(handshake: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let complete = async {
+        let connection = handshake.await?;
+        if let Some(check) = DEFERRED_CHECK.with(Cell::take) {
+            check
+                .await
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        }
+        Ok(connection)
+    };
     let explained = async {
-        let result = handshake.await;
+        let result = Box::pin(DEFERRED_CHECK.scope(Cell::new(None), complete)).await;
         result.map_err(|error| explain(error, PEER_CERTIFICATE.with(Cell::take).as_ref()))
     };
     PEER_CERTIFICATE.scope(Cell::new(None), explained).await
@@ -39,7 +66,7 @@ pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(
     config: Arc<ServerConfig>,
     stream: IO,
 ) -> io::Result<server::TlsStream<IO>> {
-    with_explained_error(TlsAcceptor::from(config).accept(stream)).await
+    checked(TlsAcceptor::from(config).accept(stream)).await
 }
 
 /// Performs the client's side of a handshake with `host`, which is a name or an IP address. The caller sets the deadline.
@@ -54,5 +81,5 @@ pub async fn connect<IO: AsyncRead + AsyncWrite + Unpin>(
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let name = ServerName::try_from(host.to_owned());
     let name = name.map_err(|_| io::Error::other("the host is not a valid TLS server name"))?;
-    with_explained_error(TlsConnector::from(config).connect(name, stream)).await
+    checked(TlsConnector::from(config).connect(name, stream)).await
 }

@@ -8,12 +8,16 @@
 //! are supported, with ring's cipher suites. Keys are in PEM, optionally encrypted as PKCS #8. [`name`] maps certificates to users.
 //! Certificates may be of X.509 version 3 or [version 1](version1). [`accept`] and [`connect`] perform handshakes.
 
+mod chain;
 mod client;
 mod files;
 mod handshake;
 mod name;
 mod nodes;
 mod refusal;
+mod reloaded;
+mod revocation;
+mod trust_store;
 mod verify;
 mod version1;
 
@@ -31,13 +35,15 @@ pub use client::{
     system_roots,
 };
 pub use files::certificates;
-pub use handshake::{accept, connect};
+pub use handshake::{accept, checked, connect};
 pub use name::{AlternativeName, CertificateInfo, NameFrom, PeerCertificate};
 pub use nodes::InterNodeTls;
 pub use refusal::{CertificateRefused, describe_error};
+pub use revocation::{RevocationCheck, RevocationOptions, RevocationSource};
 pub use rustls::ClientConfig;
 pub use tokio_rustls::client::TlsStream as ClientStream;
 pub use tokio_rustls::server::TlsStream as ServerStream;
+pub use trust_store::TrustStoreOptions;
 
 /// The TLS settings of a listener.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -62,6 +68,18 @@ pub struct TlsOptions {
     pub ciphers: Vec<String>,
     /// Whether the server's order of cipher suites takes precedence over the client's.
     pub server_order: bool,
+    /// The revocation lists that apply to client certificates.
+    pub revocation: RevocationOptions,
+    /// The client certificates that need no trusted CA. Applies only with `verify`.
+    pub trust_store: TrustStoreOptions,
+}
+
+impl TlsOptions {
+    /// Returns whether client certificates must be verified, but there is nothing to verify them with.
+    #[must_use]
+    pub fn lacks_authorities(&self) -> bool {
+        self.verify && self.authorities.is_none() && self.trust_store.directory.is_none()
+    }
 }
 
 impl std::fmt::Debug for TlsOptions {
@@ -107,6 +125,9 @@ pub enum TlsError {
     /// None of the cipher suites supports the enabled versions.
     #[error("none of the configured ciphers is supported by the configured TLS versions")]
     Ciphers,
+    /// The configured server name is malformed.
+    #[error("the TLS server name is not a host name or an IP address")]
+    ServerName,
     /// The CA certificates cannot be used for verification.
     #[error("client certificates cannot be verified: {0}")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
@@ -210,13 +231,18 @@ pub fn build(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
         .map_err(|_| TlsError::Ciphers)?;
     let builder = match options.verify {
         false => builder.with_no_client_auth(),
-        true if options.authorities.is_none() => return Err(TlsError::Missing("cacertfile")),
+        true if options.lacks_authorities() => return Err(TlsError::Missing("cacertfile")),
         true => {
             builder.with_client_cert_verifier(verify::verifier(options, authorities, provider)?)
         }
     };
     let mut config = builder.with_cert_resolver(files::identity(certificate, chain, key)?);
     config.ignore_client_order = options.server_order;
+    if options.revocation.check.is_some() || options.trust_store.directory.is_some() {
+        // A client that resumes a session presents no certificate, so it would outlast its revocation.
+        config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+    }
     Ok(config)
 }
 

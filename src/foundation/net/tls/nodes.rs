@@ -36,7 +36,10 @@ impl InterNodeTls {
 
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(authorities.iter().cloned());
-        let mut client = client::config(Some(roots), false, Some(Arc::clone(&identity)))?;
+        let mut client = client::config(
+            verify::ServerVerifier::new(Some(roots)),
+            Some(Arc::clone(&identity)),
+        )?;
         client.alpn_protocols = vec![HTTP2.to_vec()];
 
         let options = TlsOptions {

@@ -124,6 +124,10 @@ fn cause(error: &CertificateError) -> String {
                 expected.to_str()
             );
         }
+        Revoked => "it or a CA in its chain is revoked",
+        UnknownRevocationStatus => {
+            "there is no current revocation list for it or for a CA in its chain"
+        }
         NotValidForName => "it is not valid for the host name",
         Expired | NotValidYet => "it or a CA in its chain is outside its validity period",
         UnknownIssuer => "it is from a CA that is not trusted, or an intermediate CA is missing",

@@ -4,20 +4,23 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{ParsedCertificate, VerifierBuilderError};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
     SignatureScheme,
 };
 use webpki::KeyUsage;
 
-use super::handshake::record_peer_certificate;
+use super::chain::{ChainLink, verify_chain};
+use super::handshake::{check_or_defer, record_peer_certificate};
+use super::revocation::RevocationChecker;
+use super::trust_store::TrustStore;
 use super::version1::{Version1Certificate, with_readable_key};
 use super::{TlsError, TlsOptions};
 
@@ -28,20 +31,38 @@ pub(super) fn verifier(
     provider: Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     let trusted: BTreeSet<Vec<u8>> = authorities.iter().map(|one| one.to_vec()).collect();
+    let revocation = RevocationChecker::open(&options.revocation, &authorities)?;
+    let trust_store = TrustStore::open(&options.trust_store)?.map(Arc::new);
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities);
-    let (roots, algorithms) = (Arc::new(roots), provider.signature_verification_algorithms);
-    let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider);
-    if !options.require {
-        builder = builder.allow_unauthenticated();
+    if roots.is_empty() && trust_store.is_none() {
+        return Err(VerifierBuilderError::NoRootAnchors.into());
     }
     Ok(Arc::new(ClientVerifier {
-        inner: builder.build()?,
+        is_mandatory: options.require,
+        // Some clients present a certificate only if the server names its CA, or none at all.
+        hints: if trust_store.is_some() {
+            Vec::new()
+        } else {
+            roots.subjects()
+        },
+        revocation,
+        trust_store,
         roots,
-        algorithms,
+        algorithms: provider.signature_verification_algorithms,
         depth: options.depth.unwrap_or(usize::MAX),
         trusted,
     }))
+}
+
+fn check_revocation(
+    checker: Option<&Arc<RevocationChecker>>,
+    chain: &[ChainLink],
+    now: UnixTime,
+) -> Result<(), Error> {
+    checker.map_or(Ok(()), |checker| {
+        check_or_defer(|| Arc::clone(checker).check(chain.to_vec(), now))
+    })
 }
 
 /// The error for a chain that is longer than `depth` allows.
@@ -51,25 +72,23 @@ pub(super) const CHAIN_TOO_LONG: CertificateError =
 /// Verifies a client's certificate. Rejects chains with more than `depth` intermediates between it and a trusted one.
 #[derive(Debug)]
 struct ClientVerifier {
-    /// Verifies version 3 certificates.
-    inner: Arc<dyn ClientCertVerifier>,
-    roots: Arc<RootCertStore>,
+    is_mandatory: bool,
+    hints: Vec<DistinguishedName>,
+    revocation: Option<Arc<RevocationChecker>>,
+    trust_store: Option<Arc<TrustStore>>,
+    roots: RootCertStore,
     algorithms: WebPkiSupportedAlgorithms,
     depth: usize,
     trusted: BTreeSet<Vec<u8>>,
 }
 
 impl ClientCertVerifier for ClientVerifier {
-    fn offer_client_auth(&self) -> bool {
-        self.inner.offer_client_auth()
-    }
-
     fn client_auth_mandatory(&self) -> bool {
-        self.inner.client_auth_mandatory()
+        self.is_mandatory
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
+        &self.hints
     }
 
     fn verify_client_cert(
@@ -84,13 +103,23 @@ impl ClientCertVerifier for ClientVerifier {
         if between.count() > self.depth {
             return Err(CHAIN_TOO_LONG.into());
         }
-        let Some(certificate) = Version1Certificate::parse(end_entity) else {
-            return self
-                .inner
-                .verify_client_cert(end_entity, intermediates, now);
-        };
-        let (algorithms, usage) = (self.algorithms.all, KeyUsage::client_auth());
-        certificate.verify_chain(intermediates, &self.roots, algorithms, usage, now)?;
+        let version1 = Version1Certificate::parse(end_entity);
+        let chain = verify_chain(
+            end_entity,
+            version1.as_ref(),
+            intermediates,
+            &self.roots,
+            KeyUsage::client_auth(),
+            now,
+        );
+        match (chain, &self.trust_store) {
+            (Err(refusal), Some(store)) => check_or_defer(|| {
+                let (store, certificate, refusal) =
+                    (Arc::clone(store), end_entity.to_vec(), refusal.clone());
+                async move { store.check(&certificate, now, refusal).await }
+            })?,
+            (chain, _) => check_revocation(self.revocation.as_ref(), &chain?, now)?,
+        }
         Ok(ClientCertVerified::assertion())
     }
 
@@ -123,7 +152,22 @@ pub(super) struct ServerVerifier {
     /// The trusted CAs. `None` accepts any certificate, but the server must still hold its private key.
     pub roots: Option<RootCertStore>,
     pub accepts_any_name: bool,
-    pub algorithms: WebPkiSupportedAlgorithms,
+    /// The name that the certificate must have, if it is not the host's.
+    pub name: Option<ServerName<'static>>,
+    pub revocation: Option<Arc<RevocationChecker>>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerVerifier {
+    pub fn new(roots: Option<RootCertStore>) -> Self {
+        Self {
+            roots,
+            accepts_any_name: false,
+            name: None,
+            revocation: None,
+            algorithms: rustls::crypto::ring::default_provider().signature_verification_algorithms,
+        }
+    }
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -139,31 +183,24 @@ impl ServerCertVerifier for ServerVerifier {
         let Some(roots) = &self.roots else {
             return Ok(ServerCertVerified::assertion());
         };
-        let all = self.algorithms.all;
-        let verify_name = |parsed: &ParsedCertificate<'_>| {
-            if self.accepts_any_name {
-                return Ok(());
-            }
-            verify_server_name(parsed, server_name)
-        };
-        match Version1Certificate::parse_for_server(end_entity) {
-            Some(certificate) => {
-                certificate.verify_chain(
-                    intermediates,
-                    roots,
-                    all,
-                    KeyUsage::server_auth(),
-                    now,
-                )?;
-                let parsed = ParsedCertificate::try_from(&certificate.copy)?;
-                verify_name(&parsed)?;
-            }
-            None => {
-                let parsed = ParsedCertificate::try_from(end_entity)?;
-                verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
-                verify_name(&parsed)?;
-            }
+        let version1 = Version1Certificate::parse_for_server(end_entity);
+        let chain = verify_chain(
+            end_entity,
+            version1.as_ref(),
+            intermediates,
+            roots,
+            KeyUsage::server_auth(),
+            now,
+        )?;
+        if !self.accepts_any_name {
+            let parsed = ParsedCertificate::try_from(
+                version1
+                    .as_ref()
+                    .map_or(end_entity, |certificate| &certificate.copy),
+            )?;
+            verify_server_name(&parsed, self.name.as_ref().unwrap_or(server_name))?;
         }
+        check_revocation(self.revocation.as_ref(), &chain, now)?;
         Ok(ServerCertVerified::assertion())
     }
 

@@ -7,21 +7,18 @@
 //! act as an intermediate CA. The copy is never sent to a peer.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use pkcs8::der::asn1::AnyRef;
 use pkcs8::der::{Decode, Encode, Reader, SliceReader, Tag, Tagged};
 use rustls::pki_types::{
-    AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm, UnixTime,
+    AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
 };
-use rustls::{CertificateError, Error, OtherError, RootCertStore};
-use webpki::{EndEntityCert, KeyUsage};
 use x509_parser::prelude::{FromDer, X509Name};
 
 // DER tags, from RFC 5280.
 const INTEGER: u8 = 0x02;
 const OCTET_STRING: u8 = 0x04;
-const SEQUENCE: u8 = 0x30;
+pub(super) const SEQUENCE: u8 = 0x30;
 const DNS_NAME: u8 = 0x82;
 const IP_ADDRESS: u8 = 0x87;
 const EXTENSIONS: u8 = 0xa3;
@@ -73,35 +70,15 @@ impl<'a> Version1Certificate<'a> {
         })
     }
 
-    /// Verifies the chain from this certificate to one of `roots`.
-    pub fn verify_chain(
+    /// Returns a variant of `algorithm` with which the copy can be verified.
+    pub fn adapt(
         &self,
-        intermediates: &[CertificateDer<'_>],
-        roots: &RootCertStore,
-        algorithms: &[&'static dyn SignatureVerificationAlgorithm],
-        usage: KeyUsage,
-        now: UnixTime,
-    ) -> Result<(), Error> {
-        let adapt = |&algorithm| OverOriginalBytes {
+        algorithm: &'static dyn SignatureVerificationAlgorithm,
+    ) -> impl SignatureVerificationAlgorithm {
+        OverOriginalBytes {
             algorithm,
             certificate: self,
-        };
-        let adapted: Vec<_> = algorithms.iter().map(adapt).collect();
-        let adapted: Vec<&dyn SignatureVerificationAlgorithm> =
-            adapted.iter().map(|one| one as _).collect();
-        let certificate = EndEntityCert::try_from(&self.copy).map_err(rustls_error)?;
-        certificate
-            .verify_for_usage(
-                &adapted,
-                &roots.roots,
-                intermediates,
-                now,
-                usage,
-                None,
-                None,
-            )
-            .map_err(rustls_error)?;
-        Ok(())
+        }
     }
 }
 
@@ -142,7 +119,7 @@ impl SignatureVerificationAlgorithm for OverOriginalBytes<'_> {
 }
 
 /// Splits a DER sequence of exactly `N` elements. Each element keeps its tag and length.
-fn sequence_elements<const N: usize>(der: &[u8]) -> Option<[&[u8]; N]> {
+pub(super) fn sequence_elements<const N: usize>(der: &[u8]) -> Option<[&[u8]; N]> {
     let sequence = AnyRef::from_der(der).ok()?;
     let mut reader = SliceReader::new(sequence.value()).ok()?;
     let mut elements = [&[][..]; N];
@@ -153,7 +130,7 @@ fn sequence_elements<const N: usize>(der: &[u8]) -> Option<[&[u8]; N]> {
 }
 
 /// Encodes a DER element whose content is the concatenation of `parts`.
-fn encode(tag: u8, parts: &[&[u8]]) -> Option<Vec<u8>> {
+pub(super) fn encode(tag: u8, parts: &[&[u8]]) -> Option<Vec<u8>> {
     let content = parts.concat();
     let element = AnyRef::new(Tag::try_from(tag).ok()?, &content).ok()?;
     element.to_der().ok()
@@ -177,21 +154,4 @@ fn common_names_as_extension(subject: &[u8]) -> Option<Vec<u8>> {
     let value = encode(OCTET_STRING, &[&encode(SEQUENCE, &[&names])?])?;
     let extension = encode(SEQUENCE, &[SUBJECT_ALT_NAME, &value])?;
     encode(EXTENSIONS, &[&encode(SEQUENCE, &[&extension])?])
-}
-
-/// Converts the common errors as rustls does, so that the peer receives the same TLS alert as for version 3.
-fn rustls_error(error: webpki::Error) -> Error {
-    use webpki::Error::*;
-    Error::InvalidCertificate(match error {
-        BadDer | BadDerTime | TrailingData(_) => CertificateError::BadEncoding,
-        CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
-        CertNotValidYet { time, not_before } => {
-            CertificateError::NotValidYetContext { time, not_before }
-        }
-        InvalidCertValidity => CertificateError::Expired,
-        InvalidSignatureForPublicKey => CertificateError::BadSignature,
-        RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
-        UnknownIssuer => CertificateError::UnknownIssuer,
-        other => CertificateError::Other(OtherError(Arc::new(other))),
-    })
 }

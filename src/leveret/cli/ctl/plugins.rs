@@ -6,7 +6,7 @@ use leveret::config::environment::plugins::{
     EnabledPlugins, LISTENER_PLUGINS, is_built_in, starts,
 };
 use leveret_api_types::rabbitmq::{
-    BUILT_IN_PLUGINS, EVENT_PLUGIN, PluginListener, TOLERATED_PLUGINS,
+    BUILT_IN_PLUGINS, EVENT_PLUGIN, PluginListener, TOLERATED_PLUGINS, TRUST_STORE_PLUGIN,
 };
 use serde_json::json;
 
@@ -155,7 +155,11 @@ fn list(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 fn named_plugins(call: &Invocation) -> Result<Vec<&str>, CommandFailure> {
     let mut names = call.repeated_arg("plugin");
     match (call.is_set("all"), names.is_empty()) {
-        (true, true) => return Ok(BUILT_IN_PLUGINS.iter().map(|(name, _)| *name).collect()),
+        (true, true) => {
+            // The trust store would lock out the clients that have no certificate.
+            let all = BUILT_IN_PLUGINS.iter().map(|(name, _)| *name);
+            return Ok(all.filter(|name| *name != TRUST_STORE_PLUGIN).collect());
+        }
         (true, false) => {
             return Err(CommandFailure::usage(
                 "Cannot set both --all and a list of plugins",

@@ -111,10 +111,6 @@ pub(super) static KEYS: &[ConfigKey] = &[
     ignored("amqp10_client.*", "shovels do not speak AMQP 1.0"),
     refused("ssl_options.verify_fun", "certificates cannot be verified by an Erlang function, in any TLS options"),
     refused(
-        "trust_store.*",
-        "clients' certificates are verified by `ssl_options.cacertfile` alone",
-    ),
-    refused(
         "message_interceptors.*",
         "only the timestamp and routing node interceptors are supported",
     ),

@@ -7,8 +7,8 @@ use super::super::value::{self, Expected};
 use super::{ConfigKey, Remark, ignored, refused, set, text};
 
 const FIXED: &str = "connections to other brokers use TLS 1.2 or 1.3 with fixed options, and check the host name with wildcards";
-const FIXED_NAMES: &str = "bypass_pem_cache cert ciphers.$n client_renegotiation crl_sources.$n \
-                           crl_sources.$n.path crl_sources.$n.timeout depth dh dhfile fail_if_no_peer_cert groups.$n \
+const FIXED_NAMES: &str = "bypass_pem_cache cert ciphers.$n client_renegotiation \
+                           depth dh dhfile fail_if_no_peer_cert groups.$n \
                            honor_cipher_order honor_ecc_order hostname_verification key.DSAPrivateKey key.PrivateKeyInfo \
                            key.RSAPrivateKey log_alert log_level psk_identity reuse_session reuse_sessions \
                            secure_renegotiate versions.$n";
@@ -26,6 +26,12 @@ fn server_name(d: &mut ConfigDraft, _: &str, value: &str) -> Result<Remark, Expe
     d.config.link_tls.set_server_name(&name);
     Ok(None)
 }
+
+const REVOCATION: [ConfigKey; 4] =
+    super::certificates::revocation_keys!("amqp_client.ssl_options", |d, _| &mut d
+        .config
+        .link_tls
+        .revocation);
 
 pub(super) static TLS: &[ConfigKey] = &[
     set(
@@ -84,13 +90,10 @@ pub(super) static TLS: &[ConfigKey] = &[
             _ => server_name(d, name, v),
         },
     ),
-    set(
-        "amqp_client.ssl_options.crl_check",
-        "false",
-        "",
-        "revocation lists are not supported",
-        |_, _, v| super::auth::revocation_check(v),
-    ),
+    REVOCATION[0],
+    REVOCATION[1],
+    REVOCATION[2],
+    REVOCATION[3],
     refused(
         "amqp_client.ssl_options.cacerts.$name",
         "put the CA certificates into the file that `cacertfile` names",

@@ -9,6 +9,7 @@
 mod accepted;
 pub(super) mod auth;
 mod balance;
+mod certificates;
 pub(super) mod declarations;
 pub(super) mod defaults;
 mod http;
@@ -121,11 +122,12 @@ const fn refused(pattern: &'static str, reason: &'static str) -> ConfigKey {
 }
 
 /// RabbitMQ's TLS options that have no row of their own.
-const TLS_REST: &str = "bypass_pem_cache cacerts.$name cert crl_sources.$n crl_sources.$n.path crl_sources.$n.timeout dh dhfile \
+const TLS_REST: &str = "bypass_pem_cache cacerts.$name cert dh dhfile \
                         groups.$n key.DSAPrivateKey key.PrivateKeyInfo key.RSAPrivateKey log_alert log_level psk_identity \
                         reuse_session reuse_sessions sni";
 /// RabbitMQ's TLS options that have their own rows.
 const TLS_LISTED: &str = "cacertfile certfile ciphers.$n client_renegotiation crl_check depth fail_if_no_peer_cert \
+                          crl_sources.$n crl_sources.$n.path crl_sources.$n.timeout \
                           honor_cipher_order honor_ecc_order keyfile password secure_renegotiate verify versions.$n";
 /// Options of RabbitMQ's HTTP listeners.
 const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_connections max_keepalive request_timeout \
@@ -135,9 +137,10 @@ const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_
 pub type Chapter = (&'static str, &'static [ConfigKey]);
 
 /// Every key by subject, in the order in which patterns are tried.
-pub static CHAPTERS: [Chapter; 48] = [
+pub static CHAPTERS: [Chapter; 49] = [
     ("AMQP listeners", network::KEYS),
     ("TLS for AMQP", network::AMQP_TLS),
+    ("The trust store", certificates::TRUST_STORE),
     ("AMQP 1.0", protocols::AMQP10),
     ("Web AMQP listeners", protocol_listeners::WEB_AMQP_KEYS),
     ("TLS for Web AMQP", network::WEB_AMQP_TLS),

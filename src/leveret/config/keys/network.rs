@@ -1,6 +1,7 @@
 //! Configuration keys for AMQP listeners and sockets, and the TLS keys of all listeners.
 
 use super::super::value;
+use super::certificates::revocation_keys;
 use super::{ConfigKey, HTTP_SERVER, TLS_REST, ignored, set};
 use leveret_base::Millis;
 use leveret_net::tls::{TlsVersion, is_cipher};
@@ -153,7 +154,9 @@ pub(super) static KEYS: &[ConfigKey] = &[
 
 /// Defines one listener's TLS keys. Missing files are reported later, with the other TLS errors, when they are loaded.
 macro_rules! tls_keys {
-    ($prefix:literal, $at:expr, $rest:expr) => {
+    ($prefix:literal, $at:expr, $rest:expr) => {{
+        const REVOCATION: [ConfigKey; 4] =
+            revocation_keys!($prefix, |d, _| &mut d.tls[$at].options.revocation);
         &[
             set(
                 concat!($prefix, ".cacertfile"),
@@ -276,22 +279,16 @@ macro_rules! tls_keys {
                 },
             )
             .live(),
-            set(
-                concat!($prefix, ".crl_check"),
-                "false",
-                "false",
-                "certificate revocation lists are not supported, so only `false` is accepted",
-                |_, _, v| match v {
-                    "false" => Ok(None),
-                    _ => Err("false (certificate revocation lists are not supported)".to_owned()),
-                },
-            ),
+            REVOCATION[0].live(),
+            REVOCATION[1].live(),
+            REVOCATION[2].live(),
+            REVOCATION[3].live(),
             ignored(concat!($prefix, ".honor_ecc_order"), NO_RENEGOTIATION),
             ignored(concat!($prefix, ".client_renegotiation"), NO_RENEGOTIATION),
             ignored(concat!($prefix, ".secure_renegotiate"), NO_RENEGOTIATION),
             ignored(concat!($prefix, ".*"), NO_SUCH_OPTION).named($rest),
         ]
-    };
+    }};
 }
 
 /// Indexes of the listeners in the draft's `tls` and `web` arrays.

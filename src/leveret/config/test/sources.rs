@@ -293,8 +293,8 @@ fn unsupported_restriction_in_erlang_terms_is_an_error() {
     for (application, setting, key) in [
         (
             "rabbitmq_trust_store",
-            r#"{directory, "/x"}"#,
-            "trust_store.directory",
+            r#"{url, "https://x"}"#,
+            "trust_store.url",
         ),
         (
             "rabbit",
@@ -308,8 +308,8 @@ fn unsupported_restriction_in_erlang_terms_is_an_error() {
         ),
         (
             "amqp_client",
-            "{ssl_options, [{crl_check, true}]}",
-            "crl_check",
+            "{ssl_options, [{crl_cache, {own_cache, {internal, []}}}]}",
+            "crl_sources",
         ),
         (
             "amqp_client",

@@ -82,7 +82,7 @@ fn error_names_the_key_line_and_expected_value() {
             "ssl_options.ciphers.1 = AES128-SHA",
             "at least one supported cipher",
         ),
-        ("ssl_options.crl_check = true", "revocation lists"),
+        ("ssl_options.crl_check = all", "best_effort"),
         ("proxy_protocol = 1", "true or false"),
         ("management.listener.ssl = true", "management.ssl.certfile"),
         ("leveret.http.ssl.port = 1", "`leveret.http.ssl.certfile`"),
@@ -373,7 +373,7 @@ fn every_rabbitmq_key_is_applied_ignored_or_refused_with_a_reason() {
         loaded.notes
     );
     for line in [
-        "trust_store.directory = /x",
+        "trust_store.url = https://x",
         "message_interceptors.incoming.none_of_ours = true",
         "definitions.https.url = https://x",
     ] {

@@ -62,6 +62,9 @@ pub enum LoginError {
     /// No authenticator accepted the bearer token.
     #[error("invalid token")]
     InvalidToken,
+    /// The token has a valid signature, but has expired. This is no guess, so the throttle does not count it.
+    #[error("the token has expired")]
+    ExpiredToken,
     /// A backend that might have accepted the credentials gave no verdict.
     #[error("an authentication backend failed to check the credentials")]
     BackendFailed,
@@ -235,7 +238,9 @@ impl Broker {
             let user = user();
             tracing::warn!(%peer, "{mechanism} login refused: user '{user}' - {reason}");
             // A backend's failure counts too. Otherwise the passwords of the other backends could be guessed freely during its outage.
-            failures.record_failure(peer.ip(), SystemClock.now());
+            if *reason != LoginError::ExpiredToken {
+                failures.record_failure(peer.ip(), SystemClock.now());
+            }
             if transport == LoginTransport::Connection && recent_failures() > UNTHROTTLED_FAILURES {
                 drop(tokio::time::timeout(THROTTLE_DELAY, self.supervisor.stopping()).await);
             }

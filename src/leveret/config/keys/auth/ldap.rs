@@ -106,6 +106,17 @@ pub(in crate::config::keys) static KEYS: &[ConfigKey] = &[
         "the servers; the next is tried when one fails",
         server,
     ),
+    set(
+        "auth_ldap.servers",
+        "none",
+        "",
+        "there is no server",
+        |d, _, v| {
+            value::one_of(v, &["none", "undefined"])?;
+            d.auth.ldap.servers.clear();
+            Ok(None)
+        },
+    ),
     set("auth_ldap.port", "port", "389", "their port", |d, _, v| {
         store(&mut d.config.auth.ldap.port, value::number_u16(v))
     }),
@@ -174,7 +185,7 @@ pub(in crate::config::keys) static KEYS: &[ConfigKey] = &[
         "pattern",
         "",
         "the name to bind with, if it is not `user_dn_pattern`",
-        |d, _, v| some(&mut d.config.auth.ldap.user_bind_pattern, v),
+        |d, _, v| optional(&mut d.config.auth.ldap.user_bind_pattern, v),
     ),
     set(
         "auth_ldap.dn_lookup_attribute",

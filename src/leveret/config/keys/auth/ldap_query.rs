@@ -4,7 +4,7 @@ use crate::config::terms::{self, ErlangTerm};
 use crate::config::value::Expected;
 use leveret_auth::{LdapQuery, LdapText};
 
-const VARIABLES: [&str; 9] = [
+const VARIABLES: [&str; 10] = [
     "username",
     "user_dn",
     "vhost",
@@ -14,6 +14,7 @@ const VARIABLES: [&str; 9] = [
     "routing_key",
     "ad_domain",
     "ad_user",
+    "client_id",
 ];
 
 fn single_term(text: &str) -> Result<ErlangTerm, Expected> {

@@ -151,13 +151,13 @@ fn path(field: &mut Option<std::path::PathBuf>, value: &str) -> Result<Remark, E
 const TLS_FIXED: &str = "connections to a backend use TLS 1.2 or 1.3 with fixed options, and check the host name with wildcards";
 const TLS_OTHER: &str = "cert client_renegotiation depth dh dhfile fail_if_no_peer_cert honor_cipher_order honor_ecc_order \
                          hostname_verification key.DSAPrivateKey key.PrivateKeyInfo key.RSAPrivateKey log_alert psk_identity \
-                         reuse_sessions secure_renegotiate server_name_indication sni versions.$n customize_hostname_check.$n";
+                         reuse_sessions secure_renegotiate ciphers.$n log_level versions.$n customize_hostname_check.$n";
 
-pub(super) fn revocation_check(value: &str) -> Result<Remark, Expected> {
-    match value {
-        "false" => Ok(None),
-        _ => Err("false, because revocation lists are not checked".to_owned()),
+fn server_name(tls: &mut AuthTls, value: &str) -> Result<Remark, Expected> {
+    if value != "none" {
+        tls.files.set_server_name(value);
     }
+    Ok(None)
 }
 
 /// Builds the rows for the TLS connections to a backend. `$tls` finds the settings from the draft and the key's first free name.
@@ -165,6 +165,10 @@ macro_rules! backend_tls_keys {
     ($prefix:expr, $tls:expr) => {{
         const TLS: for<'a> fn(&'a mut ConfigDraft, &str) -> &'a mut leveret_auth::AuthTls = $tls;
         use $crate::config::keys::auth as shared;
+        const REVOCATION: [ConfigKey; 4] = $crate::config::keys::certificates::revocation_keys!(
+            $prefix,
+            |d, name| &mut TLS(d, name).files.revocation
+        );
         &[
             set(
                 concat!($prefix, ".verify"),
@@ -209,12 +213,23 @@ macro_rules! backend_tls_keys {
                 |d, name, v| shared::some(&mut TLS(d, name).files.password, v),
             ),
             set(
-                concat!($prefix, ".crl_check"),
-                "false",
+                concat!($prefix, ".sni"),
+                "host name, none",
                 "",
-                "revocation lists are not supported",
-                |_, _, v| shared::revocation_check(v),
+                "the name that the certificate must have, if it is not the host's",
+                |d, name, v| shared::server_name(TLS(d, name), v),
             ),
+            set(
+                concat!($prefix, ".server_name_indication"),
+                "host name, disable",
+                "",
+                "like `sni`; `disable` accepts any name from a CA in `cacertfile`",
+                |d, name, v| shared::server_name(TLS(d, name), v),
+            ),
+            REVOCATION[0],
+            REVOCATION[1],
+            REVOCATION[2],
+            REVOCATION[3],
             $crate::config::keys::ignored(concat!($prefix, ".*"), shared::TLS_FIXED)
                 .named(&[shared::TLS_OTHER]),
         ]
@@ -397,6 +412,16 @@ const UNKNOWN: &str = "an unknown key stops the start if its backend is in use";
 pub(super) static REST: &[ConfigKey] = &[
     ignored("auth_http.ssl_options", "`none` is the default"),
     ignored("auth_ldap.ssl_options", "`none` is the default"),
+    ignored(
+        "auth_ldap.anon_auth",
+        "`anon` alone selects an anonymous bind, and an empty password is always refused",
+    ),
+    ignored("auth_ldap.ssl_hostname_verification", TLS_FIXED),
+    ignored("auth_http.ssl_hostname_verification", TLS_FIXED),
+    ignored(
+        "auth_oauth2.oauth_providers.$name.id",
+        "a provider's ID is its name",
+    ),
     set("auth_cache.$rest", "any", "", UNKNOWN, |d, rest, _| {
         unknown_key(d, BackendKind::Cache, "auth_cache", rest)
     }),
