@@ -28,7 +28,7 @@ pub mod read;
 pub mod references;
 pub mod secret;
 pub mod source;
-pub mod terms;
+pub use leveret_base::erlang as terms;
 pub mod value;
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -213,6 +213,8 @@ pub struct Config {
     pub cluster_name: Option<String>,
     /// Whether shovels by default expect their queues to exist instead of declaring them. Default false.
     pub shovels_predeclared: bool,
+    /// The settings of each static shovel.
+    pub static_shovels: std::collections::BTreeMap<String, terms::ErlangTerm>,
     /// Whether to create `amq.rabbitmq.event` at startup. Default false.
     pub event_exchange: bool,
     /// The vhost of that exchange. Default: `default_vhost`.
@@ -392,6 +394,7 @@ impl Default for Config {
             node_name: "rabbit@localhost".to_owned(),
             cluster_name: None,
             shovels_predeclared: false,
+            static_shovels: std::collections::BTreeMap::new(),
             event_exchange: false,
             event_vhost: None,
             tags: [Vec::new(), Vec::new()],

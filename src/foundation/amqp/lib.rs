@@ -11,6 +11,7 @@ mod frame;
 mod layout;
 mod method;
 pub mod native;
+mod outgoing;
 pub mod oversized;
 mod plain;
 mod properties;
@@ -26,6 +27,7 @@ pub use decode::{CompletePublish, DeliverMethod, FrameDecoder};
 pub use error::{ProtocolError, ReplyCode};
 pub use frame::{ContentHeader, Frame};
 pub use method::{Method, Publish};
+pub use outgoing::OutgoingMessage;
 pub use plain::{PlainContent, PlainPublishes};
 pub use properties::{
     Headers, PERSISTENT, Properties, RawProperties, delivery_mode, headers_in, is_plain,

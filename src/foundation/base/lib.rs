@@ -5,6 +5,7 @@
 mod clock;
 pub mod coding;
 mod digest;
+pub mod erlang;
 mod error;
 mod hash;
 mod id;

@@ -269,6 +269,7 @@ fn convert_special_form(key: &str, value: &ErlangTerm) -> Option<Vec<(String, St
         _ if key.ends_with(".crl_sources") => {
             revocation_sources(value).or_else(|| Some(vec![("1".to_owned(), value.to_string())]))
         }
+        _ if key.starts_with("shovel.shovels.") => Some(vec![own_value(&value.to_string())]),
         ("trust_store.refresh_interval", _) => Some(vec![own_value(&scalar(pair(value)?.1)?)]),
         ("loopback_users", ErlangTerm::List(users)) => {
             let users: Option<Vec<_>> = users.iter().map(enabled).collect();
@@ -391,6 +392,7 @@ mod tests {
             "management.listener.port = 15671",
             "management.listener.ssl = true",
             "management.listener.ssl_opts.certfile = /c",
+            r#"shovel.shovels.mine = [{sources, []}, {queue, "q"}]"#,
         ];
         assert_eq!(assignments(&classic), want);
         assert_eq!(
@@ -402,7 +404,6 @@ mod tests {
             "rabbit.tcp_listen_options",
             "rabbit.log.file.level",
             "rabbit.collect_statistics_interval",
-            "rabbitmq_shovel.shovels",
         ];
         assert_eq!(noted, want);
     }

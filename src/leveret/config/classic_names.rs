@@ -130,6 +130,7 @@ pub(super) const RENAMED: &[(&str, &str)] = &[
     ("rabbitmq_web_mqtt", "web_mqtt"),
     ("rabbitmq_web_stomp", "web_stomp"),
     ("rabbitmq_trust_store", "trust_store"),
+    ("rabbitmq_shovel", "shovel"),
     ("rabbitmq_federation", "federation"),
     ("amqp_client", "amqp_client"),
     ("ra", "raft"),

@@ -67,8 +67,8 @@ impl fmt::Debug for EffectiveConfig {
 #[must_use]
 pub fn is_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    // An SMS gateway may take its credentials in the URL, in a header or in the body.
-    if name.starts_with("leveret.sms.") {
+    // An SMS gateway may take its credentials in the URL, in a header or in the body. A shovel has them in its URIs.
+    if name.starts_with("leveret.sms.") || name.starts_with("shovel.shovels.") {
         return true;
     }
     let mut words = name.split(['.', '_']);

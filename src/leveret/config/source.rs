@@ -268,7 +268,7 @@ fn assign(
 }
 
 /// Decrypts a value of the form `encrypted:` followed by base64. Other values are returned unchanged.
-fn decrypt_value(draft: &ConfigDraft, value: String) -> Result<String, Expected> {
+pub(super) fn decrypt_value(draft: &ConfigDraft, value: String) -> Result<String, Expected> {
     let Some(text) = value.strip_prefix("encrypted:") else {
         return Ok(value);
     };

@@ -238,7 +238,11 @@ impl Running {
             broker::run_relay(Arc::clone(&node), core.clone()),
         );
         start_event_exchange(&node, &config, &core);
-        let shovels = Shovels::new(Arc::clone(&node), config.shovels_predeclared);
+        let shovels = Shovels::with_static(
+            Arc::clone(&node),
+            config.shovels_predeclared,
+            config.static_shovels.clone(),
+        );
         front.spawn("shovels", shovel::run(Arc::clone(&shovels)));
         let mqtt = leveret_mqtt::MqttServer::new(Arc::clone(&node), config.protocols.mqtt.clone());
         let api = Api::new(

@@ -2,16 +2,19 @@
 //!
 //! - `local`, `local_channel`: a connection to this cluster, through the core's client API.
 //! - `remote`: an AMQP 0-9-1 client. It uses the broker's own codec, so that properties and routing keys pass through byte for byte.
+//! - `amqp10`: an AMQP 1.0 client, for shovels.
 //! - `relay`: moves messages from one endpoint to another.
 //! - `worker`: runs a relay, and connects again after a failure.
 //!
 //! An endpoint has no task of its own. It makes progress, sends heartbeats and answers the management API only while one of its methods is
 //! awaited. Its user therefore waits for one endpoint inside [`Endpoint::serve_during`] of the other.
 
+mod amqp10;
 mod error;
 mod inbox;
 mod local;
 mod local_channel;
+mod message;
 mod relay;
 mod remote;
 mod stream;
@@ -21,23 +24,26 @@ mod worker;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use leveret_amqp::FieldTable;
 use leveret_base::ConsumerId;
-use leveret_client::{
-    ChannelAnswer, ChannelRequest, ConsumeRequest, LinkOptions, QueueDeclaration,
-};
-use leveret_core::{Broker, Publication};
+use leveret_client::{ChannelAnswer, ChannelRequest, ConsumeRequest, QueueDeclaration};
+use leveret_core::Broker;
 
+pub use amqp10::Terminus;
 pub use error::EndpointError;
+pub use message::{Delivery, Outgoing};
 pub use relay::{AckMode, Disposition, Relay, RelayEvent, Settled};
 pub use remote::SharedConnection;
 pub use uri::{BrokerUri, InvalidUri, UriTls};
 pub use worker::{Link, run_link};
 
+use amqp10::Amqp10Endpoint;
 use inbox::{Confirms, Inbox};
 use local::LocalEndpoint;
+use message::{PublishOutcome, Settle};
 use remote::RemoteEndpoint;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,52 +51,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const UNEXPECTED_ANSWER: EndpointError =
     EndpointError::Other("the broker sent an unexpected answer");
-
-/// A message from the source.
-#[derive(Debug)]
-pub struct Delivery {
-    /// Its number on the channel, which increases with each delivery.
-    pub tag: u64,
-    /// Whether the source has delivered it before.
-    pub redelivered: bool,
-    /// The message.
-    pub message: Publication,
-}
-
-/// A message for the destination.
-#[derive(Debug)]
-pub struct Outgoing {
-    /// The message.
-    pub message: Publication,
-    /// Whether it is returned if no queue takes it.
-    pub mandatory: bool,
-    /// Options that only a local endpoint applies.
-    pub link: Option<Box<LinkOptions>>,
-}
-
-/// A settlement of deliveries, which are identified by their tags.
-#[derive(Clone, Copy, Debug)]
-enum Settle {
-    /// Acknowledges one delivery.
-    Ack(u64),
-    /// Acknowledges all unsettled deliveries up to and including this one.
-    AckThrough(u64),
-    /// Requeues a delivery, without counting it as failed.
-    Requeue(u64),
-    /// Requeues all unsettled deliveries.
-    RequeueAll,
-}
-
-/// The destination's answer to a publish.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PublishOutcome {
-    /// The destination has stored or dropped it.
-    Confirmed,
-    /// The message was mandatory, and no queue took it.
-    Returned,
-    /// The destination sent a nack.
-    Refused,
-}
 
 /// The result of a queue declaration.
 #[derive(Clone, Debug, Default)]
@@ -128,6 +88,7 @@ pub type BlockedProbe = Box<dyn Fn() -> bool + Send>;
 enum Transport {
     Local(Box<LocalEndpoint>),
     Remote(Box<RemoteEndpoint>),
+    Amqp10(Box<Amqp10Endpoint>),
 }
 
 /// An open source or destination. Dropping it closes the connection in the background, which requeues its unsettled deliveries.
@@ -156,6 +117,25 @@ impl Endpoint {
                     Transport::Remote(Box::new(RemoteEndpoint::open(node, uri, name).await?))
                 }
             })
+        };
+        Self::open(end, uri, opening).await
+    }
+
+    /// Like [`Self::connect`], over AMQP 1.0. The endpoint can only consume from its address, or only publish to it.
+    ///
+    /// # Errors
+    /// [`EndpointError::Unreachable`].
+    pub async fn attach(
+        node: &Broker,
+        end: &'static str,
+        uri: &BrokerUri,
+        name: &str,
+        terminus: Terminus,
+    ) -> Result<Self, EndpointError> {
+        let opening = async {
+            Ok(Transport::Amqp10(Box::new(
+                Amqp10Endpoint::open(node, uri, name, terminus).await?,
+            )))
         };
         Self::open(end, uri, opening).await
     }
@@ -206,6 +186,7 @@ impl Endpoint {
         match &mut self.transport {
             Transport::Local(local) => local.inbox(),
             Transport::Remote(remote) => &mut remote.inbox,
+            Transport::Amqp10(link) => &mut link.inbox,
         }
     }
 
@@ -214,6 +195,7 @@ impl Endpoint {
         match &mut self.transport {
             Transport::Local(local) => local.step(),
             Transport::Remote(remote) => remote.step(),
+            Transport::Amqp10(link) => _ = link.poll(&mut Context::from_waker(Waker::noop())),
         }
     }
 
@@ -222,6 +204,7 @@ impl Endpoint {
         match &mut self.transport {
             Transport::Local(local) => local.ready().await,
             Transport::Remote(remote) => remote.ready().await,
+            Transport::Amqp10(link) => std::future::poll_fn(|cx| link.poll(cx)).await,
         }
     }
 
@@ -270,6 +253,7 @@ impl Endpoint {
         match &mut self.transport {
             Transport::Local(local) => local.cluster_name(),
             Transport::Remote(remote) => remote.cluster_name().to_owned(),
+            Transport::Amqp10(_) => String::new(),
         }
     }
 
@@ -279,6 +263,7 @@ impl Endpoint {
         match &self.transport {
             Transport::Local(_) => true,
             Transport::Remote(remote) => remote.has_capability(name),
+            Transport::Amqp10(_) => false,
         }
     }
 
@@ -292,7 +277,7 @@ impl Endpoint {
     /// Returns the size of a frame, which limits a message's headers, if the connection uses AMQP 0-9-1.
     fn frame_max(&self) -> Option<u32> {
         match &self.transport {
-            Transport::Local(_) => None,
+            Transport::Local(_) | Transport::Amqp10(_) => None,
             Transport::Remote(remote) => Some(remote.frame_max()),
         }
     }
@@ -303,12 +288,13 @@ impl Endpoint {
         match &mut self.transport {
             Transport::Local(local) => local.send(request),
             Transport::Remote(remote) => remote.send(request),
+            Transport::Amqp10(link) => link.send(request),
         }
     }
 
     /// Waits for the answers to all requests, and takes the last.
     async fn last_answer(&mut self) -> Result<ChannelAnswer, EndpointError> {
-        let is_remote = matches!(self.transport, Transport::Remote(_));
+        let is_remote = !matches!(self.transport, Transport::Local(_));
         self.inbox().is_calling = true;
         let answer = tokio::select! {
             answer = self.run_until(|this| (this.inbox().requests == 0).then(|| this.inbox().answers.pop_back())) => answer,
@@ -444,10 +430,11 @@ impl Endpoint {
 
     /// Records a settlement. It is sent when the endpoint next runs.
     fn settle(&mut self, settle: Settle) {
-        self.has_acknowledged |= matches!(settle, Settle::Ack(_) | Settle::AckThrough(_));
+        self.has_acknowledged |= settle.is_ack();
         match &mut self.transport {
             Transport::Local(local) => local.settle(settle),
             Transport::Remote(remote) => remote.settle(settle),
+            Transport::Amqp10(link) => link.settle(settle),
         }
     }
 
@@ -469,6 +456,9 @@ impl Endpoint {
     fn publish(&mut self, messages: impl IntoIterator<Item = Outgoing>) {
         match &mut self.transport {
             Transport::Local(local) => local.publish(messages),
+            Transport::Amqp10(link) => messages
+                .into_iter()
+                .for_each(|one| link.publish(&one.message)),
             Transport::Remote(remote) => messages
                 .into_iter()
                 .for_each(|message| remote.publish(message)),
@@ -481,6 +471,7 @@ impl Endpoint {
         match &self.transport {
             Transport::Local(local) => local.has_unsent(),
             Transport::Remote(remote) => remote.has_unsent(),
+            Transport::Amqp10(link) => link.has_unsent,
         }
     }
 

@@ -40,13 +40,12 @@ pub(super) struct LocalChannel {
 impl LocalChannel {
     /// Moves deliveries from the unsettled ones to [`Self::settlements`].
     pub(super) fn settle(&mut self, settle: Settle) {
-        let (tags, outcome) = match settle {
-            Settle::Ack(tag) => (tag..=tag, SettleOutcome::Ack),
-            Settle::AckThrough(tag) => (0..=tag, SettleOutcome::Ack),
-            Settle::Requeue(tag) => (tag..=tag, SettleOutcome::Requeue),
-            Settle::RequeueAll => (0..=u64::MAX, SettleOutcome::Requeue),
+        let outcome = if settle.is_ack() {
+            SettleOutcome::Ack
+        } else {
+            SettleOutcome::Requeue
         };
-        while let Some((&tag, &Lease { consumer, no })) = self.unsettled.range(tags.clone()).next()
+        while let Some((&tag, &Lease { consumer, no })) = self.unsettled.range(settle.tags()).next()
         {
             self.unsettled.remove(&tag);
             match self.settlements.last_mut() {
@@ -124,6 +123,7 @@ impl Frontend for LocalChannel {
         self.inbox.add_delivery(Delivery {
             tag,
             redelivered,
+            may_count_requeues: false,
             message,
         });
         true

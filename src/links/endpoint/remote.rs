@@ -442,6 +442,7 @@ impl RemoteEndpoint {
             self.inbox.add_delivery(Delivery {
                 tag: delivery_tag,
                 redelivered,
+                may_count_requeues: false,
                 message,
             });
         }

@@ -41,6 +41,14 @@ pub struct BrokerUri {
     pub channel_max: Option<u16>,
     /// The maximum frame size in bytes.
     pub frame_max: Option<u32>,
+    /// AMQP 1.0: whether to use the SASL ANONYMOUS mechanism.
+    pub anonymous: bool,
+    /// AMQP 1.0: the `hostname` of `open`. RabbitMQ takes the vhost from it.
+    pub hostname: Option<String>,
+    /// AMQP 1.0: the ID of this side's container.
+    pub container_id: Option<String>,
+    /// AMQP 1.0: the idle timeout. 0 disables it.
+    pub idle_timeout_ms: Option<u32>,
 }
 
 /// The TLS parameters in the query of an `amqps` URI.
@@ -246,7 +254,12 @@ impl BrokerUri {
             "heartbeat" => self.heartbeat = Some(number(key, &value)?),
             "connection_timeout" => self.connection_timeout = Some(number(key, &value)?),
             "channel_max" => self.channel_max = Some(number(key, &value)?),
-            "frame_max" => self.frame_max = Some(number(key, &value)?),
+            "hostname" => self.hostname = Some(value),
+            "container_id" => self.container_id = Some(value),
+            "idle_time_out" => self.idle_timeout_ms = Some(number(key, &value)?),
+            "sasl" if value == "external" => self.external = true,
+            "sasl" => self.anonymous = value == "anon",
+            "frame_max" | "max_frame_size" => self.frame_max = Some(number(key, &value)?),
             "auth_mechanism" => match value.to_ascii_lowercase().as_str() {
                 "external" => self.external = true,
                 "plain" | "amqplain" => {}

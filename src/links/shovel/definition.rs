@@ -10,6 +10,8 @@ use bytes::Bytes;
 use super::parse;
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable, Properties};
+use leveret_amqp10_codec::message::MessageOverrides;
+use leveret_client::ChannelRequest;
 use leveret_core::MessageFilter;
 pub use leveret_endpoint::AckMode;
 use leveret_endpoint::BrokerUri;
@@ -42,7 +44,7 @@ pub enum ShovelSource {
         /// The binding key.
         key: String,
     },
-    /// An AMQP 1.0 address, which is not supported.
+    /// An AMQP 1.0 address.
     Address(String),
 }
 
@@ -65,7 +67,7 @@ pub enum ShovelDestination {
     },
     /// The queue that last dead-lettered each message (`dest-home`).
     OriginalQueue,
-    /// An AMQP 1.0 address, which is not supported.
+    /// An AMQP 1.0 address.
     Address(String),
 }
 
@@ -109,6 +111,10 @@ pub struct ShovelDefinition {
     pub rate: Option<u32>,
     /// Properties set in every message.
     pub properties: FieldTable,
+    /// The same for an AMQP 1.0 destination.
+    pub overrides: MessageOverrides,
+    /// The declarations of a static shovel, at its source and at its destination.
+    pub declarations: [Vec<ChannelRequest>; 2],
     /// Whether to add the `x-shovelled` header.
     pub forward_headers: bool,
     /// Whether to increment the `x-moved-count` header.
@@ -123,6 +129,16 @@ impl ShovelDefinition {
     /// Lists every problem, using RabbitMQ's wording where that is plain English.
     pub fn parse(name: &str, value: &AMQPValue) -> Result<Self, InvalidDefinition> {
         parse::read(name, value).map_err(InvalidDefinition)
+    }
+
+    /// Returns the protocols of the source and the destination.
+    #[must_use]
+    pub fn protocols(&self) -> [&'static str; 2] {
+        [
+            matches!(self.source, ShovelSource::Address(_)),
+            matches!(self.destination, ShovelDestination::Address(_)),
+        ]
+        .map(|has_address| if has_address { "amqp10" } else { "amqp091" })
     }
 
     /// Returns the shovel's queues, exchanges and routing keys, each with its key in the definition.

@@ -7,7 +7,7 @@ use leveret_amqp::{AMQPValue, FieldArray, RawProperties};
 use leveret_base::{Clock, WallClock};
 use leveret_core::Publication;
 
-use super::definition::{AckMode, ShovelDefinition, ShovelDestination};
+use super::definition::{AckMode, ShovelDefinition, ShovelDestination, ShovelSource};
 use super::header;
 
 /// The changes that a shovel makes to each message.
@@ -29,10 +29,8 @@ impl<'a> Forwarding<'a> {
         let (exchange, key) = match &definition.destination {
             ShovelDestination::Queue { name, .. } => (Some(String::new()), Some(name.clone())),
             ShovelDestination::Exchange { name, key } => (name.clone(), key.clone()),
-            // A shovel with an AMQP 1.0 address is never started.
-            ShovelDestination::OriginalQueue | ShovelDestination::Address(_) => {
-                (Some(String::new()), None)
-            }
+            ShovelDestination::Address(_) => (None, None),
+            ShovelDestination::OriginalQueue => (Some(String::new()), None),
         };
         Self {
             definition,
@@ -46,10 +44,14 @@ impl<'a> Forwarding<'a> {
     /// acknowledged at the source.
     pub(super) fn is_mandatory(&self) -> bool {
         self.definition.ack_mode == AckMode::OnConfirm
-            && matches!(
-                self.definition.destination,
-                ShovelDestination::OriginalQueue | ShovelDestination::Queue { .. }
-            )
+            && match self.definition.destination {
+                ShovelDestination::OriginalQueue | ShovelDestination::Queue { .. } => true,
+                // A message from an AMQP 1.0 source may name no exchange at all.
+                ShovelDestination::Exchange { name: None, .. } => {
+                    matches!(self.definition.source, ShovelSource::Address(_))
+                }
+                _ => false,
+            }
     }
 
     /// Returns the message to publish for this one.
@@ -102,8 +104,13 @@ impl<'a> Forwarding<'a> {
             headers.push((header::COUNT, AMQPValue::LongLongInt(count)));
         }
         if definition.timestamp_header {
-            let seconds = i64::try_from(WallClock.now().0 / 1000).unwrap_or(0);
-            headers.push((header::TIMESTAMP, AMQPValue::LongLongInt(seconds)));
+            let now_ms = i64::try_from(WallClock.now().0).unwrap_or(0);
+            headers.push(match definition.destination {
+                ShovelDestination::Address(_) => {
+                    (header::TIMESTAMP_MS, AMQPValue::LongLongInt(now_ms))
+                }
+                _ => (header::TIMESTAMP, AMQPValue::LongLongInt(now_ms / 1000)),
+            });
         }
         if headers.is_empty() {
             return properties;

@@ -1,21 +1,22 @@
-//! Dynamic shovels, which move messages from a source to a destination. As in RabbitMQ's plugin, each is defined by a runtime parameter of
-//! the `shovel` component. The web UI's "move messages" creates one.
+//! Shovels, which move messages from a source to a destination. A dynamic shovel is defined by a runtime parameter of the `shovel`
+//! component, and the web UI's "move messages" creates one. A static shovel runs on each node whose configuration has it.
 //!
-//! - `definition`, `parse`: the definition and its parsing.
+//! - `definition`, `parse`, `parse_static`: the definition and its parsing.
 //! - `worker`, `transfer`, `forward`: running one shovel between two [`leveret_endpoint::Endpoint`]s.
 //! - `status`: the state of a running shovel; `results`: the totals of finished ones.
 //!
-//! Each shovel runs on the node that [`RunnerAssignments`] names. With `on-confirm`, a message leaves its source only after the destination
-//! has confirmed it, so a failure can duplicate messages but never lose them. A shovel's memory is bounded by its prefetch, which is never
-//! unlimited.
+//! A dynamic shovel runs on the node that [`RunnerAssignments`] names. With `on-confirm`, a message leaves its source only after the
+//! destination has confirmed it, so a failure can duplicate messages but never lose them. A shovel's memory is bounded by its prefetch,
+//! which is never unlimited.
 //!
-//! Parameter storage, authorisation and JSON are in other layers. AMQP 1.0 and static shovels are not supported.
+//! Parameter storage, authorisation and JSON are in other layers.
 
 mod definition;
 #[cfg(test)]
 mod definition_test;
 mod forward;
 mod parse;
+mod parse_static;
 mod results;
 mod status;
 mod transfer;
@@ -30,6 +31,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use leveret_amqp::AMQPValue;
+use leveret_base::erlang::ErlangTerm;
 use leveret_core::{Broker, BrokerEvent, RunnerAssignments};
 use leveret_runtime::BoxedTask;
 
@@ -49,8 +51,25 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Vhost and name.
 type ShovelKey = (String, String);
 
+/// Returns `static` or `dynamic`. A static shovel has the empty vhost.
+#[must_use]
+pub fn shovel_type(vhost: &str) -> &'static str {
+    if vhost.is_empty() {
+        "static"
+    } else {
+        "dynamic"
+    }
+}
+
+/// A shovel's definition as it was written.
+#[derive(Clone, PartialEq)]
+enum ShovelOrigin {
+    Parameter(AMQPValue),
+    Static(ErlangTerm),
+}
+
 struct RunningShovel {
-    value: AMQPValue,
+    origin: ShovelOrigin,
     status: Arc<ShovelStatus>,
     stop: CancellationToken,
 }
@@ -61,6 +80,7 @@ pub struct Shovels {
     assignments: RunnerAssignments,
     /// Whether queues must already exist, unless a definition specifies otherwise.
     predeclared: bool,
+    statics: BTreeMap<String, ErlangTerm>,
     table: Mutex<BTreeMap<ShovelKey, RunningShovel>>,
     results: Arc<ShovelResults>,
 }
@@ -69,10 +89,21 @@ impl Shovels {
     /// Creates an empty registry. `predeclared` requires queues to exist already (`shovel.topology.predeclared`).
     #[must_use]
     pub fn new(node: Arc<Broker>, predeclared: bool) -> Arc<Self> {
+        Self::with_static(node, predeclared, BTreeMap::new())
+    }
+
+    /// Like [`Self::new`], with the node's static shovels by name.
+    #[must_use]
+    pub fn with_static(
+        node: Arc<Broker>,
+        predeclared: bool,
+        statics: BTreeMap<String, ErlangTerm>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             assignments: RunnerAssignments::new(Arc::clone(&node.cluster), COMPONENT),
             node,
             predeclared,
+            statics,
             table: Mutex::default(),
             results: Arc::default(),
         })
@@ -101,7 +132,7 @@ impl Shovels {
             return false;
         };
         old.stop.cancel();
-        let started = self.start(&key, old.value);
+        let started = self.start(&key, old.origin);
         table.insert(key, started);
         true
     }
@@ -117,13 +148,23 @@ impl Shovels {
     }
 
     /// Returns the shovels that this node should run.
-    fn desired(&self) -> BTreeMap<ShovelKey, AMQPValue> {
+    fn desired(&self) -> BTreeMap<ShovelKey, ShovelOrigin> {
         self.node.topology().read(|topology| {
             let shovels = topology.parameter_table().parameters_of(COMPONENT);
             let shovels = shovels.filter(|(key, _)| self.assignments.runs_here(topology, key));
-            let owned = shovels
-                .map(|((_, vhost, name), value)| ((vhost.clone(), name.clone()), value.clone()));
-            owned.collect()
+            let owned = shovels.map(|((_, vhost, name), value)| {
+                (
+                    (vhost.clone(), name.clone()),
+                    ShovelOrigin::Parameter(value.clone()),
+                )
+            });
+            let statics = self.statics.iter().map(|(name, term)| {
+                (
+                    (String::new(), name.clone()),
+                    ShovelOrigin::Static(term.clone()),
+                )
+            });
+            owned.chain(statics).collect()
         })
     }
 
@@ -132,7 +173,7 @@ impl Shovels {
         let mut table = self.table.lock();
         table.retain(|(vhost, name), running| {
             let current = desired.get(&(vhost.clone(), name.clone()));
-            let unchanged = current == Some(&running.value);
+            let unchanged = current == Some(&running.origin);
             if !unchanged {
                 let reason = match current {
                     Some(_) => "its definition changed, so it restarts",
@@ -151,22 +192,22 @@ impl Shovels {
             }
             unchanged
         });
-        for (key, value) in desired {
+        for (key, origin) in desired {
             if let Entry::Vacant(slot) = table.entry(key) {
-                let started = self.start(slot.key(), value);
+                let started = self.start(slot.key(), origin);
                 slot.insert(started);
             }
         }
     }
 
-    fn start(&self, (vhost, name): &ShovelKey, value: AMQPValue) -> RunningShovel {
+    fn start(&self, (vhost, name): &ShovelKey, origin: ShovelOrigin) -> RunningShovel {
         let status = Arc::new(ShovelStatus::default());
         let stop = CancellationToken::new();
         let worker = ShovelWorker {
             node: Arc::clone(&self.node),
             vhost: vhost.clone(),
             name: name.clone(),
-            value: value.clone(),
+            origin: origin.clone(),
             predeclared: self.predeclared,
             status: Arc::clone(&status),
             results: Arc::clone(&self.results),
@@ -176,7 +217,7 @@ impl Shovels {
             .supervisor
             .spawn("shovel", worker.run(worker_stop));
         RunningShovel {
-            value,
+            origin,
             status,
             stop,
         }
@@ -216,6 +257,7 @@ async fn supervise_shovels(shovels: &Shovels) {
 mod header {
     pub const SHOVELLED: &str = "x-shovelled";
     pub const TIMESTAMP: &str = "x-shovelled-timestamp";
+    pub const TIMESTAMP_MS: &str = "x-opt-shovelled-timestamp";
     pub const PUBLISHED: &str = "x-published-at";
     pub use leveret_core::MOVED_COUNT as COUNT;
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::definition::{AckMode, DeleteAfter, ShovelDefinition, ShovelDestination, ShovelSource};
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_amqp10_codec::message::MessageOverrides;
 use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MAX;
 use leveret_core::MessageFilter;
 use leveret_endpoint::BrokerUri;
@@ -172,6 +173,10 @@ impl DefinitionParser<'_> {
             let text = "Cannot specify 'no-ack' and numerical 'delete-after'";
             self.errors.push(text.to_owned());
         }
+        if protocols[0] == AMQP10 && delete_after == DeleteAfter::QueueLength {
+            self.errors
+                .push("Cannot specify 'queue-length' for an AMQP 1.0 source".to_owned());
+        }
         let rewind_to = self.rewind_to();
         let filter = self.filter();
         let extensions = [
@@ -236,6 +241,8 @@ impl DefinitionParser<'_> {
             },
             rate: self.rate(),
             properties: self.properties(),
+            overrides: self.overrides(),
+            declarations: Default::default(),
             forward_headers: self.flag(&["dest-add-forward-headers", "add-forward-headers"]),
             count_header: self.flag(&["dest-add-count-header"]),
             timestamp_header: self.flag(&["dest-add-timestamp-header", "add-timestamp-header"]),
@@ -467,6 +474,21 @@ impl DefinitionParser<'_> {
             }
         }
         table
+    }
+
+    fn overrides(&mut self) -> MessageOverrides {
+        let [annotations, properties, application] = [
+            "dest-message-annotations",
+            "dest-properties",
+            "dest-application-properties",
+        ]
+        .map(|key| self.table_of(key));
+        MessageOverrides::new(&annotations, &properties, &application).unwrap_or_else(|name| {
+            self.errors.push(format!(
+                "the destination's property {name} is unknown, or its value has the wrong type"
+            ));
+            MessageOverrides::default()
+        })
     }
 
     fn delete_after(&mut self) -> DeleteAfter {

@@ -7,23 +7,22 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::COMPONENT;
 use super::definition::{DeleteAfter, ShovelDefinition, ShovelDestination, ShovelSource};
 use super::forward::Forwarding;
 use super::results::{FinishedShovel, ShovelResults};
 use super::status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelStatus};
 use super::transfer::{ShovelTransfer, TransferEnd};
+use super::{COMPONENT, ShovelOrigin, shovel_type};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::{BrokerError, Clock, WallClock};
 use leveret_client::{BindingRequest, ChannelRequest, QueueDeclaration};
 use leveret_core::{Broker, BrokerEvent, DirectClient};
 use leveret_endpoint::BrokerUri;
 use leveret_endpoint::EndpointError;
-use leveret_endpoint::{BlockedProbe, Endpoint, Link, Relay, declaration, run_link};
+use leveret_endpoint::{BlockedProbe, Endpoint, Link, Relay, Terminus, declaration, run_link};
 use leveret_topology::{SettingsCommand, TopologyCommand};
 
 const DELETE_RETRY_DELAY: Duration = Duration::from_secs(1);
-const AMQP10_UNSUPPORTED: &str = "AMQP 1.0 is not supported";
 const FULL: &str = "the shovel reached its limit of skipped messages and requeued them; remove them from the queue to reach the \
                     messages behind them";
 
@@ -31,8 +30,7 @@ pub(super) struct ShovelWorker {
     pub node: Arc<Broker>,
     pub vhost: String,
     pub name: String,
-    /// The value of the shovel's parameter.
-    pub value: AMQPValue,
+    pub origin: ShovelOrigin,
     /// The default for `src-predeclared` and `dest-predeclared`.
     pub predeclared: bool,
     pub status: Arc<ShovelStatus>,
@@ -120,16 +118,15 @@ impl Link for Attempts<'_> {
 impl ShovelWorker {
     pub(super) async fn run(self, stop: CancellationToken) {
         let (vhost, name) = (&self.vhost, &self.name);
-        let definition = match ShovelDefinition::parse(name, &self.value) {
+        let parsed = match &self.origin {
+            ShovelOrigin::Parameter(value) => ShovelDefinition::parse(name, value),
+            ShovelOrigin::Static(term) => ShovelDefinition::parse_static(name, term),
+        };
+        let definition = match parsed {
             Ok(definition) => definition,
             // The parameter was stored without validation.
             Err(error) => return self.set_terminated(error.to_string()),
         };
-        if matches!(definition.source, ShovelSource::Address(_))
-            || matches!(definition.destination, ShovelDestination::Address(_))
-        {
-            return self.set_terminated(AMQP10_UNSUPPORTED.to_owned());
-        }
         let mut attempts = Attempts {
             worker: &self,
             definition: &definition,
@@ -143,6 +140,12 @@ impl ShovelWorker {
             Some(TransferEnd::Completed) => {
                 // Record the result first, because a client that sees the shovel disappear will request it.
                 self.record_result(true, attempts.forwarded_earlier);
+                if matches!(self.origin, ShovelOrigin::Static(_)) {
+                    return self.set_terminated(
+                        "the shovel has moved the messages that its delete_after asks for"
+                            .to_owned(),
+                    );
+                }
                 tokio::select! {
                     () = self.delete_finished() => {}
                     () = async { stop.cancelled().await; tokio::time::sleep(Attempts::STOP_TIMEOUT).await } => {}
@@ -209,7 +212,7 @@ impl ShovelWorker {
             let known = topology
                 .parameter_table()
                 .parameter(COMPONENT, &vhost, &name);
-            known == Some(&self.value)
+            matches!(&self.origin, ShovelOrigin::Parameter(value) if known == Some(value))
         });
         if !same {
             return Ok(());
@@ -233,7 +236,6 @@ impl ShovelWorker {
         definition: &'a ShovelDefinition,
         forwarded_earlier: u64,
     ) -> Result<(Relay, ShovelTransfer<'a>), EndpointError> {
-        let connection_name = format!("Shovel {}", self.name);
         let pick_random = |uris: &[BrokerUri]| {
             let at = rand::random_range(0..uris.len().max(1));
             uris.get(at)
@@ -244,15 +246,15 @@ impl ShovelWorker {
             pick_random(&definition.source_uris)?,
             pick_random(&definition.destination_uris)?,
         );
-        let mut from =
-            Endpoint::connect(&self.node, "source", &source_uri, &connection_name).await?;
-        let connect = Endpoint::connect(
-            &self.node,
-            "destination",
-            &destination_uri,
-            &connection_name,
-        );
+        let source = match &definition.source {
+            ShovelSource::Address(address) => Some(Terminus::Source(address.clone())),
+            _ => None,
+        };
+        let mut from = self.connect("source", &source_uri, source).await?;
+        let connect = self.connect("destination", &destination_uri, self.target(definition));
         let mut to = from.serve_during(connect).await?;
+        from.serve_during(declare_all(&mut to, &definition.declarations[1]))
+            .await?;
         let mut declared = DeclaredQueues::default();
         if let ShovelDestination::Queue { name, arguments } = &definition.destination {
             let predeclared = definition.destination_predeclared;
@@ -313,6 +315,33 @@ impl ShovelWorker {
         Ok((relay, transfer))
     }
 
+    async fn connect(
+        &self,
+        end: &'static str,
+        uri: &BrokerUri,
+        terminus: Option<Terminus>,
+    ) -> Result<Endpoint, EndpointError> {
+        let name = format!("Shovel {}", self.name);
+        match terminus {
+            Some(terminus) => Endpoint::attach(&self.node, end, uri, &name, terminus).await,
+            None => Endpoint::connect(&self.node, end, uri, &name).await,
+        }
+    }
+
+    /// Returns the destination if it uses AMQP 1.0. Annotations then record this hop.
+    fn target(&self, definition: &ShovelDefinition) -> Option<Terminus> {
+        let ShovelDestination::Address(address) = &definition.destination else {
+            return None;
+        };
+        let mut overrides = definition.overrides.clone();
+        if definition.forward_headers {
+            overrides.annotate("x-opt-shovelled-by", &self.node.cluster_name());
+            overrides.annotate("x-opt-shovel-type", shovel_type(&self.vhost));
+            overrides.annotate("x-opt-shovel-name", &self.name);
+        }
+        Some(Terminus::Target(address.clone(), overrides))
+    }
+
     /// Builds the `x-shovelled` entry that records this hop.
     fn shovelled_entry(
         &self,
@@ -320,12 +349,14 @@ impl ShovelWorker {
         source: &BrokerUri,
         destination: &BrokerUri,
     ) -> Option<AMQPValue> {
-        if !definition.forward_headers {
+        if !definition.forward_headers
+            || matches!(definition.destination, ShovelDestination::Address(_))
+        {
             return None;
         }
         let mut rows = vec![
             ("shovelled-by", self.node.cluster_name()),
-            ("shovel-type", "dynamic".to_owned()),
+            ("shovel-type", shovel_type(&self.vhost).to_owned()),
             ("shovel-name", self.name.clone()),
             ("shovel-vhost", self.vhost.clone()),
             ("src-uri", source.redacted.clone()),
@@ -362,14 +393,44 @@ async fn ensure_queue(
     }
 }
 
+/// Makes a static shovel's declarations, and returns the last queue among them. As in AMQP 0-9-1, an empty name stands for that queue.
+async fn declare_all(
+    endpoint: &mut Endpoint,
+    declarations: &[ChannelRequest],
+) -> Result<String, EndpointError> {
+    let mut last_queue = String::new();
+    for request in declarations.iter().cloned() {
+        match request {
+            ChannelRequest::DeclareQueue(queue) => {
+                last_queue = endpoint.declare_queue(queue).await?.name
+            }
+            ChannelRequest::BindQueue(mut binding) if binding.destination.is_empty() => {
+                binding.destination.clone_from(&last_queue);
+                if binding.routing_key.is_empty() {
+                    binding.routing_key.clone_from(&last_queue);
+                }
+                endpoint.call(ChannelRequest::BindQueue(binding)).await?;
+            }
+            other => _ = endpoint.call(other).await?,
+        }
+    }
+    Ok(last_queue)
+}
+
 /// Prepares the source. Returns its queue, and the result of [`ensure_queue`] for it.
 async fn prepare_source(
     source: &mut Endpoint,
     definition: &ShovelDefinition,
     predeclared: bool,
 ) -> Result<(String, Option<u64>), EndpointError> {
+    let last_declared = declare_all(source, &definition.declarations[0]).await?;
     match &definition.source {
         ShovelSource::Queue { name, arguments } => {
+            let name = if name.is_empty() {
+                &last_declared
+            } else {
+                name
+            };
             let predeclared = definition.source_predeclared.unwrap_or(predeclared);
             let ready = ensure_queue(source, name, arguments, predeclared).await?;
             Ok((name.clone(), ready))
@@ -389,6 +450,6 @@ async fn prepare_source(
             source.call(ChannelRequest::BindQueue(binding)).await?;
             Ok((queue, Some(0)))
         }
-        ShovelSource::Address(_) => Err(EndpointError::Other(AMQP10_UNSUPPORTED)),
+        ShovelSource::Address(address) => Ok((address.clone(), Some(0))),
     }
 }

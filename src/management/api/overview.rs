@@ -322,6 +322,7 @@ pub fn exchange_types() -> Value {
         ),
         ("x-consistent-hash", "Consistent Hashing Exchange"),
         ("x-delayed-message", "Delayed Message Exchange."),
+        ("x-jms-topic", "JMS selector exchange"),
         (
             "x-local-random",
             "Picks one random local binding (queue) to route via (to).",

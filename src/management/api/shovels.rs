@@ -246,8 +246,8 @@ fn row(api: &Api, view: &ShovelView) -> Value {
             ShovelRowState::Running(RunningShovel {
                 src_uri: source.clone(),
                 dest_uri: destination.clone(),
-                src_protocol: "amqp091".to_owned(),
-                dest_protocol: "amqp091".to_owned(),
+                src_protocol: definition.protocols()[0].to_owned(),
+                dest_protocol: definition.protocols()[1].to_owned(),
                 src_queue_declared: declared.source,
                 dest_queue_declared: declared.destination,
                 blocked_status: if view.blocked { "blocked" } else { "running" }.to_owned(),
@@ -264,8 +264,8 @@ fn row(api: &Api, view: &ShovelView) -> Value {
         timestamp: date_and_time(view.since.0 / 1000),
         name: view.name.clone(),
         vhost: view.vhost.clone(),
-        kind: "dynamic".to_owned(),
-        state,
+        kind: leveret_shovel::shovel_type(&view.vhost).to_owned(),
+        state
     });
     for (key, value) in definition_fields {
         row[key.replace('-', "_")] = json!(value);

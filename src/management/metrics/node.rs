@@ -456,16 +456,31 @@ pub fn max_fds() -> u64 {
 
 /// Writes the number of this node's shovels in each state, as `rabbitmq_shovel_prometheus` does. Writes nothing if there are none.
 pub fn shovels(text: &mut MetricsWriter, state: &MetricsState) {
-    let mut counts = BTreeMap::new();
-    for view in state.shovels.all() {
-        *counts.entry(view.state.name()).or_insert(0u32) += 1;
-    }
-    if counts.is_empty() {
-        return;
-    }
-    let help = "Current number of dynamic shovels";
-    text.raw_family("rabbitmq_shovel_dynamic", FamilyKind::Gauge, help);
-    for (status, count) in counts {
-        text.sample(&labels(&[("status", status)]), count);
+    let views = state.shovels.all();
+    for (kind, family, help) in [
+        (
+            "dynamic",
+            "rabbitmq_shovel_dynamic",
+            "Current number of dynamic shovels",
+        ),
+        (
+            "static",
+            "rabbitmq_shovel_static",
+            "Current number of static shovels",
+        ),
+    ] {
+        let mut counts = BTreeMap::new();
+        for view in views
+            .iter()
+            .filter(|view| leveret_shovel::shovel_type(&view.vhost) == kind)
+        {
+            *counts.entry(view.state.name()).or_insert(0u32) += 1;
+        }
+        if !counts.is_empty() {
+            text.raw_family(family, FamilyKind::Gauge, help);
+        }
+        for (status, count) in counts {
+            text.sample(&labels(&[("status", status)]), count);
+        }
     }
 }

@@ -1,21 +1,16 @@
-//! The AMQP 1.0 front end, as RabbitMQ 4 speaks it, and the 1.0 message format, which the stream protocol shares.
+//! The AMQP 1.0 front end, as RabbitMQ 4 speaks it.
 //!
-//! A session is one channel of the client API, and a link to a consumer is one consumer with link credit. `types`, `frame`, `message`,
-//! `filter` and `connection` do no I/O. `tasks` has the lookups in the topology.
+//! A session is one channel of the client API, and a link to a consumer is one consumer with link credit.
+//! `connection` does no I/O. `tasks` has the lookups in the topology.
 
-mod address;
 mod connection;
-mod filter;
-mod frame;
-mod message;
 mod tasks;
-mod transfer;
-mod types;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use leveret_amqp::FieldTable;
+use leveret_amqp10_codec::{address, filter, frame, message, transfer, types};
 use leveret_transport::{
     AcceptedUpgrade, ConnectionHandler, IncomingConnection, WebSocketOptions, run_session,
     websocket_handler,

@@ -74,7 +74,7 @@ impl<'a> Version1Certificate<'a> {
     pub fn adapt(
         &self,
         algorithm: &'static dyn SignatureVerificationAlgorithm,
-    ) -> impl SignatureVerificationAlgorithm {
+    ) -> OverOriginalBytes<'_> {
         OverOriginalBytes {
             algorithm,
             certificate: self,
@@ -89,7 +89,7 @@ pub(super) fn with_readable_key(der: &[u8]) -> CertificateDer<'_> {
 
 /// A signature algorithm that verifies the original certificate whenever it is asked to verify the copy.
 #[derive(Debug)]
-struct OverOriginalBytes<'a> {
+pub(super) struct OverOriginalBytes<'a> {
     algorithm: &'static dyn SignatureVerificationAlgorithm,
     certificate: &'a Version1Certificate<'a>,
 }

@@ -5,6 +5,9 @@ use std::path::PathBuf;
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
 use super::{ConfigKey, Remark, ignored, refused, set, text};
+use crate::config::source::decrypt_value;
+use leveret_base::erlang::ErlangTerm;
+use leveret_shovel::ShovelDefinition;
 
 const FIXED: &str = "connections to other brokers use TLS 1.2 or 1.3 with fixed options, and check the host name with wildcards";
 const FIXED_NAMES: &str = "bypass_pem_cache cert ciphers.$n client_renegotiation \
@@ -24,6 +27,32 @@ fn server_name(d: &mut ConfigDraft, _: &str, value: &str) -> Result<Remark, Expe
     let mut name = String::new();
     text(&mut name, value)?;
     d.config.link_tls.set_server_name(&name);
+    Ok(None)
+}
+
+/// Replaces each `{encrypted, Text}` in a term.
+fn decrypt_all(d: &ConfigDraft, term: &mut ErlangTerm) -> Result<(), Expected> {
+    if let Some(("encrypted", [ErlangTerm::Text(text)])) = term.tagged() {
+        *term = ErlangTerm::Text(decrypt_value(d, format!("encrypted:{text}"))?);
+    }
+    match term {
+        ErlangTerm::List(all) | ErlangTerm::Tuple(all, _) => {
+            all.iter_mut().try_for_each(|one| decrypt_all(d, one))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn static_shovel(
+    d: &mut ConfigDraft,
+    name: &str,
+    value: &str,
+) -> Result<Remark, Expected> {
+    let mut settings = super::auth::ldap_query::single_term(value)?;
+    decrypt_all(d, &mut settings)?;
+    ShovelDefinition::parse_static(name, &settings)
+        .map_err(|problems| format!("a valid shovel ({})", problems.0.join("; ")))?;
+    d.config.static_shovels.insert(name.to_owned(), settings);
     Ok(None)
 }
 

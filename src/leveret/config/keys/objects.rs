@@ -98,7 +98,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
             super::text(d.config.event_vhost.insert(String::new()), v)
         },
     ),
-    set(
+    set("shovel.shovels.$name", "Erlang term", "", "a static shovel, as in `advanced.config`", super::links::static_shovel), set(
         "shovel.topology.predeclared",
         "switch",
         "false",

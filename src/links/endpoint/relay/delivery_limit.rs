@@ -43,7 +43,8 @@ impl Delivery {
     #[must_use]
     pub fn counts_requeues(&self) -> bool {
         let has = |name: &[u8]| self.message.properties.header(name).is_some();
-        self.redelivered && has(b"x-delivery-count") && !has(b"x-acquired-count")
+        self.may_count_requeues
+            || (self.redelivered && has(b"x-delivery-count") && !has(b"x-acquired-count"))
     }
 }
 

@@ -63,7 +63,7 @@ export async function traceRoute(first, message, read) {
     steps.push({ name, type: exchange?.type ?? 'missing', isCertain, results, alternate });
     if (alternate !== undefined) waiting.push({ name: alternate, isCertain });
     for (const { binding, matches } of matched) {
-      const certain = isCertain && (matches === true || matched.length === 1);
+      const certain = isCertain && (matches === true || (matched.length === 1 && exchange?.type !== 'x-jms-topic'));
       if (binding.destination_type === 'queue') queues.set(binding.destination, certain || (queues.get(binding.destination) ?? false));
       else waiting.push({ name: binding.destination, isCertain: certain });
     }

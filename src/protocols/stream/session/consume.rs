@@ -6,7 +6,7 @@ use bytes::{BufMut, BytesMut};
 
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{long_string, table};
-use leveret_amqp10::MessageEncoder;
+use leveret_amqp10_codec::message::MessageEncoder;
 use leveret_base::{ConsumerId, Millis};
 use leveret_client::{
     ChannelRequest, ConsumeRequest, Lease, OutgoingMessage, SettleOutcome, Settlement,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes};
 
 use leveret_amqp::is_plain;
-use leveret_amqp10::{MessageConverter, MessageSource};
+use leveret_amqp10_codec::message::{MessageConverter, MessageSource};
 use leveret_client::SourceSequence;
 use leveret_core::{AppendToRun, Publication, TrackingAction, stream_publisher_source};
 use leveret_topology::{Permission, QueueRecord};

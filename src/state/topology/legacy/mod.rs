@@ -45,6 +45,8 @@ pub(crate) enum TopologyRule {
     HomeSetDeletesQueue,
     /// A queue with message groups can have several partitions.
     GroupsSpread,
+    /// The exchange type `x-jms-topic` exists.
+    JmsExchanges,
 }
 
 impl TopologyRule {
@@ -66,6 +68,7 @@ impl TopologyRule {
             | Self::ExchangesOutliveTheirNode
             | Self::OutageIsNoAbsence
             | Self::GroupsSpread
+            | Self::JmsExchanges
             | Self::HomeSetDeletesQueue => ClusterLevel::SEVENTH,
         };
         level >= introduced

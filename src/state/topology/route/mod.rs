@@ -9,6 +9,7 @@
 pub(crate) mod federation;
 mod headers;
 mod router;
+mod selectors;
 mod spread;
 mod topic;
 
@@ -25,6 +26,7 @@ pub use router::{Router, SlicedRoute};
 pub use topic::KeyPattern;
 
 pub(crate) use headers::check_headers_binding;
+pub(crate) use selectors::binding_selector;
 pub(crate) use spread::{HashSource, weight as consistent_hash_weight};
 
 /// A destination queue, and the broker set that accepts its messages.
@@ -45,7 +47,7 @@ pub struct RouteInput<'a> {
     pub exchange: &'a [u8],
     /// The routing key, and those of CC and BCC.
     pub keys: &'a [&'a [u8]],
-    /// Read only by headers exchanges, and by those of x-consistent-hash that hash a header or a property.
+    /// Read only by headers and x-jms-topic exchanges, and by those of x-consistent-hash that hash a header or a property.
     pub properties: &'a RawProperties,
     /// A random number for `x-random` exchanges, since routing itself is deterministic.
     pub random: u64,
@@ -105,6 +107,7 @@ pub(crate) enum BindingIndex {
     Fanout(Targets),
     Topic(Trie),
     Headers(HeaderBindings),
+    Selectors(selectors::SelectorBindings),
     ConsistentHash(WeightedTargets),
     Modulus(Targets),
     Random(Targets),
@@ -122,6 +125,7 @@ impl BindingIndex {
                 let of = HashSource::from_arguments(&exchange.arguments).unwrap_or(HashSource::Key);
                 Self::ConsistentHash(WeightedTargets::new(of))
             }
+            ExchangeKind::JmsTopic => Self::Selectors(selectors::SelectorBindings::new()),
             ExchangeKind::ModulusHash => Self::Modulus(Targets::default()),
             ExchangeKind::Random | ExchangeKind::LocalRandom => Self::Random(Targets::default()),
             ExchangeKind::FederationUpstream => Self::Federation(
@@ -148,6 +152,12 @@ impl BindingIndex {
                 .insert(target),
             Self::Fanout(targets) | Self::Federation(targets, _) => targets.insert(target),
             Self::Topic(trie) => trie.insert(key.as_bytes(), target),
+            Self::Selectors(bindings) => {
+                let binding = (target.clone(), key.to_owned(), identity.to_vec());
+                bindings.extend(
+                    binding_selector(arguments).map(|selector| (binding, Arc::new(selector))),
+                );
+            }
             Self::Headers(bindings) => bindings.insert(target, key, arguments, identity),
             Self::ConsistentHash(weighted) => weighted.insert(target, key),
             Self::Modulus(targets) | Self::Random(targets) => targets.insert(target),
@@ -167,6 +177,9 @@ impl BindingIndex {
             }
             Self::Fanout(targets) | Self::Federation(targets, _) => targets.remove(target),
             Self::Topic(trie) => trie.remove(key.as_bytes(), target),
+            Self::Selectors(bindings) => {
+                _ = bindings.remove(&(target.clone(), key.to_owned(), identity.to_vec()))
+            }
             Self::Headers(bindings) => bindings.remove(target, key, identity),
             Self::ConsistentHash(weighted) => weighted.remove(target, key),
             Self::Modulus(targets) | Self::Random(targets) => targets.remove(target),

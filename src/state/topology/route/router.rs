@@ -13,6 +13,7 @@ use crate::{
     Exchange, ExchangeKind, QueueTable, Vhost, VhostTable, history_queue, no_exchange, precondition,
 };
 use leveret_amqp::{AMQPValue, RawProperties};
+use leveret_amqp10_codec::filter::JmsHeaders;
 use leveret_base::{BrokerError, ClusterLevel, QueueId};
 
 /// The routing of one message in several slices.
@@ -34,7 +35,7 @@ struct RouteProgress {
     exchanges: Vec<Arc<str>>,
     /// The number of exchanges that are done, including the first.
     done: usize,
-    /// The number of keys that are done at the current exchange.
+    /// The number of keys or selectors that are done at the current exchange.
     keys_done: usize,
     /// How far the next key has been matched.
     paused: Option<topic::PausedMatch>,
@@ -312,8 +313,11 @@ impl<'t> Router<'t> {
             added: (input.keys.len() > 1).then(BTreeSet::new),
         };
         while let Some(state) = walk.current_exchange(exchanges, first) {
-            let is_topic = matches!(state.index(), BindingIndex::Topic(_));
-            if !is_topic && !budget.spend(input.keys.len()) {
+            let counts_own_steps = matches!(
+                state.index(),
+                BindingIndex::Topic(_) | BindingIndex::Selectors(_)
+            );
+            if !counts_own_steps && !budget.spend(input.keys.len()) {
                 return Err(NoRoute::OutOfSteps(state.record()));
             }
             let holding = self.open_delayed_queue(state.record());
@@ -369,6 +373,20 @@ impl<'t> Router<'t> {
                 BindingIndex::Headers(bindings) => {
                     result.cacheable = false;
                     bindings.matches(input.properties, &mut |target| walk.add_target(target));
+                }
+                BindingIndex::Selectors(bindings) => {
+                    result.cacheable = false;
+                    let headers = JmsHeaders::of(input.properties);
+                    for ((target, ..), selector) in bindings.iter().skip(walk.progress.keys_done) {
+                        let (is_selected, steps) = selector.selects(&headers);
+                        if !budget.spend(steps) {
+                            return Err(NoRoute::OutOfSteps(state.record()));
+                        }
+                        if is_selected {
+                            walk.add_target(target);
+                        }
+                        walk.progress.keys_done += 1;
+                    }
                 }
                 BindingIndex::ConsistentHash(weighted) => {
                     result.cacheable &= weighted.of == HashSource::Key;

@@ -88,6 +88,7 @@ pub(crate) fn check_no_default(bind: &Bind) -> Result<(), BrokerError> {
 fn check_binding(kind: ExchangeKind, bind: &Bind) -> Result<(), BrokerError> {
     match kind {
         ExchangeKind::Headers => check_headers_binding(&bind.arguments),
+        ExchangeKind::JmsTopic => crate::route::binding_selector(&bind.arguments).map(drop),
         ExchangeKind::Topic => {
             let key = &bind.routing_key;
             let hashes = key.split('.').filter(|word| *word == "#").count();

@@ -39,6 +39,8 @@ pub enum ExchangeKind {
     RecentHistory,
     /// `x-federation-upstream`: a fanout that drops the messages which may not cross a federation link.
     FederationUpstream,
+    /// `x-jms-topic`: every binding whose JMS selector is true for the message's headers.
+    JmsTopic,
 }
 
 impl ExchangeKind {
@@ -53,6 +55,7 @@ impl ExchangeKind {
             Self::ConsistentHash => "x-consistent-hash",
             Self::ModulusHash => "x-modulus-hash",
             Self::Random => "x-random",
+            Self::JmsTopic => "x-jms-topic",
             Self::LocalRandom => "x-local-random",
             Self::Delayed => "x-delayed-message",
             Self::RecentHistory => "x-recent-history",
@@ -69,6 +72,7 @@ impl ExchangeKind {
             "x-delayed-message" => Some(Self::Delayed),
             "x-recent-history" => Some(Self::RecentHistory),
             "x-federation-upstream" => Some(Self::FederationUpstream),
+            "x-jms-topic" => Some(Self::JmsTopic),
             "direct" => Some(Self::Direct),
             "fanout" => Some(Self::Fanout),
             "topic" => Some(Self::Topic),
@@ -161,7 +165,7 @@ pub(crate) fn delayed_kind(arguments: &FieldTable) -> Option<ExchangeKind> {
     let kind = ExchangeKind::from_name(std::str::from_utf8(name).ok()?)?;
     (!matches!(
         kind,
-        ExchangeKind::Delayed | ExchangeKind::FederationUpstream
+        ExchangeKind::Delayed | ExchangeKind::FederationUpstream | ExchangeKind::JmsTopic
     ))
     .then_some(kind)
 }

@@ -148,9 +148,10 @@ impl Vhost {
 
 pub(crate) fn known_kind(kind: &str, level: ClusterLevel) -> Result<ExchangeKind, BrokerError> {
     ExchangeKind::from_name(kind)
-        .filter(|kind| {
-            *kind != ExchangeKind::FederationUpstream
-                || TopologyRule::FederationExchanges.holds_at(level)
+        .filter(|kind| match kind {
+            ExchangeKind::FederationUpstream => TopologyRule::FederationExchanges.holds_at(level),
+            ExchangeKind::JmsTopic => TopologyRule::JmsExchanges.holds_at(level),
+            _ => true,
         })
         .ok_or_else(|| precondition(format!("unknown exchange type '{kind}'")))
 }

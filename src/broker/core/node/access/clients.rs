@@ -423,11 +423,9 @@ impl Clients {
 
     pub(crate) fn remove(&self, client: &Client) {
         let mut table = self.table.lock();
-        if table.open.remove(&client.session).is_some() {
-            if !client.internal {
-                decrement(&mut table.by_user, &client.user);
-                decrement(&mut table.by_vhost, &client.vhost);
-            }
+        if table.open.remove(&client.session).is_some() && !client.internal {
+            decrement(&mut table.by_user, &client.user);
+            decrement(&mut table.by_vhost, &client.vhost);
         }
     }
 

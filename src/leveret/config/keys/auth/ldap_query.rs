@@ -17,7 +17,7 @@ const VARIABLES: [&str; 10] = [
     "client_id",
 ];
 
-fn single_term(text: &str) -> Result<ErlangTerm, Expected> {
+pub(in crate::config::keys) fn single_term(text: &str) -> Result<ErlangTerm, Expected> {
     let read = terms::read(text)
         .map_err(|(line, reason)| format!("an Erlang term (line {line} of the value: {reason})"))?;
     <[ErlangTerm; 1]>::try_from(read)
@@ -30,7 +30,7 @@ pub(super) fn parse_query(text: &str) -> Result<LdapQuery, Expected> {
 }
 
 pub(super) fn parse_tag_queries(text: &str) -> Result<Vec<(String, LdapQuery)>, Expected> {
-    each(&single_term(text)?, |entry| match tagged(entry) {
+    each(&single_term(text)?, |entry| match entry.tagged() {
         Some((tag, [body])) => Ok((tag.to_owned(), query(body)?)),
         _ => Err(instead_of("`{Tag, Query}`", entry)),
     })
@@ -38,17 +38,6 @@ pub(super) fn parse_tag_queries(text: &str) -> Result<Vec<(String, LdapQuery)>, 
 
 fn instead_of(wanted: &str, found: &ErlangTerm) -> Expected {
     format!("{wanted} in place of `{found}`")
-}
-
-/// Matches a tuple that starts with an atom.
-fn tagged(term: &ErlangTerm) -> Option<(&str, &[ErlangTerm])> {
-    match term {
-        ErlangTerm::Tuple(parts, _) => match parts.split_first()? {
-            (ErlangTerm::Atom(name), rest) => Some((name, rest)),
-            _ => None,
-        },
-        _ => None,
-    }
 }
 
 fn each<T>(
@@ -94,7 +83,7 @@ fn attribute(term: &ErlangTerm) -> Result<String, Expected> {
 }
 
 fn text(term: &ErlangTerm) -> Result<LdapText, Expected> {
-    match tagged(term) {
+    match term.tagged() {
         Some(("string", [text])) => pattern(text).map(LdapText::Pattern),
         Some(("attribute", [dn, name])) => Ok(LdapText::Attribute(pattern(dn)?, attribute(name)?)),
         _ => pattern(term).map(LdapText::Pattern),
@@ -114,7 +103,7 @@ fn query(term: &ErlangTerm) -> Result<LdapQuery, Expected> {
             .map_or_else(|| Ok("member".to_owned()), attribute)
     };
     let invalid = || instead_of("a query", term);
-    Ok(match tagged(term) {
+    Ok(match term.tagged() {
         None => boolean(term).ok_or_else(invalid)?,
         Some(("constant", [value])) => boolean(value).ok_or_else(invalid)?,
         Some(("exists", [dn])) => LdapQuery::Exists(pattern(dn)?),
@@ -129,7 +118,7 @@ fn query(term: &ErlangTerm) -> Result<LdapQuery, Expected> {
             };
             LdapQuery::InNestedGroup(pattern(dn)?, member(rest)?, single_level)
         }
-        Some(("for", [cases])) => LdapQuery::For(each(cases, |case| match tagged(case) {
+        Some(("for", [cases])) => LdapQuery::For(each(cases, |case| match case.tagged() {
             Some((name, [value, body])) if VARIABLES.contains(&name) => {
                 Ok((name.to_owned(), pattern(value)?, query(body)?))
             }

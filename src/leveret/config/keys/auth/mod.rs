@@ -1,7 +1,7 @@
 //! Configuration keys for the chain of authentication backends, the cache and the HTTP backend.
 
 pub(super) mod ldap;
-mod ldap_query;
+pub(super) mod ldap_query;
 pub(super) mod oauth;
 
 use std::collections::BTreeMap;

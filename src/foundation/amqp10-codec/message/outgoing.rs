@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use leveret_amqp::OutgoingMessage;
 use leveret_amqp::value::as_int;
 use leveret_amqp::{PERSISTENT, RawProperties, headers_in};
-use leveret_client::OutgoingMessage;
 
 use super::{
     ENCODED_BODY, MessageHead, MessageSource, NativeParts, annotation_headers, from_basic,
@@ -19,7 +19,8 @@ use crate::types::{
 
 /// The facts of one delivery that its header and annotations show.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct DeliveryFacts {
+pub struct DeliveryFacts {
+    /// Whether the message was delivered before.
     pub is_redelivered: bool,
     /// Its offset, if it comes from a stream.
     pub offset: Option<u64>,
@@ -278,7 +279,7 @@ pub(super) fn put_stream_entry<'a>(out: &mut BytesMut, message: OutgoingMessage<
 }
 
 /// Returns the sections that filters read, as a consumer would get them.
-pub(crate) fn bare_sections(properties: &[u8]) -> MessageHead {
+pub fn bare_sections(properties: &[u8]) -> MessageHead {
     let mut head = MessageHead {
         stored_bytes: properties.len(),
         ..MessageHead::default()

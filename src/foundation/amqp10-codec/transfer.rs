@@ -12,14 +12,21 @@ const FALSE: u8 = 0x42;
 /// A frame that holds a whole message of format 0, outside any transaction.
 #[derive(Debug, PartialEq, Eq)]
 pub struct WholeTransfer<'a> {
+    /// The size of the frame.
     pub frame_bytes: usize,
+    /// Its channel.
     pub channel: u16,
+    /// Its link.
     pub handle: u32,
+    /// The delivery ID.
     pub id: u32,
+    /// Whether the sender expects no outcome.
     pub is_settled: bool,
+    /// The encoded message.
     pub message: &'a [u8],
 }
 
+#[inline]
 fn take_uint(fields: &mut &[u8]) -> Option<u32> {
     let number;
     (number, *fields) = match *fields {
@@ -33,6 +40,7 @@ fn take_uint(fields: &mut &[u8]) -> Option<u32> {
 
 impl<'a> WholeTransfer<'a> {
     /// Parses the first frame of `input`. Returns `None` for any other frame, and for encodings that clients rarely use.
+    #[inline]
     pub fn parse(input: &'a [u8], bytes_max: u32) -> Option<Self> {
         let frame_bytes = Some(u32::from_be_bytes(*input.first_chunk()?))
             .filter(|size| *size <= bytes_max)? as usize;
@@ -73,6 +81,7 @@ impl<'a> WholeTransfer<'a> {
 }
 
 /// Appends a frame up to its `message_bytes` bytes of a message. The delivery's ID is also its tag.
+#[inline]
 pub fn put_transfer_header(
     out: &mut BytesMut,
     (channel, handle, id): (u16, u32, u32),

@@ -1,6 +1,6 @@
 use bytes::BytesMut;
+use leveret_amqp::OutgoingMessage;
 use leveret_amqp::{AMQPValue, Properties};
-use leveret_client::OutgoingMessage;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 

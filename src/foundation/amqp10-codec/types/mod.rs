@@ -45,10 +45,10 @@ pub enum Value {
 macro_rules! descriptors {
     ($($name:ident = $code:literal $symbol:literal,)*) => {
         /// The codes of the standard's descriptors.
-        pub(crate) mod descriptor {
-            $(pub const $name: u64 = $code;)*
+        pub mod descriptor {
+            $(#[doc = $symbol] pub const $name: u64 = $code;)*
 
-            pub fn of_symbol(symbol: &str) -> Option<u64> {
+            pub(crate) fn of_symbol(symbol: &str) -> Option<u64> {
                 let name = symbol.strip_prefix("amqp:")?;
                 let name = name.rsplit_once(':').map_or(name, |(name, _)| name);
                 [$(($symbol, $name)),*].into_iter().find(|(known, _)| *known == name).map(|(_, code)| code)
@@ -85,11 +85,13 @@ impl Value {
         Self::Symbol(text.into())
     }
 
-    pub(crate) fn symbols(names: &[&str]) -> Self {
+    /// Builds an array of symbols.
+    pub fn symbols(names: &[&str]) -> Self {
         Self::Array(names.iter().copied().map(Self::symbol).collect())
     }
 
-    pub(crate) fn described(code: u64, value: Self) -> Self {
+    /// Adds a numeric descriptor to a value.
+    pub fn described(code: u64, value: Self) -> Self {
         Self::Described(Box::new((Self::ULong(code), value)))
     }
 
@@ -106,7 +108,7 @@ impl Value {
     }
 
     /// Builds a map whose keys are made by `key`.
-    pub(crate) fn map<'a>(
+    pub fn map<'a>(
         key: fn(String) -> Self,
         entries: impl IntoIterator<Item = (&'a str, Self)>,
     ) -> Self {
@@ -118,7 +120,8 @@ impl Value {
         )
     }
 
-    pub(crate) fn is_null(&self) -> bool {
+    /// Returns whether this is null.
+    pub fn is_null(&self) -> bool {
         matches!(self, Self::Null)
     }
 
@@ -132,7 +135,7 @@ impl Value {
     }
 
     /// Returns the value without its descriptor.
-    pub(crate) fn inner(&self) -> &Self {
+    pub fn inner(&self) -> &Self {
         if let Self::Described(pair) = self {
             &pair.1
         } else {
@@ -141,7 +144,7 @@ impl Value {
     }
 
     /// Returns the items of a list or an array. A single value stands for an array of one, as in a field with `multiple`.
-    pub(crate) fn items(&self) -> &[Self] {
+    pub fn items(&self) -> &[Self] {
         match self {
             Self::List(items) | Self::Array(items) => items,
             Self::Null => &[],
@@ -159,7 +162,8 @@ impl Value {
         }
     }
 
-    pub(crate) fn entries(&self) -> &[(Self, Self)] {
+    /// Returns the entries of a map, which may be described.
+    pub fn entries(&self) -> &[(Self, Self)] {
         if let Self::Map(entries) = self.inner() {
             entries
         } else {
@@ -168,21 +172,23 @@ impl Value {
     }
 
     /// Returns a map's value for a string or symbol key, or null.
-    pub(crate) fn get(&self, key: &str) -> &Self {
+    pub fn get(&self, key: &str) -> &Self {
         self.entries()
             .iter()
             .find(|(known, _)| known.text() == Some(key))
             .map_or(&NULL, |(_, value)| value)
     }
 
-    pub(crate) fn text(&self) -> Option<&str> {
+    /// Returns a string or a symbol.
+    pub fn text(&self) -> Option<&str> {
         match self {
             Self::String(text) | Self::Symbol(text) => Some(text),
             _ => None,
         }
     }
 
-    pub(crate) fn binary(&self) -> Option<&Bytes> {
+    /// Returns the bytes of a binary.
+    pub fn binary(&self) -> Option<&Bytes> {
         if let Self::Binary(bytes) = self {
             Some(bytes)
         } else {
@@ -190,16 +196,18 @@ impl Value {
         }
     }
 
-    pub(crate) fn is_true(&self) -> bool {
+    /// Returns whether this is the boolean true.
+    pub fn is_true(&self) -> bool {
         matches!(self, Self::Boolean(true))
     }
 
-    pub(crate) fn has_symbol(&self, name: &str) -> bool {
+    /// Returns whether a field with `multiple` has this symbol.
+    pub fn has_symbol(&self, name: &str) -> bool {
         self.items().iter().any(|item| item.text() == Some(name))
     }
 
     /// Returns an integer of any type, if it fits.
-    pub(crate) fn number<T: TryFrom<i128>>(&self) -> Option<T> {
+    pub fn number<T: TryFrom<i128>>(&self) -> Option<T> {
         let wide: i128 = match *self {
             Self::UByte(number) => number.into(),
             Self::UShort(number) => number.into(),

@@ -6,21 +6,27 @@ use leveret_base::{BrokerError, ErrorCode};
 
 use crate::types::{Value, ValueDecoder, descriptor};
 
+/// The size of a frame's header.
 pub const HEADER_BYTES: usize = 8;
 /// The standard's limit for a delivery tag and for a transaction ID.
 pub const IDENTIFIER_BYTES_MAX: usize = 32;
+/// The protocol header that starts the login.
 pub const SASL_HEADER: &[u8; 8] = b"AMQP\x03\x01\x00\x00";
+/// The protocol header that follows the login.
 pub const AMQP_HEADER: &[u8; 8] = b"AMQP\x00\x01\x00\x00";
 
 /// An error condition without its `amqp:` prefix, and a description.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Amqp10Error {
+    /// The condition.
     pub condition: &'static str,
+    /// The description.
     pub description: String,
     /// The tag of the delivery that caused it.
     delivery_tag: Option<Bytes>,
 }
 
+/// Creates an error.
 pub fn error(condition: &'static str, description: impl Into<String>) -> Amqp10Error {
     Amqp10Error {
         condition,
@@ -30,6 +36,7 @@ pub fn error(condition: &'static str, description: impl Into<String>) -> Amqp10E
 }
 
 impl Amqp10Error {
+    /// Returns the error as the field of a performative.
     pub fn value(&self) -> Value {
         // The frame must fit into the smallest size that a client may choose.
         let end = (0..=self.description.len().min(330))
@@ -47,6 +54,7 @@ impl Amqp10Error {
         )
     }
 
+    /// Names the delivery that has caused the error.
     pub fn about_delivery(self, tag: &Value) -> Self {
         Self {
             delivery_tag: tag
@@ -82,15 +90,22 @@ impl From<BrokerError> for Amqp10Error {
     }
 }
 
+/// A decoded frame.
 pub struct IncomingFrame {
+    /// Whether it belongs to the login.
     pub is_sasl: bool,
+    /// Its channel.
     pub channel: u16,
     /// Null in an empty frame.
     pub performative: Value,
+    /// The bytes after the performative.
     pub payload: Bytes,
 }
 
 /// Takes the next frame from `input`, if it is complete.
+///
+/// # Errors
+/// The frame is malformed or too large.
 pub fn take_frame(
     input: &mut BytesMut,
     bytes_max: u32,
@@ -148,6 +163,9 @@ pub fn put_frame(
 }
 
 /// Returns a mandatory integer field.
+///
+/// # Errors
+/// The field is missing or out of range.
 pub fn required<T: TryFrom<i128>>(
     performative: &Value,
     index: usize,

@@ -15,6 +15,7 @@ pub enum Address {
     DeclaredQueue(String),
 }
 
+/// Decodes a segment of an address. Returns `None` if it is not UTF-8.
 pub fn percent_decode(text: &str) -> Option<String> {
     percent_encoding::percent_decode_str(text)
         .decode_utf8()
@@ -22,6 +23,7 @@ pub fn percent_decode(text: &str) -> Option<String> {
         .map(Into::into)
 }
 
+/// Returns the address of a queue, in version 2.
 pub fn queue_address(queue: &str) -> String {
     format!("/queues/{}", percent_encode(queue))
 }
@@ -60,6 +62,7 @@ impl Address {
         }
     }
 
+    /// Returns the name, if this is a queue.
     pub fn queue(&self) -> Option<&str> {
         match self {
             Self::Queue(name) | Self::DeclaredQueue(name) => Some(name),

@@ -1,4 +1,4 @@
-//! A parser for the Erlang terms in `rabbitmq.config`, `advanced.config` and `enabled_plugins`.
+//! A parser for the Erlang terms in `rabbitmq.config`, `advanced.config`, `enabled_plugins` and JMS selectors.
 //!
 //! It supports atoms, strings, binaries, numbers, lists, tuples and maps. A term ends with a dot. Nothing is evaluated.
 
@@ -15,6 +15,20 @@ pub enum ErlangTerm {
     List(Vec<ErlangTerm>),
     /// `{a, b}`, and the line it begins on.
     Tuple(Vec<ErlangTerm>, usize),
+}
+
+impl ErlangTerm {
+    /// Matches a tuple that starts with an atom or a text, and returns that name and the other elements.
+    #[must_use]
+    pub fn tagged(&self) -> Option<(&str, &[Self])> {
+        let Self::Tuple(parts, _) = self else {
+            return None;
+        };
+        match parts.split_first()? {
+            (Self::Atom(name) | Self::Text(name), rest) => Some((name, rest)),
+            _ => None,
+        }
+    }
 }
 
 /// Writes the term so that [`read`] returns it again.
@@ -287,6 +301,9 @@ impl<'t> TermReader<'t> {
                     .map(ErlangTerm::Text)
                     .map_err(|_| self.error("a binary is not valid text"));
             }
+            if self.rest.starts_with("<<") {
+                return Err(self.error("expected a text between << and >>"));
+            }
             match self.term(DEPTH_MAX)? {
                 ErlangTerm::Text(text) => bytes.extend(text.into_bytes()),
                 ErlangTerm::Number(number) => {
@@ -376,6 +393,7 @@ mod tests {
             ("heartbeat = 5", 1, "a dot"),
             ("1x.", 1, "a number"),
             ("<<a>>.", 1, "a text"),
+            (&"<<".repeat(100_000), 1, "a text"),
             (&deep, 1, "nested too deeply"),
         ] {
             let (at, found) = read(written).unwrap_err();

@@ -76,7 +76,7 @@ fn fields(map: &Value, depth: u32) -> impl Iterator<Item = (&str, AMQPValue)> {
 }
 
 /// Converts a map of arguments.
-pub(crate) fn to_table(map: &Value) -> FieldTable {
+pub fn to_table(map: &Value) -> FieldTable {
     table(fields(map, 0))
 }
 
@@ -88,7 +88,7 @@ fn is_header(name: &str) -> bool {
 }
 
 /// Converts annotations to headers.
-pub(crate) fn annotation_headers(annotations: &Value) -> FieldTable {
+pub fn annotation_headers(annotations: &Value) -> FieldTable {
     table(fields(annotations, 0).filter(|(name, _)| is_header(name)))
 }
 

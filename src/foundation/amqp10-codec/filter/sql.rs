@@ -165,13 +165,13 @@ fn tokens(mut rest: &str) -> Option<Vec<SqlToken>> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum PatternPart {
+pub(super) enum PatternPart {
     Literal(char),
     One,
     Any,
 }
 
-fn pattern(text: &str, escape: Option<char>) -> Option<Vec<PatternPart>> {
+pub(super) fn pattern(text: &str, escape: Option<char>) -> Option<Vec<PatternPart>> {
     let (mut parts, mut characters) = (Vec::new(), text.chars());
     while let Some(character) = characters.next() {
         parts.push(match character {
@@ -217,7 +217,7 @@ fn is_like(
 }
 
 #[derive(Debug)]
-enum SqlExpression {
+pub(super) enum SqlExpression {
     Literal(Value),
     Field(MessageField),
     Now,
@@ -229,7 +229,7 @@ enum SqlExpression {
 }
 
 /// The binary operators by precedence, weakest first. `NOT` belongs between the second and the third.
-const LEVELS: [&[&str]; 5] = [
+pub(super) const LEVELS: [&[&str]; 5] = [
     &["OR"],
     &["AND"],
     &["=", "<>", "!=", "<", "<=", ">", ">="],
@@ -444,12 +444,29 @@ impl SqlFilter {
     }
 
     pub(super) fn accepts(&self, message: &MessageHead, now: &dyn Fn() -> Millis) -> bool {
-        let comparisons = message.stored_bytes.saturating_mul(COMPARISONS_PER_BYTE);
+        self.0.evaluate(message, now).0
+    }
+}
+
+impl SqlExpression {
+    /// Returns whether the expression is true, and the number of characters that `LIKE` has compared.
+    pub(super) fn evaluate(
+        &self,
+        message: &MessageHead,
+        now: &dyn Fn() -> Millis,
+    ) -> (bool, usize) {
+        let comparisons = message
+            .stored_bytes
+            .saturating_mul(COMPARISONS_PER_BYTE)
+            .clamp(COMPARISONS_MIN, COMPARISONS_MAX);
         let evaluation = SqlEvaluation {
             message,
             now,
-            comparisons_left: comparisons.clamp(COMPARISONS_MIN, COMPARISONS_MAX).into(),
+            comparisons_left: comparisons.into(),
         };
-        evaluation.value(&self.0).is_true()
+        (
+            evaluation.value(self).is_true(),
+            comparisons - evaluation.comparisons_left.get(),
+        )
     }
 }

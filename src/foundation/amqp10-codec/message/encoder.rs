@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 
-use leveret_client::OutgoingMessage;
+use leveret_amqp::OutgoingMessage;
 
 use super::REUSED_PREFIX_BYTES_MAX;
 use super::outgoing::{DeliveryFacts, put_delivery, put_stream_entry};
@@ -22,7 +22,8 @@ pub struct MessageEncoder {
 
 impl MessageEncoder {
     /// Encodes a message for an AMQP 1.0 consumer.
-    pub(crate) fn delivery<'a>(
+    #[inline]
+    pub fn delivery<'a>(
         &'a mut self,
         message: OutgoingMessage<'a>,
         facts: DeliveryFacts,

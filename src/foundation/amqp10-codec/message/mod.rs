@@ -12,6 +12,7 @@
 //! | rest | The footer |
 
 mod encoder;
+mod forwarding;
 mod from_basic;
 mod outgoing;
 #[cfg(test)]
@@ -27,9 +28,10 @@ use leveret_amqp::{PlainContent, RawProperties};
 use leveret_base::coding::{Reader, Truncated, Writer};
 
 pub use encoder::MessageEncoder;
-pub(crate) use from_basic::{from_field, from_table};
-pub(crate) use outgoing::{DeliveryFacts, bare_sections};
-pub(crate) use to_basic::{annotation_headers, to_table};
+pub use forwarding::{MessageOverrides, original_route};
+pub use from_basic::{from_field, from_table};
+pub use outgoing::{DeliveryFacts, bare_sections};
+pub use to_basic::{annotation_headers, to_table};
 
 use crate::types::{DecodeError, Value, ValueDecoder, descriptor, value_length};
 
@@ -102,10 +104,14 @@ pub(crate) fn sections(message: &[u8]) -> impl Iterator<Item = Result<Section<'_
 
 /// The decoded sections before the body. One that is absent is null.
 #[derive(Default)]
-pub(crate) struct MessageHead {
+pub struct MessageHead {
+    /// The header.
     pub header: Value,
+    /// The message annotations.
     pub annotations: Value,
+    /// The properties.
     pub properties: Value,
+    /// The application properties.
     pub application: Value,
     /// The size of the stored properties that they were read from. It bounds the work of a filter.
     pub stored_bytes: usize,
@@ -174,8 +180,10 @@ pub struct IncomingMessage {
     pub properties: RawProperties,
     /// The body to store.
     pub body: Bytes,
-    pub(crate) to: Value,
-    pub(crate) subject: Option<String>,
+    /// The property `to`.
+    pub to: Value,
+    /// The property `subject`.
+    pub subject: Option<String>,
 }
 
 /// The reason why a message is not accepted.

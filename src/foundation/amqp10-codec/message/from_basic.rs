@@ -22,7 +22,7 @@ fn timestamp(seconds: u64) -> Value {
 }
 
 /// Converts a table to a map whose keys are made by `key`.
-pub(crate) fn from_table(table: &FieldTable, key: fn(String) -> Value) -> Value {
+pub fn from_table(table: &FieldTable, key: fn(String) -> Value) -> Value {
     Value::map(
         key,
         table
@@ -32,7 +32,8 @@ pub(crate) fn from_table(table: &FieldTable, key: fn(String) -> Value) -> Value 
     )
 }
 
-pub(crate) fn from_field(value: &AMQPValue) -> Option<Value> {
+/// Converts the value of a header. A decimal has no equivalent.
+pub fn from_field(value: &AMQPValue) -> Option<Value> {
     Some(match value {
         AMQPValue::Void => Value::Null,
         AMQPValue::Boolean(flag) => Value::Boolean(*flag),

@@ -1,5 +1,6 @@
 //! The filters of a link to a stream. Offsets and filter values become consumer arguments, and the others are evaluated here.
 
+mod jms;
 mod sql;
 #[cfg(test)]
 mod test;
@@ -10,6 +11,7 @@ use leveret_amqp::AMQPValue;
 use leveret_amqp::value::long_string;
 use leveret_base::Millis;
 
+pub use self::jms::{JmsHeaders, JmsSelector};
 pub use self::sql::SqlFilter;
 use crate::message::MessageHead;
 use crate::types::{Value, descriptor};
@@ -17,7 +19,7 @@ use crate::types::{Value, descriptor};
 const PROPERTY_FILTER_ENTRIES_MAX: usize = 16;
 
 /// The fields of the properties section, in order.
-const PROPERTY_NAMES: [&str; 13] = [
+pub(crate) const PROPERTY_NAMES: [&str; 13] = [
     "message-id",
     "user-id",
     "to",
@@ -192,9 +194,10 @@ fn stream_argument(name: &str, value: &Value) -> Option<(&'static str, AMQPValue
 
 /// The filters that are in effect on a link.
 #[derive(Debug, Default)]
-pub(crate) struct LinkFilters {
+pub struct LinkFilters {
     /// The entries of the client's filter set that are valid.
     pub accepted: Vec<(Value, Value)>,
+    /// The consumer arguments that stand for stream filters.
     pub arguments: Vec<(&'static str, AMQPValue)>,
     properties: Vec<(MessageField, PropertyTest)>,
     sql: Option<SqlFilter>,
@@ -251,6 +254,7 @@ impl LinkFilters {
         self.sql.is_some() || !self.properties.is_empty()
     }
 
+    /// Returns whether a message passes all filters.
     pub fn accepts(&self, message: &MessageHead, now: &dyn Fn() -> Millis) -> bool {
         self.properties
             .iter()
