@@ -308,6 +308,7 @@ fn definitions_directory_is_imported_in_order_and_an_invalid_file_fails_startup(
 
     for (text, expected) in [
         ("{", "not_json"),
+        ("\n{\"queues\": [{},\n]}", "trailing comma at line 3"),
         (
             r#"{"queues":[{"name":"q","durable":true,"arguments":{}}]}"#,
             "vhost",

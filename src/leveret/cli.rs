@@ -37,7 +37,7 @@ use leveret::config::{
     Config, ConfigErrors, ConfigLocation, ListenerOverride, Loaded, LogLevel, Note, Sources, load,
     value,
 };
-use leveret::http::api::definition_files;
+use leveret::http::api::{check_definition_file, definition_files};
 pub use message::{get, publish};
 pub use migrate::{MigrateArgs, migrate};
 pub use pause::{PauseArgs, set_paused};
@@ -372,7 +372,7 @@ pub fn check(options: &Options, file: PathBuf) -> (String, bool) {
     for warning in &loaded.warnings {
         out.push_str(&format!("{warning}\n"));
     }
-    let file_errors = file_errors(&loaded.config);
+    let file_errors = file_errors(&loaded.config, &mut out);
     for error in &file_errors {
         out.push_str(&format!("{error}\n"));
     }
@@ -383,7 +383,7 @@ pub fn check(options: &Options, file: PathBuf) -> (String, bool) {
 }
 
 /// Checks the certificates, keys and definitions that the configuration refers to, and returns the errors.
-fn file_errors(config: &Config) -> Vec<String> {
+fn file_errors(config: &Config, warnings: &mut String) -> Vec<String> {
     let failures = config.served();
     let failures =
         failures.filter_map(|(prefix, options)| Some((prefix, tls::build(options).err()?)));
@@ -393,10 +393,22 @@ fn file_errors(config: &Config) -> Vec<String> {
     if let Some(Err(error)) = config.otlp.as_ref().map(|to| to.check_files()) {
         all.push(format!("leveret.otlp.ssl: {error}"));
     }
-    if let Some(path) = &config.definitions
-        && let Err(error) = definition_files(path)
+    if config.link_tls.revocation.check.is_some()
+        && let Err(error) = tls::build_client(&config.link_tls)
     {
-        all.push(format!("definitions in {}: {error}", path.display()));
+        all.push(format!("amqp_client.ssl_options: {error}"));
+    }
+    if let Some(path) = &config.definitions {
+        for file in definition_files(path)
+            .inspect_err(|error| all.push(format!("definitions in {}: {error}", path.display())))
+            .unwrap_or_default()
+        {
+            match check_definition_file(&file) {
+                Ok(warning) => warnings
+                    .extend(warning.map(|text| format!("{}: warning: {text}\n", file.display()))),
+                Err(error) => all.push(format!("definitions in {}: {error}", file.display())),
+            }
+        }
     }
     all
 }

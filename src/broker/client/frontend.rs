@@ -2,8 +2,6 @@
 
 use std::ops::RangeInclusive;
 
-use bytes::Bytes;
-
 use leveret_amqp::FieldTable;
 pub use leveret_amqp::OutgoingMessage;
 use leveret_base::{BrokerError, ChannelId, ConsumerId, Millis};

@@ -337,19 +337,6 @@ impl HttpClient {
     }
 }
 
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn url_credentials_become_an_authorization_header() {
-        let url = "http://a:b%40c@127.0.0.1:8080/x?y".parse().unwrap();
-        let (plain, login) = split_credentials(&url).unwrap();
-        assert_eq!(plain, "http://127.0.0.1:8080/x?y");
-        assert_eq!(login.unwrap(), "Basic YTpiQGM=");
-    }
-}
-
 fn status_and_body(
     response: Response<Option<Bytes>>,
     bytes_max: usize,
@@ -368,6 +355,14 @@ fn status_and_body(
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn url_credentials_become_an_authorization_header() {
+        let url = "http://a:b%40c@127.0.0.1:8080/x?y".parse().unwrap();
+        let (plain, login) = split_credentials(&url).unwrap();
+        assert_eq!(plain, "http://127.0.0.1:8080/x?y");
+        assert_eq!(login.unwrap(), "Basic YTpiQGM=");
+    }
 
     #[test]
     fn a_redirect_keeps_the_scheme_and_the_host() {

@@ -91,7 +91,7 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     draft.cluster.cookie = settings.cookie;
     let settings = keep_last_per_key(settings.assignments);
     let in_force = EffectiveConfig::new(&settings, env, sources);
-    let warnings = settings.iter().flat_map(warnings).collect();
+    let mut warnings: Vec<_> = settings.iter().flat_map(warnings).collect();
     // Apply the decoder keys first, because they may follow the values that they decrypt.
     let (decoder, settings) = settings
         .into_iter()
@@ -155,6 +155,16 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
             Some(ListenerOverride::Off) => *addresses = [None, None],
             None => {}
         }
+    }
+    // This wildcard also accepts misspelt keys, and those of features that Leveret lacks.
+    for Note { place, key, .. } in notes
+        .iter()
+        .filter(|note| note.why == super::keys::UNSUPPORTED_STREAM_KEY)
+    {
+        warnings.push(format!(
+            "{place}: warning: `{key}`: Leveret does not support this key"
+        ));
+        config.api.unsupported_keys.push(key.clone());
     }
     config.http_named |= sources.http.is_some();
     config.log_level = sources.log_level.unwrap_or(config.log_level);

@@ -65,6 +65,11 @@ pub(super) async fn import_definitions(api: &Arc<Api>, path: &Path) -> Result<()
         api::definition_files(path).map_err(|error| import_error(path, error.to_string()))?;
     for file in &files {
         tracing::info!(file = %file.display(), "importing definitions");
+        if let Some(warning) =
+            api::check_definition_file(file).map_err(|why| import_error(file, why))?
+        {
+            tracing::warn!(file = %file.display(), "{warning}");
+        }
         let document =
             std::fs::read(file).map_err(|error| import_error(file, error.to_string()))?;
         let imported = api::import(api, &document).await;

@@ -13,7 +13,7 @@ pub struct Delivery {
     /// Whether the source has delivered it before.
     pub redelivered: bool,
     /// Whether its protocol leaves open if a requeue counts towards a delivery limit.
-    pub(crate) may_count_requeues: bool,
+    pub may_count_requeues: bool,
     /// The message.
     pub message: Publication,
 }

@@ -51,7 +51,7 @@ fn value(name: &str, term: &ErlangTerm) -> Result<AMQPValue, String> {
     Ok(match term {
         ErlangTerm::Atom(word) => word
             .parse()
-            .map_or_else(|_| long_string(word.replace('_', "-")), AMQPValue::Boolean),
+            .map_or_else(|_| long_string(&word.replace('_', "-")), AMQPValue::Boolean),
         ErlangTerm::Text(text) => long_string(text.as_str()),
         ErlangTerm::Number(text) => text
             .parse()

@@ -47,7 +47,7 @@ pub async fn post_definitions(context: &Context) -> HandlerResult {
     if file.trim_ascii().is_empty() {
         return Err(ApiError::bad_request("not_json"));
     }
-    let document = JsonBody::read(file)?;
+    let document = JsonBody::read_file(file)?;
     apply_request(context, &document, vhost).await?;
     // A web page that submits the form can specify where to redirect afterwards.
     Ok(match form.get("redirect") {
@@ -99,12 +99,27 @@ pub fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
+/// Checks the syntax of a definitions file, and returns a warning if it defines nothing.
+///
+/// # Errors
+/// The file cannot be read, or is not a JSON object.
+pub fn check_file(path: &Path) -> Result<Option<&'static str>, String> {
+    let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
+    let document = JsonBody::read_file(&bytes).map_err(|error| error.reason_text().to_owned())?;
+    let is_empty = document
+        .0
+        .values()
+        .filter_map(Value::as_array)
+        .all(Vec::is_empty);
+    Ok(is_empty.then_some("the definitions file is empty; a new node that imports definitions creates no default user, so it may have no users"))
+}
+
 /// Imports definitions at startup, before clients are accepted.
 ///
 /// # Errors
 /// Describes the first invalid row. Earlier rows remain imported.
 pub async fn import_at_startup(api: &Arc<Api>, document: &[u8]) -> Result<(), ApiError> {
-    let document = JsonBody::read(document)?;
+    let document = JsonBody::read_file(document)?;
     let context = context(api, ApiUser::default());
     apply(&context, &document, None).await
 }

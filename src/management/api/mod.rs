@@ -28,6 +28,7 @@ mod events;
 mod exchanges;
 mod federation;
 mod frontend;
+mod head_timestamps;
 mod health;
 mod history;
 mod import;
@@ -103,7 +104,9 @@ use self::events::ClusterEvents;
 use self::frontend::CorsRequest;
 pub use self::frontend::FrontendOptions;
 use self::history::SampleRanges;
-pub use self::import::{files as definition_files, import_at_startup as import};
+pub use self::import::{
+    check_file as check_definition_file, files as definition_files, import_at_startup as import,
+};
 pub use self::internal::cluster_services;
 pub use self::keys::{
     ConfiguredAccessKey, KeyFormat, check_key_id, check_key_secret, store_configured_key,
@@ -151,6 +154,8 @@ pub struct ApiOptions {
     pub target_size: usize,
     /// The time limits of all HTTP listeners and of the control socket.
     pub time_limits: TimeLimits,
+    /// The configuration keys that `doctor` reports as having no effect.
+    pub unsupported_keys: Vec<String>,
 }
 
 impl Default for ApiOptions {
@@ -163,6 +168,7 @@ impl Default for ApiOptions {
             front: FrontendOptions::default(),
             target_size: 1,
             time_limits: TimeLimits::default(),
+            unsupported_keys: Vec::new(),
         }
     }
 }
@@ -190,6 +196,7 @@ pub struct Api {
     samples: Samples,
     pub(super) doctor: Doctor,
     pub(super) disk_usages: disk_usage::DiskUsages,
+    pub(super) head_timestamps: head_timestamps::HeadTimestamps,
     shovels: Arc<Shovels>,
     /// The node's MQTT front end, which its listeners share.
     pub mqtt: Arc<MqttServer>,
@@ -248,6 +255,7 @@ impl Api {
             host,
             events: ClusterEvents::default(),
             push_stats: Arc::default(),
+            head_timestamps: head_timestamps::HeadTimestamps::default(),
             drained: AtomicBool::new(false),
         })
     }
@@ -290,6 +298,7 @@ pub async fn run_background_tasks(api: Arc<Api>) {
         "federation",
         leveret_federation::run(Arc::clone(&api.federation)),
     );
+    supervisor.spawn_cancellable("head timestamps", head_timestamps::run(Arc::clone(&api)));
     let samples = samples::run(Arc::clone(&api), supervisor);
     tokio::join!(
         samples,

@@ -59,6 +59,8 @@ pub struct QueueSummary {
     pub capacity: ConsumerCapacity,
     /// The queue's share of the disk space of one replica.
     pub disk: DiskBytes,
+    /// See [`super::head_timestamps`].
+    pub head_timestamp: Option<u64>,
     /// Rates of the partitions on other nodes.
     pub rates: Vec<f32>,
     /// The requested samples of the partitions on other nodes: an object of `…_details` without their rates.
@@ -75,11 +77,18 @@ pub struct QueueSummary {
     in_transit: bool,
 }
 
-type PartStats = (QueueStats, QueueCounters, ConsumerCapacity, DiskBytes);
+type PartStats = (
+    QueueStats,
+    QueueCounters,
+    ConsumerCapacity,
+    DiskBytes,
+    Option<u64>,
+);
 
 impl QueueSummary {
-    fn add_part(&mut self, (stats, flow, capacity, disk): &PartStats) {
+    fn add_part(&mut self, (stats, flow, capacity, disk, head_timestamp): &PartStats) {
         self.disk += *disk;
+        self.head_timestamp = self.head_timestamp.into_iter().chain(*head_timestamp).min();
         self.capacity += *capacity;
         let all = &mut self.stats;
         all.ready += stats.ready;
@@ -223,6 +232,9 @@ fn read_local(api: &Api, set: SetId, queues: &[QueueId]) -> Option<Vec<(PartStat
                     flow,
                     machine.consumer_capacity(*queue, now),
                     disk.unwrap_or_default(),
+                    api.head_timestamps
+                        .of(set, *queue)
+                        .filter(|_| stats.ready + stats.unsettled > 0),
                 );
                 all.push((part, machine.is_in_transit(*queue)));
             }
@@ -311,7 +323,8 @@ async fn fetch_remote(
 pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Value {
     let row = |&(queue, set): &(u64, u32)| -> Option<Value> {
         let (queue, set) = (QueueId(queue), SetId(set));
-        let ((stats, flow, capacity, disk), in_transit) = read_local(api, set, &[queue])?.pop()?;
+        let ((stats, flow, capacity, disk, head_timestamp), in_transit) =
+            read_local(api, set, &[queue])?.pop()?;
         let partitioned = api
             .node
             .cluster
@@ -351,6 +364,7 @@ pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Valu
             partitioned && is_held(&api.node.cluster, set, queue),
             disk,
             in_transit,
+            head_timestamp,
         ]))
     };
     rows.iter()
@@ -419,9 +433,13 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
         available: number(3, 0).unwrap_or(consumers),
         active: number(3, 1).unwrap_or(consumers),
     };
-    // Nodes of release 0.3.0 do not send this value.
+    // Nodes of release 0.3.0 do not send these values.
+    let head_timestamp = row[8].as_u64();
     let disk = serde_json::from_value(row[6].clone()).unwrap_or_default();
-    Some(((stats, flow, capacity, disk), rates.collect()))
+    Some((
+        (stats, flow, capacity, disk, head_timestamp),
+        rates.collect(),
+    ))
 }
 
 /// Counts the open connections on all nodes that have published to a queue.

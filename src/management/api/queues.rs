@@ -454,7 +454,7 @@ fn add_details(context: &Context, row: &mut Value, record: &QueueRecord, summary
     row["consumer_capacity"] = json!(utilisation);
     row["exclusive_consumer_tag"] = Value::Null;
     row["single_active_consumer_tag"] = Value::Null;
-    row["head_message_timestamp"] = Value::Null;
+    row["head_message_timestamp"] = json!(summary.head_timestamp);
     if record.kind == QueueKind::Quorum {
         row["delivery_limit"] = config
             .delivery_limit

@@ -153,6 +153,22 @@ impl JsonBody {
         }
     }
 
+    /// Like [`Self::read`], for a file that a person may have edited. The error names the line and the cause.
+    ///
+    /// # Errors
+    /// 400.
+    pub fn read_file(bytes: &[u8]) -> Result<Self, ApiError> {
+        Self::read(bytes).map_err(|error| {
+            match text::decode(bytes).map(|text| serde_json::from_str::<Value>(&text)) {
+                Ok(Err(cause)) => ApiError::bad_request(format!("not_json: {cause}")),
+                Ok(Ok(value)) if !value.is_string() => {
+                    ApiError::bad_request("not_json: expected an object at the top level")
+                }
+                _ => error,
+            }
+        })
+    }
+
     /// Returns a value if it is present and not null.
     pub fn get(&self, key: &str) -> Option<&Value> {
         self.0.get(key).filter(|value| !value.is_null())

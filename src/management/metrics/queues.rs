@@ -53,6 +53,7 @@ pub struct QueueMetricsRow {
     disk: DiskBytes,
     /// The arrival time of its oldest ready message.
     oldest_ready: Option<Millis>,
+    head_timestamp: Option<u64>,
 }
 
 /// Writes the totals over the broker sets that this node leads.
@@ -162,6 +163,11 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                     let record =
                         record.filter(|record| scope.has_queue(&record.vhost, &record.name));
                     let Some(record) = record else { continue };
+                    let head_timestamp = state
+                        .api
+                        .head_timestamps
+                        .of(set, id)
+                        .filter(|_| is_leader && stats.ready + stats.unsettled > 0);
                     let leads_first = is_leader && record.set() == set;
                     if topology.queue_table().has_parts(id)
                         && let Some(row) = partitioned.get(&id).and_then(|at| rows.get_mut(*at))
@@ -169,6 +175,8 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                         add_part(row, is_leader, &stats, &flow);
                         row.capacity += capacity;
                         row.disk += disk;
+                        row.head_timestamp =
+                            row.head_timestamp.into_iter().chain(head_timestamp).min();
                         row.leads_first |= leads_first;
                         row.oldest_ready = row.oldest_ready.into_iter().chain(oldest_ready).min();
                         continue;
@@ -180,6 +188,7 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                             .then_some((id, rows.len())),
                     );
                     rows.push(QueueMetricsRow {
+                        head_timestamp,
                         labels: labels(&[("vhost", &record.vhost), ("queue", &record.name)]),
                         kind: record.kind,
                         durable: record.durable,
@@ -259,6 +268,13 @@ const MESSAGE_AGE: &[Metric<QueueMetricsRow, f64>] = &[(
     "queue_oldest_message_age_seconds",
     "Age of the oldest ready message in the queue",
     |row| row.oldest_ready.map_or(0.0, age_seconds),
+)];
+
+/// Reported only for queues whose first message has a timestamp.
+const HEAD: &[Metric<QueueMetricsRow, u64>] = &[(
+    "queue_head_message_timestamp",
+    "Timestamp of the first message in the queue, if any",
+    |row| row.head_timestamp.unwrap_or_default(),
 )];
 
 const DELAYED: &[Metric<QueueMetricsRow, u64>] = &[(
@@ -409,7 +425,14 @@ pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: 
         text.families(None, metrics, led_rows.clone());
     }
     match family {
-        "queue_metrics" => text.families(None, CAPACITY, led_rows),
+        "queue_metrics" => {
+            text.families(None, CAPACITY, led_rows.clone());
+            text.families(
+                None,
+                HEAD,
+                led_rows.filter(|(_, row)| row.head_timestamp.is_some()),
+            );
+        }
         "queue_age_metrics" => text.families(Some("leveret_"), MESSAGE_AGE, led_rows),
         "queue_delay_metrics" => text.families(Some("leveret_"), DELAYED, led_rows),
         "queue_disk_metrics" => text.families(Some("leveret_"), DISK, led_rows),

@@ -29,6 +29,7 @@ mod snapshot;
 pub(crate) mod table;
 #[cfg(test)]
 mod test;
+mod unknown_arguments;
 mod version;
 mod vhost;
 

@@ -8,3 +8,4 @@ pub(crate) mod queue_settings;
 pub(crate) mod queues;
 pub(crate) mod requests;
 pub(crate) mod sessions;
+mod unknown_arguments;

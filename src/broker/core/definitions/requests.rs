@@ -123,6 +123,7 @@ impl Caller {
             Box::pin(cluster.delete_before_records(&partitions)).await?;
         }
         let reply = self.node.submit_with_events(&command, &self.user).await?;
+        self.node.log_unknown_arguments(&command, &reply);
         if !matches!(reply, TopologyReply::Failed(_)) {
             crate::node::deadline::record_topology_change();
         }

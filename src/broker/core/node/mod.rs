@@ -152,6 +152,8 @@ pub struct Broker {
     pub(crate) timeouts_logged: LogLimit,
     /// Limits the log lines about messages that are too large for a bound queue.
     pub(crate) oversized_logged: LogLimit,
+    /// The names of the unknown arguments that have been logged.
+    pub(crate) arguments_logged: parking_lot::Mutex<std::collections::BTreeSet<String>>,
     /// Serialises reads of exchange histories, because a reader briefly leases every message in one.
     pub(crate) history_lock: tokio::sync::Mutex<()>,
     pub(crate) postponed: parking_lot::Mutex<postponed::PostponedMessages>,
@@ -232,6 +234,7 @@ impl Broker {
             back_pressure: BackPressure::default(),
             timeouts_logged: LogLimit::default(),
             oversized_logged: LogLimit::default(),
+            arguments_logged: parking_lot::Mutex::default(),
             history_lock: tokio::sync::Mutex::new(()),
             postponed: parking_lot::Mutex::default(),
             events: PendingEvents::default(),

@@ -51,7 +51,8 @@ pub enum MessageSource {
 
 /// One section of an encoded message.
 #[derive(Clone, Copy)]
-pub(crate) struct Section<'a> {
+pub struct Section<'a> {
+    /// Its descriptor.
     pub code: u64,
     /// Its offset in the message.
     start: usize,
@@ -61,13 +62,17 @@ pub(crate) struct Section<'a> {
 }
 
 impl Section<'_> {
+    /// Decodes its value.
+    ///
+    /// # Errors
+    /// The value is malformed.
     pub fn decode(&self) -> Result<Value, DecodeError> {
         ValueDecoder::new(self.value).value()
     }
 }
 
 /// Returns the sections of a message, without decoding their values. It ends after an error.
-pub(crate) fn sections(message: &[u8]) -> impl Iterator<Item = Result<Section<'_>, DecodeError>> {
+pub fn sections(message: &[u8]) -> impl Iterator<Item = Result<Section<'_>, DecodeError>> {
     let mut start = 0;
     let section = move |start: usize| {
         let (code, rest) = match &message[start..] {

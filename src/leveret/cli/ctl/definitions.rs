@@ -72,23 +72,25 @@ fn export_definitions(call: &Invocation) -> Result<CommandOutput, CommandFailure
 fn import_definitions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     check_format(call)?;
     let path = call.optional_arg("path").unwrap_or("-");
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let read = match path {
         "-" => {
             call.banner("Importing definitions in JSON from standard input ...");
             std::io::stdin()
                 .take(DOCUMENT_BYTES_MAX)
-                .read_to_string(&mut text)
+                .read_to_end(&mut bytes)
                 .map(drop)
         }
         path => {
             call.banner(format!(
                 "Importing definitions in JSON from a file at \"{path}\" ..."
             ));
-            std::fs::read_to_string(path).map(|read| text = read)
+            std::fs::read(path).map(|read| bytes = read)
         }
     };
     read.map_err(|error| CommandFailure::error(exit::DATA, format!("{path}: {error}")))?;
+    let text = leveret_base::text::decode(&bytes)
+        .map_err(|error| CommandFailure::error(exit::DATA, format!("{path}: {error}")))?;
     let document: Value = serde_json::from_str(&text).map_err(|error| {
         CommandFailure::error(
             exit::DATA,

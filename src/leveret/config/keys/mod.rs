@@ -129,6 +129,10 @@ const TLS_REST: &str = "bypass_pem_cache cacerts.$name cert dh dhfile \
 const TLS_LISTED: &str = "cacertfile certfile ciphers.$n client_renegotiation crl_check depth fail_if_no_peer_cert \
                           crl_sources.$n crl_sources.$n.path crl_sources.$n.timeout \
                           honor_cipher_order honor_ecc_order keyfile password secure_renegotiate verify versions.$n";
+/// The note for the keys that only `stream.*` accepts.
+pub(super) const UNSUPPORTED_STREAM_KEY: &str =
+    "it is unknown, or it tunes RabbitMQ's stream storage or flow control";
+
 /// Options of RabbitMQ's HTTP listeners.
 const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_connections max_keepalive request_timeout \
                            shutdown_timeout";

@@ -481,8 +481,5 @@ pub(super) static STREAM: &[ConfigKey] = &[
             )
         },
     ),
-    ignored(
-        "stream.*",
-        "it tunes RabbitMQ's stream storage or flow control, which Leveret does not use",
-    ),
+    ignored("stream.*", super::UNSUPPORTED_STREAM_KEY),
 ];

@@ -53,6 +53,26 @@ pub fn backend_findings(api: &Api) -> Vec<Finding> {
     findings.collect()
 }
 
+/// Returns the findings about this node's configuration.
+pub fn configuration_findings(api: &Api) -> Vec<Finding> {
+    let finding = |key| {
+        let what = format!("the key `{key}` has no effect: Leveret does not support it");
+        Finding::new(
+            Severity::Warning,
+            FindingKind::Setting,
+            format!("configuration of {}", api.names.node),
+            what,
+        )
+        .next("Correct the key, or remove it")
+    };
+    api.options
+        .unsupported_keys
+        .iter()
+        .take(FINDINGS_PER_KIND_MAX)
+        .map(finding)
+        .collect()
+}
+
 /// Returns the findings that follow from the topology.
 pub fn setting_findings(api: &Api) -> Vec<Finding> {
     let warnings = api
@@ -66,6 +86,22 @@ pub fn setting_findings(api: &Api) -> Vec<Finding> {
             .next("Correct the setting, or remove it")
     };
     let mut findings: Vec<_> = warnings.map(finding).collect();
+    api.node.topology().read(|topology| {
+        let of_exchanges = topology
+            .vhost_table()
+            .exchanges()
+            .flat_map(|exchange| exchange.unknown_arguments());
+        let unknown = of_exchanges.chain(
+            topology
+                .queues()
+                .flat_map(|queue| queue.unknown_arguments()),
+        );
+        findings.extend(
+            unknown
+                .take(FINDINGS_PER_KIND_MAX)
+                .map(|(_, warning)| finding(warning)),
+        );
+    });
     if let Some(status) =
         leveret_migration::status(&api.node).filter(|status| !status.phase.has_ended())
     {

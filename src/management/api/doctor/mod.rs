@@ -281,6 +281,7 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
         findings::node_findings(&facts),
         api.doctor.trends.expiries.findings(cluster, threshold),
         links::link_findings(api),
+        links::configuration_findings(api),
         links::backend_findings(api),
         access_keys::key_findings(api),
     ]

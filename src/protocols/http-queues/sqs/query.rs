@@ -64,7 +64,12 @@ fn fields(pairs: &[Pair<'_>], is_entry: bool) -> Map<String, Value> {
             let (number, rest) = rest.split_once('.').unwrap_or((rest, ""));
             Some((head, number.parse::<u32>().ok()?, rest))
         });
-        match indexed {
+        // A list's only member may lack its number.
+        let (head, rest) = name.split_once('.').unwrap_or((name, ""));
+        let is_list = NUMBERED.iter().any(|(known, ..)| *known == head) || head.ends_with(ENTRY);
+        match indexed
+            .or((is_list && !(rest.is_empty() && value.is_empty())).then_some((head, 0, rest)))
+        {
             Some((head, number, rest)) => {
                 let items = numbered.entry(head).or_default();
                 items.entry(number).or_default().push((rest, value));
@@ -285,5 +290,18 @@ mod test {
                     <DeleteMessageBatchResultEntry><Id>a</Id></DeleteMessageBatchResultEntry>";
         assert!(out.contains(expected), "{out}");
         assert!(!response_xml("DeleteQueue", None, "r").contains("Result"));
+    }
+
+    #[test]
+    fn the_only_member_of_a_list_needs_no_number() {
+        let fields = members(&[
+            ("AttributeName", "All"),
+            ("Attribute.Name", "DelaySeconds"),
+            ("Attribute.Value", "5"),
+        ]);
+        assert_eq!(
+            Value::Object(fields),
+            json!({"AttributeNames": ["All"], "Attributes": {"DelaySeconds": "5"}})
+        );
     }
 }

@@ -249,6 +249,34 @@ impl SetMachine {
         self.context.store.query(browse)
     }
 
+    /// Returns a queue's next ready message, and the oldest of the messages that each consumer got first.
+    ///
+    /// # Errors
+    /// [`PageError`] if a page cannot be read.
+    pub fn head_messages(&self, id: QueueId) -> Result<[Option<Position>; 2], PageError> {
+        let ready = self
+            .browse(id, MessageState::Ready, 0, 1)?
+            .and_then(|(runs, _)| Some(runs.first()?.first));
+        let holders = self
+            .queues
+            .get(&id)
+            .into_iter()
+            .flat_map(|queue| queue.holders());
+        let leased = holders.filter_map(|holder| {
+            let consumer = self
+                .context
+                .consumers
+                .get(holder)
+                .filter(|one| !one.read_only)?;
+            consumer
+                .leases
+                .all()
+                .find(|(_, lease)| lease.queue == id)
+                .map(|(_, lease)| lease.piece.run.first)
+        });
+        Ok([ready, leased.min()])
+    }
+
     fn browse_pages(
         &self,
         id: QueueId,

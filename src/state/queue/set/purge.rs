@@ -2,7 +2,7 @@
 //!
 //! AMQP's `queue.purge` removes the ready messages. SQS's `PurgeQueue` and CMQ's `ClearQueue` remove every message that could be delivered
 //! later: ready, delayed, leased and retained ones. A lease ends as if it had timed out, so its holder's credit returns and a late
-//! settlement changes nothing. Neither kind changes a stream or forgets deduplication keys.
+//! settlement changes nothing. A queue with groups then also forgets its deduplication keys. Neither kind changes a stream.
 //!
 //! The purged messages in index pages are released by later entries, so that a long backlog does not hold up the other queues.
 
@@ -50,6 +50,14 @@ impl SetMachine {
             + queue.pooled()
             + queue.delayed().count()
             + queue.unsettled().count();
+        if queue.config().groups
+            && !self
+                .context
+                .rules
+                .include(OldRule::PurgeKeepsDeduplicationKeys)
+        {
+            queue.forget_deduplication_keys();
+        }
         queue.purge_delayed(&mut self.context);
         queue.discard_history(&mut self.context);
         queue.discard_pools(&mut self.context, effects);

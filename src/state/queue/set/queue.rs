@@ -251,6 +251,10 @@ impl Queue {
         self.deduplication.as_deref()
     }
 
+    pub fn forget_deduplication_keys(&mut self) {
+        self.deduplication = None;
+    }
+
     #[cfg(test)]
     pub fn readers(&self) -> &HistoryReaders {
         &self.readers

@@ -190,6 +190,10 @@ static BY_NAME: LazyLock<Vec<KnownArgument>> = LazyLock::new(|| {
     known
 });
 
+pub(crate) fn is_known(name: &str) -> bool {
+    TABLE.iter().any(|(known, ..)| *known == name)
+}
+
 fn bit(kind: QueueKind) -> u8 {
     match kind {
         QueueKind::Classic => CLASSIC,

@@ -52,6 +52,8 @@ pub(super) enum OldRule {
     OverheadIsUnknown,
     /// A purge reads and releases all its pages in one step.
     PurgeReadsAllPages,
+    /// A FIFO queue remembers its deduplication keys after `PurgeQueue`.
+    PurgeKeepsDeduplicationKeys,
     /// A settlement or a close ends all its leases in one step, and a length limit drops all its messages in one.
     StepsAreUnlimited,
     /// The size of a message in a stream is that of its body.
@@ -82,6 +84,7 @@ impl OldRule {
             | Self::NoIndexBudget
             | Self::OverheadIsUnknown
             | Self::PurgeReadsAllPages
+            | Self::PurgeKeepsDeduplicationKeys
             | Self::StepsAreUnlimited
             | Self::StreamsCountOnlyBodies
             | Self::DeclarationRevivesDeletedQueue => ClusterLevel::SEVENTH,

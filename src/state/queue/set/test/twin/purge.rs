@@ -31,6 +31,9 @@ impl ReferenceModel {
             return self.purge_ready(queue);
         };
         let count = q.ready_count() as usize + q.delayed.drain(..).count() + holders.len();
+        if self.seventh && q.config.groups {
+            q.deduplication_keys.clear();
+        }
         q.retained.clear();
         q.retention_check_at = None;
         self.purge_pools(queue, true);
