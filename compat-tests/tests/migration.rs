@@ -2,6 +2,7 @@
 
 mod definitions;
 mod delivery_limits;
+mod endings;
 mod messages;
 
 use std::collections::BTreeSet;

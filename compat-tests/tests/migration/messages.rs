@@ -8,7 +8,7 @@ use crate::common::site::{LINK_TIMEOUT, numbered};
 use crate::common::{connect, persistent, publish_confirmed};
 
 /// Starts the migration of the ordered queue `ledger`. Its publishes are held until the returned connection is closed.
-async fn hold_ledger(pair: &Pair) -> (lapin::Connection, lapin::Consumer) {
+pub(super) async fn hold_ledger(pair: &Pair) -> (lapin::Connection, lapin::Consumer) {
     declare(
         &pair.old,
         "ledger",

@@ -14,6 +14,7 @@ mod tenure;
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -339,12 +340,20 @@ pub async fn forward<R>(
     let out = UnboundedReceiverStream::new(out);
     let mut pipe = pin!(links.pipe(leader, outbox.set(), out));
     let mut changed = pin!(changed);
+    let mut announced = 0;
+    let mut send_batch = |batch| {
+        let epoch = links.policies_epoch().load(Ordering::Acquire);
+        if std::mem::replace(&mut announced, epoch) != epoch {
+            drop(batches.send(Bytes::copy_from_slice(&epoch.to_le_bytes())));
+        }
+        batches.send(batch).is_ok()
+    };
     let (mut deferral_timer, mut timer) = (pin!(outbox.run_deferral_timer()), LazyTimer::default());
     outbox.resend();
     loop {
         outbox.gather_commands().await;
         let resend_at = resend_timer.refresh(outbox, Instant::now());
-        send(outbox, &batches);
+        send(outbox, &mut send_batch);
         if outbox.in_flight() > 0 {
             timer.expire_by(resend_at);
         }
@@ -365,11 +374,11 @@ pub async fn forward<R>(
     }
 }
 
-fn send<R>(outbox: &Outbox<R>, batches: &mpsc::UnboundedSender<Bytes>) {
+fn send<R>(outbox: &Outbox<R>, mut send_batch: impl FnMut(Bytes) -> bool) {
     let mut sent = true;
     if outbox.take_resend() {
         for payload in outbox.unapplied() {
-            sent &= batches.send(payload).is_ok();
+            sent &= send_batch(payload);
         }
     }
     // The leader sets the timestamp.
@@ -377,7 +386,7 @@ fn send<R>(outbox: &Outbox<R>, batches: &mpsc::UnboundedSender<Bytes>) {
         && outbox.may_send()
         && let Some(payload) = outbox.seal(Millis(0))
     {
-        sent = batches.send(payload).is_ok();
+        sent = send_batch(payload);
     }
 }
 

@@ -173,6 +173,7 @@ mod test {
         for _ in 0..3 {
             message = rewriter
                 .for_queue(Delivery {
+                    may_count_requeues: false,
                     tag: 1,
                     redelivered: false,
                     message,

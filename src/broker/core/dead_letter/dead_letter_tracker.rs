@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tokio::time::Instant;
 
-use leveret_base::{QueueId, SetId};
+use leveret_base::{Position, QueueId, SetId};
 
 /// The maximum number of a queue's set-aside dead letters that are being retried. The others take turns with them.
 const RETRIED_ASIDE_MAX: usize = 256;
@@ -29,6 +29,8 @@ pub(crate) const FETCH: u64 = 0;
 /// The results of the earlier attempts to publish a dead letter.
 #[derive(Debug, Default)]
 struct Attempts {
+    /// The message that the attempts were for.
+    position: Option<Position>,
     accepted_by: Vec<QueueId>,
     /// How many of them have been reported to the state machine.
     recorded: usize,
@@ -131,12 +133,26 @@ impl DeadLetterTracker {
         }
     }
 
-    /// Takes over the acceptances that an earlier leader has recorded.
-    pub fn inherit_accepted(&mut self, key: DeadLetterKey, targets: Vec<QueueId>) {
-        if let Some(attempts) = self
-            .attempts_mut(key)
-            .filter(|attempts| attempts.accepted_by.len() < targets.len())
-        {
+    /// Takes over the acceptances that an earlier leader has recorded. If the message has changed, another partition has moved into the
+    /// broker set, and the earlier results are not about its dead letters.
+    pub fn inherit_accepted(
+        &mut self,
+        (set, queue, id): DeadLetterKey,
+        position: Position,
+        targets: Vec<QueueId>,
+    ) {
+        let Some(progress) = self.queues.get_mut(&(set, queue)) else {
+            return;
+        };
+        let Some(attempts) = progress.in_flight.get_mut(&id) else {
+            return;
+        };
+        let is_other = attempts
+            .position
+            .replace(position)
+            .is_some_and(|earlier| earlier != position);
+        progress.had_missing |= is_other;
+        if is_other || attempts.accepted_by.len() < targets.len() {
             (attempts.recorded, attempts.accepted_by) = (targets.len(), targets);
         }
     }
@@ -389,5 +405,22 @@ mod test {
             tracker.was_accepted_by(key, QueueId(7)) && !tracker.was_accepted_by(key, QueueId(8))
         );
         assert_eq!(tracker.next_retry(), None);
+    }
+
+    #[test]
+    fn a_dead_letter_of_another_partition_inherits_no_acceptance() {
+        let (mut tracker, key, target) = (
+            DeadLetterTracker::default(),
+            (SetId(1), QueueId(1), 1),
+            QueueId(2),
+        );
+        tracker.notify_pending(key);
+        tracker.start(key.0, key.1, &[1], 2);
+        tracker.inherit_accepted(key, Position::new(5, 0), Vec::new());
+        tracker.mark_accepted(key, target);
+        for (index, is_accepted) in [(5, true), (9, false)] {
+            tracker.inherit_accepted(key, Position::new(index, 0), Vec::new());
+            assert_eq!(tracker.was_accepted_by(key, target), is_accepted);
+        }
     }
 }

@@ -295,7 +295,8 @@ impl Worker {
                 .retained
                 .retry_at(key, Instant::now() + MISROUTED_RETRY_AFTER);
         };
-        self.retained.inherit_accepted(key, accepted_by);
+        self.retained
+            .inherit_accepted(key, letter.position, accepted_by);
         let (record, retains) = self.node.topology().read(|topology| {
             match topology.queue_table().governing_queue(letter.queue) {
                 Some(record) => (Some(record.clone()), retains(record)),

@@ -44,8 +44,9 @@ impl Disruption {
 
     fn notice(&mut self, now: Instant) {
         let first = self.began_at(now).unwrap_or_else(|| {
-tracing::info!("unused queues do not expire for now, because a node may be unable to serve its clients");
-now });
+            tracing::info!("unused queues do not expire for now, because a node may be unable to serve its clients");
+            now
+        });
         self.0 = Some((first, now));
     }
 

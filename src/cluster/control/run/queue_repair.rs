@@ -148,29 +148,41 @@ async fn attach(
     let Some(record) = record.filter(|record| !record.has_part_in(set)) else {
         return Ok(());
     };
-    let home = cluster.set(record.home).ok_or(SetUnavailable)?;
-    let ask_home = |change| {
-        home.send_request(&Command::ChangePart {
+    let ask = async |part, change| {
+        let part = cluster.set(part).ok_or(SetUnavailable)?;
+        part.send_request(&Command::ChangePart {
             queue,
             epoch,
             change,
         })
         .reply()
+        .await
     };
-    let Reply::Survey(survey) = ask_home(PartChange::Survey {
-        set,
-        active: vec![set],
-    })
-    .await?
-    else {
-        return Ok(());
-    };
+    // Only the partition that has left the set knows of that.
+    let (mut handover, mut stream_end) = (0, 0);
+    for part in record.sets() {
+        let Reply::Survey(survey) = ask(
+            part,
+            PartChange::Survey {
+                set,
+                active: vec![set],
+            },
+        )
+        .await?
+        else {
+            return Ok(());
+        };
+        (handover, stream_end) = (
+            handover.max(survey.handover),
+            stream_end.max(survey.stream_end),
+        );
+    }
     // The set repeats the handover that it has missed, and then discards its frozen copy. It refuses if its partition is newer.
     let freeze = TransferAction::Freeze {
-        handover: survey.handover,
+        handover,
         absent: Vec::new(),
     };
-    if survey.handover > 0 && handle.request(&freeze.on(queue)).await? != Reply::Late {
+    if handover > 0 && handle.request(&freeze.on(queue)).await? != Reply::Late {
         tracing::info!(queue = record.title(), %set, "discarding the old copy of a queue that has moved with its messages");
         return Ok(());
     }
@@ -183,8 +195,8 @@ async fn attach(
             &record.parts[..],
         ]
         .concat()
-    } else if survey.stream_end == 0
-        && matches!(ask_home(PartChange::Seal).await?, Reply::Part(part) if part.undelivered == 0)
+    } else if stream_end == 0
+        && matches!(ask(record.home, PartChange::Seal).await?, Reply::Part(part) if part.undelivered == 0)
     {
         with_active(&record, &[set])
     } else {

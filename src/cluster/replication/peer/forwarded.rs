@@ -1,7 +1,11 @@
 //! Passes the batches that other nodes forward to a leader on to its [proposer](crate::proposer).
+//!
+//! From feature level 7 on, a pipe also carries the epoch of the policies that its node knows, as a message of eight bytes. The batches
+//! behind it wait until the set follows those policies. The leader may have missed them during a network partition.
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
@@ -12,20 +16,36 @@ const QUEUED_BATCHES_MAX: usize = 256;
 /// A peer learns of a new leader before that has committed its first entry.
 const TENURE_WAIT: Duration = Duration::from_millis(250);
 
+/// Waits, for a limited time, until the set follows the policies of this epoch.
+pub type PolicyWait = Box<dyn Fn(u64) -> BoxFuture<'static, ()> + Send + Sync>;
+
 /// The input of a set's proposer. It is open during one tenure.
-#[derive(Debug, Default)]
-pub struct ForwardedBatches(watch::Sender<Option<mpsc::Sender<Vec<u8>>>>);
+#[derive(Default)]
+pub struct ForwardedBatches {
+    input: watch::Sender<Option<mpsc::Sender<Vec<u8>>>>,
+    /// `None` for the topology.
+    await_policies: Option<PolicyWait>,
+}
 
 impl ForwardedBatches {
+    /// Creates the input of a broker set.
+    #[must_use]
+    pub fn new(await_policies: PolicyWait) -> Self {
+        Self {
+            await_policies: Some(await_policies),
+            ..Self::default()
+        }
+    }
+
     /// Accepts pipes until the receiver is dropped.
     pub(crate) fn open(&self) -> mpsc::Receiver<Vec<u8>> {
         let (input, batches) = mpsc::channel(QUEUED_BATCHES_MAX);
-        self.0.send_replace(Some(input));
+        self.input.send_replace(Some(input));
         batches
     }
 
     async fn input(&self) -> Option<mpsc::Sender<Vec<u8>>> {
-        let mut inputs = self.0.subscribe();
+        let mut inputs = self.input.subscribe();
         let open = inputs.wait_for(|input| input.as_ref().is_some_and(|input| !input.is_closed()));
         tokio::time::timeout(TENURE_WAIT, open)
             .await
@@ -43,8 +63,12 @@ impl ForwardedBatches {
         let forward = async {
             loop {
                 match messages.next().await {
-                    // If the tenure has ended, the other branch completes.
-                    Ok(Some(batch)) => drop(input.send(batch).await),
+                    Ok(Some(message)) => match (message[..].try_into(), &self.await_policies) {
+                        (Ok(epoch), Some(wait)) => wait(u64::from_le_bytes(epoch)).await,
+                        (Ok(_), None) => {}
+                        // If the tenure has ended, the other branch completes.
+                        (Err(_), _) => drop(input.send(message).await),
+                    },
                     Ok(None) => return Status::cancelled("the peer closed the pipe"),
                     Err(error) => return error,
                 }

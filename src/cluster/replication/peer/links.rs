@@ -114,6 +114,7 @@ struct Inner {
     heartbeats: Arc<NodeHeartbeats>,
     /// The addresses to which a call has failed. They are a subset of those in `channels`.
     failed: Mutex<BTreeSet<String>>,
+    policies_epoch: AtomicU64,
 }
 
 fn transport_error(error: impl std::fmt::Display) -> TransportError {
@@ -146,6 +147,12 @@ fn is_refusal(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 impl PeerLinks {
+    /// The topology's epoch when this node last saw the policies change. Its pipes announce that, unless it is 0.
+    #[must_use]
+    pub fn policies_epoch(&self) -> &AtomicU64 {
+        &self.0.policies_epoch
+    }
+
     /// Creates a pool without connections.
     #[must_use]
     pub fn new(own: Arc<OwnIdentity>, security: PeerSecurity) -> Self {
@@ -161,6 +168,7 @@ impl PeerLinks {
             relays: RwLock::default(),
             excluded: RwLock::default(),
             heartbeats: Arc::default(),
+            policies_epoch: AtomicU64::new(0),
             failed: Mutex::default(),
         }))
     }

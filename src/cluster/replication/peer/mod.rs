@@ -36,7 +36,7 @@ mod watch;
 pub mod wire;
 
 pub use events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
-pub use forwarded::ForwardedBatches;
+pub use forwarded::{ForwardedBatches, PolicyWait};
 pub use frame::{Messages, messages_sent};
 pub use hub::{HostedSet, PeerHub};
 pub use identity::{Membership, NodeIdentity};

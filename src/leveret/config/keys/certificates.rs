@@ -11,7 +11,8 @@ use leveret_net::tls::{RevocationCheck, RevocationOptions, RevocationSource};
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn check(options: &mut RevocationOptions, value: &str) -> Result<Remark, Expected> {
-    options.check = match value::one_of(value, &["false", "true", "peer", "best_effort"])? {
+    options.check = match value::one_of(value, &["false", "true", "peer", "best_effort"])?.as_str()
+    {
         "true" => Some(RevocationCheck::Chain),
         "peer" => Some(RevocationCheck::Peer),
         "best_effort" => Some(RevocationCheck::BestEffort),

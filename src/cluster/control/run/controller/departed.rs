@@ -127,7 +127,8 @@ impl Controller {
             for (node, holding) in holders.unwrap_or_default() {
                 if let Some(&(incarnation, failure)) = failed.get(&node)
                     // A transfer can bring further consumers of a dead node.
-&& (reported.insert((set, node, (incarnation, failure))) || (failure == NodeFailure::Dead && holding <= incarnation))
+                    && (reported.insert((set, node, (incarnation, failure)))
+                        || (failure == NodeFailure::Dead && holding <= incarnation))
                 {
                     match failure {
                         NodeFailure::Dead => {

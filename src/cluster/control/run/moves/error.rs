@@ -15,6 +15,10 @@ pub(in crate::run) enum MoveError {
     NoPartition(SetId),
     #[error("it already has a partition in broker set {0}; choose another set")]
     HasPartition(SetId),
+    #[error(
+        "its partition in broker set {0} is moving; try again when `leveret cluster status` no longer shows that"
+    )]
+    OtherPartitionMoves(SetId),
     #[error("only feature level 7 moves stored messages; finish the upgrade of all nodes first")]
     NoTransfers,
     #[error("this node is still starting; try again")]

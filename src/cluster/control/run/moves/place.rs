@@ -216,18 +216,25 @@ impl Mover {
             sets = self.choose_sets(&self.queue_snapshot(queue)?.record, count.max(1));
         }
         self.check_sets_exist(&sets)?;
-        if let Some(other) = self.transfer_of(queue).filter(|other| {
-            sets != [other.to]
-                || from.is_some_and(|from| from != other.from)
-                || stored == StoredMessages::Leave
-        }) {
+        let route = from.zip(sets.first().copied());
+        if let Some(route) = route {
+            self.check_partition_move(&self.queue_snapshot(queue)?.record, route)?;
+        }
+        if let Some(other) = self
+            .transfer_of(queue)
+            .filter(|other| sets != [other.to] || stored == StoredMessages::Leave)
+        {
             self.cancel_transfer(other).await?;
             self.await_transfer(queue, &[]).await?;
         }
         if self.transfer_of(queue).is_none() {
             let record = self.queue_snapshot(queue)?.record;
-            match from.zip(sets.first().copied()) {
-                Some(route) => self.move_partition(&record, route).await?,
+            match route {
+                Some((from, to)) if from == to => {}
+                Some(route) => {
+                    self.begin_transfer(&record, route, self.stored_bytes(&record, route.0).await?)
+                        .await?
+                }
                 None => self.place_in(&record, &sets, stored).await?,
             }
         }
@@ -239,7 +246,7 @@ impl Mover {
         Ok(ended.ok().transpose()?.map(|()| sets))
     }
 
-    async fn move_partition(
+    fn check_partition_move(
         &self,
         record: &QueueRecord,
         (from, to): (SetId, SetId),
@@ -248,13 +255,15 @@ impl Mover {
             Err(MoveError::Local)
         } else if !record.has_part_in(from) {
             Err(MoveError::NoPartition(from))
-        } else if from == to {
-            Ok(())
-        } else if record.has_part_in(to) {
+        } else if let Some(other) = self
+            .transfer_of(record.id)
+            .filter(|other| other.from != from)
+        {
+            Err(MoveError::OtherPartitionMoves(other.from))
+        } else if from != to && record.has_part_in(to) {
             Err(MoveError::HasPartition(to))
         } else {
-            self.begin_transfer(record, (from, to), self.stored_bytes(record, from).await?)
-                .await
+            Ok(())
         }
     }
 

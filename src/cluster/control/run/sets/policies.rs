@@ -6,12 +6,14 @@
 //! those that any node has just created or configured, because that command may have been outdated. From feature level 7
 //! on, it first makes the set refuse configurations from before the change.
 //!
-//! A set that has had no leader cannot have followed a change. Its next leader therefore begins with the [`missed_changes`].
+//! A set that has had no leader cannot have followed a change. Its next leader therefore begins with the [`missed_changes`]. A leader
+//! that was cut off makes the requests of better informed nodes wait until it has caught up.
 //!
 //! The node that received a policy change waits for the leaders before it answers. [`leveret_topology`] decides which policy applies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -26,6 +28,7 @@ use leveret_topology::{NodeRecord, QueueRecord};
 use crate::LeaseStatus;
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
+use leveret_replication::peer::PolicyWait;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::proposer::FirstCommands;
 use leveret_replication::set_handle::SetHandle;
@@ -36,7 +39,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(1_000);
 const CHUNK_SIZE: usize = 256;
 /// A node reports the sets that follow the policies after at most this time, which leaves time for its response.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
-/// The longest time for which a new leader waits for its node's copy of the topology.
+/// The longest time for which a leader waits for its node's copy of the topology.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before the nodes are asked again about a set that had no leader.
 const ASK_INTERVAL: Duration = Duration::from_millis(50);
@@ -92,22 +95,66 @@ async fn follow(
     }
 }
 
-/// Returns the function with which a new leader finds the changes that its set has missed. The requests that have waited for the set must
-/// not meet an old length limit, TTL or dead-letter exchange.
-pub(super) fn missed_changes(cluster: &Arc<Cluster>, handle: SetHandle) -> FirstCommands {
-    let cluster = Arc::downgrade(cluster);
-    Box::new(move || {
-        let (cluster, handle) = (cluster.upgrade(), handle.clone());
+/// Returns the function with which a new leader finds the changes that its set has missed, and the one with which a pipe waits for later
+/// ones. The requests that have waited for the set must not meet an old length limit, TTL or dead-letter exchange.
+pub(super) fn missed_changes(
+    cluster: &Arc<Cluster>,
+    handle: SetHandle,
+) -> (FirstCommands, PolicyWait) {
+    // The number is the version of the policies with which the leader has begun.
+    let shared = Arc::new((Arc::downgrade(cluster), handle, AtomicU64::new(0)));
+    let for_pipes = Arc::clone(&shared);
+    let first_commands: FirstCommands = Box::new(move || {
+        let shared = Arc::clone(&shared);
         Box::pin(async move {
-            match cluster {
-                Some(cluster) => find_missed_changes(&cluster, &handle).await,
+            let (cluster, handle, first_version) = &*shared;
+            match cluster.upgrade() {
+                Some(cluster) => find_missed_changes(&cluster, handle, first_version).await,
                 None => Vec::new(),
             }
         })
-    })
+    });
+    let wait: PolicyWait = Box::new(move |epoch| {
+        let shared = Arc::clone(&for_pipes);
+        Box::pin(async move {
+            let (cluster, handle, first_version) = &*shared;
+            if let Some(cluster) = cluster.upgrade() {
+                drop(
+                    timeout(
+                        LEASE_TIMEOUT,
+                        await_epoch(&cluster, handle.outbox().set(), epoch, first_version),
+                    )
+                    .await,
+                );
+            }
+        })
+    });
+    (first_commands, wait)
 }
 
-async fn find_missed_changes(cluster: &Cluster, handle: &SetHandle) -> Vec<Command> {
+/// Waits until a set that this node leads follows the policies of `epoch`.
+async fn await_epoch(cluster: &Cluster, set: SetId, epoch: u64, first_version: &AtomicU64) {
+    while cluster.topology.read_with_epoch(|_| ()).1 < epoch && !cluster.try_sync_topology().await {
+        tokio::time::sleep(ASK_INTERVAL).await;
+    }
+    let (version, mut applied) = (
+        cluster.topology.policies_version(),
+        cluster.applied_policies.subscribe(),
+    );
+    if first_version.load(Ordering::Acquire) != version {
+        drop(
+            applied
+                .wait_for(|applied| applied.get(&set) >= Some(&version))
+                .await,
+        );
+    }
+}
+
+async fn find_missed_changes(
+    cluster: &Cluster,
+    handle: &SetHandle,
+    first_version: &AtomicU64,
+) -> Vec<Command> {
     if handle.with(|replica| replica.machine().level()) < Some(ClusterLevel::SEVENTH) {
         return Vec::new();
     }
@@ -118,6 +165,7 @@ async fn find_missed_changes(cluster: &Cluster, handle: &SetHandle) -> Vec<Comma
         )
         .await,
     );
+    first_version.store(cluster.topology.policies_version(), Ordering::Release);
     // The set refuses these commands if an earlier leader has known newer policies.
     let set = handle.outbox().set();
     let differing = find_differences(cluster, set, handle, None).await;
@@ -171,6 +219,17 @@ async fn synchronise(
         }
         (settings_version, only)
     });
+    // The node's lease covers its local set, so this happens before the change is answered.
+    if set.is_local()
+        && before.version != version
+        && cluster.topology.read(|topology| topology.level()) >= ClusterLevel::SEVENTH
+    {
+        cluster
+            .options
+            .links
+            .policies_epoch()
+            .store(epoch, Ordering::Release);
+    }
     if level >= ClusterLevel::SEVENTH && only.as_ref().is_none_or(|only| !only.is_empty()) {
         // A queue may look right now, although an older configuration is on its way.
         handle

@@ -113,7 +113,10 @@ async fn start_set(
         group: group.clone(),
         replica,
     };
-    let forwarded = Arc::default();
+    let (first_commands, await_policies) = super::policies::missed_changes(cluster, handle.clone());
+    let forwarded = Arc::new(leveret_replication::peer::ForwardedBatches::new(
+        await_policies,
+    ));
     let hosted = HostedSet {
         own_node: cluster.pipe.node,
         handle: Some(handle.clone()),
@@ -131,7 +134,7 @@ async fn start_set(
         clock: stamp,
         forwarded,
         may_merge: Box::new(may_merge),
-        first_commands: Some(super::policies::missed_changes(cluster, handle.clone())),
+        first_commands: Some(first_commands),
         deadline,
         tick: proposer::push_tick,
         links: options.links.clone(),
