@@ -68,6 +68,7 @@ include /etc/ldap/schema/nis.schema
 modulepath /usr/lib/ldap
 moduleload back_mdb
 allow bind_anon_dn
+referral ldap://parent.invalid
 TLSCertificateFile {authority.server_certificate}
 TLSCertificateKeyFile {authority.server_key}
 {"security tls=1" if requires_tls else ""}

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from brokers import access_refused, chain
+from brokers import Leveret, access_refused, chain
 from directory import BASE, GROUPS, PASSWORD, PEOPLE, READER, Directory, group
 from processes import wait_for
 from verdicts import DENIED, OK, by_ldap, verdict_of
@@ -178,3 +178,17 @@ def test_concurrent_logins_share_the_pool_and_keep_their_own_verdicts(start, own
         verdicts = pool.map(lambda password: node.accepts("alice", password), [PASSWORD, PASSWORD, "wrong"] * 8)
         assert list(verdicts) == [True, True, False] * 8
     assert 1 <= sum("ACCEPT" in line and f":{own_directory.port})" in line for line in own_directory.log().splitlines()) <= 2
+
+
+def test_referral_or_malformed_dn_omits_only_its_tag_and_an_attribute_is_found_below_its_base(directory, tmp_path):
+    queries = {
+        "administrator": '{in_group, "cn=admins,dc=parent"}',
+        "policymaker": """{'not', {in_group, "cn=banned,dc=parent"}}""",
+        "monitoring": '{in_group, "cn=,,malformed"}',
+        "management": f'{{equals, {{attribute, "{GROUPS}", "memberUid"}}, "${{username}}"}}',
+    }
+    tags = ", ".join(f"{{{tag}, {query}}}" for tag, query in queries.items())
+    options = f"{{anon_auth, false}}, {{user_bind_pattern, none}}, {{ssl_hostname_verification, wildcard}}, {{tag_queries, [{tags}]}}"
+    with Leveret(tmp_path, LDAP | directory.settings(), f"[{{rabbitmq_auth_backend_ldap, [{options}]}}].").start() as node:
+        assert node.api("GET", "whoami", login=("alice", PASSWORD))["tags"] == ["management"]
+        assert node.request("GET", "whoami", login=("bob", PASSWORD))[0] == 401

@@ -212,3 +212,12 @@ def test_resource_server_accepts_only_the_keys_of_its_provider(start, tmp_path):
     channel.queue_declare("q1", durable=True)
     with access_refused():
         channel.queue_declare("q1x", durable=True)
+
+
+def test_two_keys_can_have_one_id_and_expired_tokens_throttle_nobody(start, service):
+    service.keys = [jwk(name) | {"kid": "same"} for name in ["rsa", "p256"]]
+    node = start(OAUTH | {"auth_oauth2.jwks_uri": f"{service.url}/keys"})
+    expired = token("tag:monitoring", header={"kid": "same"}, exp=1)
+    assert {node.request("GET", "whoami", login=expired)[0] for _ in range(100)} == {401}
+    for name in ["rsa", "p256"]:
+        assert node.api("GET", "whoami", login=token("tag:monitoring", name, header={"kid": "same"}))["name"] == "app"

@@ -180,6 +180,14 @@ def test_a_purge_frees_the_groups_of_what_was_received(aws, fifo):
     delete(aws, url, old)
 
 
+def test_a_purge_clears_the_deduplication_ids(aws, fifo):
+    url = fifo()
+    send(aws, url, "1", "g", MessageDeduplicationId="same")
+    aws.purge_queue(QueueUrl=url)
+    send(aws, url, "2", "g", MessageDeduplicationId="same")
+    assert bodies(receive(aws, url)) == ["2"]
+
+
 def test_an_expired_handle_is_refused(aws, fifo):
     url = fifo()
     send(aws, url, "1", "g")

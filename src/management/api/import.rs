@@ -6,8 +6,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
-use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -72,46 +70,6 @@ async fn multipart_form(
         }
     }
     Ok(fields)
-}
-
-/// Returns the files to import for a path: the file itself, or a directory's `.json` files in sorted order.
-///
-/// # Errors
-/// Fails if the directory cannot be read or contains no `.json` file.
-pub fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
-    if !std::fs::metadata(path)?.is_dir() {
-        return Ok(vec![path.to_owned()]);
-    }
-    let mut files = Vec::new();
-    for entry in std::fs::read_dir(path)? {
-        let file = entry?.path();
-        if file
-            .extension()
-            .is_some_and(|extension| extension == "json")
-        {
-            files.push(file);
-        }
-    }
-    files.sort();
-    match files.is_empty() {
-        true => Err(io::Error::other("the directory contains no .json file")),
-        false => Ok(files),
-    }
-}
-
-/// Checks the syntax of a definitions file, and returns a warning if it defines nothing.
-///
-/// # Errors
-/// The file cannot be read, or is not a JSON object.
-pub fn check_file(path: &Path) -> Result<Option<&'static str>, String> {
-    let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
-    let document = JsonBody::read_file(&bytes).map_err(|error| error.reason_text().to_owned())?;
-    let is_empty = document
-        .0
-        .values()
-        .filter_map(Value::as_array)
-        .all(Vec::is_empty);
-    Ok(is_empty.then_some("the definitions file is empty; a new node that imports definitions creates no default user, so it may have no users"))
 }
 
 /// Imports definitions at startup, before clients are accepted.

@@ -19,6 +19,7 @@ mod connections;
 mod context;
 mod coverage;
 mod defaults;
+mod definition_files;
 mod definitions;
 mod disk_usage;
 mod doctor;
@@ -96,6 +97,7 @@ use parking_lot::Mutex;
 
 use self::auth::ApiUser;
 pub use self::defaults::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
+pub use self::definition_files::{check_file as check_definition_file, files as definition_files};
 use self::doctor::Doctor;
 pub(super) use self::doctor::certificates as certificates_served;
 use self::encoding::Encoding;
@@ -104,9 +106,7 @@ use self::events::ClusterEvents;
 use self::frontend::CorsRequest;
 pub use self::frontend::FrontendOptions;
 use self::history::SampleRanges;
-pub use self::import::{
-    check_file as check_definition_file, files as definition_files, import_at_startup as import,
-};
+pub use self::import::import_at_startup as import;
 pub use self::internal::cluster_services;
 pub use self::keys::{
     ConfiguredAccessKey, KeyFormat, check_key_id, check_key_secret, store_configured_key,

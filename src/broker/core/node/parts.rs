@@ -33,7 +33,7 @@ impl Broker {
     }
 
     /// Keeps a queue from being transferred until the returned use is dropped. Also returns its record, which is read again if a
-    /// partition has left its broker set. An operation must not begin a second use of the same queue, because that would wait for the first.
+    /// partition has left its broker set. An operation must not begin a second use of the same queue, which would wait for the first.
     pub async fn use_queue<'a>(&self, record: &'a QueueRecord) -> (QueueUse, Cow<'a, QueueRecord>) {
         let begun = self.topology().use_queue(record.id).await;
         let has_left = |now: &&QueueRecord| {

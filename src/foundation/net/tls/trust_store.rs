@@ -68,7 +68,7 @@ impl TrustStore {
     ) -> Result<(), Error> {
         let directory = self.directory.clone();
         let load = move || {
-            let read = read(&directory).inspect_err(|error| tracing::warn!(%error, "failed to read the trust store, so it accepts no certificate"));
+            let read = read(&directory).inspect_err(|error| tracing::warn!(%error, "the trust store is unreadable, and counts as empty"));
             read.unwrap_or_default()
         };
         if !self

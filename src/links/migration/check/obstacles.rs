@@ -65,10 +65,15 @@ pub(super) async fn find(
             ..uri.clone()
         };
         match Endpoint::connect(node, "source", &uri, CONNECTION_NAME).await {
-// The next connection could otherwise exceed a limit.
-Ok(endpoint) => drop(endpoint.close().await),
-Err(error) => return check.errors.push(format!("Cannot connect to vhost '{vhost}'; give the user all permissions there, or check --amqp: {error}")),
-}
+            // The next connection could otherwise exceed a limit.
+            Ok(endpoint) => drop(endpoint.close().await),
+            Err(error) => {
+                let remedy = "give the user all permissions there, or check --amqp";
+                return check.errors.push(format!(
+                    "Cannot connect to vhost '{vhost}'; {remedy}: {error}"
+                ));
+            }
+        }
     }
 }
 
@@ -114,7 +119,7 @@ fn check_queue_limit(document: &Value, vhost: &str, ordered: usize, check: &mut 
         .and_then(|row| row["value"]["max-queues"].as_u64());
     let needed = (of_vhost("queues").count() + ordered) as u64;
     if limit.is_some_and(|limit| limit < needed) {
-        check.errors.push(format!("Raise max-queues of vhost '{vhost}' to {needed}, because each ordered queue needs a holding queue here"));
+        check.errors.push(format!("Raise max-queues of vhost '{vhost}' to {needed}; each ordered queue needs a holding queue"));
     }
 }
 
@@ -128,7 +133,10 @@ fn check_permissions(
         .iter()
         .find(|row| row["user"] == user && row["vhost"] == vhost)
     else {
-        return check.warnings.push(format!("The source lists no permissions of user '{user}' in vhost '{vhost}'; that user must be able to read every queue"));
+        let advice = "that user must be able to read every queue";
+        return check.warnings.push(format!(
+            "The source lists no permissions of user '{user}' in vhost '{vhost}'; {advice}"
+        ));
     };
     let [configure, write, read] = ["configure", "write", "read"].map(|kind| {
         // In RabbitMQ, an empty pattern allows nothing.

@@ -26,7 +26,12 @@ pub(super) async fn conclude(
         .left_behind
         .extend((status.delayed > 0).then(|| format!("{} delayed messages", status.delayed)));
     for holding in holding_queues::list(node, host, &|_| false).await? {
-        copier.problems.push(format!("{} keeps {} held messages, because their queue was deleted or is no part of this migration", holding.record.title(), holding.messages));
+        let cause = "their queue was deleted or is no part of this migration";
+        copier.problems.push(format!(
+            "{} keeps {} held messages, because {cause}",
+            holding.record.title(),
+            holding.messages
+        ));
     }
     copier.end_pause(node, host, !is_aborting).await?;
     status.problems.clone_from(&copier.problems);

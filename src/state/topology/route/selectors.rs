@@ -22,5 +22,9 @@ pub(crate) fn binding_selector(arguments: &FieldTable) -> Result<JmsSelector, Br
         .get(SELECTOR)
         .and_then(as_text)
         .and_then(JmsSelector::parse);
-    selector.ok_or_else(|| precondition(format!("cannot parse selector: the binding argument '{SELECTOR}' is missing, invalid or too large")))
+    selector.ok_or_else(|| {
+        precondition(format!(
+            "cannot parse selector: '{SELECTOR}' is missing, invalid or too large"
+        ))
+    })
 }

@@ -1,0 +1,123 @@
+"""Revocation lists and the trust store."""
+
+import datetime
+import socket
+import ssl
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from brokers import Leveret, chain
+from certificates import certify
+from directory import PASSWORD
+from processes import DEADLINE, free_port, wait_for
+
+
+def revocation_list(name, key, revoked=(), days_left=1):
+    now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
+    builder = x509.CertificateRevocationListBuilder(x509.Name.from_rfc4514_string(f"CN={name}"), now - 2 * day, now + days_left * day)
+    for certificate in revoked:
+        builder = builder.add_revoked_certificate(x509.RevokedCertificateBuilder(certificate.serial_number, now - day).build())
+    return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
+
+
+class Holder:
+    """A client or a CA. Without an issuer, its certificate is self-signed."""
+
+    def __init__(self, directory, name, issuer=None, **options):
+        self.name, self.key, self.file = name, ec.generate_private_key(ec.SECP256R1()), directory / f"{name}.pem"
+        self.certificate = certify(name, self.key, (issuer or self).name, (issuer or self).key, **options)
+        self.pem = self.certificate.public_bytes(Encoding.PEM)
+        self.file.write_bytes(self.pem + self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        self.context, self.session = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), None
+        self.context.check_hostname, self.context.verify_mode = False, ssl.CERT_NONE
+        self.context.load_cert_chain(self.file)
+
+    def revokes(self, *holders, days_left=1):
+        return revocation_list(self.name, self.key, [holder.certificate for holder in holders], days_left)
+
+    def connects(self, node):
+        """Tries to resume the last session."""
+        address = ("127.0.0.1", int(node.settings["listeners.ssl.default"].split(":")[1]))
+        try:
+            with self.context.wrap_socket(socket.create_connection(address, DEADLINE), session=self.session) as stream:
+                stream.sendall(b"AMQP\0\0\x09\x01")
+                is_answered, self.session = bool(stream.recv(1)), stream.session
+                return is_answered
+        except (ssl.SSLError, ConnectionError):
+            return False
+
+
+@pytest.fixture
+def listener(authority):
+    files = {"ssl_options.certfile": authority.server_certificate, "ssl_options.keyfile": authority.server_key}
+    return files | {"listeners.ssl.default": f"127.0.0.1:{free_port()}", "ssl_handshake_timeout": DEADLINE * 1000}
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (tmp_path / "folder").mkdir()
+    return tmp_path / "folder"
+
+
+@pytest.mark.parametrize(
+    ("check", "accepted"),
+    [("true", {"good"}), ("peer", {"good", "of revoked"}), ("best_effort", {"good", "of silent", "of outdated", "of forged"})],
+)
+def test_each_kind_of_check_accepts_only_its_certificates(start, listener, folder, tmp_path, check, accepted):
+    root = Holder(tmp_path, "root")
+    issuers = {name: Holder(tmp_path, name, root, is_ca=True) for name in ["revoked", "silent", "outdated", "forged"]}
+    good, bad = Holder(tmp_path, "good", root), Holder(tmp_path, "bad", root)
+    (tmp_path / "all.pem").write_bytes(b"".join(one.pem for one in [root, *issuers.values()]))
+    (folder / "root.crl").write_bytes(x509.load_pem_x509_crl(root.revokes(bad, issuers["revoked"])).public_bytes(Encoding.DER))
+    others = [issuers["revoked"].revokes(), issuers["outdated"].revokes(days_left=-1), revocation_list("forged", root.key)]
+    (folder / "others.r0").write_bytes(b"".join(others))
+    options = {"cacertfile": tmp_path / "all.pem", "verify": "verify_peer", "crl_check": check}
+    options |= {"crl_sources.1": "dir", "crl_sources.1.path": folder}
+    node = start(listener | {f"ssl_options.{key}": value for key, value in options.items()})
+    clients = [good, bad, *(Holder(tmp_path, f"of {name}", issuer) for name, issuer in issuers.items())]
+    assert {client.name for client in clients if client.connects(node)} == accepted
+    (folder / "newer.crl").write_bytes(root.revokes(good))
+    wait_for(lambda: not good.connects(node), "the new list to apply")
+
+
+def test_list_is_downloaded_only_for_a_trusted_certificate(listener, service, tmp_path):
+    root = Holder(tmp_path, "root")
+    good, bad = (Holder(tmp_path, name, root, list_url=f"{service.url}/root.crl") for name in ["good", "bad"])
+    service.answer = lambda *_: root.revokes(bad).decode()
+    files = {"cacertfile": root.file, "certfile": listener["ssl_options.certfile"], "keyfile": listener["ssl_options.keyfile"]}
+    options = "".join(f'{{{key}, "{path}"}}, ' for key, path in files.items())
+    options += "{verify, verify_peer}, {crl_check, true}, {crl_cache, {ssl_crl_cache, {internal, [{http, 60000}]}}}"
+    with Leveret(tmp_path / "node", listener, f"[{{rabbit, [{{ssl_options, [{options}]}}]}}].").start() as node:
+        assert not Holder(tmp_path, "stranger", list_url=f"{service.url}/other.crl").connects(node)
+        assert not bad.connects(node)
+        wait_for(lambda: good.connects(node), "the download")
+        assert not bad.connects(node)
+    assert {request.path for request in service.requests} == {"root.crl"}
+
+
+def test_revoked_directory_server_gets_no_password(start, directory, authority, folder):
+    (folder / "list").write_bytes(revocation_list("authority", authority.key))
+    options = {"cacertfile": authority.file, "crl_check": "true", "crl_sources.1.path": folder}
+    settings = chain("ldap") | directory.settings() | {"auth_ldap.use_starttls": "true"}
+    settings |= {f"auth_ldap.ssl_options.{key}": value for key, value in options.items()}
+    assert start(settings).accepts("alice", PASSWORD)
+    assert not start(settings | {"auth_ldap.ssl_options.sni": "another.name"}).accepts("alice", PASSWORD)
+    server = x509.load_pem_x509_certificate(authority.server_certificate.read_bytes())
+    (folder / "list").write_bytes(revocation_list("authority", authority.key, [server]))
+    assert not start(settings).accepts("alice", PASSWORD)
+
+
+def test_trust_store_follows_its_directory(start, listener, folder, tmp_path):
+    first = Holder(tmp_path, "first")
+    second = Holder(tmp_path, "second", first)
+    (folder / "first.pem").write_bytes(first.pem)
+    node = start(listener | {"trust_store.directory": folder, "trust_store.refresh_interval": 1})
+    assert first.connects(node) and not second.connects(node)
+    assert not Holder(tmp_path, "first").connects(node)
+    (folder / "first.pem").unlink()
+    (folder / "second.pem").write_bytes(second.pem)
+    wait_for(lambda: second.connects(node) and not first.connects(node), "the changes to apply")
