@@ -80,8 +80,10 @@ def test_each_kind_of_check_accepts_only_its_certificates(start, listener, folde
     node = start(listener | {f"ssl_options.{key}": value for key, value in options.items()})
     clients = [good, bad, *(Holder(tmp_path, f"of {name}", issuer) for name, issuer in issuers.items())]
     assert {client.name for client in clients if client.connects(node)} == accepted
+    (folder / "root.crl").write_bytes(b"cut off")
     (folder / "newer.crl").write_bytes(root.revokes(good))
     wait_for(lambda: not good.connects(node), "the new list to apply")
+    assert not bad.connects(node)
 
 
 def test_list_is_downloaded_only_for_a_trusted_certificate(listener, service, tmp_path):
@@ -121,3 +123,11 @@ def test_trust_store_follows_its_directory(start, listener, folder, tmp_path):
     (folder / "first.pem").unlink()
     (folder / "second.pem").write_bytes(second.pem)
     wait_for(lambda: second.connects(node) and not first.connects(node), "the changes to apply")
+
+
+def test_certificate_in_the_trust_store_can_be_revoked(start, listener, folder, tmp_path):
+    issuer = Holder(tmp_path, "issuer")
+    good, bad = (Holder(folder, name, issuer) for name in ["good", "bad"])
+    (tmp_path / "issuer.crl").write_bytes(issuer.revokes(bad))
+    node = start(listener | {"trust_store.directory": folder, "ssl_options.crl_check": "true", "ssl_options.crl_sources.1.path": tmp_path})
+    assert good.connects(node) and not bad.connects(node)

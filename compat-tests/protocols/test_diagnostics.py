@@ -42,4 +42,4 @@ def test_unknown_arguments_and_stream_keys_are_reported(tmp_path):
 def test_empty_definitions_file_gets_a_warning(tmp_path):
     (tmp_path / "empty.json").write_text("\n")
     with Leveret(tmp_path, {"load_definitions": tmp_path / "empty.json"}).start() as node:
-        assert "no users" in node.log() and "no users" in node.cli("config", "check")[1]
+        assert "no users" in node.log() and "no users" in node.cli("config", "check", node.config)[1]

@@ -76,6 +76,9 @@ def test_definition_replaces_sections_and_a_missing_address_is_reported(node, am
     assert (body, properties.message_id, properties.content_type) == (b"one", "id", "text/plain")
     assert (properties.headers["colour"], properties.headers["x-opt-shovel-name"]) == ("blue", amqp.name)
     assert status(node, amqp.name)["dest_protocol"] == "amqp10"
+    amqp.node.api("DELETE", f"queues/%2F/{amqp.name}")
+    fill(node, amqp.name + "from", [b"two"])
+    wait_for(lambda: "not-found" in status(node, amqp.name).get("reason", ""), "the deletion to be noticed")
 
 
 def test_full_destination_loses_nothing(amqp, shovel):
@@ -93,7 +96,8 @@ STATIC = """[{rabbitmq_shovel, [{shovels, [
       {'queue.declare', [exclusive, {arguments, [{<<"x-max-length">>, long, 100}]}]},
       {'queue.bind', [{exchange, <<"in">>}, {queue, <<>>}]}]}]},
     {destination, [{uris, ["amqp://"]}, {declarations, [{'queue.declare', [{queue, <<"between">>}, durable]}]},
-      {publish_properties, [{app_id, <<"shovel">>}]}, {publish_fields, [{exchange, <<>>}, {routing_key, <<"between">>}]}]},
+      {publish_properties, [{app_id, <<"shovel">>}, {headers, [{<<"hops">>, long, 1}]}]},
+      {publish_fields, [{exchange, <<>>}, {routing_key, <<"between">>}]}]},
     {ack_mode, on_confirm}]},
   {old_style, [
     {sources, [{broker, "amqp://"}]}, {queue, <<"between">>}, {reconnect_delay, 0.5}, {add_forward_headers, true},
@@ -107,8 +111,10 @@ def test_static_shovels_run_in_both_formats(tmp_path):
         node.channel(*GUEST).basic_publish("in", "key", b"one")
         [(properties, body)] = take(node, "out", 1)
         assert (body, properties.app_id, properties.headers["x-shovelled"][0]["shovel-type"]) == (b"one", "shovel", "static")
+        assert properties.headers["hops"] == 1
 
 
 def test_invalid_static_shovel_is_refused_with_its_line_and_without_its_password(tmp_path):
-    code, text = Leveret(tmp_path, {}, STATIC.replace("prefetch_count", "prefech_count")).cli("config", "check")
+    node = Leveret(tmp_path, {}, STATIC.replace("prefetch_count", "prefech_count"))
+    code, text = node.run(node.serve_command())
     assert code != 0 and "advanced.config:2" in text and "prefech" in text and "guest:guest" not in text

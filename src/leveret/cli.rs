@@ -393,10 +393,22 @@ fn file_errors(config: &Config, warnings: &mut String) -> Vec<String> {
     if let Some(Err(error)) = config.otlp.as_ref().map(|to| to.check_files()) {
         all.push(format!("leveret.otlp.ssl: {error}"));
     }
-    if config.link_tls.revocation.check.is_some()
-        && let Err(error) = tls::build_client(&config.link_tls)
+    let auth = &config.auth;
+    let clients = [
+        ("amqp_client.ssl_options", &config.link_tls),
+        ("auth_ldap.ssl_options", &auth.ldap.tls.files),
+        ("auth_http.ssl_options", &auth.http.tls.files),
+        ("auth_oauth2.https", &auth.oauth.provider.tls.files),
+    ];
+    for (prefix, options) in clients
+        .into_iter()
+        .filter(|(_, options)| options.revocation.check.is_some())
     {
-        all.push(format!("amqp_client.ssl_options: {error}"));
+        all.extend(
+            tls::build_client(options)
+                .err()
+                .map(|error| format!("{prefix}: {error}")),
+        );
     }
     if let Some(path) = &config.definitions {
         for file in definition_files(path)

@@ -187,6 +187,8 @@ pub struct Config {
     pub name_from: NameFrom,
     /// The TLS options of shovels, federation links and migrations whose URI does not set them. Default: verify with the host's CAs.
     pub link_tls: leveret_net::tls::TlsClientOptions,
+    /// The options that replace those for AMQP 1.0 (`amqp10_client.ssl_options`).
+    pub amqp10_link_tls: Option<leveret_net::tls::TlsClientOptions>,
     /// The authentication backends. Default the internal one alone.
     pub auth: leveret_auth::AuthSettings,
     /// Connection limits and server properties. [`Self::access`] fills in the offered mechanisms.
@@ -382,6 +384,7 @@ impl Default for Config {
             anonymous: Some(("guest".to_owned(), "guest".to_owned())),
             name_from: NameFrom::default(),
             link_tls: leveret_net::tls::TlsClientOptions::default(),
+            amqp10_link_tls: None,
             session: SessionConfig::default(),
             max_connections: None,
             queue_defaults: QueueDefaults::default(),

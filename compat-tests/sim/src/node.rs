@@ -312,6 +312,7 @@ fn broker(at: usize, cluster: &Arc<Cluster>, supervisor: &Supervisor) -> Arc<Bro
         cluster_name: None,
         objects: ObjectLimits::default(),
         link_tls: Default::default(),
+        amqp10_link_tls: None,
         queue_defaults: QueueDefaults::default(),
     };
     let access = AccessConfig {

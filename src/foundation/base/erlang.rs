@@ -66,7 +66,7 @@ impl std::fmt::Display for ErlangTerm {
 pub type TermError = (usize, String);
 
 /// Maximum nesting depth of lists and tuples.
-const DEPTH_MAX: usize = 64;
+const DEPTH_MAX: usize = 256;
 
 /// Parses all terms in a text. The last one may omit its dot.
 ///
@@ -196,6 +196,15 @@ impl<'t> TermReader<'t> {
                     .ok_or_else(|| self.error("expected a letter after `$`"))
             }
             Some(c) if c.is_ascii_digit() || c == '-' || c == '+' => self.number(),
+            // A reference such as `fun module:name/2` is kept as an atom.
+            Some('f') if self.take("fun ") => {
+                let end = self
+                    .rest
+                    .find(|c: char| !c.is_alphanumeric() && !"_:/".contains(c));
+                let name;
+                (name, self.rest) = self.rest.split_at(end.unwrap_or(self.rest.len()));
+                Ok(ErlangTerm::Atom(format!("fun {name}")))
+            }
             Some(c) if c.is_lowercase() => Ok(ErlangTerm::Atom(self.word().to_owned())),
             Some(_) => Err(self.error("expected an Erlang term")),
             None => Err(self.error("a term is cut off")),
@@ -382,7 +391,7 @@ mod tests {
 
     #[test]
     fn syntax_error_is_reported_with_its_line() {
-        let deep = "[".repeat(100);
+        let deep = "[".repeat(1000);
         for (written, line, reason) in [
             ("[a\n b].", 2, "expected `,`"),
             ("[a,\n", 2, "cut off"),

@@ -133,6 +133,7 @@ pub(super) const RENAMED: &[(&str, &str)] = &[
     ("rabbitmq_shovel", "shovel"),
     ("rabbitmq_federation", "federation"),
     ("amqp_client", "amqp_client"),
+    ("amqp10_client", "amqp10_client"),
     ("ra", "raft"),
     ("kernel.net_ticktime", "net_ticktime"),
     (

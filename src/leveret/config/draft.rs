@@ -277,11 +277,7 @@ fn check_tls_files(config: &Config) -> Result<(), InvalidKey> {
             options if options.revocation.check.is_some() && !options.verify => {
                 "verify = verify_peer"
             }
-            options
-                if options.revocation.check.is_some() && options.revocation.sources.is_empty() =>
-            {
-                "crl_sources"
-            }
+
             _ => continue,
         };
         return Err((

@@ -216,6 +216,7 @@ impl Running {
                 cluster_name: config.cluster_name.clone(),
                 objects: config.objects,
                 link_tls: config.link_tls.clone(),
+                amqp10_link_tls: config.amqp10_link_tls.clone(),
                 queue_defaults: config.queue_defaults,
             },
             config.access(),

@@ -27,8 +27,8 @@ const DURABLE: Value = UInt(2);
 /// The address that an AMQP 1.0 endpoint attaches to.
 #[derive(Clone, Debug)]
 pub enum Terminus {
-    /// The endpoint consumes from it.
-    Source(String),
+    /// The endpoint consumes from it, up to this number of messages.
+    Source(String, Option<u64>),
     /// The endpoint publishes to it.
     Target(String, MessageOverrides),
 }
@@ -55,11 +55,15 @@ impl Amqp10Endpoint {
         if node.level() < ClusterLevel::SIXTH {
             return Err(EndpointError::Other("AMQP 1.0 needs feature level 6"));
         }
-        let mut sender = SendingLink::default();
+        let (mut sender, mut receiver) = (SendingLink::default(), ReceivingLink::default());
         let (is_source, source, target) = match terminus {
-            Terminus::Source(address) => (true, vec![Value::String(address), DURABLE], Vec::new()),
+            Terminus::Source(address, total) => {
+                receiver.total = total;
+                (true, vec![Value::String(address), DURABLE], Vec::new())
+            }
             Terminus::Target(address, overrides) => {
                 sender.overrides = overrides;
+                sender.is_to_queue = address.starts_with("/queues/");
                 (false, Vec::new(), vec![Value::String(address), DURABLE])
             }
         };
@@ -89,7 +93,7 @@ impl Amqp10Endpoint {
             has_unsent: false,
             session,
             is_source,
-            receiver: ReceivingLink::default(),
+            receiver,
             sender,
             consumers_started: 0,
             is_closing: false,

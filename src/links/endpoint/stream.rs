@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use leveret_core::Broker;
-use leveret_net::tls::CertificateRefused;
+use leveret_net::tls::{CertificateRefused, TlsClientOptions};
 use leveret_runtime::Supervisor;
 
 use crate::{BrokerUri, EndpointError};
@@ -46,7 +46,11 @@ fn handshake_error(error: std::io::Error) -> EndpointError {
 }
 
 impl BrokerStream {
-    pub async fn connect(node: &Broker, uri: &BrokerUri) -> Result<Self, EndpointError> {
+    pub async fn connect(
+        node: &Broker,
+        uri: &BrokerUri,
+        defaults: &TlsClientOptions,
+    ) -> Result<Self, EndpointError> {
         let (host, port) = uri
             .host
             .as_ref()
@@ -56,7 +60,7 @@ impl BrokerStream {
         let stream: Box<dyn Stream> = match uri
             .tls
             .as_ref()
-            .map(|tls| tls.with_defaults(&node.options.link_tls, host))
+            .map(|tls| tls.with_defaults(defaults, host))
         {
             Some(tls) => Box::new(tls.connect(host, stream).await.map_err(handshake_error)?),
             None => Box::new(stream),

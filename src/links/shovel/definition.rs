@@ -185,6 +185,7 @@ impl ShovelDefinition {
                 "correlation_id" => properties.correlation_id = Some(text),
                 "delivery_mode" => properties.delivery_mode = Some(small),
                 "expiration" => properties.expiration = Some(text),
+                "headers" => properties.headers = value.as_field_table().cloned(),
                 "message_id" => properties.message_id = Some(text),
                 "priority" => properties.priority = Some(small),
                 "reply_to" => properties.reply_to = Some(text),

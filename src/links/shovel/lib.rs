@@ -36,6 +36,7 @@ use leveret_core::{Broker, BrokerEvent, RunnerAssignments};
 use leveret_runtime::BoxedTask;
 
 pub use definition::{InvalidDefinition, ShovelDefinition, ShovelDestination, ShovelSource};
+pub use parse_static::IGNORED_SETTINGS;
 pub use results::FinishedShovel;
 pub use status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelView};
 

@@ -7,6 +7,8 @@ use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration, QueueD
 
 use crate::{InvalidDefinition, ShovelDefinition};
 
+/// The settings of a static shovel's destination that have no effect.
+pub const IGNORED_SETTINGS: [&str; 3] = ["mandatory", "immediate", "delivery_annotations"];
 const SOURCE: &str = "src-";
 const DESTINATION: &str = "dest-";
 
@@ -147,6 +149,8 @@ fn declaration(method: &str, fields: &ErlangTerm) -> Result<ChannelRequest, Stri
 #[derive(Default)]
 struct Translation {
     keys: FieldTable,
+    /// The headers in `publish_properties`, which a dynamic shovel cannot set.
+    headers: Option<AMQPValue>,
     declarations: [Vec<ChannelRequest>; 2],
 }
 
@@ -165,6 +169,7 @@ impl Translation {
                             .push(declaration(&method, &fields)?);
                     }
                 }
+                (DESTINATION, key) if IGNORED_SETTINGS.contains(&key) => {}
                 _ => self.add_key(end, &key, value(&key, &term)?)?,
             }
         }
@@ -182,6 +187,11 @@ impl Translation {
         let value = match value {
             AMQPValue::Double(seconds) if key == "reconnect_delay" => {
                 AMQPValue::LongLongInt(seconds.ceil() as i64)
+            }
+            AMQPValue::FieldTable(properties) if key == "publish_properties" => {
+                let mut properties = properties.inner().clone();
+                self.headers = properties.remove("headers");
+                AMQPValue::FieldTable(properties.into())
             }
             value => value,
         };
@@ -203,7 +213,10 @@ impl ShovelDefinition {
         translation
             .add("", name, settings)
             .map_err(|problem| InvalidDefinition(vec![problem]))?;
-        let definition = Self::parse(name, &AMQPValue::FieldTable(translation.keys))?;
+        let mut definition = Self::parse(name, &AMQPValue::FieldTable(translation.keys))?;
+        if let Some(headers) = translation.headers {
+            definition.properties.insert("headers".into(), headers);
+        }
         Ok(Self {
             declarations: translation.declarations,
             source_predeclared: Some(true),

@@ -246,8 +246,12 @@ impl ShovelWorker {
             pick_random(&definition.source_uris)?,
             pick_random(&definition.destination_uris)?,
         );
+        let wanted = match definition.delete_after {
+            DeleteAfter::Messages(count) => Some(count.saturating_sub(forwarded_earlier)),
+            _ => None,
+        };
         let source = match &definition.source {
-            ShovelSource::Address(address) => Some(Terminus::Source(address.clone())),
+            ShovelSource::Address(address) => Some(Terminus::Source(address.clone(), wanted)),
             _ => None,
         };
         let mut from = self.connect("source", &source_uri, source).await?;
@@ -272,7 +276,7 @@ impl ShovelWorker {
                 // The ready count does not include retained messages, so run until there are no more.
                 DeleteAfter::QueueLength if definition.rewind_to.is_some() => None,
                 DeleteAfter::QueueLength => Some(ready),
-                DeleteAfter::Messages(count) => Some(count.saturating_sub(forwarded_earlier)),
+                DeleteAfter::Messages(_) => wanted,
             },
             ..ShovelProgress::default()
         };

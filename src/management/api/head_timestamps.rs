@@ -20,8 +20,8 @@ const PAUSE_FACTOR: u32 = 20;
 
 #[derive(Clone, Copy)]
 struct QueueHead {
-    /// The numbers of published messages that are not ready, and of unacknowledged ones. One of them changes with the head.
-    counts: (u64, u64),
+    /// Counts of messages, of which at least one changes with the head.
+    counts: (u64, u64, Option<u64>),
     timestamp: Option<u64>,
 }
 
@@ -37,7 +37,11 @@ impl HeadTimestamps {
 }
 
 /// Returns `None` if a message cannot be read now.
-async fn read_head(handle: &SetHandle, queue: QueueId, counts: (u64, u64)) -> Option<QueueHead> {
+async fn read_head(
+    handle: &SetHandle,
+    queue: QueueId,
+    counts: (u64, u64, Option<u64>),
+) -> Option<QueueHead> {
     let mut timestamp = None;
     for position in handle
         .with(|replica| replica.machine().head_messages(queue))?
@@ -66,7 +70,19 @@ async fn scan(api: &Api) {
                 .into_iter()
                 .filter(|(_, stats, _)| stats.ready + stats.unsettled > 0)
             {
-                let counts = (flow.published.wrapping_sub(stats.ready), stats.unsettled);
+                let config = handle
+                    .with(|replica| replica.machine().queue_config(queue).cloned())
+                    .flatten();
+                let Some(config) = config.filter(|config| config.stream.is_none()) else {
+                    continue;
+                };
+                // In a classic queue with priorities, a publish can change the head too.
+                let has_priorities = config.max_priority.is_some() && config.default_priority == 0;
+                let counts = (
+                    flow.published.wrapping_sub(stats.ready),
+                    stats.unsettled,
+                    has_priorities.then_some(stats.ready),
+                );
                 let mut head = api.head_timestamps.0.lock().get(&(set, queue)).copied();
                 if head.is_none_or(|head| head.counts != counts) {
                     head = read_head(handle, queue, counts).await.or(head);

@@ -255,8 +255,11 @@ impl Import<'_> {
     async fn sections(&self, document: &JsonBody, sections: &[Section]) -> Result<(), ApiError> {
         for section in sections {
             let mut named = Vec::new();
-            for row in rows(document, section.key)? {
-                named.push((text(&row, section.name_key)?, row));
+            for (number, row) in (1..).zip(rows(document, section.key)?) {
+                let name = text(&row, section.name_key).map_err(|error| {
+                    invalid_definition(&format!("entry {number} of {}", section.key), &error)
+                })?;
+                named.push((name, row));
             }
             // Import rows concurrently, so that many share one entry of the topology's log.
             let steps = stream::iter(named).map(|(name, row)| {
@@ -282,7 +285,10 @@ impl Import<'_> {
     fn check_queue_limits(&self, document: &JsonBody) -> Result<(), ApiError> {
         let mut queues_by_vhost: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for row in rows(document, "queues")? {
-            let name = text(&row, "name")?;
+            // The import reports a row without a name.
+            let Ok(name) = text(&row, "name") else {
+                continue;
+            };
             if name.starts_with("amq.") {
                 // The import skips this queue.
                 continue;

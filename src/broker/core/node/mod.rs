@@ -85,6 +85,8 @@ pub struct NodeOptions {
     pub queue_defaults: QueueDefaults,
     /// The default TLS options of connections to other brokers.
     pub link_tls: TlsClientOptions,
+    /// The options that replace those for AMQP 1.0 (`amqp10_client.ssl_options`).
+    pub amqp10_link_tls: Option<TlsClientOptions>,
 }
 
 /// The rules for clients, which can be reloaded while the node runs.

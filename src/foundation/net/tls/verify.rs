@@ -116,7 +116,14 @@ impl ClientCertVerifier for ClientVerifier {
             (Err(refusal), Some(store)) => check_or_defer(|| {
                 let (store, certificate, refusal) =
                     (Arc::clone(store), end_entity.to_vec(), refusal.clone());
-                async move { store.check(&certificate, now, refusal).await }
+                let revocation = self.revocation.clone();
+                async move {
+                    store.check(&certificate, now, refusal).await?;
+                    match revocation {
+                        Some(checker) => checker.check_certificate(&certificate, None, now).await,
+                        None => Ok(()),
+                    }
+                }
             })?,
             (chain, _) => check_revocation(self.revocation.as_ref(), &chain?, now)?,
         }

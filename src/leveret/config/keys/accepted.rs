@@ -108,7 +108,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "all shovels work the same way, with the prefetch count of their definition",
     )
     .named(&["local.max_credit operating_mode"]),
-    ignored("amqp10_client.*", "AMQP 1.0 shovels use the parameters of their URIs, and `amqp_client.ssl_options`"),
+    ignored("amqp10_client.*", "only its `ssl_options` apply to AMQP 1.0 shovels"),
     refused("ssl_options.verify_fun", "certificates cannot be verified by an Erlang function, in any TLS options"),
     refused(
         "message_interceptors.*",

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Remark, ignored, refused, set, text};
+use super::{ConfigKey, Effect, Remark, ignored, refused, set, text};
 use crate::config::source::decrypt_value;
 use leveret_base::erlang::ErlangTerm;
 use leveret_shovel::ShovelDefinition;
@@ -53,7 +53,34 @@ pub(super) fn static_shovel(
     ShovelDefinition::parse_static(name, &settings)
         .map_err(|problems| format!("a valid shovel ({})", problems.0.join("; ")))?;
     d.config.static_shovels.insert(name.to_owned(), settings);
-    Ok(None)
+    let has_ignored = leveret_shovel::IGNORED_SETTINGS
+        .iter()
+        .any(|name| value.contains(&format!("{{{name},")));
+    Ok(has_ignored.then_some(
+        "the shovel runs, but without `mandatory`, `immediate` and `delivery_annotations`",
+    ))
+}
+
+/// Applies a key of `amqp10_client.ssl_options` as the same key of `amqp_client`, to options of its own.
+fn amqp10_option(d: &mut ConfigDraft, option: &str, value: &str) -> Result<Remark, Expected> {
+    match crate::config::lookup::find(&format!("amqp_client.ssl_options.{option}"))
+        .map(|(row, name)| (row.effect, name))
+    {
+        Some((Effect::Set(set), name)) => {
+            let swap = |config: &mut crate::config::Config| {
+                std::mem::swap(
+                    &mut config.link_tls,
+                    config.amqp10_link_tls.get_or_insert_default(),
+                )
+            };
+            swap(&mut d.config);
+            let result = set(d, &name, value);
+            swap(&mut d.config);
+            result
+        }
+        Some((Effect::Refused(remedy), _)) => Err(format!("no such key; {remedy}")),
+        _ => Ok(Some(FIXED)),
+    }
 }
 
 const REVOCATION: [ConfigKey; 4] =
@@ -129,4 +156,11 @@ pub(super) static TLS: &[ConfigKey] = &[
     ),
     ignored("amqp_client.ssl_options", "`none` is the default"),
     ignored("amqp_client.ssl_options.*", FIXED).named(&[FIXED_NAMES]),
+    set(
+        "amqp10_client.ssl_options.$rest",
+        "as above",
+        "",
+        "if any is set, AMQP 1.0 shovels use these keys in place of those above",
+        amqp10_option,
+    ),
 ];

@@ -19,6 +19,8 @@ const MESSAGE_BYTES_MAX: usize = 512 << 20;
 #[derive(Default)]
 pub(super) struct ReceivingLink {
     pub delivery_count: u32,
+    /// The most deliveries in all. A surplus one would count towards its delivery limit.
+    pub total: Option<u64>,
     credit: u32,
     /// The most deliveries that may be unsettled.
     limit: u32,
@@ -45,6 +47,11 @@ impl ReceivingLink {
         let wanted = self
             .limit
             .saturating_sub(self.unsettled.len() as u32 + u32::from(self.partial.is_some()));
+        let left = self
+            .total
+            .unwrap_or(u64::MAX)
+            .saturating_sub(self.last_tag + u64::from(self.partial.is_some()));
+        let wanted = left.min(wanted.into()) as u32;
         if wanted > 2 * self.credit {
             self.credit = wanted;
             session.send_flow(self.delivery_count, wanted, false);

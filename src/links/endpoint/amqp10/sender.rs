@@ -16,6 +16,8 @@ use crate::inbox::Confirms;
 #[derive(Default)]
 pub(super) struct SendingLink {
     pub overrides: MessageOverrides,
+    /// Whether the address is that of a RabbitMQ queue, which releases a message only if the queue has been deleted.
+    pub is_to_queue: bool,
     encoder: MessageEncoder,
     /// The messages that wait for credit.
     unsent: VecDeque<Bytes>,
@@ -85,6 +87,7 @@ impl SendingLink {
         };
         let outcome = match disposition.field(4).code() {
             Some(descriptor::ACCEPTED) => PublishOutcome::Confirmed,
+            Some(descriptor::RELEASED) if self.is_to_queue => PublishOutcome::Returned,
             None | Some(descriptor::RECEIVED) if !disposition.field(3).is_true() => return,
             _ => PublishOutcome::Refused,
         };

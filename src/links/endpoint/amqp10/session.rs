@@ -54,7 +54,12 @@ pub(super) fn refusal(performative: &Value) -> EndpointError {
 
 impl ClientSession {
     pub async fn open(node: &Broker, uri: &BrokerUri, name: &str) -> Result<Self, EndpointError> {
-        let stream = BrokerStream::connect(node, uri).await?;
+        let tls = node
+            .options
+            .amqp10_link_tls
+            .as_ref()
+            .unwrap_or(&node.options.link_tls);
+        let stream = BrokerStream::connect(node, uri, tls).await?;
         let mut session = Self {
             stream,
             frame_bytes_max: FRAME_BYTES_MIN,

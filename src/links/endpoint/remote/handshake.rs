@@ -44,7 +44,7 @@ pub(super) async fn connect(
     uri: &BrokerUri,
     name: &str,
 ) -> Result<(Socket, Negotiated), EndpointError> {
-    let mut socket = Socket::new(BrokerStream::connect(node, uri).await?);
+    let mut socket = Socket::new(BrokerStream::connect(node, uri, &node.options.link_tls).await?);
     let negotiated = open(&mut socket, uri, name).await?;
     Ok((socket, negotiated))
 }

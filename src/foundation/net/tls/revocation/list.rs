@@ -101,17 +101,7 @@ impl RevocationList {
         Some(list)
     }
 
-    /// Returns whether the certificate is revoked, or `None` if this list does not tell. A list that is outdated or incomplete, or whose
-    /// signature algorithm is unsupported, can revoke a certificate but cannot clear it.
-    pub fn revokes(
-        &self,
-        certificate: &X509Certificate<'_>,
-        issuer_key: &[u8],
-        now: i64,
-    ) -> Option<bool> {
-        if self.issuer != certificate.issuer().as_raw() {
-            return None;
-        }
+    fn is_signed_by(&self, issuer_key: &[u8]) -> Option<bool> {
         let is_signed = match self.signer.get() {
             Some(signer) => Some(signer == issuer_key),
             None => is_signed_by(&self.der, issuer_key),
@@ -119,6 +109,21 @@ impl RevocationList {
         if is_signed == Some(true) {
             self.signer.get_or_init(|| issuer_key.to_vec());
         }
+        is_signed
+    }
+
+    /// Returns whether the certificate is revoked, or `None` if this list does not tell. A list that is outdated or incomplete, or whose
+    /// signature algorithm is unsupported, can revoke a certificate but cannot clear it.
+    pub fn revokes(
+        &self,
+        certificate: &X509Certificate<'_>,
+        issuer_key: Option<&[u8]>,
+        now: i64,
+    ) -> Option<bool> {
+        if self.issuer != certificate.issuer().as_raw() {
+            return None;
+        }
+        let is_signed = issuer_key.and_then(|key| self.is_signed_by(key));
         if is_signed != Some(false) && self.serials.contains(&certificate.serial.to_bytes_be()) {
             return Some(true);
         }

@@ -151,7 +151,9 @@ fn path(field: &mut Option<std::path::PathBuf>, value: &str) -> Result<Remark, E
 const TLS_FIXED: &str = "connections to a backend use TLS 1.2 or 1.3 with fixed options, and check the host name with wildcards";
 const TLS_OTHER: &str = "cert client_renegotiation depth dh dhfile fail_if_no_peer_cert honor_cipher_order honor_ecc_order \
                          hostname_verification key.DSAPrivateKey key.PrivateKeyInfo key.RSAPrivateKey log_alert psk_identity \
-                         reuse_sessions secure_renegotiate ciphers.$n log_level versions.$n customize_hostname_check.$n";
+                         reuse_sessions secure_renegotiate ciphers.$n log_level \
+                         middlebox_comp_mode signature_algs.$n signature_algs_cert.$n supported_groups.$n eccs.$n \
+                         versions.$n customize_hostname_check.$n";
 
 fn server_name(tls: &mut AuthTls, value: &str) -> Result<Remark, Expected> {
     if value != "none" {
@@ -418,6 +420,10 @@ pub(super) static REST: &[ConfigKey] = &[
     ),
     ignored("auth_ldap.ssl_hostname_verification", TLS_FIXED),
     ignored("auth_http.ssl_hostname_verification", TLS_FIXED),
+    ignored(
+        "auth_oauth2.resource_servers.$name.verify_aud",
+        "`auth_oauth2.verify_aud` applies to all resource servers",
+    ),
     ignored(
         "auth_oauth2.oauth_providers.$name.id",
         "a provider's ID is its name",

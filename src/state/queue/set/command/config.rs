@@ -56,7 +56,7 @@ pub struct QueueConfig {
     /// Set for a stream, with its retention rules. A queue never becomes a stream, nor a stream a queue.
     pub stream: Option<StreamRules>,
     /// Whether an operator has paused deliveries (from [`ClusterLevel::SIXTH`] on).
-    pub pause: super::PauseState,
+    pub pause: crate::set::PauseState,
 }
 
 /// How long a queue retains messages, counted from when they became visible.

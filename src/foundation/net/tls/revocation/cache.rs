@@ -1,0 +1,126 @@
+//! The revocation lists of each directory and URL. All listeners and links share them, so they outlast a connection and a reload.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use leveret_runtime::Supervisor;
+
+use super::list::RevocationList;
+use crate::http_client::{HttpClient, connect_tcp};
+use crate::tls::reloaded::{Reloaded, files_in};
+use crate::tls::{TlsError, files};
+
+/// The age at which a directory is read again, and a failed first download is repeated.
+const READ_INTERVAL: Duration = Duration::from_secs(2);
+const DOWNLOAD_INTERVAL: Duration = Duration::from_secs(60);
+/// A handshake waits this long for a download. This leaves it time to go on with the previous list.
+const DOWNLOAD_WAIT: Duration = Duration::from_secs(3);
+const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
+const LOCATIONS_MAX: usize = 256;
+
+static LOCATIONS: Mutex<BTreeMap<PathBuf, Arc<CachedLists>>> = Mutex::new(BTreeMap::new());
+
+/// The lists of one file.
+pub(super) type FileLists = Arc<[RevocationList]>;
+
+/// The lists of one location. Those of a file stay in use while it cannot be read.
+#[derive(Debug, Default)]
+pub(super) struct CachedLists {
+    location: PathBuf,
+    files: Mutex<BTreeMap<PathBuf, FileLists>>,
+    reload: Reloaded<()>,
+}
+
+impl CachedLists {
+    fn at(location: &Path) -> Arc<Self> {
+        let mut all = LOCATIONS.lock();
+        if all.len() >= LOCATIONS_MAX && !all.contains_key(location) {
+            all.pop_last();
+        }
+        let new = || {
+            Arc::new(Self {
+                location: location.to_owned(),
+                ..Self::default()
+            })
+        };
+        Arc::clone(all.entry(location.to_owned()).or_insert_with(new))
+    }
+
+    pub fn open_directory(directory: &Path) -> Result<Arc<Self>, TlsError> {
+        let cached = Self::at(directory);
+        cached.read_directory().map(|()| cached)
+    }
+
+    fn lists(&self) -> Vec<FileLists> {
+        self.files.lock().values().cloned().collect()
+    }
+
+    fn read_directory(&self) -> Result<(), TlsError> {
+        let paths = files_in(&self.location)?;
+        for path in &paths {
+            self.store(
+                path,
+                files::read(path).as_deref().map_err(ToString::to_string),
+            );
+        }
+        self.files.lock().retain(|path, _| paths.contains(path));
+        Ok(())
+    }
+
+    fn store(&self, path: &Path, content: Result<&[u8], String>) {
+        let parse = |bytes| {
+            RevocationList::parse_all(bytes)
+                .ok_or_else(|| "it is not a list in PEM or DER".to_owned())
+        };
+        match content.and_then(parse) {
+            // A directory may also hold certificates.
+            Ok(lists) if lists.is_empty() => {}
+            Ok(lists) => _ = self.files.lock().insert(path.to_owned(), lists.into()),
+            Err(error) => {
+                tracing::warn!(source = %path.display(), error, "failed to load a certificate revocation list")
+            }
+        }
+    }
+
+    /// Returns the current lists of a directory.
+    pub async fn stored(self: &Arc<Self>) -> Vec<FileLists> {
+        let cached = Arc::clone(self);
+        let read = move || {
+            if let Err(error) = cached.read_directory() {
+                tracing::warn!(%error, "failed to read the certificate revocation lists");
+            }
+        };
+        self.reload.get(READ_INTERVAL, read).await;
+        self.lists()
+    }
+
+    /// Returns the current lists at a URL.
+    pub async fn downloaded(url: String, timeout: Duration) -> Vec<FileLists> {
+        let cached = Self::at(Path::new(&url));
+        let age_max = if cached.lists().is_empty() {
+            READ_INTERVAL
+        } else {
+            DOWNLOAD_INTERVAL
+        };
+        let target = Arc::clone(&cached);
+        let download = move || {
+            let client = HttpClient::new(&Supervisor::default(), timeout, |url| async move {
+                connect_tcp(&url).await
+            });
+            let response = tokio::runtime::Handle::current()
+                .block_on(client.download(&url, DOWNLOAD_BYTES_MAX));
+            let content = match &response {
+                Ok((200, body)) => Ok(&body[..]),
+                Ok((status, _)) => Err(format!("HTTP status {status}")),
+                Err(error) => Err(error.to_string()),
+            };
+            target.store(&target.location, content);
+        };
+        drop(tokio::time::timeout(DOWNLOAD_WAIT, cached.reload.get(age_max, download)).await);
+        cached.lists()
+    }
+}
