@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::messages::hold_ledger;
-use super::{Pair, declare, get, migrate, publish, publish_with, take};
+use super::{Pair, declare, get, migrate, publish, publish_with, set_policy, take, wait_for_depth};
 use crate::common::site::numbered;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -82,4 +82,41 @@ fn the_dry_run_names_a_queue_that_the_user_may_not_read() {
     .unwrap_err();
     assert!(report.contains("payroll"), "{report}");
     assert!(get(&pair.new, "leveret/migration")["phase"].is_null());
+}
+
+#[test]
+fn an_abort_returns_everything_below_a_generous_limit_in_bytes() {
+    let Some(pair) = Pair::start(&[]) else { return };
+    set_policy(
+        &pair.old,
+        "size",
+        ".*",
+        0,
+        &json!({"max-length-bytes": 1_000_000}),
+    );
+    declare(&pair.old, "jobs", &json!({}));
+    publish(&pair.old, "jobs", &numbered("job", 100));
+    pair.migrate(3600);
+    wait_for_depth(&pair.new, "jobs", 100);
+    wait_for_depth(&pair.old, "jobs", 0);
+    migrate(&pair.broker, &["--abort", "--detach"]).unwrap();
+    wait_for_depth(&pair.new, "jobs", 0);
+    assert_eq!(take(&pair.old, "jobs", 1), numbered("job", 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn finish_does_not_wait_for_room_in_a_drop_head_queue() {
+    let Some(pair) = Pair::start(&[]) else { return };
+    set_policy(
+        &pair.old,
+        "length",
+        "^ledger$",
+        0,
+        &json!({"max-length": 2}),
+    );
+    let _client = hold_ledger(&pair).await;
+    let sent = numbered("new", 5);
+    publish(&pair.new, "ledger", &sent);
+    migrate(&pair.broker, &["--finish"]).unwrap();
+    assert_eq!(take(&pair.new, "ledger", 2), sent[3..]);
 }

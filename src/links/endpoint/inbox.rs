@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use leveret_base::ConsumerId;
 use leveret_client::ChannelAnswer;
@@ -15,6 +16,8 @@ use super::{Delivery, PublishOutcome};
 const BUFFERED_BYTES_MAX: usize = 1 << 20;
 /// The limit while a request is in progress, because its answer may be behind deliveries.
 const BUFFERED_BYTES_MAX_WITH_REQUEST: usize = 64 << 20;
+
+const TIMEOUT_EXTENSIONS_MAX: u32 = 30;
 
 /// The publishes whose outcomes have not been taken yet. Outcomes arrive in any order, and are taken in publish order.
 #[derive(Debug, Default)]
@@ -77,6 +80,8 @@ pub(super) struct Inbox {
     pub confirms: Option<Confirms>,
     /// Whether the broker blocks publishes.
     pub blocked: Arc<AtomicBool>,
+    /// For a shared connection: the number of body frames that it has received.
+    pub body_frames: Option<Arc<AtomicU64>>,
     /// Whether a delivery has shown that the broker [counts requeues](Delivery::counts_requeues).
     pub has_counted_redelivery: bool,
     deliveries: VecDeque<Delivery>,
@@ -90,6 +95,22 @@ fn size(message: &Publication) -> usize {
 impl Inbox {
     pub fn fail(&mut self, error: impl Into<EndpointError>) {
         self.failure.get_or_insert(error.into());
+    }
+
+    /// Completes when a request has had no answer for `limit`. On a shared connection, the time does not count while deliveries are ahead
+    /// of the answer or the broker blocks the connection. Giving up would then only requeue or duplicate messages.
+    pub fn request_timeout(&self, limit: Duration) -> impl Future<Output = ()> + use<> {
+        let (frames, blocked) = (self.body_frames.clone(), Arc::clone(&self.blocked));
+        let received = move || frames.as_ref().map(|count| count.load(Ordering::Relaxed));
+        async move {
+            for _ in 0..TIMEOUT_EXTENSIONS_MAX {
+                let before = received();
+                tokio::time::sleep(limit).await;
+                if before.is_none() || (received() == before && !blocked.load(Ordering::Relaxed)) {
+                    return;
+                }
+            }
+        }
     }
 
     pub fn has_room(&self) -> bool {

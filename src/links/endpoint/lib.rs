@@ -296,9 +296,10 @@ impl Endpoint {
     async fn last_answer(&mut self) -> Result<ChannelAnswer, EndpointError> {
         let is_remote = !matches!(self.transport, Transport::Local(_));
         self.inbox().is_calling = true;
+        let timeout = self.inbox().request_timeout(REQUEST_TIMEOUT);
         let answer = tokio::select! {
             answer = self.run_until(|this| (this.inbox().requests == 0).then(|| this.inbox().answers.pop_back())) => answer,
-            () = tokio::time::sleep(REQUEST_TIMEOUT), if is_remote => {
+            () = timeout, if is_remote => {
                 Err(EndpointError::Other("the broker did not answer a request in time"))
             }
         };

@@ -136,7 +136,9 @@ impl RemoteEndpoint {
         connection: &SharedConnection,
     ) -> Result<Self, EndpointError> {
         let (channel, negotiated, blocked) = connection.reserve_channel(node).await?;
+        let body_frames = channel.body_frames.clone();
         let mut endpoint = Self::new(channel.id, Wire::Shared(channel), negotiated);
+        endpoint.inbox.body_frames = Some(body_frames);
         (endpoint.inbox.blocked, endpoint.single_channel) = (blocked, true);
         Ok(endpoint)
     }

@@ -6,30 +6,33 @@
 
 mod convert;
 mod delay_queue;
+mod handle;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
 
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration};
-use leveret_core::{Broker, DirectClient, QueueDemand, SEQUENCE_HEADER_ARGUMENT};
+use leveret_core::{Broker, DirectClient, Overflow, QueueDemand, SEQUENCE_HEADER_ARGUMENT};
 use leveret_endpoint::{
     AckMode, BrokerUri, DeclaredQueue, Delivery, Disposition, Endpoint, EndpointError, Link, Relay,
     RelayEvent, Settled, SharedConnection, passive_declaration, run_link,
 };
 
-use super::room::{LengthLimits, Room};
+pub(crate) use self::handle::{BridgeHandle, BridgeProgress};
+use super::room::{LengthLimits, Room, estimated_bytes};
 use super::source::{CONNECTION_NAME, QueueKey};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const COUNT_INTERVAL: Duration = Duration::from_millis(500);
 const DEMAND_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const PREFETCH_MAX: u16 = 1000;
 /// The prefetch while consumers at the other side compete for the messages.
 const DEMAND_PREFETCH: u16 = 100;
 /// A consumer is replaced when the room at the destination allows this many times its prefetch.
@@ -53,65 +56,19 @@ pub(crate) enum Direction {
 pub(crate) struct BridgePlan {
     pub queue: QueueKey,
     pub direction: Direction,
+    /// The prefetch until the bridge has seen the size of the messages.
     pub prefetch: u16,
+    /// The bytes that a later prefetch aims at.
+    pub prefetch_bytes: u64,
     /// Whether the bridge must not consume beside other consumers.
     pub waits_for_consumers: bool,
     pub has_dead_letter_exchange: bool,
     /// The queue's limits at the source. They apply to the messages that move back.
     pub source_limits: LengthLimits,
+    /// Whether a `drop-head` queue takes the messages even if that pushes out its oldest.
+    pub may_overflow: bool,
     /// For a stream: a number that identifies it as the source of this migration.
     pub stream: Option<u128>,
-}
-
-/// The state that a bridge shares with the job.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct BridgeProgress {
-    pub state: String,
-    /// The messages that were moved, and how many of them were redelivered, since the job last took these counts.
-    pub moved: u64,
-    pub redelivered: u64,
-    /// The counts at the side that the messages leave, without the bridge's own consumer. `None` while it is not connected.
-    pub counts: Option<DeclaredQueue>,
-    /// The messages that the bridge holds.
-    pub pending: u64,
-    /// The last time at which the queue had a message or another consumer.
-    pub last_active: Option<Instant>,
-    /// The time until which messages wait in the queue to expire, so that only a consumer's demand moves them.
-    pub expires_by: Option<u64>,
-    /// Whether the queue has had a message that is not meant to expire.
-    pub is_ordinary: bool,
-    /// The size of the next message, if it did not fit into the destination.
-    pub next_message_bytes: Option<u64>,
-    /// Whether the bridge has stopped without leaving a connection open, so that it holds no messages.
-    pub is_closed: bool,
-    pub offset_difference: Option<i64>,
-    pub next_offset: Option<i64>,
-    pub stored_offset: Option<i64>,
-}
-
-/// A running bridge. Dropping it stops the bridge.
-pub(crate) struct BridgeHandle {
-    pub progress: Arc<Mutex<BridgeProgress>>,
-    _stop: DropGuard,
-}
-
-impl BridgeHandle {
-    pub fn stop(self) -> StoppingBridge {
-        StoppingBridge(self.progress)
-    }
-}
-
-/// A bridge that the job is stopping.
-pub(crate) struct StoppingBridge(Arc<Mutex<BridgeProgress>>);
-
-impl StoppingBridge {
-    /// Waits for the bridge's task, which has a time limit and holds the other reference.
-    pub async fn join(self) -> BridgeProgress {
-        while Arc::strong_count(&self.0) > 1 {
-            sleep(Duration::from_millis(5)).await;
-        }
-        self.0.lock().clone()
-    }
 }
 
 struct Bridge {
@@ -286,7 +243,11 @@ impl Bridge {
     }
 
     /// Returns the destination's demand, and the room below its length limits.
-    async fn destination(&self, relay: &mut Relay) -> Result<(QueueDemand, Room), EndpointError> {
+    async fn destination(
+        &self,
+        relay: &mut Relay,
+        largest: Option<u64>,
+    ) -> Result<(QueueDemand, Room), EndpointError> {
         let client = DirectClient::operator(&self.node, &self.plan.queue.0);
         let (_, record) = client
             .queue(&self.plan.queue.1)
@@ -301,7 +262,11 @@ impl Bridge {
                     .await?;
                 QueueDemand {
                     ready: queue.ready,
-                    ready_bytes: None,
+                    ready_bytes: estimated_bytes(
+                        queue.ready,
+                        self.progress.lock().listed_size,
+                        largest,
+                    ),
                     wants_messages: queue.ready == 0 && queue.consumers > 0,
                 }
             }
@@ -313,7 +278,10 @@ impl Bridge {
             }
         };
         let config = Some(self.node.queue_config(&record))
-            .filter(|config| config.stream.is_none())
+            .filter(|config| {
+                config.stream.is_none()
+                    && !(self.plan.may_overflow && config.overflow == Overflow::DropHead)
+            })
             .unwrap_or_default();
         let mut limits = LengthLimits {
             messages: config.max_length,
@@ -338,6 +306,7 @@ impl Bridge {
         };
         loop {
             if next_count <= Instant::now() {
+                let counted_at = Some(Instant::now());
                 let mut counts = relay
                     .to
                     .serve_during(
@@ -362,17 +331,23 @@ impl Bridge {
                         .then_some(now)
                         .or(progress.last_active);
                     (progress.counts, progress.pending) = (Some(counts), pending);
+                    progress.counted_at = counted_at;
                 });
             }
-            let (demand, room) = self.destination(relay).await?;
+            let (demand, room) = self.destination(relay, intake.largest).await?;
             let (is_stopping, is_stream) = (self.stop.is_cancelled(), self.plan.stream.is_some());
-            let (is_delay_queue, next_bytes) = {
+            let (is_delay_queue, next_bytes, must_yield) = {
                 let progress = self.progress.lock();
-                (progress.is_delay_queue(), progress.next_message_bytes)
+                (
+                    progress.is_delay_queue(),
+                    progress.next_message_bytes,
+                    progress.must_yield,
+                )
             };
             let is_full = !room.fits(next_bytes.unwrap_or(1));
             let has_alarm = matches!(self.plan.direction, Direction::In(_))
                 && self.node.alarm.borrow().reason().is_some();
+            let prefetch_max = intake.prefetch_max(&self.plan);
             let (prefetch, state) = match others {
                 1.. if self.plan.waits_for_consumers => (0, "waiting for its consumers to move"),
                 _ if is_full => (0, "waiting for room at the destination"),
@@ -385,7 +360,7 @@ impl Bridge {
                     DEMAND_PREFETCH * u16::from(demand.wants_messages),
                     "its messages wait to expire",
                 ),
-                0 => (self.plan.prefetch, "bridged"),
+                0 => (prefetch_max, "bridged"),
             };
             self.update(|progress| {
                 relay
@@ -393,8 +368,8 @@ impl Bridge {
                     .unwrap_or(state)
                     .clone_into(&mut progress.state)
             });
-            let prefetch = match prefetch.min(self.plan.prefetch) {
-                _ if is_stopping => 0,
+            let prefetch = match prefetch.min(prefetch_max) {
+                _ if is_stopping || must_yield => 0,
                 prefetch if is_stream => prefetch,
                 prefetch if relay.is_unbatched() => prefetch.min(1),
                 prefetch => prefetch.min(room.prefetch(intake.largest)),
@@ -402,11 +377,22 @@ impl Bridge {
             // A stream's consumer is kept, because a new one would start at an offset of its own.
             let must_cancel = prefetch == 0
                 || room.count(intake.largest).max(1) < intake.prefetch.into()
-                || prefetch / PREFETCH_GROWTH >= intake.prefetch;
+                || prefetch / PREFETCH_GROWTH >= intake.prefetch
+                || intake.prefetch / PREFETCH_GROWTH > prefetch_max;
             if must_cancel && !is_stream {
                 self.cancel(relay).await?;
             }
             let has_messages = relay.pending() > 0 || intake.waiting.is_some();
+            self.update(|progress| {
+                progress.is_full = is_full && relay.in_flight() == 0;
+                progress.has_yielded = must_yield
+                    && progress.must_yield
+                    && (is_stream || progress.is_full || !has_messages);
+                // Only a consumer's silence shows that a stream has no more messages.
+                if is_stream && (prefetch == 0 || !relay.from.is_consuming()) {
+                    progress.last_active = Some(Instant::now());
+                }
+            });
             if is_stopping && (is_stream || is_full || !has_messages) {
                 return Ok(());
             }
@@ -484,6 +470,10 @@ impl Bridge {
             }
             if let Some(bytes) = batch.iter().map(size).max() {
                 intake.largest = intake.largest.max(Some(bytes));
+                intake.seen = (
+                    intake.seen.0 + batch.len() as u64,
+                    intake.seen.1 + batch.iter().map(size).sum::<u64>(),
+                );
                 let fits = room.fits(bytes);
                 self.update(|progress| progress.next_message_bytes = (!fits).then_some(bytes));
                 if fits {
@@ -532,6 +522,21 @@ struct Intake {
     largest: Option<u64>,
     /// A message that did not fit into the destination.
     waiting: Option<Delivery>,
+    /// The number of messages so far, and their bytes.
+    seen: (u64, u64),
+}
+
+impl Intake {
+    fn prefetch_max(&self, plan: &BridgePlan) -> u16 {
+        let mean_size = self.seen.1.checked_div(self.seen.0);
+        mean_size.map_or(plan.prefetch, |size| {
+            prefetch_for(plan.prefetch_bytes, size)
+        })
+    }
+}
+
+pub(crate) fn prefetch_for(bytes: u64, mean_size: u64) -> u16 {
+    (bytes / mean_size.max(1)).clamp(1, PREFETCH_MAX.into()) as u16
 }
 
 fn size(delivery: &Delivery) -> u64 {

@@ -27,6 +27,8 @@ const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Default)]
 pub(crate) struct Hold {
     bridge: Option<BridgeHandle>,
+    /// See [`BridgePlan::may_overflow`].
+    pub may_overflow: bool,
 }
 
 async fn set_hold(
@@ -202,11 +204,13 @@ impl Hold {
         let Some((_, holding)) = client.queue(&queue.holding_queue()) else {
             return set_hold(node, queue, None).await.map(|()| 0);
         };
-        self.bridge.get_or_insert_with(|| {
+        let bridge = self.bridge.get_or_insert_with(|| {
             let plan = BridgePlan {
                 queue: (queue.vhost.to_string(), queue.name.clone()),
                 direction: Direction::Held(holding.name.clone()),
-                prefetch: 1000,
+                prefetch: bridge::PREFETCH_MAX,
+                prefetch_bytes: u64::MAX,
+                may_overflow: self.may_overflow,
                 waits_for_consumers: false,
                 has_dead_letter_exchange: false,
                 source_limits: LengthLimits::default(),
@@ -214,6 +218,7 @@ impl Hold {
             };
             bridge::start(node, plan, BridgeProgress::default())
         });
+        let is_full = bridge.progress.lock().is_full;
         let count = async || {
             client
                 .counts(&holding)
@@ -222,7 +227,7 @@ impl Hold {
                 .map_err(|error| error.text)
         };
         let held = count().await?;
-        if held >= RELEASE_BELOW || self.is_released(node, queue) {
+        if held >= RELEASE_BELOW || (is_full && held > 0) || self.is_released(node, queue) {
             return Ok(held);
         }
         set_hold(node, queue, Some(true)).await?;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use leveret_api_types::migration::{MigrationPhase, MigrationRequest, MigrationStatus, SideCounts};
+use leveret_api_types::migration::{MigrationPhase, MigrationRequest, MigrationStatus};
 use leveret_base::{Clock, WallClock};
 use leveret_core::Broker;
 
@@ -273,6 +273,7 @@ impl<'a> Job<'a> {
         }
         self.clientless_for = self.clients_seen_at.elapsed();
         self.assign_bridges(&listed, connections).await;
+        self.renew_waiting_queues(connections).await;
         if !(is_quiet && self.status.clients.is_empty() && self.status.delayed == 0) {
             self.quiet_since = None;
             return Ok(());
@@ -308,11 +309,11 @@ impl<'a> Job<'a> {
             .iter_mut()
             .filter(|(key, _)| !listed.contains(*key))
         {
-            (queue.need, queue.status.source, queue.status.state) = (
-                BridgeNeed::None,
-                SideCounts::default(),
-                "deleted at the source".to_owned(),
-            );
+            (
+                queue.need,
+                queue.status.source.consumers,
+                queue.status.state,
+            ) = (BridgeNeed::None, 0, report::DELETED.to_owned());
             queue.hold.release_by_name(self.node, key).await?;
         }
         Ok(())

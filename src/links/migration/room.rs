@@ -47,6 +47,21 @@ impl LengthLimits {
     }
 }
 
+/// Estimates the size of a queue at the source, where AMQP shows only its length. The `listed` messages and bytes are some seconds old, so
+/// the estimate is doubled. `largest` is the largest message that the bridge has returned.
+pub(crate) fn estimated_bytes(
+    ready: u64,
+    listed: Option<(u64, u64)>,
+    largest: Option<u64>,
+) -> Option<u64> {
+    let (messages, bytes) = listed.filter(|_| ready > 0)?;
+    let added = match ready.saturating_sub(messages) {
+        0 => 0,
+        count => count.saturating_mul(largest?.max(bytes / messages.max(1))),
+    };
+    Some(bytes.saturating_add(added).saturating_mul(2))
+}
+
 /// The messages and bytes that a queue can still take. `None` means that it has no such limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Room {

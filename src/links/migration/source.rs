@@ -83,6 +83,19 @@ impl SourceQueue {
         ["down", "minority", "crashed", "stopped"].contains(&text(&self.0, "state"))
     }
 
+    /// Returns the time without use after which the source deletes the queue.
+    pub fn expires(&self) -> Option<Duration> {
+        let values = [
+            &self.0["arguments"]["x-expires"],
+            &self.0["effective_policy_definition"]["expires"],
+        ];
+        values
+            .into_iter()
+            .filter_map(Value::as_u64)
+            .min()
+            .map(Duration::from_millis)
+    }
+
     pub fn is_stream(&self) -> bool {
         self.0["type"] == "stream"
     }

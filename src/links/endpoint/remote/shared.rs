@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -43,6 +43,7 @@ struct OpenConnection {
     orders: mpsc::UnboundedSender<ChannelOrder>,
     negotiated: Negotiated,
     blocked: Arc<AtomicBool>,
+    body_frames: Arc<AtomicU64>,
 }
 
 /// A connection that its first endpoint opens, and that the next one opens again after a failure. It closes when this value and all its
@@ -103,7 +104,9 @@ impl SharedConnection {
             channel_max: negotiated.channel_max,
             writers: Vec::new(),
             blocked: Arc::clone(&blocked),
+            body_frames: Arc::default(),
         };
+        let body_frames = Arc::clone(&task.body_frames);
         node.supervisor.spawn("shared connection", task.run());
         Ok(self
             .current
@@ -112,6 +115,7 @@ impl SharedConnection {
                 orders,
                 negotiated,
                 blocked,
+                body_frames,
             })
             .clone())
     }
@@ -125,6 +129,7 @@ impl SharedConnection {
             orders,
             negotiated,
             blocked,
+            body_frames,
         } = self.connect(node).await?;
         let ((sender, input), (reply, id)) = (mpsc::unbounded_channel(), oneshot::channel());
         orders
@@ -140,6 +145,7 @@ impl SharedConnection {
                 orders,
                 input,
                 written: None,
+                body_frames,
             },
             negotiated,
             blocked,
@@ -151,6 +157,8 @@ impl SharedConnection {
 pub(super) struct SharedChannel {
     pub id: ChannelId,
     pub output: BytesMut,
+    /// The number of body frames that all channels of the connection have received.
+    pub body_frames: Arc<AtomicU64>,
     orders: mpsc::UnboundedSender<ChannelOrder>,
     input: mpsc::UnboundedReceiver<Input>,
     written: Option<oneshot::Receiver<()>>,
@@ -214,6 +222,7 @@ struct Multiplexer {
     channel_max: u16,
     writers: Vec<oneshot::Sender<()>>,
     blocked: Arc<AtomicBool>,
+    body_frames: Arc<AtomicU64>,
 }
 
 impl Multiplexer {
@@ -299,6 +308,10 @@ impl Multiplexer {
 
     fn receive(&mut self, incoming: Incoming) -> Result<(), EndpointError> {
         let id = incoming.channel();
+        self.body_frames.fetch_add(
+            matches!(incoming, Incoming::Frame(Frame::Body { .. })).into(),
+            Ordering::Relaxed,
+        );
         let mut channel = self.channels.get_mut(&id.0);
         if let Incoming::Frame(Frame::Method {
             method: Method::Other(method),

@@ -41,16 +41,16 @@ impl SourceConnections {
             .collect()
     }
 
+    pub fn uri_of(&self, vhost: &str) -> BrokerUri {
+        BrokerUri {
+            vhost: vhost.to_owned(),
+            ..self.uri.clone()
+        }
+    }
+
     pub fn of(&mut self, vhost: &str) -> Arc<SharedConnection> {
-        let new = || {
-            SharedConnection::new(
-                BrokerUri {
-                    vhost: vhost.to_owned(),
-                    ..self.uri.clone()
-                },
-                CONNECTION_NAME,
-            )
-        };
+        let uri = self.uri_of(vhost);
+        let new = || SharedConnection::new(uri, CONNECTION_NAME);
         Arc::clone(self.by_vhost.entry(vhost.to_owned()).or_insert_with(new))
     }
 

@@ -53,9 +53,14 @@ impl Job<'_> {
                 Some((_, endpoint)) => endpoint,
                 None => {
                     connections.keep(|vhost| vhost == key.0);
-                    Endpoint::open_channel(self.node, "source", &connections.of(&key.0))
-                        .await
-                        .map_err(|error| error.to_string())?
+                    let shared = connections.of(&key.0);
+                    let mut opened = Endpoint::open_channel(self.node, "source", &shared).await;
+                    if opened.is_err() {
+                        // The previous connection may still have counted towards the user's limit.
+                        tokio::time::sleep(super::RETRY_INTERVAL).await;
+                        opened = Endpoint::open_channel(self.node, "source", &shared).await;
+                    }
+                    opened.map_err(|error| error.to_string())?
                 }
             };
             let (_, endpoint) = connection.insert((key.0.clone(), endpoint));

@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use leveret_api_types::migration::MigrationStatus;
 use leveret_core::Broker;
@@ -16,18 +19,26 @@ use crate::source::QueueKey;
 /// The state of every queue afterwards.
 pub(super) const STATE: &str = "ended by the operator";
 
+/// If the holding queues do not shrink for this long, the holds end. After twice that time, they keep their messages.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Releases the held messages, and reports the source's last known counts.
 pub(super) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, mut status: MigrationStatus) {
     let (mut holds, mut copier) = (BTreeMap::new(), DefinitionCopier::resume(node, &status));
+    let mut last = (u64::MAX, Instant::now());
     status.ends_at = None;
     status
         .queues
         .iter_mut()
+        .filter(|queue| {
+            queue.next_offset.is_some()
+                || ![report::DELETED, super::queue::UNAVAILABLE].contains(&&*queue.state)
+        })
         .for_each(|queue| STATE.clone_into(&mut queue.state));
     loop {
         if !status.phase.has_ended() {
             let ended = async {
-                release_all(node, host, &mut holds).await?;
+                release_all(node, host, &mut holds, &mut last).await?;
                 report::conclude(node, host, &mut status, &mut copier).await
             };
             status.error = ended.await.err();
@@ -39,29 +50,38 @@ pub(super) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, mut status
     }
 }
 
+/// `last` is the previous number of held messages, and the time at which it last fell.
 async fn release_all(
     node: &Arc<Broker>,
     host: &dyn MigrationHost,
     holds: &mut BTreeMap<QueueKey, Hold>,
+    last: &mut (u64, Instant),
 ) -> Result<(), String> {
-    let mut waiting = None;
+    let (mut waiting, mut total) = (None, 0);
     for holding in holding_queues::list(node, host, &|_| true).await? {
         if let Some(key) = holding.owner {
-            holds
-                .entry(key.clone())
-                .or_default()
-                .release_by_name(node, &key)
-                .await?;
+            total += holding.messages;
+            let hold = holds.entry(key.clone()).or_default();
+            hold.may_overflow = true;
+            hold.release_by_name(node, &key).await?;
             waiting = waiting.or((holding.messages > 0).then_some(key));
         }
     }
-    if let Some((vhost, name)) = waiting {
+    if total < std::mem::replace(&mut last.0, total) {
+        last.1 = Instant::now();
+    }
+    if last.1.elapsed() >= STALL_TIMEOUT {
+        // New publishes may be keeping the holding queues long. From here on, they overtake the held messages.
+        hold::end_all(node).await?;
+    }
+    let is_stalled = total > 0 && last.1.elapsed() >= 2 * STALL_TIMEOUT;
+    if let Some((vhost, name)) = waiting.filter(|_| !is_stalled) {
         return Err(format!(
             "held messages have yet to reach queue '{name}' in vhost '{vhost}'; they wait if it is full or they have a delay"
         ));
     }
     let is_done = hold::stop_all(holds.values_mut().collect()).await
-        && holding_queues::remove(node, host, &|_| true).await?;
+        && holding_queues::remove(node, host, &|_| !is_stalled).await?;
     is_done
         .then_some(())
         .ok_or_else(|| "the last held messages are on their way".to_owned())

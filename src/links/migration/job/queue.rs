@@ -16,6 +16,10 @@ use crate::hold::Hold;
 use crate::room::LengthLimits;
 use crate::source::SourceQueue;
 
+pub(super) const UNAVAILABLE: &str = "failed: it is unavailable at the source";
+/// The first prefetch if the source does not report the size of a queue.
+const CAUTIOUS_PREFETCH: u16 = 50;
+
 /// The facts of a round that all queues share.
 pub(super) struct RoundContext<'a> {
     pub node: &'a Arc<Broker>,
@@ -52,6 +56,12 @@ pub(super) struct QueueJob {
     was_updated: bool,
     id: u64,
     is_ordered: bool,
+    is_stream: bool,
+    /// Whether a bridge has found that the queue has neither messages nor publishers at the source.
+    was_seen_idle: bool,
+    /// The queue's `x-expires` at the source, and the time of its last renewal there.
+    pub expires: Option<Duration>,
+    pub renewed_at: Option<Instant>,
     /// For a stream: the last time at which its bridge had nothing to copy, and its length at the source then.
     caught_up: Option<(Instant, u64)>,
 }
@@ -64,8 +74,23 @@ impl QueueJob {
         }
     }
 
+    /// Returns whether its bridge must watch it for a while, to find out that it is idle.
+    pub fn needs_long_turn(&self) -> bool {
+        self.is_ordered || self.is_stream
+    }
+
     pub fn has_bridge(&self) -> bool {
         self.bridge.is_some()
+    }
+
+    /// Asks the bridge to end its turn, or takes that back. Returns whether stopping it now would requeue or duplicate messages.
+    pub fn set_yielding(&self, must_yield: bool) -> bool {
+        self.bridge.as_ref().is_some_and(|bridge| {
+            let mut progress = bridge.progress.lock();
+            progress.must_yield = must_yield;
+            progress.has_yielded &= must_yield;
+            progress.counts.is_some() && !progress.has_yielded
+        })
     }
 
     /// Returns whether nothing remains to be moved.
@@ -77,7 +102,15 @@ impl QueueJob {
     ) -> Result<bool, String> {
         let (node, is_aborting) = (context.node, context.is_aborting);
         (self.status.vhost, self.status.name) = listed.key();
-        (self.status.source, self.need) = (listed.counts(), BridgeNeed::None);
+        (self.expires, self.need) = (listed.expires(), BridgeNeed::None);
+        if !listed.is_unavailable() {
+            self.status.source = listed.counts();
+        }
+        if let Some(bridge) = &self.bridge {
+            bridge.progress.lock().listed_size = listed.0["message_bytes"]
+                .as_u64()
+                .map(|bytes| (listed.counts().messages(), bytes));
+        }
         let Some((record, stats)) = local else {
             self.status.state = listed
                 .skip_reason()
@@ -89,7 +122,7 @@ impl QueueJob {
                 || is_aborting
                 || self.status.source.messages() == 0);
         };
-        (self.id, self.is_ordered) = (record.id.0, is_ordered);
+        (self.id, self.is_ordered, self.is_stream) = (record.id.0, is_ordered, listed.is_stream());
         self.status.here = SideCounts {
             ready: stats.ready + stats.delayed + stats.dead_letters,
             unacknowledged: stats.unsettled,
@@ -106,7 +139,7 @@ impl QueueJob {
             .map(|bridge| bridge.progress.lock().clone());
         let (is_idle, is_empty) = match &progress {
             _ if listed.is_unavailable() => {
-                "failed: it is unavailable at the source".clone_into(&mut self.status.state);
+                UNAVAILABLE.clone_into(&mut self.status.state);
                 (false, is_aborting && self.status.here.messages() == 0)
             }
             Some(progress) => self.follow_bridge(context, listed, progress),
@@ -118,6 +151,10 @@ impl QueueJob {
             });
             let must_hold = has_backlog || !self.hold.is_released(node, record);
             if must_hold {
+                // Only a bridge can show that the hold may end.
+                if self.need == BridgeNeed::Watch {
+                    self.need = BridgeNeed::Work;
+                }
                 self.hold.begin(node, record).await?;
             }
             must_hold
@@ -151,8 +188,9 @@ impl QueueJob {
             (BridgeNeed::Work, "waiting for its turn")
         };
         state.clone_into(&mut self.status.state);
+        self.was_seen_idle &= is_empty && source.consumers == 0;
         (
-            is_empty && (source.consumers == 0 || context.has_no_clients()),
+            is_empty && (self.was_seen_idle || context.has_no_clients()),
             is_empty,
         )
     }
@@ -181,7 +219,9 @@ impl QueueJob {
             }
         }
         let was_active_within = |time| progress.last_active.is_some_and(|at| at.elapsed() < time);
-        let mut is_idle = !was_active_within(context.idle_after);
+        let mut is_idle =
+            progress.counted_at >= progress.last_active.map(|at| at + context.idle_after);
+        self.was_seen_idle = is_idle;
         let is_drained = progress.pending == 0
             && if listed.is_stream() {
                 is_idle
@@ -217,7 +257,13 @@ impl QueueJob {
             } else {
                 Direction::In(connection)
             },
-            prefetch: (prefetch_bytes / mean_size.max(1)).clamp(1, 1000) as u16,
+            prefetch: if mean_size == 0 && !listed.is_stream() {
+                CAUTIOUS_PREFETCH
+            } else {
+                bridge::prefetch_for(prefetch_bytes, mean_size)
+            },
+            prefetch_bytes,
+            may_overflow: false,
             waits_for_consumers: self.is_ordered,
             has_dead_letter_exchange: listed.has("dead-letter-exchange"),
             source_limits: LengthLimits::at_source(listed),

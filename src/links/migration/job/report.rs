@@ -10,6 +10,8 @@ use super::holding_queues;
 use crate::MigrationHost;
 use crate::definitions::DefinitionCopier;
 
+pub(super) const DELETED: &str = "deleted at the source";
+
 pub(super) async fn conclude(
     node: &Arc<Broker>,
     host: &dyn MigrationHost,
@@ -26,7 +28,8 @@ pub(super) async fn conclude(
         .left_behind
         .extend((status.delayed > 0).then(|| format!("{} delayed messages", status.delayed)));
     for holding in holding_queues::list(node, host, &|_| false).await? {
-        let cause = "their queue was deleted or is no part of this migration";
+        let cause =
+            "they are not due, or their queue is full, deleted or no part of this migration";
         copier.problems.push(format!(
             "{} keeps {} held messages, because {cause}",
             holding.record.title(),
@@ -51,6 +54,12 @@ fn left_at_source(status: &MigrationStatus) -> Vec<String> {
         let messages = match (queue.next_offset, queue.source.messages()) {
             (Some(offset), _) if queue.state == super::forced_end::STATE => {
                 format!("any messages from offset {offset} on")
+            }
+            (_, 0) if queue.state == super::queue::UNAVAILABLE => {
+                "an unknown number of messages".to_owned()
+            }
+            (_, count @ 1..) if queue.state == DELETED => {
+                format!("up to {count} messages, lost by the deletion or expiry")
             }
             (Some(_), _) | (None, 0) => return None,
             (None, count) => format!("{count} messages"),
