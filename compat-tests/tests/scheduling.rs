@@ -209,7 +209,9 @@ async fn a_hot_set_is_relieved_in_order_and_only_a_queue_that_allows_it_is_sprea
         logged(
             &cluster,
             &[
-                "the controller is moving queue 'single'",
+                // One step can move both queues.
+                "the controller is moving ",
+                "queue 'single'",
                 "from set 1",
                 "% utilised, against a mean of"
             ]
