@@ -31,6 +31,7 @@ mod work;
 pub use connection::authorization::CREDENTIAL_EXPIRED;
 pub use connection::handle::ClientHandle;
 pub use dead_letter::run as run_set_effects;
+pub use direct::bindings::BindingChange;
 pub use direct::peek::{PeekPage, PeekQuery, PeekedMessage, peek_local};
 pub use direct::pick::{MOVED_COUNT, MessageLocation, PickAction, PickOutcome};
 pub use direct::receive::{ReceiptResult, ReceiveRequest, ReceivedMessage};
@@ -43,6 +44,7 @@ pub use leveret_queue::set::{
     Overflow, QueueDemand, QueueStats, StreamQuery, StreamStart, StreamView, TrackingAction,
     stream_publisher_source,
 };
+pub use leveret_queue::set::{Reply, mqtt};
 pub use leveret_topology::Principal;
 pub use node::access::clients::{
     AcceptedConnection, ChannelView, Client, ConnectionDetails, ConnectionInfo, ConsumerView,
@@ -59,6 +61,7 @@ pub use node::limits::descriptors::{
 };
 pub use node::links::LINK_PRODUCT;
 pub use node::lost_queues::watch_lost_queues;
+pub use node::mqtt_shards::ShardAccess;
 pub use node::queue_move_trace::trace_queue_moves;
 pub use node::receipt::parse_outcome;
 pub use node::reply_relay::run as run_relay;

@@ -264,7 +264,7 @@ impl<R> Outbox<R> {
         }
     }
 
-    fn enqueue_request_with(
+    pub(crate) fn enqueue_request_with(
         &self,
         write: impl FnOnce(&mut BatchBuilder),
     ) -> (u64, oneshot::Receiver<R>) {

@@ -230,11 +230,31 @@ impl SetHandle {
 
     /// Like [`Self::request`], but appends the command before returning.
     pub fn send_request(&self, command: &Command) -> PendingReply {
-        let (seq, reply) = self.outbox().enqueue_request_with_seq(command);
+        let pending = self.pending(command, self.outbox().enqueue_request_with_seq(command));
+        self.kick();
+        pending
+    }
+
+    /// Appends a command that carries a message, and returns the wait for its reply. The caller must call [`Self::kick`] afterwards.
+    pub fn request_with_message(
+        &self,
+        command: &Command,
+        parts: &MessageParts<'_>,
+    ) -> impl Future<Output = Result<Reply, SetUnavailable>> + use<> {
+        let sent = self
+            .outbox()
+            .enqueue_request_with(|builder| builder.command_with_message(command, parts));
+        self.pending(command, sent).reply_without_retry()
+    }
+
+    fn pending(
+        &self,
+        command: &Command,
+        (seq, reply): (u64, oneshot::Receiver<Reply>),
+    ) -> PendingReply {
         let guard = command
             .is_withdrawable()
             .then(|| AbandonOnDrop::new(self.outbox(), seq));
-        self.kick();
         PendingReply {
             handle: self.clone(),
             command: command.clone(),

@@ -17,7 +17,7 @@ use leveret_base::{ClusterLevel, Millis, NodeId, PipeId, QueueId, SetId};
 use leveret_queue::Meta;
 use leveret_queue::batch::{Batch, BatchError, BatchItem};
 use leveret_raft::{Machine, MachineError, epoch_of};
-use leveret_topology::{MembersCommand, Topology, TopologyCommand, TopologyReply};
+use leveret_topology::{MembersCommand, MqttProgress, Topology, TopologyCommand, TopologyReply};
 
 use super::outbox::Outbox;
 
@@ -33,7 +33,7 @@ pub struct SharedTopology {
     policies_version: AtomicU64,
     access_version: AtomicU64,
     changes: watch::Sender<u64>,
-    mqtt_progress: watch::Sender<(u64, u64, Option<Millis>)>,
+    mqtt_progress: watch::Sender<MqttProgress>,
     /// The state machine's clock, in milliseconds.
     clock: AtomicU64,
     last_change: Mutex<Option<(u64, Instant)>>,
@@ -41,6 +41,8 @@ pub struct SharedTopology {
     is_restored: AtomicBool,
     needs_lease: AtomicBool,
     closings: watch::Sender<u64>,
+    /// The incarnation of each node that has been declared failed, and how often.
+    all_closings: Mutex<BTreeMap<NodeId, (u64, u64)>>,
     closed_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// Read-locked from routing a publish until it is in its outbox.
     publishers: RwLock<()>,
@@ -123,6 +125,12 @@ impl SharedTopology {
         self.closings.subscribe()
     }
 
+    /// Returns the number of times that the cluster has declared an incarnation of any node failed.
+    #[must_use]
+    pub fn closings_of(&self, pipe: PipeId) -> u64 {
+        value_for_pipe(&self.all_closings.lock(), pipe)
+    }
+
     /// Returns the time at which this node learnt that a member was declared failed, unless that member has committed a command since.
     #[must_use]
     pub fn closed_at(&self, node: NodeId) -> Option<Instant> {
@@ -131,7 +139,7 @@ impl SharedTopology {
 
     /// Subscribes to changes of [`leveret_topology::MqttState::progress`], which do not change the version.
     #[must_use]
-    pub fn mqtt_progress(&self) -> watch::Receiver<(u64, u64, Option<Millis>)> {
+    pub fn mqtt_progress(&self) -> watch::Receiver<MqttProgress> {
         self.mqtt_progress.subscribe()
     }
 
@@ -381,6 +389,7 @@ impl TopologyReplica {
     }
 
     fn publish_closings(&self) {
+        self.shared.all_closings.lock().clone_from(&self.epochs);
         let epoch = value_for_pipe(&self.epochs, self.outbox.pipe());
         self.shared
             .closings

@@ -40,6 +40,19 @@ pub fn section(properties: &[u8], format: NativeFormat) -> Option<&[u8]> {
     tagged_section(properties).strip_prefix(&[format as u8])
 }
 
+/// The flag in the first byte of an MQTT section which announces that the topic follows.
+pub const MQTT_HAS_TOPIC: u8 = 4;
+
+/// Returns the topic of an MQTT message whose routing key does not show the topic's levels, because one of them has a dot.
+#[must_use]
+#[inline]
+pub fn mqtt_topic(properties: &[u8]) -> Option<&[u8]> {
+    let (_, rest) = section(properties, NativeFormat::Mqtt)?
+        .split_first()
+        .filter(|(flags, _)| *flags & MQTT_HAS_TOPIC != 0)?;
+    leveret_base::coding::Reader::new(rest).blob().ok()
+}
+
 /// Returns the properties that an AMQP client sees.
 #[must_use]
 #[inline]

@@ -230,7 +230,7 @@ pub fn defined_links(topology: &Topology) -> BTreeMap<LinkKey, Arc<LinkDefinitio
         );
     }
     for queue in topology
-        .queues()
+        .listed_queues()
         .filter(|queue| queue.kind != QueueKind::Stream)
     {
         if !queue.arguments.contains_key(INTERNAL_PURPOSE) && !queue.belongs_to_exchange() {

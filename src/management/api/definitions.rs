@@ -108,7 +108,7 @@ fn vhost_definitions(topology: &Topology, vhost: &str) -> Map<String, Value> {
 /// Returns the objects in all vhosts, or in one. For a single vhost, the rows have no `vhost` field.
 fn objects(topology: &Topology, vhost: Option<&str>) -> Map<String, Value> {
     let in_scope = |name: &str| vhost.is_none_or(|vhost| vhost == name);
-    let queues = topology.queues().filter(|queue| {
+    let queues = topology.listed_queues().filter(|queue| {
         queue.exclusive.is_none() && !queue.belongs_to_exchange() && in_scope(&queue.vhost)
     });
     let queues = queues.map(|queue| {

@@ -365,7 +365,7 @@ fn queues_in(
 ) -> Vec<Value> {
     let topology = &context.node().cluster.topology();
     topology.read(|topology| {
-        let queues = topology.queues();
+        let queues = topology.listed_queues();
         let queues = queues.filter(|queue| sets.iter().any(|set| queue.has_part_in(*set)));
         queues
             .filter(|queue| wanted(queue))

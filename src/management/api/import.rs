@@ -306,7 +306,9 @@ impl Import<'_> {
                 let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else {
                     continue;
                 };
-                let existing = topology.queues().filter(|queue| *queue.vhost == **vhost);
+                let existing = topology
+                    .listed_queues()
+                    .filter(|queue| *queue.vhost == **vhost);
                 let new = names
                     .iter()
                     .filter(|name| topology.queue(vhost, name).is_none());

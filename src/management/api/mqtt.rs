@@ -7,16 +7,8 @@ use super::{ApiError, ApiResponse, Context, HandlerResult, list};
 use leveret_amqp::RawProperties;
 use leveret_mqtt::{MqttServer, RetainedView, SessionView};
 
-/// A vhost, and a client ID or a topic.
-type Key = (String, String);
-
-/// Responds with the requested part of a list. `row` returns `None` for an object that has just been deleted.
-async fn list_objects(
-    context: &Context,
-    names: fn(&MqttServer, &str) -> Vec<String>,
-    row: fn(&MqttServer, &Key) -> Option<Value>,
-) -> HandlerResult {
-    let (mqtt, only) = (&context.api.mqtt, context.vhost_filter());
+fn visible_vhosts(context: &Context) -> Vec<String> {
+    let only = context.vhost_filter();
     let mut vhosts: Vec<String> = context
         .node()
         .topology()
@@ -24,18 +16,20 @@ async fn list_objects(
     vhosts.retain(|vhost| {
         only.as_ref().is_none_or(|only| only == vhost) && context.can_see_objects_in(vhost)
     });
-    let mut keys = Vec::new();
-    for vhost in vhosts {
-        keys.extend(
-            names(mqtt, &vhost)
-                .into_iter()
-                .map(|name| (vhost.clone(), name)),
-        );
-    }
-    let chosen = list::select(&context.request, keys, |key: &Key| (&key.0, &key.1))?;
+    vhosts
+}
+
+/// Responds with the requested part of a list.
+async fn list_objects<T>(
+    context: &Context,
+    objects: Vec<T>,
+    name: fn(&T) -> (&str, &str),
+    row: impl Fn(T) -> Value,
+) -> HandlerResult {
+    let chosen = list::select(&context.request, objects, name)?;
     let mut rows = Vec::new();
-    for key in &chosen.rows {
-        rows.extend(row(mqtt, key));
+    for object in chosen.rows {
+        rows.push(row(object));
         tokio::task::consume_budget().await;
     }
     Ok(ApiResponse::Json(
@@ -43,33 +37,40 @@ async fn list_objects(
     ))
 }
 
-fn session_row(key: &Key, session: &SessionView) -> Value {
+fn session_row(mqtt: &MqttServer, session: &SessionView) -> Value {
     json!({
-        "vhost": key.0,
-        "name": key.1,
+        "vhost": session.key.0,
+        "name": session.key.1,
         "state": if session.node.is_some() { "connected" } else { "disconnected" },
         "node": session.node,
         "expiry_interval_ms": session.expiry.map(|expiry| expiry.0),
         "expires_at": session.expires_at.map(|at| at.0),
         "will": session.will.as_ref().map(|will| json!({"topic": will.message.topic, "retain": will.retain, "delay_ms": will.delay.0})),
-        "subscription_count": session.subscriptions.len(),
+        "subscription_count": mqtt.subscriptions(&session.key).len(),
     })
 }
 
 fn retained_row(vhost: &str, retained: &RetainedView) -> Value {
     json!({
         "vhost": vhost,
-        "name": retained.message.topic,
+        "name": &*retained.topic,
         "qos": retained.qos,
-        "payload_bytes": retained.message.body.len(),
+        "payload_bytes": retained.body_bytes,
         "expires_at": retained.expires_at.map(|at| at.0),
     })
 }
 
 pub async fn list_sessions(context: &Context) -> HandlerResult {
-    list_objects(context, MqttServer::client_ids, |mqtt, key| {
-        Some(session_row(key, &mqtt.session(key)?))
-    })
+    let (mqtt, mut all) = (&context.api.mqtt, Vec::new());
+    for vhost in visible_vhosts(context) {
+        all.extend(mqtt.sessions(&vhost).await?);
+    }
+    list_objects(
+        context,
+        all,
+        |session| (&session.key.0, &session.key.1),
+        |session| session_row(mqtt, &session),
+    )
     .await
 }
 
@@ -79,9 +80,10 @@ pub async fn get_session(context: &Context, vhost: &str, client_id: &str) -> Han
         .api
         .mqtt
         .session(&key)
+        .await?
         .ok_or_else(ApiError::not_found)?;
-    let mut row = session_row(&key, &session);
-    let subscriptions = session.subscriptions.iter();
+    let mut row = session_row(&context.api.mqtt, &session);
+    let subscriptions = context.api.mqtt.subscriptions(&key).into_iter();
     row["subscriptions"] = subscriptions
         .map(|one| json!({"filter": one.filter, "qos": one.qos, "queue": one.queue}))
         .collect();
@@ -90,9 +92,9 @@ pub async fn get_session(context: &Context, vhost: &str, client_id: &str) -> Han
 
 pub async fn delete_session(context: &Context, vhost: &str, client_id: &str) -> HandlerResult {
     let (mqtt, key) = (&context.api.mqtt, (vhost.to_owned(), client_id.to_owned()));
-    // The topology's lease does not cover sessions and retained messages.
+    // At feature level 6, this node's copy of the session may be outdated.
     context.node().sync_topology().await?;
-    mqtt.session(&key).ok_or_else(ApiError::not_found)?;
+    mqtt.session(&key).await?.ok_or_else(ApiError::not_found)?;
     mqtt.delete_session(&context.caller.principal, &key).await?;
     Ok(ApiResponse::NoContent)
 }
@@ -113,25 +115,40 @@ pub async fn delete_subscription(
 }
 
 pub async fn list_retained(context: &Context) -> HandlerResult {
+    let mut all = Vec::new();
+    for vhost in visible_vhosts(context) {
+        let vhost = std::sync::Arc::<str>::from(vhost);
+        all.extend(
+            context
+                .api
+                .mqtt
+                .retained_topics(&vhost)
+                .await?
+                .into_iter()
+                .map(|retained| (vhost.clone(), retained)),
+        );
+    }
     list_objects(
         context,
-        MqttServer::retained_topics,
-        |mqtt, (vhost, topic)| Some(retained_row(vhost, &mqtt.retained(vhost, topic)?)),
+        all,
+        |(vhost, retained)| (vhost, &retained.topic),
+        |(vhost, retained)| retained_row(&vhost, &retained),
     )
     .await
 }
 
 pub async fn get_retained(context: &Context, vhost: &str, topic: &str) -> HandlerResult {
-    let retained = context
+    let (retained, message) = context
         .api
         .mqtt
         .retained(vhost, topic)
+        .await?
         .ok_or_else(ApiError::not_found)?;
     let mut row = retained_row(vhost, &retained);
-    let (payload, encoding) = encode_payload(&retained.message.body, PayloadFormat::default());
+    let (payload, encoding) = encode_payload(&message.body, PayloadFormat::default());
     row["payload"] = payload.into();
     row["payload_encoding"] = encoding.into();
-    row["properties"] = properties_json(&RawProperties(retained.message.properties));
+    row["properties"] = properties_json(&RawProperties(message.properties));
     context.object_response(row)
 }
 
@@ -139,6 +156,7 @@ pub async fn delete_retained(context: &Context, vhost: &str, topic: &str) -> Han
     let mqtt = &context.api.mqtt;
     context.node().sync_topology().await?;
     mqtt.retained(vhost, topic)
+        .await?
         .ok_or_else(ApiError::not_found)?;
     mqtt.delete_retained(&context.caller.principal, vhost, topic)
         .await?;

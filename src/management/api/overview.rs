@@ -397,7 +397,7 @@ pub async fn overview(context: &Context) -> HandlerResult {
     let without_stats = context.request.is_set("disable_stats");
     let (queues, exchanges) = node.cluster.topology().read(|topology| {
         let exchanges = topology.vhost_table().exchanges().count();
-        (topology.queue_table().count(), exchanges)
+        (topology.listed_queue_count(), exchanges)
     });
     let request = NodeQuery::Overview {
         ranges: context.ranges,

@@ -69,7 +69,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
     let wanted = context.vhost_filter();
     let topology = &context.node().cluster.topology();
     let mut queues: Vec<QueueKey> = topology.read(|topology| {
-        let queues = topology.queues();
+        let queues = topology.listed_queues();
         let queues =
             queues.filter(|queue| wanted.as_ref().is_none_or(|vhost| **vhost == *queue.vhost));
         queues

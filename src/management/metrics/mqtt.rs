@@ -19,10 +19,7 @@ const FAMILIES: [(&str, &str); 3] = [
 ];
 
 pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
-    let totals = state
-        .node
-        .topology()
-        .read(|topology| topology.mqtt().totals());
+    let totals = state.api.mqtt.totals();
     for ((name, help), value) in FAMILIES.into_iter().zip(totals) {
         text.raw_family(name, FamilyKind::Gauge, help);
         text.sample("", value as f64);

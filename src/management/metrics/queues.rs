@@ -67,7 +67,8 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
                 .queue_table()
                 .partitioned()
                 .filter(|queue| queue.set() != set);
-            others.map(|queue| queue.id).collect()
+            let unlisted = topology.mqtt().all_shards().flat_map(|shards| shards.all());
+            others.map(|queue| queue.id).chain(unlisted).collect()
         });
         handle.with(|replica| {
             let totals = replica.machine().totals();
@@ -160,8 +161,9 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                 for ((id, stats, flow), oldest_ready) in batch.into_iter().zip(oldest_ready) {
                     let (capacity, disk) = capacities.next().unwrap_or_default();
                     let record = topology.queue_by_id(id);
-                    let record =
-                        record.filter(|record| scope.has_queue(&record.vhost, &record.name));
+                    let record = record.filter(|record| {
+                        !record.is_mqtt_shard() && scope.has_queue(&record.vhost, &record.name)
+                    });
                     let Some(record) = record else { continue };
                     let head_timestamp = state
                         .api

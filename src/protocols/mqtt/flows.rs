@@ -15,6 +15,17 @@ use leveret_client::SourceSequence;
 
 /// QoS 2 uses the packet identifiers up to this one, and QoS 1 those above it.
 pub const QOS_2_IDS: u16 = 0x7fff;
+/// Queues remember 65,536 serial numbers for each source, so sessions are spread over several sources.
+const SERIAL_SOURCES: u64 = 8;
+const FIRST_SOURCE: u128 = u128::from_be_bytes(*b"leveret mqtt\0\0\0\0");
+
+/// Returns the identity by which queues recognise the message with this serial number.
+pub fn sequence_of(number: u64) -> SourceSequence {
+    SourceSequence {
+        source: FIRST_SOURCE + u128::from(number % SERIAL_SOURCES),
+        number,
+    }
+}
 
 /// A message from the client that it has not released yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

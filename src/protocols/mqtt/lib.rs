@@ -1,20 +1,21 @@
 //! The MQTT front end: versions 3.1, 3.1.1 and 5.0 over TCP and WebSocket, with RabbitMQ's mapping to a topic exchange.
 //!
-//! A session is up to two queues, and a subscription is a binding. Session ownership, wills, retained messages and QoS 2 state are in the
-//! topology (`leveret_topology::MqttState`), so they survive the loss of a node. `codec` and `session` do no I/O, `tasks` has the
-//! operations on that state, and `upkeep` has the background work.
+//! A session is up to two queues, and a subscription is a binding. Session ownership, wills, retained messages and QoS 2 state are in
+//! shards in the broker sets (`store`), so they survive the loss of a node. `codec` and `session` do no I/O, and `tasks` has a
+//! connection's operations on that state.
 
 mod codec;
 mod flows;
 mod message;
 mod operator;
 mod session;
+mod store;
 mod subscription;
+mod subscriptions;
 mod tasks;
 mod topic;
-mod upkeep;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,10 +24,10 @@ use parking_lot::Mutex;
 
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::as_text;
-use leveret_base::SessionId;
+use leveret_base::{QueueId, SessionId};
 use leveret_core::Broker;
+use leveret_core::mqtt::{MqttTotals, RetainedLimits};
 use leveret_net::tls::NameFrom;
-use leveret_topology::RetainedLimits;
 use leveret_transport::{
     AcceptedUpgrade, ConnectionHandler, IncomingConnection, WebSocketOptions, run_session,
     websocket_handler,
@@ -99,8 +100,8 @@ impl Default for MqttSettings {
             qos0_backlog_max: 200,
             retains: true,
             retained_limits: RetainedLimits {
-                messages: 100_000,
-                bytes: 128 * 1024 * 1024,
+                messages: 2_000_000,
+                bytes: 4 << 30,
             },
             adds_client_id: false,
             login_timeout: Duration::from_secs(10),
@@ -118,8 +119,10 @@ impl MqttSettings {
 pub struct MqttServer {
     broker: Arc<Broker>,
     settings: Arc<MqttSettings>,
-    /// The connections that have taken a session.
-    owners: Mutex<BTreeSet<SessionId>>,
+    /// The connections that have taken a session, each with the number of this node's failures before that.
+    owners: Mutex<BTreeMap<SessionId, u64>>,
+    /// The last known size of the shards of which this node has no replica.
+    remote_totals: Mutex<BTreeMap<QueueId, MqttTotals>>,
 }
 
 impl MqttServer {
@@ -130,6 +133,7 @@ impl MqttServer {
             broker,
             settings: Arc::new(settings),
             owners: Mutex::default(),
+            remote_totals: Mutex::default(),
         })
     }
 

@@ -17,7 +17,7 @@ use crate::topic::{TopicMapping, is_valid_name};
 
 const QOS_2: u8 = 1;
 const RETAIN: u8 = 2;
-const HAS_TOPIC: u8 = 4;
+const HAS_TOPIC: u8 = native::MQTT_HAS_TOPIC;
 const HAS_PUBLISHER: u8 = 8;
 const HAS_EXPIRY: u8 = 16;
 const HAS_PROPERTIES: u8 = 32;

@@ -5,17 +5,18 @@ use std::sync::Arc;
 use futures_util::future::try_join_all;
 
 use leveret_base::{BrokerError, ErrorCode, Millis};
-use leveret_topology::{
-    Bind, Destination, MqttCommand, MqttMessage, MqttSessionChange, MqttSessionKey, MqttWill,
-    Principal, TopologyCommand,
-};
+use leveret_core::mqtt::{MqttDisconnect, MqttMessage, MqttSessionRecord, MqttWill};
+use leveret_topology::{Bind, Destination, MqttSessionKey, Principal, TopologyCommand};
 
 use crate::MqttServer;
 use crate::message::{NativeSection, qos_of};
+use crate::store::{SessionOwner, SessionTerms, with_store_timeout};
 use crate::subscription::MqttSubscription;
 
 /// A session, whether or not its client is connected.
 pub struct SessionView {
+    /// Its vhost and client ID.
+    pub key: MqttSessionKey,
     /// The name of the node that its client is connected to.
     pub node: Option<String>,
     /// The Session Expiry Interval. `None` is for ever.
@@ -24,8 +25,6 @@ pub struct SessionView {
     pub expires_at: Option<Millis>,
     /// The will that is neither published nor discarded.
     pub will: Option<Box<MqttWill>>,
-    /// Its subscriptions.
-    pub subscriptions: Vec<SubscriptionView>,
 }
 
 /// One subscription of a session.
@@ -40,51 +39,80 @@ pub struct SubscriptionView {
 
 /// A retained message.
 pub struct RetainedView {
-    /// The message.
-    pub message: MqttMessage,
+    /// Its topic.
+    pub topic: Arc<str>,
+    /// The size of its payload.
+    pub body_bytes: u32,
     /// The QoS with which it was published.
     pub qos: u8,
     /// The end of its Message Expiry Interval.
     pub expires_at: Option<Millis>,
 }
 
+impl RetainedView {
+    pub(crate) fn of(message: &MqttMessage, expires_at: Option<Millis>) -> Self {
+        Self {
+            topic: message.topic.as_str().into(),
+            body_bytes: message.body.len() as u32,
+            qos: qos_of(&message.properties, &NativeSection::of(&message.properties)),
+            expires_at,
+        }
+    }
+}
+
 impl MqttServer {
-    /// Returns the client IDs of a vhost's sessions.
-    #[must_use]
-    pub fn client_ids(&self, vhost: &str) -> Vec<String> {
-        self.broker.topology().read(|topology| {
-            topology
-                .mqtt()
-                .client_ids(vhost)
-                .map(str::to_owned)
-                .collect()
-        })
+    fn session_view(&self, key: MqttSessionKey, record: MqttSessionRecord) -> SessionView {
+        SessionView {
+            key,
+            node: self.broker.topology().read(|topology| {
+                Some(
+                    topology
+                        .members()
+                        .node(record.owner?.1.pipe.node)?
+                        .name
+                        .clone(),
+                )
+            }),
+            expiry: record.expiry,
+            expires_at: record.ends_at().filter(|_| record.owner.is_none()),
+            will: record.will,
+        }
+    }
+
+    /// Returns a vhost's sessions.
+    ///
+    /// # Errors
+    /// No replica of a shard has responded.
+    pub async fn sessions(&self, vhost: &str) -> Result<Vec<SessionView>, BrokerError> {
+        let all = self.stored_sessions(vhost).await?.into_iter();
+        Ok(all
+            .map(|(client_id, record)| self.session_view((vhost.to_owned(), client_id), record))
+            .collect())
     }
 
     /// Returns a session.
+    ///
+    /// # Errors
+    /// Its shard is unavailable.
+    pub async fn session(&self, key: &MqttSessionKey) -> Result<Option<SessionView>, BrokerError> {
+        Ok(with_store_timeout(self.stored_session(key))
+            .await?
+            .map(|record| self.session_view(key.clone(), record)))
+    }
+
+    /// Returns a session's subscriptions.
     #[must_use]
-    pub fn session(&self, key: &MqttSessionKey) -> Option<SessionView> {
-        self.broker.topology().read(|topology| {
-            let record = topology.mqtt().session(key)?;
-            let node = record
-                .owner
-                .and_then(|(_, pipe)| topology.members().node(pipe.node));
-            let view = |subscription: MqttSubscription| SubscriptionView {
-                queue: subscription.queue().name(&key.1),
-                qos: subscription.options.qos,
-                filter: subscription.name.into(),
-            };
-            Some(SessionView {
-                node: node.map(|node| node.name.clone()),
-                expiry: record.expiry,
-                expires_at: record.ends_at().filter(|_| record.owner.is_none()),
-                will: record.will.clone(),
-                subscriptions: MqttSubscription::all_of(topology, key, &self.settings)
-                    .into_iter()
-                    .map(view)
-                    .collect(),
-            })
-        })
+    pub fn subscriptions(&self, key: &MqttSessionKey) -> Vec<SubscriptionView> {
+        let view = |subscription: MqttSubscription| SubscriptionView {
+            queue: subscription.queue().name(&key.1),
+            qos: subscription.options.qos,
+            filter: subscription.name.into(),
+        };
+        let all = self
+            .broker
+            .topology()
+            .read(|topology| MqttSubscription::all_of(topology, key, &self.settings));
+        all.into_iter().map(view).collect()
     }
 
     /// Ends a session, as a client does that connects with Clean Start and leaves at once.
@@ -92,40 +120,42 @@ impl MqttServer {
     /// # Errors
     /// The vhost no longer exists, or the node is stopping.
     pub async fn delete_session(
-        &self,
+        self: &Arc<Self>,
         user: &Principal,
         key: &MqttSessionKey,
     ) -> Result<(), BrokerError> {
-        let cluster = &self.broker.cluster;
-        let (session, expiry) = (cluster.registry().new_session_id(), Some(Millis(0)));
-        let changes = [
-            MqttSessionChange::Connect {
-                node: cluster.pipe(),
-                clean_start: true,
-                expiry,
-                will: None,
-            },
-            MqttSessionChange::Disconnect {
-                expiry,
-                discards_will: true,
-                flows: None,
-            },
-        ];
-        let [take, leave] = changes.map(|change| {
-            TopologyCommand::Mqtt(MqttCommand::Session(key.clone(), session, change))
-        });
+        let owner = SessionOwner {
+            server: Arc::clone(self),
+            user: user.clone(),
+            key: key.clone(),
+            session: self.broker.new_session_id(),
+        };
+        let expiry = Some(Millis(0));
         // An operator who gives up withdraws the first command. The second is sent in any case, so that the session keeps no owner.
         let (taking, has_ended) = tokio::sync::oneshot::channel::<()>();
-        let (broker, leaver) = (Arc::clone(&self.broker), user.clone());
+        let leaver = owner.clone();
         let left = self
             .broker
             .supervisor
             .spawn_cancellable("end MQTT session", async move {
                 _ = has_ended.await;
-                // This fails if the client has already connected again.
-                drop(broker.change_session_state(&leaver, &leave).await);
+                leaver
+                    .give_up(MqttDisconnect {
+                        expiry,
+                        discards_will: true,
+                        flows: None,
+                    })
+                    .await;
             });
-        self.broker.change_session_state(user, &take).await?;
+        with_store_timeout(owner.take(
+            SessionTerms {
+                clean_start: true,
+                expiry,
+                will: None,
+            },
+            |_| Ok(()),
+        ))
+        .await?;
         drop(taking);
         drop(left.await);
         Ok(())
@@ -166,26 +196,23 @@ impl MqttServer {
         Ok(!try_join_all(unbinds).await?.is_empty())
     }
 
-    /// Returns the topics of a vhost's retained messages.
-    #[must_use]
-    pub fn retained_topics(&self, vhost: &str) -> Vec<String> {
-        self.broker.topology().read(|topology| {
-            let messages = topology.mqtt().retained_from(vhost, "");
-            messages.map(|(message, _)| message.topic.clone()).collect()
-        })
-    }
-
     /// Returns a topic's retained message.
-    #[must_use]
-    pub fn retained(&self, vhost: &str, topic: &str) -> Option<RetainedView> {
-        self.broker.topology().read(|topology| {
-            let (message, expires_at) = topology.mqtt().retained_from(vhost, topic).next()?;
-            (message.topic == topic).then(|| RetainedView {
-                message: message.clone(),
-                qos: qos_of(&message.properties, &NativeSection::of(&message.properties)),
-                expires_at,
-            })
-        })
+    ///
+    /// # Errors
+    /// Its shard is unavailable.
+    pub async fn retained(
+        &self,
+        vhost: &str,
+        topic: &str,
+    ) -> Result<Option<(RetainedView, MqttMessage)>, BrokerError> {
+        let mut pages =
+            with_store_timeout(self.read_retained(vhost, &[(topic.to_owned(), topic.to_owned())]))
+                .await?;
+        let found = pages
+            .pop()
+            .and_then(|mut page| page.messages.pop())
+            .filter(|(message, _)| message.topic == topic);
+        Ok(found.map(|(message, expires_at)| (RetainedView::of(&message, expires_at), message)))
     }
 
     /// Deletes a retained message, and sends nothing to the topic's subscribers.
@@ -202,9 +229,8 @@ impl MqttServer {
             topic: topic.to_owned(),
             ..MqttMessage::default()
         };
-        let command = MqttCommand::Retain(vhost.to_owned(), empty, self.settings.retained_limits);
-        self.broker
-            .change_session_state(user, &TopologyCommand::Mqtt(command))
+        with_store_timeout(self.retain(user, vhost, &[empty]))
             .await
+            .map(drop)
     }
 }

@@ -19,7 +19,7 @@ const FILTER: &str = "x-mqtt-filter";
 pub enum SessionQueue {
     /// Its own queue for QoS 0 (index 0), or for QoS 1 and 2 (index 1).
     Own(usize),
-    /// The queue of a shared subscription.
+    /// The queue of the shared subscription with this name.
     Shared(Box<str>),
 }
 
@@ -27,7 +27,7 @@ impl SessionQueue {
     pub fn name(&self, client_id: &str) -> String {
         match self {
             Self::Own(index) => std::mem::take(&mut mqtt_queue_names(client_id)[*index]),
-            Self::Shared(name) => name.to_string(),
+            Self::Shared(name) => mqtt_shared_queue_name(&name[SHARE_PREFIX.len()..]),
         }
     }
 }
@@ -37,6 +37,8 @@ pub struct MqttSubscription {
     /// The filter as the client wrote it, with any `$share/GROUP/`.
     pub name: Box<str>,
     pub options: SubscriptionOptions,
+    /// Its place among the subscriptions that this connection has made, or 0.
+    pub number: u64,
     /// The arguments of a binding that was found on a reconnect.
     pub stored_arguments: Option<Box<FieldTable>>,
 }
@@ -58,6 +60,7 @@ impl MqttSubscription {
         let subscription = Self {
             name: name.into(),
             options,
+            number: 0,
             stored_arguments: None,
         };
         (is_valid_filter(subscription.filter())
@@ -78,9 +81,10 @@ impl MqttSubscription {
     }
 
     pub fn queue(&self) -> SessionQueue {
-        match self.name.strip_prefix(SHARE_PREFIX) {
-            Some(shared) => SessionQueue::Shared(mqtt_shared_queue_name(shared).into()),
-            None => SessionQueue::Own(self.options.qos.min(1).into()),
+        if self.is_shared() {
+            SessionQueue::Shared(self.name.clone())
+        } else {
+            SessionQueue::Own(self.options.qos.min(1).into())
         }
     }
 
@@ -102,7 +106,7 @@ impl MqttSubscription {
         let mut arguments = Vec::from_iter(
             (mapping.filter(&key) != self.filter()).then(|| (FILTER, long_string(self.filter()))),
         );
-        if version == MqttVersion::V5 || qos == 2 {
+        if version == MqttVersion::V5 || qos == 2 || no_local {
             let options = [
                 ("qos", AMQPValue::ShortShortUInt(qos)),
                 (
@@ -131,12 +135,10 @@ impl MqttSubscription {
     /// Returns the stored subscriptions of a session, the shared ones first.
     pub fn all_of(topology: &Topology, key: &MqttSessionKey, settings: &MqttSettings) -> Vec<Self> {
         let ((vhost, client_id), exchange) = (key, settings.exchange_name());
-        let shared = topology
-            .mqtt()
-            .session(key)
-            .into_iter()
-            .flat_map(|record| record.shared.values());
-        let mut all: Vec<_> = shared.filter_map(|bytes| Self::decode(bytes)).collect();
+        let shared = topology.mqtt().shared_subscriptions(key);
+        let mut all: Vec<_> = shared
+            .filter_map(|(_, bytes)| Self::decode(bytes))
+            .collect();
         for (index, name) in mqtt_queue_names(client_id).iter().enumerate() {
             if let Some(queue) = topology.queue(vhost, name) {
                 let bindings = topology.bindings().between(vhost, &exchange, queue.id);
@@ -184,11 +186,12 @@ impl MqttSubscription {
         Self {
             name: name.into(),
             options,
+            number: 0,
             stored_arguments: Some(Box::new(arguments.clone())),
         }
     }
 
-    /// Encodes a shared subscription for its session's record: the options byte, the identifier or 0, and the name.
+    /// Encodes a shared subscription for the topology: the options byte, the identifier or 0, and the name.
     pub fn encode(&self) -> Bytes {
         let mut out = vec![self.options.to_byte()];
         out.put_u32(self.options.id.unwrap_or(0));
@@ -205,6 +208,7 @@ impl MqttSubscription {
         Some(Self {
             name: std::str::from_utf8(name).ok()?.into(),
             options,
+            number: 0,
             stored_arguments: None,
         })
     }

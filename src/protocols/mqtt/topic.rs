@@ -25,26 +25,6 @@ pub fn is_valid_filter(filter: &str) -> bool {
             .all(|level| level == "+" || !level.contains(['+', '#']))
 }
 
-/// Returns whether a topic matches a filter. A filter that starts with a wildcard matches no topic that starts with `$`.
-pub fn matches(filter: &str, topic: &str) -> bool {
-    if topic.starts_with('$') && filter.starts_with(['+', '#']) {
-        return false;
-    }
-    let mut levels = topic.split('/');
-    for wanted in filter.split('/') {
-        if wanted == "#" {
-            return true;
-        }
-        if !levels
-            .next()
-            .is_some_and(|level| wanted == "+" || wanted == level)
-        {
-            return false;
-        }
-    }
-    levels.next().is_none()
-}
-
 /// Returns the text with which every matching topic starts.
 pub fn literal_prefix(filter: &str) -> &str {
     let prefix = filter.split(['+', '#']).next().unwrap_or_default();
@@ -132,6 +112,7 @@ fn translate<const N: usize>(text: String, pairs: [(u8, u8); N]) -> String {
 
 #[cfg(test)]
 mod test {
+    use leveret_core::mqtt::mqtt_filter_matches as matches;
     use leveret_topology::route::KeyPattern;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;

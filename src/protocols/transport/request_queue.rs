@@ -99,6 +99,11 @@ impl<Step, Continuation> RequestQueue<Step, Continuation> {
         self.steps.clear();
     }
 
+    /// Returns whether a step waits for its answer.
+    pub fn is_awaiting(&self) -> bool {
+        self.awaited.is_some()
+    }
+
     /// Returns whether every step has run and has been answered.
     #[inline]
     pub fn is_idle(&self) -> bool {

@@ -4,11 +4,11 @@
 
 use super::access::Permissions;
 use super::command::{InitialDefinitions, Removed, TopologyCommand, TopologyReply};
-use super::{Topology, Vhost, precondition};
+use super::{Topology, Vhost};
 use crate::access::password::Hashing;
 use crate::legacy::TopologyRule;
 use crate::vhost::exchanges::check_alternate_type;
-use crate::{DeclareExchange, MqttCommand, Principal, VhostSettings};
+use crate::{DeclareExchange, Principal, VhostSettings};
 use leveret_base::{BrokerError, Millis, NodeId, QueueId};
 use leveret_queue::Meta;
 
@@ -266,19 +266,6 @@ impl Topology {
             .add_exchange(declare, self.level)?;
         self.version.bump();
         Ok(TopologyReply::Done)
-    }
-
-    fn change_mqtt(&mut self, command: MqttCommand) -> Result<TopologyReply, BrokerError> {
-        if !self.follows(TopologyRule::Mqtt) {
-            return Err(precondition("MQTT needs feature level 6".to_owned()));
-        }
-        let mut removed = Removed::default();
-        for (vhost, name) in self.mqtt.change(command, &self.vhosts)? {
-            if let Some(id) = self.queue(&vhost, &name).map(|record| record.id) {
-                self.remove_queue(id, &mut removed);
-            }
-        }
-        Ok(TopologyReply::Removed(removed))
     }
 
     /// Restarts the timers of the MQTT sessions without an owner. It is called for a [`resumption`](leveret_queue::batch::resumption).

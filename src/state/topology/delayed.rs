@@ -172,7 +172,7 @@ impl Topology {
         let counts = |queue: &&QueueRecord| {
             !queue.is_delayed_queue() && vhost.is_none_or(|name| *queue.vhost == *name)
         };
-        all >= limit && self.queues().filter(counts).count() as u64 >= limit
+        all >= limit && self.listed_queues().filter(counts).count() as u64 >= limit
     }
 }
 

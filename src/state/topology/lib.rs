@@ -55,8 +55,8 @@ pub use members::table::MemberTable;
 pub use members::{Formation, MembersCommand, NodeRecord, NodeState, SetRecord};
 pub use migration::{MIGRATION, MIGRATION_HOLDS, PublishHold};
 pub use mqtt::{
-    MqttCommand, MqttMessage, MqttSessionChange, MqttSessionKey, MqttSessionRecord, MqttState,
-    MqttWill, RetainedLimits, mqtt_queue_names, mqtt_shared_queue_name,
+    MqttCommand, MqttProgress, MqttSessionChange, MqttSessionKey, MqttShards, MqttState,
+    mqtt_queue_names, mqtt_shared_queue_name,
 };
 pub use parameters::ParameterTable;
 pub use parameters::runners::{ParameterKey, Runners};

@@ -9,7 +9,7 @@
 //! - Version 5 is written at feature levels 4 and 5, and also appends access keys, queue settings and account numbers.
 //! - Version 6 is written at feature level 6, and also appends the pause states of queues, the retiring sets, the nodes of
 //!   shovels, the layout of the nodes, the scheduling state, and the state of MQTT if there is any.
-//! - Version 7 is written from feature level 7 on, and has the records of deleted queues before the state of MQTT.
+//! - Version 7 is written from feature level 7 on, and has the records of deleted queues and MQTT's shards before the other state of MQTT.
 
 use bytes::BufMut;
 
@@ -87,6 +87,7 @@ impl Topology {
                 self.deleted.encode(&mut out);
                 self.queues.encode_homes(&mut out);
                 self.queues.transfers.encode(&mut out);
+                self.mqtt.encode_level_7(&mut out);
             }
             self.mqtt.encode(&mut out);
         }
@@ -158,8 +159,9 @@ impl Topology {
                 topology.deleted = DeletedQueues::decode(reader, &topology)?;
                 topology.queues.decode_homes(reader)?;
                 topology.queues.transfers.decode(reader)?;
+                topology.mqtt.decode_level_7(reader)?;
             }
-            topology.mqtt = super::MqttState::decode(reader)?;
+            topology.mqtt.decode(reader)?;
         }
         topology.assign_missing_accounts();
         topology.match_all_policies();

@@ -76,6 +76,11 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.connection.io.context.caller.session
     }
 
+    /// Returns a client that acts for this connection in a task.
+    pub fn direct(&self) -> crate::DirectClient {
+        crate::DirectClient(self.connection.io.context.caller.clone())
+    }
+
     /// Returns the vhost. It is empty until [`Self::open`].
     pub fn vhost(&self) -> &str {
         &self.connection.io.context.caller.vhost

@@ -128,6 +128,16 @@ impl Caller {
         queue: bool,
         bind: bool,
     ) -> Result<ChannelAnswer, BrokerError> {
+        self.change_binding(self.authorize_binding(request, queue).await?, bind)
+            .await?;
+        Ok(ChannelAnswer::Done)
+    }
+
+    pub(super) async fn authorize_binding(
+        &self,
+        request: BindingRequest,
+        queue: bool,
+    ) -> Result<Bind, BrokerError> {
         let destination = if queue {
             Destination::Queue(request.destination)
         } else {
@@ -143,7 +153,6 @@ impl Caller {
         };
         self.authorized_change(|t| t.access(&self.user).check_bind(&command))
             .await?;
-        self.change_binding(command, bind).await?;
-        Ok(ChannelAnswer::Done)
+        Ok(command)
     }
 }

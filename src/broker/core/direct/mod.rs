@@ -6,6 +6,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod attempts;
+pub(crate) mod bindings;
 pub(crate) mod get;
 pub(crate) mod history;
 pub(crate) mod holder;

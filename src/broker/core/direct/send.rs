@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout_at};
 
 use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, ChannelId, ErrorCode, SetId};
+use leveret_client::{LinkOptions, SourceSequence};
 use leveret_cluster::{Event, LeaseStatus};
 use leveret_queue::set::OriginalPublish;
 
@@ -64,6 +65,8 @@ pub struct PendingPublishes {
     deadline: Instant,
     /// Whether this node's copy of the topology has caught up since the call began.
     has_synced_topology: bool,
+    /// The options of a single message.
+    link: Option<LinkOptions>,
     results: Vec<Result<bool, PublishFailure>>,
 }
 
@@ -168,7 +171,7 @@ impl PendingPublishes {
             body: std::slice::from_ref(&publication.body),
             size,
             ttl_ms: admitted.ttl_ms,
-            link: None,
+            link: self.link.as_ref(),
         };
         let lease = context.caller.node.lease_status();
         let route = match context.route_under(lease, &message) {
@@ -273,6 +276,40 @@ impl DirectClient {
         publications: &[Publication<impl AsRef<[u8]>>],
         wait: Duration,
     ) -> Result<PendingPublishes, BrokerError> {
+        self.send_with(origin, publications, None, wait).await
+    }
+
+    /// Like [`Self::publish_one`], for a message of the broker's own. A queue that has stored it with this `sequence` drops the repeat.
+    ///
+    /// # Errors
+    /// [`PublishFailure`].
+    pub async fn publish_once(
+        &self,
+        publication: Publication,
+        sequence: SourceSequence,
+        wait: Duration,
+    ) -> Result<bool, PublishFailure> {
+        let link = LinkOptions {
+            sequence: Some(sequence),
+            ..LinkOptions::default()
+        };
+        let pending = self
+            .send_with(MessageOrigin::Broker, &[publication], Some(link), wait)
+            .await?;
+        pending
+            .confirmed(|_, _| {})
+            .await
+            .pop()
+            .unwrap_or(Ok(false))
+    }
+
+    async fn send_with(
+        &self,
+        origin: MessageOrigin,
+        publications: &[Publication<impl AsRef<[u8]>>],
+        link: Option<LinkOptions>,
+        wait: Duration,
+    ) -> Result<PendingPublishes, BrokerError> {
         self.check_alarms(origin)?;
         let node = &self.0.node;
         let mut context = ClientContext::new(self.0.clone(), None);
@@ -282,6 +319,7 @@ impl DirectClient {
             context,
             deadline: Instant::now() + wait,
             has_synced_topology: false,
+            link,
             results: Vec::with_capacity(publications.len()),
         };
         while let Some(reason) = pending.append_all(node, origin, publications) {

@@ -10,6 +10,7 @@ pub(crate) mod lease_pool;
 pub(crate) mod limits;
 pub(crate) mod links;
 pub(crate) mod lost_queues;
+pub(crate) mod mqtt_shards;
 pub(crate) mod parts;
 pub(crate) mod peers;
 pub(crate) mod polls;

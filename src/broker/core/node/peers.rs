@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use leveret_base::QueueId;
+use leveret_base::{NodeId, QueueId, SessionId, SetId};
 
 use crate::node::Broker;
 
@@ -30,6 +30,9 @@ enum CoreQuery {
         name: String,
         given: String,
     },
+    /// Closes a client's connection (from feature level 7 on).
+    #[serde(rename = "close client")]
+    CloseClient { session: u64, reason: String },
 }
 
 impl CoreQuery {
@@ -44,7 +47,14 @@ impl Broker {
         if let Some(view) = self.answer_stream_query(request).await {
             return Some(view);
         }
+        if let Some(view) = self.answer_mqtt_query(request) {
+            return Some(view);
+        }
         match serde_json::from_slice(request).ok()? {
+            CoreQuery::CloseClient { session, reason } => {
+                self.close_own_client(SessionId(session), &reason);
+                Some(Bytes::from_static(b"true"))
+            }
             CoreQuery::TopologyVersion { version } => {
                 let (topology, mut changes) = (self.topology(), self.topology().changes());
                 let reached = async {
@@ -64,6 +74,51 @@ impl Broker {
                 Some(Bytes::from_static(b"null"))
             }
         }
+    }
+
+    /// Sends a request to another member of a broker set, which `attempt` selects among the reachable ones.
+    pub(super) async fn ask_member(
+        &self,
+        set: SetId,
+        attempt: usize,
+        request: Bytes,
+    ) -> Option<Bytes> {
+        let mut members = self
+            .topology()
+            .read(|topology| Some(topology.members().set(set)?.members.clone()))?;
+        let unreachable = self.cluster.unreachable_nodes();
+        members.retain(|node| *node != self.cluster.node() && !unreachable.contains_key(node));
+        self.ask_node(*members.get(attempt.checked_rem(members.len())?)?, request)
+            .await
+    }
+
+    async fn ask_node(&self, node: NodeId, request: Bytes) -> Option<Bytes> {
+        self.cluster
+            .request_stats(request, Some(&[node]))
+            .await
+            .pop()?
+            .answer
+    }
+
+    fn close_own_client(&self, session: SessionId, reason: &str) {
+        if let Some(client) = self.clients.get(session) {
+            client.close(reason);
+        }
+    }
+
+    /// Closes a connection on any node, if it still exists. Returns whether that node has responded.
+    pub async fn close_client(&self, node: NodeId, session: SessionId, reason: &str) -> bool {
+        if node == self.cluster.node() {
+            self.close_own_client(session, reason);
+            return true;
+        }
+        let request = CoreQuery::CloseClient {
+            session: session.0,
+            reason: reason.to_owned(),
+        };
+        self.ask_node(node, request.encode())
+            .await
+            .is_some_and(|answer| answer == "true")
     }
 
     /// Waits until every reachable node has applied this node's version of the topology, or has failed to answer in time. Concurrent

@@ -97,25 +97,11 @@ impl Broker {
         if let Some(view) = self.view_own_replica(set, query, waits).await {
             return view;
         }
-        let (mut members, unreachable) = (
-            self.topology()
-                .read(|topology| Some(topology.members().set(set)?.members.clone()))?,
-            self.cluster.unreachable_nodes(),
-        );
-        members.retain(|node| *node != self.cluster.node() && !unreachable.contains_key(node));
-        let member = *members.get(attempt.checked_rem(members.len())?)?;
         let mut request = vec![QUERY_TAG];
         request.put_varint(set.0.into());
         request.put_flag(waits);
         query.encode(&mut request);
-        StreamView::decode(
-            &self
-                .cluster
-                .request_stats(request.into(), Some(&[member]))
-                .await
-                .pop()?
-                .answer?,
-        )
+        StreamView::decode(&self.ask_member(set, attempt, request.into()).await?)
     }
 
     /// Answers a query from a replica, which may lag slightly. Returns `None` if a few attempts have found none that knows the stream.

@@ -320,7 +320,8 @@ impl RouteCache {
             self.version = version;
             self.clear();
         }
-        let cacheable = publish.more_keys.is_empty();
+        let cacheable = publish.more_keys.is_empty()
+            && leveret_amqp::native::mqtt_topic(&publish.properties.0).is_none();
         if cacheable {
             if let Some((exchange, key, route)) = &self.last
                 && exchange == publish.exchange

@@ -154,15 +154,13 @@ pub(super) static MQTT: &[ConfigKey] = &[
     set(
         "mqtt.retained_message_store.max_messages",
         "count, or infinity",
-        "100000",
-        "maximum number of retained messages in a vhost",
+        "2000000", "maximum number of retained messages in a vhost, whose topics are held in memory",
         |d, _, v| assign(&mut d.config.protocols.mqtt.retained_limits.messages, unlimited_or(v)),
     ),
     set(
         "mqtt.retained_message_store.max_size_bytes",
         "bytes, or infinity",
-        "134217728",
-        "maximum size of a vhost's retained messages, which every node holds in memory",
+        "4294967296", "maximum size of a vhost's retained messages",
         |d, _, v| assign(&mut d.config.protocols.mqtt.retained_limits.bytes, unlimited_or(v)),
     ),
     set(

@@ -126,7 +126,7 @@ impl CmqCall {
         let search_word = self.parameters.text("searchWord").unwrap_or_default();
         let topology = self.queues.node.topology();
         let (count, rows) = topology.read(|topology| {
-            let queues = topology.queues().filter(|queue| {
+            let queues = topology.listed_queues().filter(|queue| {
                 *queue.vhost == *self.vhost
                     && queue.name.contains(search_word)
                     && may_see(topology, &self.user, queue)

@@ -145,7 +145,7 @@ impl SqsCall {
         let (names, more) = topology.read(|topology| {
             // Keep the `count` smallest names, whatever the iteration order.
             let (mut names, mut more) = (BTreeSet::new(), false);
-            for queue in topology.queues() {
+            for queue in topology.listed_queues() {
                 let name = queue.name.as_str();
                 if *queue.vhost != *vhost
                     || after.as_deref().is_some_and(|after| name <= after)

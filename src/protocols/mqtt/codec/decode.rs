@@ -306,9 +306,10 @@ impl SubscriptionOptions {
 }
 
 fn connect(reader: &mut PacketReader) -> Result<ConnectPacket, PacketError> {
-    let version = match (reader.text()?.as_str(), reader.u8()?) {
-        ("MQIsdp", 3) => MqttVersion::V310,
-        ("MQTT", 4) => MqttVersion::V311,
+    let (name, level) = (reader.text()?, reader.u8()?);
+    let version = match (name.as_str(), level) {
+        ("MQIsdp", 3 | 0x83) => MqttVersion::V310,
+        ("MQTT", 4 | 0x84) => MqttVersion::V311,
         ("MQTT", 5) => MqttVersion::V5,
         ("MQIsdp" | "MQTT", _) => {
             return Err((
@@ -355,6 +356,7 @@ fn connect(reader: &mut PacketReader) -> Result<ConnectPacket, PacketError> {
     let password = has_password.then(|| reader.binary()).transpose()?;
     Ok(ConnectPacket {
         version,
+        is_bridge: level & 0x80 != 0,
         clean_start,
         keep_alive_s,
         properties,

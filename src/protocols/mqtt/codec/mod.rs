@@ -82,6 +82,8 @@ pub struct PublishPacket {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectPacket {
     pub version: MqttVersion,
+    /// Whether the protocol level has its highest bit set, as Mosquitto's bridges do. That asks for No Local and Retain As Published.
+    pub is_bridge: bool,
     pub clean_start: bool,
     pub keep_alive_s: u16,
     pub properties: PacketProperties,

@@ -10,9 +10,9 @@ use bytes::BufMut;
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{long_string, table};
 use leveret_base::Millis;
-use leveret_client::Credentials;
+use leveret_client::{ChannelRequest, Credentials};
+use leveret_core::mqtt::{MqttMessage, MqttWill};
 use leveret_core::{ConnectionInfo, LoginError};
-use leveret_topology::{MqttMessage, MqttWill};
 use leveret_transport::{CloseCode, LoginFailure, SessionLogin};
 
 use super::{MqttSession, MqttStep};
@@ -20,6 +20,7 @@ use crate::codec::encode::{self, put_text};
 use crate::codec::{ConnectPacket, MqttVersion, PacketError, PublishPacket, property, reason};
 use crate::flows::Qos2Flows;
 use crate::message::stored_properties;
+use crate::store::SessionTerms;
 use crate::subscription::SessionQueue;
 use crate::tasks::{MqttTask, OpenedSession};
 
@@ -49,6 +50,7 @@ pub struct MqttPeer {
 impl MqttSession {
     pub(super) fn on_connect(&mut self, connect: ConnectPacket) {
         self.version = Some(connect.version);
+        self.is_bridge = connect.is_bridge;
         self.packet_bytes_max = connect.properties.maximum_packet_size.unwrap_or(u32::MAX);
         let peer = self.peer.take().unwrap_or_default();
         if let Err((code, text)) = self.plan_connect(connect, &peer) {
@@ -113,11 +115,11 @@ impl MqttSession {
             .map(|will| self.will(will))
             .transpose()?;
         let login = self.login(&connect, peer)?;
-        let open = MqttTask::Open {
+        let open = MqttTask::Open(SessionTerms {
             clean_start: connect.clean_start,
             expiry: self.expiry,
             will,
-        };
+        });
         let accept = MqttStep::Accept(false, self.connack_properties(granted, is_assigned));
         self.steps.extend([
             MqttStep::Login(Box::new(login)),
@@ -264,14 +266,17 @@ impl MqttSession {
         let Some(MqttStep::Accept(_, properties)) = self.steps.skip_through(0) else {
             return;
         };
-        (self.has_queue, self.subscriptions) = (opened.has_queue, opened.subscriptions);
+        self.has_queue = opened.has_queue;
+        self.has_no_local = self.is_bridge;
+        for subscription in opened.subscriptions {
+            self.has_no_local |=
+                subscription.options.no_local && self.version == Some(MqttVersion::V5);
+            self.subscriptions
+                .insert(subscription, self.settings.mapping);
+        }
         self.flows = Qos2Flows::decode(&opened.flows).ok().map(Box::new);
         for position in self.flows.iter().flat_map(|flows| &flows.retained) {
-            if let Some(subscription) = self
-                .subscriptions
-                .iter()
-                .find(|subscription| subscription.name == position.filter)
-            {
+            if let Some(subscription) = self.subscriptions.get(&position.filter) {
                 self.outbound.request_retained(subscription, Some(position));
             }
         }
@@ -285,12 +290,13 @@ impl MqttSession {
         self.steps.extend(own);
         for shared in self
             .subscriptions
+            .all()
             .iter()
             .filter(|subscription| subscription.is_shared())
         {
             self.steps.extend([
                 MqttStep::UseQueue(shared.queue(), shared.options.qos),
-                self.binding_step(shared, true),
+                MqttStep::Request(Box::new(ChannelRequest::BindQueue(self.binding(shared)))),
             ]);
         }
     }

@@ -96,16 +96,12 @@ impl Frontend for MqttSession {
     }
 
     fn shut_down(&mut self, text: &str) {
-        // A client that has sent DISCONNECT is about to leave anyway, and its will must be discarded.
-        if text == TAKEN_OVER
-            && matches!(self.steps.waiting().back(), Some(MqttStep::Disconnect(..)))
-            && !self.is_blocked
-        {
-            return;
+        if text == TAKEN_OVER {
+            return self.begin_leaving();
         }
         let code = match text {
             _ if !self.is_accepted => reason::SERVER_UNAVAILABLE,
-            TAKEN_OVER => reason::SESSION_TAKEN_OVER,
+
             CREDENTIAL_EXPIRED => reason::MAXIMUM_CONNECT_TIME,
             _ => reason::ADMINISTRATIVE_ACTION,
         };

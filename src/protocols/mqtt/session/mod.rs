@@ -1,6 +1,7 @@
 //! One MQTT connection as a state machine without I/O.
 //!
-//! A client's PUBLISH, SUBSCRIBE, UNSUBSCRIBE and DISCONNECT packets become steps, which run in order. Its acknowledgements and pings are
+//! A client's PUBLISH, SUBSCRIBE, UNSUBSCRIBE and DISCONNECT packets become steps, which run in order. Consecutive retained messages,
+//! and consecutive filters, are stored together. Acknowledgements and pings are
 //! handled as soon as they are parsed. Output that depends on stored QoS 2 state waits in `gated`, together with all acknowledgements and
 //! deliveries behind it.
 
@@ -9,6 +10,7 @@ mod deliver;
 mod frontend;
 mod publish;
 mod subscribe;
+mod takeover;
 #[cfg(test)]
 mod test;
 
@@ -19,7 +21,7 @@ use bytes::BytesMut;
 
 use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Millis};
 use leveret_client::{ChannelRequest, Settlement};
-use leveret_topology::{MqttMessage, MqttSessionChange};
+use leveret_core::mqtt::MqttDisconnect;
 use leveret_transport::{
     CloseCode, LoginFailure, ProtocolSession, RequestQueue, SessionIo, SessionLogin, SessionRequest,
 };
@@ -27,12 +29,16 @@ use leveret_transport::{
 pub use self::connect::MqttPeer;
 use self::deliver::{GatedOutput, OutboundState};
 use self::publish::{InboundState, PendingPublish};
+use self::subscribe::{FilterChange, FilterChanges, PendingChange};
+use self::takeover::Departure;
+pub(crate) use self::takeover::LEAVE_TIME_MAX;
 use crate::MqttSettings;
 use crate::codec::{
     AckKind, ClientPacket, MqttVersion, SubscriptionOptions, decode_packet, encode, reason,
 };
 use crate::flows::Qos2Flows;
-use crate::subscription::{MqttSubscription, SessionQueue};
+use crate::subscription::SessionQueue;
+use crate::subscriptions::SessionSubscriptions;
 use crate::tasks::{MqttTask, MqttTaskResult};
 
 /// The channel of all requests but one. MQTT has no channels, so it is never opened.
@@ -63,8 +69,8 @@ enum MqttStep {
     Accept(bool, Vec<u8>),
     Subscribe(Box<(String, SubscriptionOptions)>),
     Unsubscribe(String),
-    /// The end of one filter's steps: its reason code, and the subscription that it replaces or removes.
-    FilterDone(u8, Box<(Box<str>, Option<MqttSubscription>)>),
+    /// The last of one filter's steps.
+    ChangeBindings(Box<FilterChange>),
     /// Sends SUBACK, or else UNSUBACK.
     Acknowledge(u16, bool),
     Disconnect(u8, Option<u32>),
@@ -114,9 +120,12 @@ pub struct MqttSession {
     packet_bytes_max: u32,
     steps: RequestQueue<MqttStep, Awaited>,
     step_bytes: usize,
-    /// The reason codes for the next SUBACK or UNSUBACK.
-    codes: Vec<u8>,
-    subscriptions: Vec<MqttSubscription>,
+    filters: FilterChanges,
+    subscriptions: SessionSubscriptions,
+    /// Whether the client has, or has had, a subscription with No Local.
+    has_no_local: bool,
+    is_bridge: bool,
+    departure: Option<Departure>,
     consumers: Vec<SessionConsumer>,
     /// Whether each of the session's own queues exists.
     has_queue: [bool; 2],
@@ -147,8 +156,11 @@ impl MqttSession {
             packet_bytes_max: u32::MAX,
             steps: RequestQueue::default(),
             step_bytes: 0,
-            codes: Vec::new(),
-            subscriptions: Vec::new(),
+            filters: FilterChanges::default(),
+            subscriptions: SessionSubscriptions::default(),
+            has_no_local: false,
+            is_bridge: false,
+            departure: None,
             consumers: Vec::new(),
             has_queue: [false; 2],
             settlements: Vec::new(),
@@ -160,15 +172,14 @@ impl MqttSession {
         }
     }
 
-    /// Returns the change that gives the session up, once the connection has ended.
-    pub(crate) fn last_change(&mut self) -> Option<MqttSessionChange> {
+    /// Returns the state with which the session is given up, once the connection has ended.
+    pub(crate) fn last_state(&mut self) -> Option<MqttDisconnect> {
         self.note_retained_positions();
-        self.has_requested_session
-            .then(|| MqttSessionChange::Disconnect {
-                expiry: self.expiry,
-                discards_will: self.discards_will || !self.is_accepted,
-                flows: self.flows.as_ref().map(|flows| flows.encode()),
-            })
+        self.has_requested_session.then(|| MqttDisconnect {
+            expiry: self.expiry,
+            discards_will: self.discards_will || !self.is_accepted,
+            flows: self.flows.as_ref().map(|flows| flows.encode()),
+        })
     }
 
     fn version(&self) -> MqttVersion {
@@ -221,9 +232,8 @@ impl MqttSession {
         self.io.close(text, close_code);
     }
 
-    /// Handles the failure of the request or task that the steps were waiting for.
-    fn on_step_failed(&mut self, error: &BrokerError) {
-        let code = match error.code {
+    fn reason_code(&self, error: &BrokerError) -> u8 {
+        match error.code {
             ErrorCode::AccessRefused | ErrorCode::NotAllowed => reason::NOT_AUTHORIZED,
             ErrorCode::ResourceError => reason::QUOTA_EXCEEDED,
             ErrorCode::PreconditionFailed if error.text.ends_with("is reached") => {
@@ -233,31 +243,31 @@ impl MqttSession {
                 reason::SERVER_UNAVAILABLE
             }
             _ => reason::UNSPECIFIED_ERROR,
-        };
-        let waiting = self.steps.waiting();
-        match waiting.iter().position(|step| {
-            matches!(
-                step,
-                MqttStep::FilterDone(..) | MqttStep::Publish(_) | MqttStep::Accept(..)
-            )
-        }) {
-            Some(at) if matches!(waiting[at], MqttStep::FilterDone(..)) => {
-                self.fail_filter(at, code, error)
-            }
-            Some(at) if matches!(waiting[at], MqttStep::Publish(_)) => {
-                self.on_retain_failed(at, error)
-            }
-            _ => self.fail(code, &error.text),
+        }
+    }
+
+    /// Handles the failure of the request or task that the steps were waiting for.
+    fn on_step_failed(&mut self, error: &BrokerError) {
+        let last = self
+            .steps
+            .waiting()
+            .iter()
+            .position(|step| matches!(step, MqttStep::ChangeBindings(_)));
+        match last.and_then(|last| self.steps.skip_through(last)) {
+            Some(MqttStep::ChangeBindings(change)) => self.fail_filter(*change, error),
+            _ => self.fail(self.reason_code(error), &error.text),
         }
     }
 
     fn handle_packet(&mut self, packet: ClientPacket) {
+        self.note_packet();
         match packet {
             ClientPacket::Connect(connect) => self.on_connect(*connect),
             ClientPacket::Publish(publish) => self.on_publish(publish),
             ClientPacket::Ack(AckKind::PubRel, id, _) => self.on_release(id),
             ClientPacket::Ack(kind, id, code) => self.on_delivery_acknowledged(kind, id, code),
             ClientPacket::Subscribe(id, filters) => {
+                self.has_no_local |= filters.iter().any(|(_, options)| options.no_local);
                 self.steps.extend(
                     filters
                         .into_iter()
@@ -305,21 +315,29 @@ impl MqttSession {
             MqttStep::Accept(is_present, properties) => self.accept(is_present, &properties),
             MqttStep::Subscribe(filter) => self.subscribe(&filter.0, filter.1),
             MqttStep::Unsubscribe(filter) => self.unsubscribe(&filter),
-            MqttStep::FilterDone(code, change) => {
-                self.finish_filter(code, &change.0, change.1.is_some())
+            MqttStep::ChangeBindings(change) => {
+                self.filters.pending.push(PendingChange::Filter(change))
             }
-            MqttStep::Acknowledge(id, is_subscribe) => self.acknowledge_filters(id, is_subscribe),
+            MqttStep::Acknowledge(id, is_subscribe) => self
+                .filters
+                .pending
+                .push(PendingChange::Acknowledge(id, is_subscribe)),
             MqttStep::Disconnect(code, expiry_s) => self.on_disconnect(code, expiry_s),
             _ => {}
         }
     }
 
     fn next_step(&mut self) -> Option<MqttStep> {
+        if self.must_bind_first() {
+            return None;
+        }
         self.steps.next_unless(|step| match step {
             MqttStep::Publish(publish) => {
-                self.is_blocked || publish.needs_saves > self.saves.stored
+                self.is_blocked
+                    || publish.must_be_retained()
+                    || publish.needs_saves > self.saves.stored
             }
-            // One packet may have thousands of filters, and each is compared with every subscription.
+            // One packet may have thousands of filters.
             MqttStep::Subscribe(_) | MqttStep::Unsubscribe(_) => !self.io.budget.take_step(),
             // Acknowledgements that came before it must reach their queues. An unfinished read of retained messages would be repeated
             // after a reconnect, and would then also find the messages that the session's queue has received meanwhile.
@@ -351,7 +369,11 @@ impl MqttSession {
                 ChannelRequest::Settle(std::mem::take(&mut self.settlements)),
             ));
         }
-        if let Some(request) = self.outbound.next_request() {
+        if let Some(request) = self
+            .bind_request()
+            .or_else(|| self.retain_request())
+            .or_else(|| self.outbound.next_request())
+        {
             return Some(request);
         }
         let are_stored = self
@@ -374,8 +396,8 @@ impl MqttSession {
         })
     }
 
-    fn on_retained_page(&mut self, page: Vec<(MqttMessage, Option<Millis>)>, next: Option<String>) {
-        self.outbound.add_retained(page, next);
+    fn is_idle(&self) -> bool {
+        self.steps.is_idle() && self.filters.pending.is_empty() && self.gated.is_empty()
     }
 }
 
@@ -424,7 +446,7 @@ impl ProtocolSession for MqttSession {
                 .flatten();
         }
         self.send_waiting_output();
-        self.io.is_settled = self.steps.is_idle() && self.gated.is_empty();
+        self.io.is_settled = self.is_idle();
         self.steps.shrink();
         self.background_request()
     }
@@ -444,7 +466,9 @@ impl ProtocolSession for MqttSession {
                 self.fail(reason::SESSION_TAKEN_OVER, TAKEN_OVER)
             }
             MqttTaskResult::Saved(Err(error)) => self.fail(reason::UNSPECIFIED_ERROR, &error.text),
-            MqttTaskResult::Retained(page, next) => self.on_retained_page(page, next),
+            MqttTaskResult::Pages(pages) => self.outbound.add_retained(pages),
+            MqttTaskResult::Retained(outcome) => self.on_retained(outcome),
+            MqttTaskResult::Bound(results) => self.on_bound(results),
             MqttTaskResult::Step(result) => {
                 self.steps.take_continuation();
                 match result {
@@ -458,6 +482,10 @@ impl ProtocolSession for MqttSession {
 
     fn has_pending_output(&self) -> bool {
         self.outbound.has_retained()
+    }
+
+    fn own_timer_expired(&mut self) {
+        self.leave_if_done();
     }
 
     fn timed_out(&mut self) {

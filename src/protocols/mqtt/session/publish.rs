@@ -4,36 +4,38 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
-
 use leveret_base::{BrokerError, Clock, ErrorCode, Millis, WallClock};
-use leveret_client::SourceSequence;
+
 use leveret_core::Publication;
-use leveret_topology::MqttMessage;
+use leveret_core::mqtt::MqttMessage;
 use leveret_transport::{SessionPublish, SessionRequest};
 
 use super::deliver::GatedOutput;
 use super::{MAIN, MqttRequest, MqttSession, MqttStep};
 use crate::codec::{AckKind, MqttVersion, PacketError, PublishPacket, reason};
-use crate::flows::InboundFlow;
+use crate::flows::{InboundFlow, sequence_of};
 use crate::message::{PublisherFacts, stored_properties};
-use crate::tasks::MqttTask;
+use crate::tasks::{MqttTask, RetainOutcome};
 use crate::topic::{KEY_BYTES_MAX, is_valid_name};
 
-/// Queues remember 65,536 serial numbers for each source, so sessions are spread over several sources.
-const SERIAL_SOURCES: u64 = 8;
-const FIRST_SOURCE: u128 = u128::from_be_bytes(*b"leveret mqtt\0\0\0\0");
-
 pub(super) struct PendingPublish {
-    /// `None` if it is only acknowledged, because it is a duplicate or was refused.
+    /// `None` if it is only acknowledged, because it is a duplicate.
     message: Option<Publication>,
     qos: u8,
     id: u16,
-    /// The reason code for a message that is not published.
-    code: u8,
+    /// Its retained form, until that is stored.
+    retained: Option<Box<MqttMessage>>,
+    /// The reason why it could not be retained, and is not published.
+    refusal: Option<BrokerError>,
     serial: Option<u64>,
     /// The number of saves that must be stored first.
     pub needs_saves: u64,
+}
+
+impl PendingPublish {
+    pub fn must_be_retained(&self) -> bool {
+        self.retained.is_some()
+    }
 }
 
 /// A PUBLISH at QoS 1 or 2 that has not been acknowledged.
@@ -54,6 +56,7 @@ pub(super) struct InboundState {
     /// Whether the core has just reported that a message is unroutable.
     pub is_unroutable: bool,
     has_warned: bool,
+    is_retaining: bool,
 }
 
 impl InboundState {
@@ -81,11 +84,7 @@ impl MqttSession {
     pub(super) fn publisher_facts(&self) -> PublisherFacts<'_> {
         PublisherFacts {
             client_id: &self.client_id,
-            has_no_local: self.version == Some(MqttVersion::V5)
-                && self
-                    .subscriptions
-                    .iter()
-                    .any(|subscription| subscription.options.no_local),
+            has_no_local: self.has_no_local,
             adds_client_id: self.settings.adds_client_id,
             mapping: self.settings.mapping,
         }
@@ -128,14 +127,8 @@ impl MqttSession {
             (None, true)
         };
         let message = is_new.then(|| {
-            let mut facts = self.publisher_facts();
-            // A subscription with No Local may be among the steps that precede this message.
-            facts.has_no_local |= self
-                .steps
-                .waiting()
-                .iter()
-                .any(|step| matches!(step, MqttStep::Subscribe(filter) if filter.1.no_local));
-            let properties = stored_properties(&publish, facts, || Some(WallClock.now()));
+            let properties =
+                stored_properties(&publish, self.publisher_facts(), || Some(WallClock.now()));
             Publication {
                 exchange: self.settings.exchange.clone(),
                 routing_key: routing_key.into(),
@@ -143,25 +136,21 @@ impl MqttSession {
                 body: publish.payload.clone(),
             }
         });
-        if let Some(message) = message
+        let retained = message
             .as_ref()
             .filter(|_| publish.retain && self.settings.retains)
-        {
-            let ttl = publish
-                .properties
-                .and_then(|properties| properties.message_expiry_s)
-                .map(|seconds| Millis(u64::from(seconds) * 1000));
-            let retained = MqttMessage {
-                topic: publish.topic,
-                properties: message.properties.0.clone(),
-                body: publish.payload,
-                ttl,
-            };
-            self.steps.push(MqttStep::Task(Box::new(MqttTask::Retain(
-                Bytes::clone(&message.routing_key),
-                retained,
-            ))));
-        }
+            .map(|message| {
+                let ttl = publish
+                    .properties
+                    .and_then(|properties| properties.message_expiry_s)
+                    .map(|seconds| Millis(u64::from(seconds) * 1000));
+                Box::new(MqttMessage {
+                    topic: publish.topic,
+                    properties: message.properties.0.clone(),
+                    body: publish.payload,
+                    ttl,
+                })
+            });
         self.step_bytes += message
             .as_ref()
             .map_or(0, |message| message.body.len() + message.properties.0.len());
@@ -174,7 +163,8 @@ impl MqttSession {
             message,
             qos: publish.qos,
             id: publish.id,
-            code: reason::SUCCESS,
+            retained,
+            refusal: None,
             serial,
             needs_saves,
         };
@@ -202,24 +192,49 @@ impl MqttSession {
         (self.is_persistent.then_some(serial), is_new)
     }
 
-    /// Handles the failure of the task that retains the message of step `at`.
-    pub(super) fn on_retain_failed(&mut self, at: usize, error: &BrokerError) {
-        if error.code == ErrorCode::ResourceError {
-            if !std::mem::replace(&mut self.inbound.has_warned, true) {
-                tracing::warn!(
-                    client_id = &*self.client_id,
-                    "an MQTT message was routed but not retained: {}",
-                    error.text
-                );
-            }
-        } else if let (Some(code), Some(MqttStep::Publish(publish))) =
-            (self.refusal_code(error), self.steps.get_mut(at))
+    /// Returns the request that stores the retained messages among the next publishes, if the first of them waits for that.
+    pub(super) fn retain_request(&mut self) -> Option<MqttRequest> {
+        let publishes = self.steps.waiting().iter().map_while(|step| match step {
+            MqttStep::Publish(publish) => Some(publish),
+            _ => None,
+        });
+        if self.inbound.is_retaining
+            || self.steps.is_awaiting()
+            || !publishes.clone().next()?.must_be_retained()
         {
-            self.step_bytes -= publish
-                .message
-                .take()
-                .map_or(0, |message| message.body.len() + message.properties.0.len());
-            publish.code = code;
+            return None;
+        }
+        let messages = publishes.filter_map(|publish| {
+            Some((
+                publish.message.as_ref()?.routing_key.clone(),
+                publish.retained.as_deref()?.clone(),
+            ))
+        });
+        self.inbound.is_retaining = true;
+        Some(SessionRequest::Task(MqttTask::Retain(messages.collect())))
+    }
+
+    pub(super) fn on_retained(&mut self, outcome: Result<RetainOutcome, BrokerError>) {
+        self.inbound.is_retaining = false;
+        let mut outcome = match outcome {
+            Ok(outcome) => outcome,
+            Err(error) => return self.fail(reason::IMPLEMENTATION_ERROR, &error.text),
+        };
+        if !outcome.is_within_limits && !std::mem::replace(&mut self.inbound.has_warned, true) {
+            tracing::warn!(
+                client_id = &*self.client_id,
+                "an MQTT message was routed but not retained: its vhost has reached a limit of mqtt.retained_message_store"
+            );
+        }
+        let mut at = 0;
+        while (outcome.count > 0 || outcome.refusal.is_some())
+            && let Some(MqttStep::Publish(publish)) = self.steps.get_mut(at)
+        {
+            if publish.retained.take().is_some() {
+                publish.refusal = outcome.refusal.take_if(|_| outcome.count == 0);
+                outcome.count = outcome.count.saturating_sub(1);
+            }
+            at += 1;
         }
     }
 
@@ -253,7 +268,7 @@ impl MqttSession {
             message,
             qos,
             id,
-            code,
+            refusal,
             serial,
             ..
         }: PendingPublish,
@@ -271,14 +286,15 @@ impl MqttSession {
         let Some(message) = message else {
             confirm
                 .into_iter()
-                .for_each(|number| self.answer_publish(number, code));
+                .for_each(|number| self.answer_publish(number, reason::SUCCESS));
             return None;
         };
         self.step_bytes -= message.body.len() + message.properties.0.len();
-        let sequence = serial.map(|number| SourceSequence {
-            source: FIRST_SOURCE + u128::from(number % SERIAL_SOURCES),
-            number,
-        });
+        if let Some(error) = refusal {
+            self.on_publish_refused(&error);
+            return None;
+        }
+        let sequence = serial.map(sequence_of);
         let mandatory = qos > 0 && self.version == Some(MqttVersion::V5);
         Some(SessionRequest::Publish(
             MAIN,

@@ -1,10 +1,12 @@
 //! SUBSCRIBE and UNSUBSCRIBE. Each filter becomes the requests that an AMQP client would make, so the same permissions apply.
+//!
+//! The bindings of consecutive filters, also from several packets, change together.
 
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{long_string, table};
 use leveret_base::BrokerError;
 use leveret_client::{BindingRequest, ChannelRequest, ConsumeRequest, QueueDeclaration};
-use leveret_core::SEQUENCE_HEADER_ARGUMENT;
+use leveret_core::{BindingChange, SEQUENCE_HEADER_ARGUMENT};
 use leveret_transport::SessionRequest;
 
 use super::deliver::SEQUENCE_HEADER;
@@ -12,9 +14,41 @@ use super::{Awaited, MAIN, MqttRequest, MqttSession, MqttStep};
 use crate::codec::{SubscriptionOptions, encode, reason};
 use crate::subscription::{MqttSubscription, SessionQueue};
 use crate::tasks::MqttTask;
+use crate::topic::SHARE_PREFIX;
 
 const SUBSCRIPTIONS_MAX: usize = 10_000;
 pub(super) const CONSUMER_TAG: &str = "mqtt";
+/// The most filters and acknowledgements that wait for one change of the bindings.
+const PENDING_MAX: usize = 512;
+
+/// The change of one subscription.
+pub(super) struct FilterChange {
+    name: Box<str>,
+    /// The reason code if it succeeds.
+    code: u8,
+    /// The subscription that it replaces or removes.
+    before: Option<MqttSubscription>,
+    bindings: BindingChange,
+}
+
+pub(super) enum PendingChange {
+    Filter(Box<FilterChange>),
+    /// The reason code of a filter that changes nothing.
+    Code(u8),
+    /// SUBACK, or else UNSUBACK.
+    Acknowledge(u16, bool),
+}
+
+/// The SUBSCRIBE and UNSUBSCRIBE packets in progress.
+#[derive(Default)]
+pub(super) struct FilterChanges {
+    pub pending: Vec<PendingChange>,
+    /// The reason codes for the next SUBACK or UNSUBACK.
+    codes: Vec<u8>,
+    /// The numbers of the last subscription, and of the last whose messages need not wait for a SUBACK.
+    pub last_number: u64,
+    pub acknowledged_number: u64,
+}
 
 fn request(request: ChannelRequest) -> MqttStep {
     MqttStep::Request(Box::new(request))
@@ -25,18 +59,13 @@ impl MqttSession {
         queue.name(&self.client_id)
     }
 
-    pub(super) fn binding_step(&self, subscription: &MqttSubscription, binds: bool) -> MqttStep {
-        let binding = BindingRequest {
+    pub(super) fn binding(&self, subscription: &MqttSubscription) -> BindingRequest {
+        BindingRequest {
             source: self.settings.exchange_name(),
             destination: self.queue_name(&subscription.queue()),
             routing_key: self.settings.mapping.key(subscription.filter()),
             arguments: subscription.arguments(self.version(), self.settings.mapping),
-        };
-        request(if binds {
-            ChannelRequest::BindQueue(binding)
-        } else {
-            ChannelRequest::UnbindQueue(binding)
-        })
+        }
     }
 
     fn share_step(&self, subscription: &MqttSubscription, joins: bool) -> MqttStep {
@@ -58,13 +87,6 @@ impl MqttSession {
     }
 
     pub(super) fn use_queue(&mut self, queue: SessionQueue, qos: u8) {
-        if self
-            .consumers
-            .iter()
-            .any(|consumer| consumer.queue == queue)
-        {
-            return;
-        }
         // The queues of a session that ends with its connection are not replicated.
         let exclusive = matches!(queue, SessionQueue::Own(_)) && !self.is_persistent;
         let is_quorum =
@@ -115,33 +137,62 @@ impl MqttSession {
         SessionRequest::Channel(MAIN, ChannelRequest::Consume(request))
     }
 
-    fn take_subscription(&mut self, name: &str) -> Option<MqttSubscription> {
-        let at = self
-            .subscriptions
-            .iter()
-            .position(|subscription| *subscription.name == *name)?;
-        Some(self.subscriptions.swap_remove(at))
+    fn closes_after_acknowledgement(&self) -> bool {
+        self.settings.disconnects_unauthorized
+            && self.filters.codes.contains(&reason::NOT_AUTHORIZED)
     }
 
-    fn closes_after_acknowledgement(&self) -> bool {
-        self.settings.disconnects_unauthorized && self.codes.contains(&reason::NOT_AUTHORIZED)
+    /// Returns whether the next step must wait for the pending changes. Only a filter that needs no other request can join them.
+    pub(super) fn must_bind_first(&self) -> bool {
+        let pending = &self.filters.pending;
+        // A shared subscription that fails is left before its SUBACK, which may close the connection.
+        if matches!(pending.last(), Some(PendingChange::Filter(change)) if change.name.starts_with(SHARE_PREFIX))
+        {
+            return true;
+        }
+        let name = match self.steps.waiting().front().filter(|_| !pending.is_empty()) {
+            None | Some(MqttStep::ChangeBindings(_) | MqttStep::Acknowledge(..)) => return false,
+            Some(MqttStep::Subscribe(filter))
+                if self.consumes(&SessionQueue::Own(filter.1.qos.min(1).into())) =>
+            {
+                &filter.0
+            }
+            Some(MqttStep::Unsubscribe(name)) => name,
+            Some(_) => return true,
+        };
+        let has_name = |change: &PendingChange| matches!(change, PendingChange::Filter(change) if *change.name == **name);
+        pending.len() >= PENDING_MAX
+            || name.starts_with(SHARE_PREFIX)
+            || pending.iter().any(has_name)
+    }
+
+    fn consumes(&self, queue: &SessionQueue) -> bool {
+        self.consumers
+            .iter()
+            .any(|consumer| consumer.queue == *queue)
+    }
+
+    fn skip_filter(&mut self, code: u8) {
+        self.filters.pending.push(PendingChange::Code(code));
     }
 
     /// The subscription applies from now on, so that a message which overtakes the binding's answer gets its options.
-    pub(super) fn subscribe(&mut self, name: &str, options: SubscriptionOptions) {
-        let subscription = match MqttSubscription::new(name, options, self.settings.mapping) {
+    pub(super) fn subscribe(&mut self, name: &str, mut options: SubscriptionOptions) {
+        options.no_local |= self.is_bridge && !name.starts_with(SHARE_PREFIX);
+        options.retain_as_published |= self.is_bridge;
+        let mut subscription = match MqttSubscription::new(name, options, self.settings.mapping) {
             _ if self.closes_after_acknowledgement() => {
-                return self.codes.push(reason::NOT_AUTHORIZED);
+                return self.skip_filter(reason::NOT_AUTHORIZED);
             }
-            None => return self.codes.push(reason::TOPIC_FILTER_INVALID),
+            None => return self.skip_filter(reason::TOPIC_FILTER_INVALID),
             Some(new) if new.is_shared() && options.no_local => {
                 return self.fail(reason::PROTOCOL_ERROR, "a shared subscription has No Local");
             }
             Some(new) => new,
         };
-        let replaced = self.take_subscription(name);
-        if self.subscriptions.len() >= SUBSCRIPTIONS_MAX {
-            return self.codes.push(reason::QUOTA_EXCEEDED);
+        let before = self.subscriptions.take(name);
+        if self.subscriptions.all().len() >= SUBSCRIPTIONS_MAX {
+            return self.skip_filter(reason::QUOTA_EXCEEDED);
         }
         let (queue, qos) = (subscription.queue(), subscription.options.qos);
         let mut steps = Vec::from_iter(
@@ -149,97 +200,142 @@ impl MqttSession {
                 .is_shared()
                 .then(|| self.share_step(&subscription, true)),
         );
-        if subscription.is_shared() && replaced.as_ref().is_some_and(|old| old.options.qos != qos) {
+        if subscription.is_shared() && before.as_ref().is_some_and(|old| old.options.qos != qos) {
             steps.extend(self.cancel_step(&queue));
         }
-        steps.extend([
-            MqttStep::UseQueue(queue, qos),
-            self.binding_step(&subscription, true),
-        ]);
-        let binding = |of: &MqttSubscription| {
-            (
-                of.queue(),
-                of.arguments(self.version(), self.settings.mapping),
-            )
-        };
-        steps.extend(
-            replaced
-                .as_ref()
-                .filter(|old| binding(old) != binding(&subscription))
-                .map(|old| self.binding_step(old, false)),
-        );
-        steps.push(MqttStep::FilterDone(qos, Box::new((name.into(), replaced))));
+        steps.extend((!self.consumes(&queue)).then_some(MqttStep::UseQueue(queue, qos)));
+        let new = self.binding(&subscription);
+        let old = before
+            .as_ref()
+            .map(|old| self.binding(old))
+            .filter(|old| old.destination != new.destination || old.arguments != new.arguments);
+        let bindings = [(new, true)]
+            .into_iter()
+            .chain(old.map(|old| (old, false)))
+            .collect();
+        steps.push(MqttStep::ChangeBindings(Box::new(FilterChange {
+            name: name.into(),
+            code: qos,
+            before,
+            bindings,
+        })));
+        self.filters.last_number += 1;
+        subscription.number = self.filters.last_number;
         self.subscriptions
-            .reserve_exact(usize::from(self.subscriptions.is_empty()));
-        self.subscriptions.push(subscription);
+            .insert(subscription, self.settings.mapping);
         self.outbound.begin_subscribing();
         self.steps.run_first(steps);
     }
 
     pub(super) fn unsubscribe(&mut self, name: &str) {
-        let Some(subscription) = self.take_subscription(name) else {
-            return self.codes.push(reason::NO_SUBSCRIPTION_EXISTED);
+        let Some(subscription) = self.subscriptions.take(name) else {
+            return self.skip_filter(reason::NO_SUBSCRIPTION_EXISTED);
         };
-        let mut steps = match subscription.is_shared() {
-            true => self
-                .cancel_step(&subscription.queue())
-                .into_iter()
-                .chain([self.share_step(&subscription, false)])
-                .collect(),
-            false => vec![self.binding_step(&subscription, false)],
-        };
-        steps.push(MqttStep::FilterDone(
-            reason::SUCCESS,
-            Box::new((name.into(), Some(subscription))),
-        ));
+        let mut steps = self.leaving_steps(&subscription);
+        let bindings = Vec::from_iter(
+            (!subscription.is_shared()).then(|| (self.binding(&subscription), false)),
+        );
+        steps.push(MqttStep::ChangeBindings(Box::new(FilterChange {
+            name: name.into(),
+            code: reason::SUCCESS,
+            before: Some(subscription),
+            bindings,
+        })));
         self.steps.run_first(steps);
     }
 
-    pub(super) fn finish_filter(&mut self, code: u8, name: &str, has_replaced: bool) {
-        self.codes.push(code);
-        let wants_retained = |subscription: &&MqttSubscription| {
-            *subscription.name == *name
-                && !subscription.is_shared()
-                && subscription.options.retain_handling < 2 - u8::from(has_replaced)
-        };
-        if let Some(subscription) = self
-            .subscriptions
-            .iter()
-            .find(wants_retained)
-            .filter(|_| self.settings.retains)
+    /// Returns the steps that leave a subscription, if it is shared.
+    fn leaving_steps(&mut self, subscription: &MqttSubscription) -> Vec<MqttStep> {
+        if !subscription.is_shared() {
+            return Vec::new();
+        }
+        self.cancel_step(&subscription.queue())
+            .into_iter()
+            .chain([self.share_step(subscription, false)])
+            .collect()
+    }
+
+    /// Returns the request that changes the bindings of the pending filters, unless more of them are about to follow.
+    pub(super) fn bind_request(&mut self) -> Option<MqttRequest> {
+        if self.filters.pending.is_empty()
+            || self.steps.is_awaiting()
+            || (self.io.budget.has_deferred_work() && !self.must_bind_first())
+        {
+            return None;
+        }
+        self.steps.await_answer(Awaited::Answer);
+        let changes = self
+            .filters
+            .pending
+            .iter_mut()
+            .filter_map(|change| match change {
+                PendingChange::Filter(change) => Some(std::mem::take(&mut change.bindings)),
+                _ => None,
+            });
+        Some(SessionRequest::Task(MqttTask::Bind(changes.collect())))
+    }
+
+    pub(super) fn on_bound(&mut self, results: Vec<Result<(), BrokerError>>) {
+        self.steps.take_continuation();
+        let mut results = results.into_iter();
+        for change in std::mem::take(&mut self.filters.pending) {
+            match change {
+                PendingChange::Filter(change) => match results.next() {
+                    Some(Err(error)) => self.fail_filter(*change, &error),
+                    _ => self.finish_filter(&change),
+                },
+                PendingChange::Code(code) => self.filters.codes.push(code),
+                PendingChange::Acknowledge(id, is_subscribe) => {
+                    self.acknowledge_filters(id, is_subscribe)
+                }
+            }
+        }
+        if self.filters.codes.is_empty() {
+            self.outbound.end_subscribing();
+            self.release_early_messages();
+        }
+    }
+
+    fn finish_filter(&mut self, change: &FilterChange) {
+        self.filters.codes.push(change.code);
+        if let Some(subscription) = self.subscriptions.get(&change.name)
+            && self.settings.retains
+            && !subscription.is_shared()
+            && subscription.options.retain_handling < 2 - u8::from(change.before.is_some())
         {
             self.outbound.request_retained(subscription, None);
         }
     }
 
-    /// Drops the steps of a filter, which end at `last`, and restores the subscription that it had before.
-    pub(super) fn fail_filter(&mut self, last: usize, code: u8, error: &BrokerError) {
-        let Some(MqttStep::FilterDone(_, change)) = self.steps.skip_through(last) else {
-            return;
-        };
-        let (name, before) = *change;
-        tracing::warn!(
-            client_id = &*self.client_id,
-            filter = &*name,
-            "an MQTT subscription could not be changed: {}",
-            error.text
-        );
-        if let Some(new) = self
-            .take_subscription(&name)
-            .filter(|new| new.is_shared() && before.is_none())
-        {
-            let mut steps = Vec::from_iter(self.cancel_step(&new.queue()));
-            steps.push(self.share_step(&new, false));
-            self.steps.run_first(steps);
+    /// Restores the subscription that a filter had before.
+    pub(super) fn fail_filter(
+        &mut self,
+        FilterChange { name, before, .. }: FilterChange,
+        error: &BrokerError,
+    ) {
+        if !self.closes_after_acknowledgement() {
+            tracing::warn!(
+                client_id = &*self.client_id,
+                filter = &*name,
+                "an MQTT subscription could not be changed: {}",
+                error.text
+            );
         }
-        self.subscriptions.extend(before);
-        self.codes.push(code);
+        match (self.subscriptions.take(&name), before) {
+            (_, Some(before)) => self.subscriptions.insert(before, self.settings.mapping),
+            (Some(new), None) => {
+                let steps = self.leaving_steps(&new);
+                self.steps.run_first(steps);
+            }
+            (None, None) => {}
+        }
+        self.filters.codes.push(self.reason_code(error));
     }
 
-    pub(super) fn acknowledge_filters(&mut self, id: u16, is_subscribe: bool) {
+    fn acknowledge_filters(&mut self, id: u16, is_subscribe: bool) {
         let (closes, codes) = (
             self.closes_after_acknowledgement(),
-            std::mem::take(&mut self.codes),
+            std::mem::take(&mut self.filters.codes),
         );
         self.send(|out, version| {
             if is_subscribe {
@@ -248,7 +344,6 @@ impl MqttSession {
                 encode::unsuback(out, version, id, &codes)
             }
         });
-        self.outbound.end_subscribing();
         if closes {
             self.fail(
                 reason::NOT_AUTHORIZED,

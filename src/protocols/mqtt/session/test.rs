@@ -8,6 +8,7 @@ use leveret_client::{ChannelAnswer, Frontend, Lease, OutgoingMessage};
 use super::*;
 use crate::codec::PublishPacket;
 use crate::message::stored_properties;
+use crate::subscription::MqttSubscription;
 use crate::tasks::OpenedSession;
 
 /// A persistent session with a subscription to `t` at QoS 2.
@@ -167,7 +168,7 @@ fn message_to_the_client_is_resent_with_its_identifier_and_never_after_pubrec() 
 #[test]
 fn disconnect_waits_for_the_read_that_finds_no_retained_message() {
     let mut client = Connected::new(Bytes::new());
-    let subscription = client.0.subscriptions[0].clone();
+    let subscription = client.0.subscriptions.all()[0].clone();
     client.0.outbound.request_retained(&subscription, None);
     assert!(matches!(
         client.feed(b"")[..],
@@ -178,8 +179,45 @@ fn disconnect_waits_for_the_read_that_finds_no_retained_message() {
     assert!(client.0.io.closed.is_none());
     client
         .0
-        .task_done(MqttTaskResult::Retained(Vec::new(), None));
+        .task_done(MqttTaskResult::Pages(vec![Default::default()]));
     client.feed(b"");
     assert!(client.0.io.closed.is_some());
     assert!(client.0.outbound.retained_positions().is_empty());
+}
+
+#[test]
+fn filters_of_several_packets_are_bound_together_and_their_messages_follow_the_suback() {
+    let mut client = Connected::new(Bytes::new());
+    let requests = client.feed(b"\x82\x06\x00\x01\x00\x01u\x01\x82\x06\x00\x02\x00\x01t\x01");
+    assert!(
+        matches!(&requests[..], [SessionRequest::Task(MqttTask::Bind(changes))] if changes.len() == 2)
+    );
+    client.deliver(false);
+    assert!(client.feed(b"").is_empty() && client.output().is_empty());
+    client.0.task_done(MqttTaskResult::Bound(vec![Ok(()); 2]));
+    assert!(
+        client
+            .output()
+            .starts_with(b"\x90\x03\x00\x01\x01\x90\x03\x00\x02\x01\x32")
+    );
+}
+
+#[test]
+fn displaced_connection_retains_its_last_messages_together_and_discards_its_will() {
+    let mut client = Connected::new(Bytes::new());
+    let requests = client.feed(&b"\x31\x04\x00\x01tx".repeat(3));
+    assert!(
+        matches!(&requests[..], [SessionRequest::Task(MqttTask::Retain(messages))] if messages.len() == 3)
+    );
+    client.0.shut_down(TAKEN_OVER);
+    (0..3).for_each(|_| client.0.own_timer_expired());
+    client
+        .0
+        .task_done(MqttTaskResult::Retained(Ok(crate::tasks::RetainOutcome {
+            count: 3,
+            is_within_limits: true,
+            refusal: None,
+        })));
+    assert_eq!(client.feed(b"\xe0\x00").len(), 3);
+    assert!(client.0.last_state().unwrap().discards_will);
 }

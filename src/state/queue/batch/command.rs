@@ -123,6 +123,11 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(*no);
             super::put_annotations(out, annotations);
         }
+        Command::Mqtt(queue, action) => {
+            out.put_u8(MQTT);
+            out.put_varint(queue.0);
+            out.put_blob(&action.encode());
+        }
         Command::TrackStream { queue, change } => {
             out.put_u8(TRACK_STREAM);
             out.put_varint(queue.0);
@@ -393,6 +398,10 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             no: reader.varint()?,
             annotations: super::get_annotations(reader)?,
         },
+        MQTT => Command::Mqtt(
+            get_queue(reader)?,
+            Box::new(crate::set::mqtt::MqttAction::decode(reader.blob()?).ok_or(Truncated)?),
+        ),
         TRACK_STREAM => Command::TrackStream {
             queue: get_queue(reader)?,
             change: Box::new((reader.text()?, get_action(reader)?)),

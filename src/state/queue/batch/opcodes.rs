@@ -52,3 +52,4 @@ pub(super) const TRANSFER: u8 = 48;
 pub(super) const CLAIM_RUN: u8 = 49;
 pub(super) const EXPIRE: u8 = 50;
 pub(super) const DEAD_LETTER_ACCEPTED: u8 = 51;
+pub(super) const MQTT: u8 = 52;

@@ -218,10 +218,30 @@ impl<'a> ChunkItems<'_, 'a> {
             opcodes::PUBLISH => BatchItem::Publish(self.publish()?),
             opcodes::OPAQUE => BatchItem::Opaque(self.reader.blob()?),
             _ => match command::decode(opcode, &mut self.reader)? {
-                Some(command) => BatchItem::Command(command),
+                Some(mut command) => {
+                    if let Some(slot) = command.message_slot() {
+                        *slot = self.skip_message()?.0;
+                    }
+                    BatchItem::Command(command)
+                }
                 None => return Err(BatchError::Command(opcode)),
             },
         }))
+    }
+
+    /// Skips the record of a message, and returns its slot and its size.
+    #[inline]
+    fn skip_message(&mut self) -> Result<(u32, u32), Truncated> {
+        self.reader.u32()?;
+        let size = self.reader.u32()?;
+        self.reader.bytes(size as usize)?;
+        self.batch.slot += 1;
+        Ok((self.batch.slot - 1, size))
+    }
+
+    /// The slot of the next message.
+    pub(super) fn next_slot(&self) -> u32 {
+        self.batch.slot
     }
 
     #[inline]
@@ -257,11 +277,7 @@ impl<'a> ChunkItems<'_, 'a> {
             _ => reader.u32()?,
         };
         let size = u32::try_from(reader.varint()?).map_err(|_| BatchError::Truncated)?;
-        reader.u32()?;
-        let whole_size = reader.u32()?;
-        reader.bytes(whole_size as usize)?;
-        let slot = self.batch.slot;
-        self.batch.slot += 1;
+        let (slot, whole_size) = self.skip_message()?;
         Ok(PublishItem {
             queues,
             queue_count,

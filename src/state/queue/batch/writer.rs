@@ -162,6 +162,15 @@ impl BatchBuilder {
         self.commands += 1;
     }
 
+    /// Appends a command that carries a message, such as a retained one.
+    pub fn command_with_message(&mut self, command: &Command, parts: &MessageParts<'_>) {
+        self.reserve(parts.properties.len() + parts.body_size());
+        self.command(command);
+        let (offset, _) = message::encode(&mut self.buffer, parts);
+        self.directory
+            .push(u32::try_from(offset).unwrap_or(u32::MAX));
+    }
+
     /// Appends any other command.
     pub fn command(&mut self, command: &Command) {
         command::encode(&mut self.buffer, command);
@@ -317,11 +326,13 @@ pub fn rewrite(
     let mut copy = BatchBuilder::default();
     for seq in chunk.first_seq.. {
         let unread = items.unread();
+        let slot = items.next_slot();
         let Some(item) = items.next_item()? else {
             break;
         };
-        let is_publish = matches!(item, BatchItem::Publish(_));
-        let record = is_publish.then(|| directory.u32()).transpose()?;
+        let record = (items.next_slot() > slot)
+            .then(|| directory.u32())
+            .transpose()?;
         if replace(seq, &item, &mut copy) {
             continue;
         }

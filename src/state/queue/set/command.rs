@@ -9,6 +9,7 @@ pub use self::config::{
 #[cfg(doc)]
 use super::Reply;
 use super::deleted::IfMissing;
+use super::mqtt::MqttAction;
 use super::part::PartChange;
 use super::tracking::TrackingAction;
 #[cfg(doc)]
@@ -79,6 +80,8 @@ pub enum Command {
     },
     /// Acts on a queue that moves with its messages. From [`ClusterLevel::SEVENTH`] on.
     Transfer(QueueId, Box<super::TransferAction>),
+    /// Acts on an MQTT shard. From [`ClusterLevel::SEVENTH`] on.
+    Mqtt(QueueId, Box<MqttAction>),
     /// Reads the state of a queue partition (from [`ClusterLevel::SIXTH`] on). [`Reply::Part`] or [`Reply::NoQueue`].
     InspectPart { queue: QueueId },
     /// Reads the next [`limits::DEDUPLICATION_KEYS_PER_COMMAND`] keys of a queue's deduplication window (from [`ClusterLevel::SIXTH`] on).
@@ -281,7 +284,18 @@ impl Command {
                 | Self::ConfigureAt { .. }
                 | Self::Retire { .. }
                 | Self::ChangePart { .. }
-        )
+        ) || matches!(self, Self::Mqtt(_, action) if action.is_withdrawable())
+    }
+
+    /// Returns the slot of the message that follows the command in its entry, if it has one.
+    pub(crate) fn message_slot(&mut self) -> Option<&mut u32> {
+        let Self::Mqtt(_, action) = self else {
+            return None;
+        };
+        match &mut **action {
+            MqttAction::Retain(retain) => Some(&mut retain.slot),
+            _ => None,
+        }
     }
 
     /// Creates the command for a run, or for one message with an identity.

@@ -20,6 +20,7 @@ impl SetMachine {
         let mut live = 0;
         let mut sums = [0u64; 4];
         for (id, queue) in &self.queues {
+            live += queue.retained_topics().count() as u64;
             let mut seen = BTreeSet::new();
             let mut add = |first: Position, count: u32| {
                 for slot in 0..count {

@@ -162,6 +162,13 @@ impl LiveSearch<'_> {
             }
         }
         self.add_sorted(first_lane, queue.delayed().runs());
+        for topic in queue.retained_topics() {
+            (self.each)(
+                first_lane,
+                PositionRun::single(topic.position),
+                topic.body_bytes,
+            );
+        }
     }
 }
 

@@ -143,7 +143,7 @@ impl SetMachine {
         }
     }
 
-    /// Restarts the `x-expires` timers, because no client could use a queue during an outage. Call it before [`Self::begin`] for a
+    /// Restarts the expiry of queues and MQTT sessions, which no client could use during an outage. Call it before [`Self::begin`] for a
     /// [`resumption`](crate::batch::resumption). O(queues).
     pub fn resume(&mut self, now: Millis) {
         if self.context.rules.include(OldRule::OutageCountsAsDisuse) {
@@ -151,6 +151,9 @@ impl SetMachine {
         }
         self.context.now = self.context.now.max(now);
         for queue in self.queues.values_mut() {
+            if let Some(shard) = queue.mqtt_mut() {
+                shard.resume(self.context.now);
+            }
             match queue.abandonment() {
                 // The client has had no chance to use another node.
                 Some(super::queue::Abandonment::WithNode(_)) => queue.touch(&mut self.context),

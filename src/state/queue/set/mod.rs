@@ -21,6 +21,7 @@ mod link_credit;
 mod live;
 mod live_positions;
 mod machine;
+pub mod mqtt;
 mod no_ack;
 mod node_failure;
 mod packed_map;

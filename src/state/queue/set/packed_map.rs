@@ -17,7 +17,7 @@ const CAPACITY_STEP: usize = 64;
 
 /// A run that contains its key.
 pub(super) trait Keyed: Stored {
-    type Key: Copy + Ord;
+    type Key: Clone + Ord;
 
     fn key(&self) -> Self::Key;
 }
@@ -53,8 +53,8 @@ impl<T: Keyed> Leaf<T> {
         })
     }
 
-    fn at_or_before(&self, key: T::Key) -> Option<LocatedRun<T>> {
-        let precedes = |(_, run): &LocatedRun<T>| run.key() <= key;
+    fn at_or_before(&self, key: &T::Key) -> Option<LocatedRun<T>> {
+        let precedes = |(_, run): &LocatedRun<T>| run.key() <= *key;
         let last = self.runs_from(self.last).next().filter(precedes);
         last.or_else(|| self.runs_from(0).take_while(precedes).last())
     }
@@ -141,9 +141,9 @@ impl<T: Keyed> PackedMap<T> {
     pub fn iter_from(&self, start: T::Key) -> impl Iterator<Item = T> + '_ {
         let first = self
             .leaves
-            .range(..=start)
+            .range(..=&start)
             .next_back()
-            .map_or(start, |(key, _)| *key);
+            .map_or(&start, |(key, _)| key);
         let runs = self
             .leaves
             .range(first..)
@@ -154,12 +154,13 @@ impl<T: Keyed> PackedMap<T> {
 
     /// Returns the last run whose key is at most `key`.
     pub fn at_or_before(&self, key: T::Key) -> Option<T> {
-        let mut leaves = self.leaves.range(..=key).rev();
-        Some(leaves.find_map(|(_, leaf)| leaf.at_or_before(key))?.1)
+        let mut leaves = self.leaves.range(..=&key).rev();
+        Some(leaves.find_map(|(_, leaf)| leaf.at_or_before(&key))?.1)
     }
 
     pub fn find(&self, key: T::Key) -> Option<T> {
-        self.at_or_before(key).filter(|run| run.key() == key)
+        self.at_or_before(key.clone())
+            .filter(|run| run.key() == key)
     }
 
     /// Inserts a run, or replaces the one with its key.
@@ -171,17 +172,19 @@ impl<T: Keyed> PackedMap<T> {
             .is_none_or(|(first, _)| *first > key)
         {
             let first = self.leaves.pop_first().map(|(_, leaf)| leaf);
-            self.leaves
-                .insert(key, first.unwrap_or_else(|| Leaf::new(Vec::new(), 0)));
+            self.leaves.insert(
+                key.clone(),
+                first.unwrap_or_else(|| Leaf::new(Vec::new(), 0)),
+            );
         }
         let is_in_last_leaf = self
             .leaves
             .last_key_value()
             .is_some_and(|(last, _)| *last <= key);
-        let Some((_, leaf)) = self.leaves.range_mut(..=key).next_back() else {
+        let Some((_, leaf)) = self.leaves.range_mut(..=&key).next_back() else {
             unreachable!("the first leaf starts at or before every key");
         };
-        let offset = match leaf.at_or_before(key) {
+        let offset = match leaf.at_or_before(&key) {
             Some((range, other)) if other.key() == key => {
                 leaf.remove(range.clone());
                 self.len -= 1;
@@ -220,7 +223,7 @@ impl<T: Keyed> PackedMap<T> {
     }
 
     pub fn remove(&mut self, key: T::Key) -> Option<T> {
-        let (&leaf_key, leaf) = self.leaves.range_mut(..=key).next_back()?;
+        let (leaf_key, leaf) = self.leaves.range_mut(..=&key).next_back()?;
         let last = leaf.runs_from(leaf.last).next();
         let found = last.filter(|(_, run)| run.key() <= key);
         let found = found.or_else(|| leaf.runs_from(0).find(|(_, run)| run.key() >= key));
@@ -228,6 +231,7 @@ impl<T: Keyed> PackedMap<T> {
         leaf.remove(range);
         self.len -= 1;
         if leaf.bytes.is_empty() {
+            let leaf_key = leaf_key.clone();
             self.leaves.remove(&leaf_key);
         }
         Some(run)

@@ -111,6 +111,7 @@ impl SetMachine {
                 return;
             }
             Command::Tick => return,
+            Command::Mqtt(queue, action) => self.change_mqtt_shard(queue, *action),
             Command::EnableLevel { level } => {
                 self.enable_level(level);
                 return;

@@ -10,6 +10,7 @@ mod enqueue;
 mod holders;
 pub(super) mod holds;
 mod lifecycle;
+mod mqtt;
 mod overhead;
 pub(super) mod paging;
 pub(super) mod part;
@@ -167,6 +168,7 @@ pub(super) struct Queue {
     /// The messages that are reserved for nodes. `backlog` does not count them.
     pools: QueuePools,
     tracking: Option<Box<StreamTracking>>,
+    mqtt: Option<Box<super::mqtt::MqttShard>>,
     transfer_history: Option<Box<TransferHistory>>,
 }
 
@@ -199,6 +201,7 @@ impl Queue {
             others_size: None,
             pools: QueuePools::default(),
             tracking: None,
+            mqtt: None,
             transfer_history: None,
         }
     }

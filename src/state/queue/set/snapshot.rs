@@ -19,6 +19,7 @@
 //! | | | The unfinished settlements; the queues whose last consumer has just left |
 //! | | | The shares of the index budget; per queue, the average overhead of a message |
 //! | | | The frozen and the arriving queues; per queue, the receipts from before a transfer, and the size of older partitions |
+//! | | | The MQTT shards |
 //! | Only after a [rescue](super::rescue) | | The last entry of its replay, and the queues that have lost messages |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
@@ -366,6 +367,7 @@ impl SetMachine {
         self.put_queues(QueueSection::Overhead, out);
         self.transfers.put(out);
         self.put_queues(QueueSection::Moved, out);
+        self.put_queues(QueueSection::Mqtt, out);
     }
 
     fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
@@ -386,7 +388,8 @@ impl SetMachine {
         self.budget_shares = u32::get(from)?.max(super::IndexBudget::SHARES_MIN);
         self.get_queues(QueueSection::Overhead, from)?;
         self.transfers = Stored::get(from)?;
-        self.get_queues(QueueSection::Moved, from)
+        self.get_queues(QueueSection::Moved, from)?;
+        self.get_queues(QueueSection::Mqtt, from)
     }
 
     fn get_rescued(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {

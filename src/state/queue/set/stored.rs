@@ -139,6 +139,43 @@ macro_rules! fields {
 }
 pub(super) use fields;
 
+/// Encodes an enum as a tag, followed by the values of that variant.
+macro_rules! variants {
+    ($type:ident { $($tag:literal => $variant:ident $(($($value:ident),*))?),* $(,)? }) => {
+        impl Stored for $type {
+            fn put(&self, out: &mut Out) {
+                match self {
+                    $(Self::$variant $(($($value),*))? => {
+                        out.push($tag);
+                        $($($value.put(out);)*)?
+                    })*
+                }
+            }
+            fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+                match from.u8()? {
+                    $($tag => {
+                        $($(let $value = Stored::get(from)?;)*)?
+                        Ok(Self::$variant $(($($value),*))?)
+                    })*
+                    _ => Err(Truncated),
+                }
+            }
+        }
+    };
+}
+pub(super) use variants;
+
+impl Stored for Arc<str> {
+    fn put(&self, out: &mut Out) {
+        out.put_blob(self.as_bytes());
+    }
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        std::str::from_utf8(from.blob()?)
+            .map(Self::from)
+            .map_err(|_| Truncated)
+    }
+}
+
 impl Stored for String {
     fn put(&self, out: &mut Out) {
         out.put_blob(self.as_bytes());
@@ -437,75 +474,10 @@ impl<T: Stored> Stored for Reverse<T> {
     }
 }
 
-impl Stored for Overflow {
-    fn put(&self, out: &mut Out) {
-        out.push(match self {
-            Self::DropHead => 0,
-            Self::RejectPublish => 1,
-            Self::RejectPublishDlx => 2,
-        });
-    }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        match from.u8()? {
-            0 => Ok(Self::DropHead),
-            1 => Ok(Self::RejectPublish),
-            2 => Ok(Self::RejectPublishDlx),
-            _ => Err(Truncated),
-        }
-    }
-}
-
-impl Stored for TimeoutAction {
-    fn put(&self, out: &mut Out) {
-        out.push(*self as u8);
-    }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        match from.u8()? {
-            0 => Ok(Self::Nothing),
-            1 => Ok(Self::Cancel),
-            2 => Ok(Self::Close),
-            _ => Err(Truncated),
-        }
-    }
-}
-
-impl Stored for DeathReason {
-    fn put(&self, out: &mut Out) {
-        out.push(match self {
-            Self::Rejected => 0,
-            Self::Expired => 1,
-            Self::MaxLen => 2,
-            Self::DeliveryLimit => 3,
-        });
-    }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        match from.u8()? {
-            0 => Ok(Self::Rejected),
-            1 => Ok(Self::Expired),
-            2 => Ok(Self::MaxLen),
-            3 => Ok(Self::DeliveryLimit),
-            _ => Err(Truncated),
-        }
-    }
-}
-
-impl Stored for Credit {
-    fn put(&self, out: &mut Out) {
-        let (kind, count) = match self {
-            Self::Prefetch(count) => (0, count),
-            Self::Window(count) => (1, count),
-        };
-        out.push(kind);
-        count.put(out);
-    }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        match from.u8()? {
-            0 => Ok(Self::Prefetch(u32::get(from)?)),
-            1 => Ok(Self::Window(u32::get(from)?)),
-            _ => Err(Truncated),
-        }
-    }
-}
+variants!(Overflow { 0 => DropHead, 1 => RejectPublish, 2 => RejectPublishDlx });
+variants!(TimeoutAction { 0 => Nothing, 1 => Cancel, 2 => Close });
+variants!(DeathReason { 0 => Rejected, 1 => Expired, 2 => MaxLen, 3 => DeliveryLimit });
+variants!(Credit { 0 => Prefetch(count), 1 => Window(count) });
 
 /// The tombstones are stored in a later section.
 impl Stored for ReadyIndex {

@@ -47,6 +47,8 @@ pub(crate) enum TopologyRule {
     GroupsSpread,
     /// The exchange type `x-jms-topic` exists.
     JmsExchanges,
+    /// The sessions and retained messages of MQTT are in the broker sets.
+    MqttShards,
 }
 
 impl TopologyRule {
@@ -69,6 +71,7 @@ impl TopologyRule {
             | Self::OutageIsNoAbsence
             | Self::GroupsSpread
             | Self::JmsExchanges
+            | Self::MqttShards
             | Self::HomeSetDeletesQueue => ClusterLevel::SEVENTH,
         };
         level >= introduced

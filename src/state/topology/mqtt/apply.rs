@@ -1,11 +1,12 @@
-//! Applies the commands of MQTT, and the events that affect its sessions.
+//! Applies the commands that MQTT has at feature level 6, and the events that affect its sessions.
 
 use super::{
     DEADLINES_PER_COMMAND_MAX, MqttCommand, MqttSessionChange, MqttSessionKey, MqttSessionRecord,
     MqttState, mqtt_queue_names,
 };
 use crate::{Vhost, VhostTable};
-use leveret_base::{BrokerError, ErrorCode, Millis, NodeId, PipeId, SessionId};
+use leveret_base::{BrokerError, ErrorCode, Millis, NodeId, QueueId, SessionId};
+use leveret_queue::set::mqtt::OwnerNode;
 
 /// The vhosts and names of queues that are no longer needed.
 type EndedQueues = Vec<(String, String)>;
@@ -64,6 +65,11 @@ impl MqttState {
             MqttCommand::WillsPublished(numbers) => numbers
                 .iter()
                 .for_each(|number| drop(self.due_wills.remove(number))),
+            _ => {
+                return Err(crate::precondition(
+                    "the command needs feature level 7".to_owned(),
+                ));
+            }
         }
         Ok(ended)
     }
@@ -113,7 +119,15 @@ impl MqttState {
                     .any(|name| vhost.queue_named(name.as_bytes()).is_some());
                 // The caller deletes the queues of an ended session only after this returns.
                 record.is_resumed = !has_ended && (exists || has_queue);
-                (record.owner, record.expiry, record.will) = (Some((session, node)), expiry, will);
+                record.owner = Some((
+                    session,
+                    OwnerNode {
+                        pipe: node,
+                        closings: 0,
+                    },
+                ));
+                record.expiry = expiry;
+                record.will = will;
             }
             MqttSessionChange::Disconnect {
                 expiry,
@@ -129,19 +143,11 @@ impl MqttState {
             MqttSessionChange::Share {
                 queue,
                 subscription: Some(subscription),
-            } => {
-                if record.shared.insert(queue.clone(), subscription).is_none() {
-                    *self.members.entry((key.0.clone(), queue)).or_default() += 1;
-                }
-            }
+            } => self.shared.join(&key, queue, subscription, QueueId(0)),
             MqttSessionChange::Share {
                 queue,
                 subscription: None,
-            } => {
-                if record.shared.remove(&queue).is_some() {
-                    self.leave_shared_subscription(&key.0, queue, ended);
-                }
-            }
+            } => ended.extend(self.shared.leave(&key, queue)),
         }
         self.keep_or_end_session(key, record, ended);
         Ok(())
@@ -165,7 +171,7 @@ impl MqttState {
 
     fn end_session(
         &mut self,
-        (vhost, client_id): &MqttSessionKey,
+        key @ (vhost, client_id): &MqttSessionKey,
         mut record: MqttSessionRecord,
         ended: &mut EndedQueues,
     ) {
@@ -173,22 +179,12 @@ impl MqttState {
         for name in mqtt_queue_names(client_id) {
             ended.push((vhost.clone(), name));
         }
-        for queue in record.shared.into_keys() {
-            self.leave_shared_subscription(vhost, queue, ended);
-        }
-    }
-
-    fn leave_shared_subscription(&mut self, vhost: &str, queue: String, ended: &mut EndedQueues) {
-        let key = (vhost.to_owned(), queue);
-        match self.members.remove(&key) {
-            Some(members @ 2..) => drop(self.members.insert(key, members - 1)),
-            _ => ended.push(key),
-        }
+        ended.extend(self.shared.leave_all(key, QueueId(u64::MAX)));
     }
 
     /// Takes the sessions from the connections of a node's incarnations up to `incarnation`, or of every node.
     pub(crate) fn release_sessions(&mut self, node: Option<NodeId>, incarnation: u64) {
-        let is_lost = |(_, owner): (SessionId, PipeId)| {
+        let is_lost = |(_, OwnerNode { pipe: owner, .. }): (SessionId, OwnerNode)| {
             node.is_none_or(|node| owner.node == node) && owner.incarnation <= incarnation
         };
         let lost = self

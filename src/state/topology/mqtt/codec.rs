@@ -8,7 +8,8 @@ use super::{
 };
 use crate::CodecError;
 use leveret_base::coding::{Reader, Truncated, Writer};
-use leveret_base::{Millis, NodeId, PipeId, SessionId};
+use leveret_base::{Millis, NodeId, PipeId, QueueId, SessionId, SetId};
+use leveret_queue::set::mqtt::OwnerNode;
 
 fn get_bytes(reader: &mut Reader<'_>) -> Result<Bytes, Truncated> {
     reader.blob().map(Bytes::copy_from_slice)
@@ -166,6 +167,30 @@ impl MqttCommand {
                 out.put_varint(limits.bytes);
             }
             Self::Expire => out.put_u8(2),
+            Self::CreateShards(vhost, sets) => {
+                out.put_u8(4);
+                out.put_blob(vhost.as_bytes());
+                out.put_varint(sets.len() as u64);
+                sets.iter().for_each(|set| out.put_u32_le(set.0));
+            }
+            Self::OpenShards(vhost, first) => {
+                out.put_u8(5);
+                out.put_blob(vhost.as_bytes());
+                out.put_varint(first.0);
+            }
+            Self::Share((vhost, client_id), queue, subscription) => {
+                out.put_u8(6);
+                for text in [vhost, client_id, queue] {
+                    out.put_blob(text.as_bytes());
+                }
+                put_option(out, subscription.as_ref(), |out, bytes| out.put_blob(bytes));
+            }
+            Self::EndSession((vhost, client_id), before) => {
+                out.put_u8(7);
+                out.put_blob(vhost.as_bytes());
+                out.put_blob(client_id.as_bytes());
+                out.put_varint(before.0);
+            }
             Self::WillsPublished(numbers) => {
                 out.put_u8(3);
                 out.put_varint(numbers.len() as u64);
@@ -190,6 +215,19 @@ impl MqttCommand {
                 },
             ),
             2 => Self::Expire,
+            4 => Self::CreateShards(
+                reader.text()?,
+                (0..reader.varint()?)
+                    .map(|_| reader.u32().map(SetId))
+                    .collect::<Result<_, _>>()?,
+            ),
+            5 => Self::OpenShards(reader.text()?, QueueId(reader.varint()?)),
+            6 => Self::Share(
+                (reader.text()?, reader.text()?),
+                reader.text()?,
+                get_option(reader, get_bytes)?,
+            ),
+            7 => Self::EndSession((reader.text()?, reader.text()?), QueueId(reader.varint()?)),
             3 => Self::WillsPublished(
                 (0..reader.varint()?)
                     .map(|_| reader.varint())
@@ -203,7 +241,7 @@ impl MqttCommand {
 fn put_record(out: &mut Vec<u8>, record: &MqttSessionRecord) {
     put_option(out, record.owner, |out, (session, node)| {
         out.put_varint(session.0);
-        put_node(out, node);
+        put_node(out, node.pipe);
     });
     out.put_varint(record.earlier_owners.len() as u64);
     record
@@ -215,17 +253,18 @@ fn put_record(out: &mut Vec<u8>, record: &MqttSessionRecord) {
     out.put_varint(record.offline_since.0);
     put_option(out, record.will.as_deref(), put_will);
     out.put_blob(&record.flows);
-    out.put_varint(record.shared.len() as u64);
-    for (queue, subscription) in &record.shared {
-        out.put_blob(queue.as_bytes());
-        out.put_blob(subscription);
-    }
 }
 
 fn get_record(reader: &mut Reader<'_>) -> Result<MqttSessionRecord, Truncated> {
     Ok(MqttSessionRecord {
         owner: get_option(reader, |reader| {
-            Ok((SessionId(reader.varint()?), get_node(reader)?))
+            Ok((
+                SessionId(reader.varint()?),
+                OwnerNode {
+                    pipe: get_node(reader)?,
+                    closings: 0,
+                },
+            ))
         })?,
         earlier_owners: (0..reader.varint()?)
             .map(|_| reader.varint().map(SessionId))
@@ -235,9 +274,6 @@ fn get_record(reader: &mut Reader<'_>) -> Result<MqttSessionRecord, Truncated> {
         offline_since: Millis(reader.varint()?),
         will: get_option(reader, get_will)?.map(Box::new),
         flows: get_bytes(reader)?,
-        shared: (0..reader.varint()?)
-            .map(|_| Ok((reader.text()?, get_bytes(reader)?)))
-            .collect::<Result<_, _>>()?,
     })
 }
 
@@ -256,10 +292,15 @@ impl MqttState {
             return;
         }
         counts.into_iter().for_each(|count| out.put_varint(count));
-        for ((vhost, client_id), record) in &self.sessions {
+        for (key @ (vhost, client_id), record) in &self.sessions {
             out.put_blob(vhost.as_bytes());
             out.put_blob(client_id.as_bytes());
             put_record(out, record);
+            out.put_varint(self.shared_subscriptions(key).count() as u64);
+            for (queue, subscription) in self.shared_subscriptions(key) {
+                out.put_blob(queue.as_bytes());
+                out.put_blob(subscription);
+            }
         }
         for (number, vhost, will) in self.due_wills() {
             out.put_varint(number);
@@ -273,36 +314,29 @@ impl MqttState {
         }
     }
 
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
+    pub(crate) fn decode(&mut self, reader: &mut Reader<'_>) -> Result<(), Truncated> {
         if reader.is_empty() {
-            return Ok(Self::default());
+            return Ok(());
         }
-        let mut state = Self {
-            displaced_count: reader.varint()?,
-            next_will: reader.varint()?,
-            ..Self::default()
-        };
+        self.displaced_count = reader.varint()?;
+        self.next_will = reader.varint()?;
         let (sessions, wills, retained) = (reader.varint()?, reader.varint()?, reader.varint()?);
         for _ in 0..sessions {
             let (key, record) = ((reader.text()?, reader.text()?), get_record(reader)?);
-            for queue in record.shared.keys() {
-                *state
-                    .members
-                    .entry((key.0.clone(), queue.clone()))
-                    .or_default() += 1;
+            for _ in 0..reader.varint()? {
+                self.shared
+                    .join(&key, reader.text()?, get_bytes(reader)?, QueueId(0));
             }
-            state.put(key, record);
+            self.put(key, record);
         }
         for _ in 0..wills {
-            state
-                .due_wills
+            self.due_wills
                 .insert(reader.varint()?, (reader.text()?, get_will(reader)?));
         }
         for _ in 0..retained {
-            state
-                .retained
+            self.retained
                 .insert(reader.text()?, get_message(reader)?, get_time(reader)?);
         }
-        Ok(state)
+        Ok(())
     }
 }

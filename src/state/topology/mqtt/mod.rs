@@ -1,7 +1,7 @@
-//! The replicated state of MQTT: sessions, wills and retained messages (feature level 6).
+//! The topology's part of MQTT: each vhost's [shards], and the members of [shared] subscriptions. Other subscriptions are bindings.
 //!
-//! Every node has this state, so a client may reconnect to any of them. A session's subscriptions are the bindings of its queues. These
-//! commands do not change the topology's version unless they delete a queue, so they leave route caches alone.
+//! At feature level 6, the topology also holds the sessions, wills and retained messages. Their commands do not change its version unless
+//! they delete a queue. From level 7 on, those commands fail, and the state stays only until its vhost's shards have imported it.
 //!
 //! Invariants:
 //! - A session has at most one owner, and only the owner's commands change it.
@@ -11,6 +11,8 @@
 mod apply;
 mod codec;
 mod retained;
+mod shards;
+mod shared;
 #[cfg(test)]
 mod test;
 
@@ -19,12 +21,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
-pub use self::retained::RetainedLimits;
 use self::retained::RetainedMessages;
-use leveret_base::{Millis, PipeId, SessionId};
+pub use self::shards::MqttShards;
+pub(crate) use self::shards::SHARD_PREFIX;
+use self::shared::SharedSubscriptions;
+use leveret_base::{Millis, PipeId, QueueId, SessionId, SetId};
+use leveret_queue::set::mqtt::{MqttMessage, MqttSessionRecord, MqttWill, RetainedLimits};
 
-/// The number of earlier owners whose leases a new owner ends.
-const EARLIER_OWNERS_MAX: usize = 3;
 /// The number of displaced owners that nodes can look up. A node that falls further behind checks all its connections.
 const DISPLACED_MAX: usize = 4096;
 /// The most deadlines that one command handles.
@@ -33,80 +36,8 @@ const QUEUE_NAME_BYTES_MAX: usize = 255;
 
 /// A vhost and a client ID.
 pub type MqttSessionKey = (String, String);
-
-/// A will or a retained message, in the stored form of every message.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MqttMessage {
-    /// The MQTT topic.
-    pub topic: String,
-    /// The encoded properties.
-    pub properties: Bytes,
-    /// The payload.
-    pub body: Bytes,
-    /// The Message Expiry Interval.
-    pub ttl: Option<Millis>,
-}
-
-/// The message that is published when a connection ends without a DISCONNECT.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MqttWill {
-    /// The message.
-    pub message: MqttMessage,
-    /// Its exchange.
-    pub exchange: String,
-    /// Its routing key.
-    pub routing_key: String,
-    /// Whether it is also retained.
-    pub retain: bool,
-    /// The Will Delay Interval.
-    pub delay: Millis,
-}
-
-/// The state of one client ID.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MqttSessionRecord {
-    /// The connection that uses the session, and its node.
-    pub owner: Option<(SessionId, PipeId)>,
-    /// Recent owners, which may still hold leases on the session's messages.
-    pub earlier_owners: Vec<SessionId>,
-    /// Whether the owner continued an existing session.
-    pub is_resumed: bool,
-    /// How long the session outlives its connection. `None` is for ever.
-    pub expiry: Option<Millis>,
-    /// The time at which the last owner left.
-    pub offline_since: Millis,
-    /// The will that is neither due nor discarded.
-    pub will: Option<Box<MqttWill>>,
-    /// The packet identifiers in flight at QoS 2, as the owner encodes them.
-    pub flows: Bytes,
-    /// The shared subscriptions, by queue, as the owner encodes them.
-    pub shared: BTreeMap<String, Bytes>,
-}
-
-impl MqttSessionRecord {
-    fn is_owned_by(&self, session: SessionId) -> bool {
-        self.owner.is_some_and(|(owner, _)| owner == session)
-    }
-
-    /// Returns the time at which a session without an owner ends, if it ever does.
-    #[must_use]
-    pub fn ends_at(&self) -> Option<Millis> {
-        self.expiry
-            .map(|expiry| Millis(self.offline_since.0.saturating_add(expiry.0)))
-    }
-
-    /// Returns the next time at which the will is due or the session ends.
-    fn deadline(&self) -> Option<Millis> {
-        let will = self
-            .will
-            .as_ref()
-            .map(|will| Millis(self.offline_since.0.saturating_add(will.delay.0)));
-        will.into_iter()
-            .chain(self.ends_at())
-            .min()
-            .filter(|_| self.owner.is_none())
-    }
-}
+/// The numbers of displaced owners and of wills so far, the next deadline, and the number of vhosts with shards.
+pub type MqttProgress = (u64, u64, Option<Millis>, usize);
 
 /// A change that an owner makes to its session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,6 +79,15 @@ pub enum MqttCommand {
     Expire,
     /// Forgets these due wills.
     WillsPublished(Vec<u64>),
+    /// Creates a vhost's shards, one in each of these broker sets, unless it has some. This and the next commands need feature level 7.
+    CreateShards(String, Vec<SetId>),
+    /// Reports that the shards which begin with this queue exist and have imported their vhost's state, which is then dropped here.
+    OpenShards(String, QueueId),
+    /// Joins the shared subscription with this queue, or with `None` leaves it.
+    Share(MqttSessionKey, String, Option<Bytes>),
+    /// Deletes the queues and shared subscriptions of a session that has ended. Those that were created since the topology had this
+    /// next queue ID stay, because they may belong to a later session.
+    EndSession(MqttSessionKey, QueueId),
 }
 
 /// Shortens a name that a queue cannot have, and keeps it unique.
@@ -202,8 +142,8 @@ pub struct MqttState {
     due_wills: BTreeMap<u64, (String, MqttWill)>,
     next_will: u64,
     deadlines: BTreeSet<(Millis, MqttSessionKey)>,
-    /// The number of sessions in each shared subscription, by vhost and queue.
-    members: BTreeMap<(String, String), u32>,
+    shared: SharedSubscriptions,
+    shards: BTreeMap<String, MqttShards>,
     /// The most recent owners that lost their session, and the number of all.
     displaced: VecDeque<SessionId>,
     displaced_count: u64,
@@ -218,10 +158,14 @@ impl MqttState {
         self.sessions.get(key)
     }
 
-    /// Returns the client IDs of a vhost's sessions, in order.
-    pub fn client_ids<'a>(&'a self, vhost: &'a str) -> impl Iterator<Item = &'a str> {
+    /// Returns a vhost's sessions by client ID.
+    pub fn sessions_of<'a>(
+        &'a self,
+        vhost: &'a str,
+    ) -> impl Iterator<Item = (&'a str, &'a MqttSessionRecord)> {
         let from_vhost = self.sessions.range((vhost.to_owned(), String::new())..);
-        from_vhost.map_while(move |((of, id), _)| (of == vhost).then_some(id.as_str()))
+        from_vhost
+            .map_while(move |((of, id), record)| (of == vhost).then_some((id.as_str(), record)))
     }
 
     /// Returns whether a connection owns a session.
@@ -279,10 +223,15 @@ impl MqttState {
         )
     }
 
-    /// Returns a value that changes whenever an owner is displaced, a will becomes due or the next deadline changes.
+    /// Returns a value that changes whenever the nodes may have new work.
     #[must_use]
-    pub fn progress(&self) -> (u64, u64, Option<Millis>) {
-        (self.displaced_count, self.next_will, self.next_deadline())
+    pub fn progress(&self) -> MqttProgress {
+        (
+            self.displaced_count,
+            self.next_will,
+            self.next_deadline(),
+            self.shards.len(),
+        )
     }
 
     fn take(&mut self, key: &MqttSessionKey) -> Option<MqttSessionRecord> {
@@ -309,13 +258,7 @@ impl MqttState {
 
     /// Takes a session from its owner, who is told unless it gave the session up itself.
     fn release(&mut self, record: &mut MqttSessionRecord, is_displaced: bool) {
-        let Some((owner, _)) = record.owner.take() else {
-            return;
-        };
-        record.offline_since = self.now;
-        record.earlier_owners.truncate(EARLIER_OWNERS_MAX - 1);
-        record.earlier_owners.insert(0, owner);
-        if is_displaced {
+        if let Some(owner) = record.release(self.now).filter(|_| is_displaced) {
             self.displace(owner);
         }
     }
@@ -329,9 +272,15 @@ impl MqttState {
 
     /// Forgets a deleted vhost. Its connections are closed elsewhere, and their wills have nowhere to go.
     pub(crate) fn remove_vhost(&mut self, name: &str) {
+        self.shards.remove(name);
+        self.shared.remove_vhost(name);
+        self.remove_level_6_state(name);
+    }
+
+    fn remove_level_6_state(&mut self, name: &str) {
         self.sessions.retain(|(vhost, _), _| vhost != name);
         self.deadlines.retain(|(_, (vhost, _))| vhost != name);
-        self.members.retain(|(vhost, _), _| vhost != name);
+
         self.due_wills.retain(|_, (vhost, _)| vhost != name);
         self.retained.remove_vhost(name);
     }

@@ -3,17 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::MqttMessage;
 use leveret_base::{BrokerError, ErrorCode, Millis};
-
-/// The most that one vhost retains. The limits are part of each command, because nodes may be configured differently.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RetainedLimits {
-    /// The number of messages.
-    pub messages: u64,
-    /// The size of their topics, properties and payloads.
-    pub bytes: u64,
-}
+use leveret_queue::set::mqtt::{MqttMessage, RetainedLimits};
 
 #[derive(Debug, Default)]
 struct VhostRetained {
@@ -64,6 +55,10 @@ impl RetainedMessages {
             .into_iter()
             .flatten()
             .map(|(_, (message, end))| (message, *end))
+    }
+
+    pub fn vhosts(&self) -> impl Iterator<Item = &String> {
+        self.vhosts.keys()
     }
 
     pub fn next_expiry(&self) -> Option<Millis> {

@@ -335,13 +335,15 @@ fn queue_names(replica: &Replica) -> Vec<String> {
 fn outage_does_not_count_towards_the_expiry_of_a_session() {
     for (level, ends_at) in [(ClusterLevel::SIXTH, 110), (ClusterLevel::SEVENTH, 5_100)] {
         let mut replica = Replica::new();
-        replica.0.level = level;
+
         replica.declare("mqtt-subscription-cqos1");
         let changes = [connect(false, 100, None), disconnect(100, true)];
         for change in changes {
             replica.change(10, "c", 1, change).unwrap();
         }
+        replica.0.level = level;
         replica.0.resume(Millis(5_000));
+        replica.0.level = ClusterLevel::SIXTH;
         assert_eq!(replica.0.mqtt.next_deadline(), Some(Millis(ends_at)));
         replica.mqtt(ends_at - 1, MqttCommand::Expire).unwrap();
         assert_eq!(queue_names(&replica), ["mqtt-subscription-cqos1"]);
@@ -363,4 +365,61 @@ fn restored_session_of_a_connected_client_expires_from_the_time_of_the_backup() 
         .unwrap();
     assert_eq!(restored.mqtt.next_deadline(), Some(Millis(8_100)));
     assert_eq!(restored.level(), ClusterLevel::NEWEST);
+}
+
+#[test]
+fn shards_take_over_from_the_topology_and_cannot_be_addressed() {
+    let mut replica = Replica::new();
+    replica
+        .change(0, "c", 1, connect(false, 100, None))
+        .unwrap();
+    replica.0.level = ClusterLevel::SEVENTH;
+    assert!(replica.change(1, "c", 1, disconnect(0, true)).is_err());
+    assert_eq!(replica.0.mqtt.vhosts_to_open(), ["/"].into());
+    for _ in 0..2 {
+        replica
+            .mqtt(1, MqttCommand::CreateShards("/".into(), vec![SetId(1); 8]))
+            .unwrap();
+    }
+    let shards = replica.0.mqtt.shards("/").unwrap();
+    replica
+        .mqtt(1, MqttCommand::OpenShards("/".into(), shards.first))
+        .unwrap();
+    assert!(replica.0.mqtt.vhosts_to_open().is_empty());
+    assert_eq!(
+        (replica.0.queues().count(), replica.0.listed_queue_count()),
+        (8, 0)
+    );
+    assert!(
+        replica.0.queue("/", "amq.mqtt.0").is_none()
+            && replica.0.queue_or_shard("/", "amq.mqtt.0").is_some()
+    );
+    for shard in shards.all() {
+        let count = (0..8000)
+            .filter(|number| shards.of(&format!("device{number}")) == shard)
+            .count();
+        assert!((800..1200).contains(&count), "{count}");
+    }
+}
+
+#[test]
+fn delayed_end_of_a_session_spares_the_next_one() {
+    let (mut replica, key) = (Replica::new(), ("/".to_owned(), "c".to_owned()));
+    replica.0.level = ClusterLevel::SEVENTH;
+    replica.declare("shared");
+    let end = |replica: &Replica| MqttCommand::EndSession(key.clone(), replica.0.queues.next_id());
+    let delayed = end(&replica);
+    replica
+        .mqtt(
+            0,
+            MqttCommand::Share(key.clone(), "shared".into(), Some("s".into())),
+        )
+        .unwrap();
+    replica.declare("mqtt-subscription-cqos1");
+    assert_eq!(replica.mqtt(0, delayed), Ok(vec![]));
+    assert_eq!(
+        replica.mqtt(0, end(&replica)).unwrap(),
+        ["shared", "mqtt-subscription-cqos1"]
+    );
+    assert!(!replica.0.has_mqtt_definitions(&key));
 }

@@ -40,9 +40,14 @@ impl QueueRecord {
     /// Returns whether a queue with this name belongs to the broker.
     #[must_use]
     pub fn is_internal_name(name: &str) -> bool {
-        [HISTORY_PREFIX, DELAYED_PREFIX, HOLDING_PREFIX]
-            .iter()
-            .any(|prefix| name.starts_with(prefix))
+        [
+            HISTORY_PREFIX,
+            DELAYED_PREFIX,
+            HOLDING_PREFIX,
+            crate::mqtt::SHARD_PREFIX,
+        ]
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
             || Self::is_subscription_name(name)
     }
 

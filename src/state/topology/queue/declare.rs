@@ -148,7 +148,9 @@ impl Topology {
 
     /// Adds a queue, or replaces its record.
     pub(crate) fn insert_queue(&mut self, record: QueueRecord) {
-        if let Some(vhost) = self.vhosts.get_mut(&record.vhost) {
+        if let Some(vhost) = self.vhosts.get_mut(&record.vhost)
+            && !record.is_mqtt_shard()
+        {
             vhost.put_queue(&record);
         }
         self.queues.insert(record);
@@ -177,7 +179,9 @@ impl Topology {
 fn check_queue_limit(topology: &Topology, vhost: &Vhost, name: &str) -> Result<(), BrokerError> {
     let limit = vhost.settings().max_queues;
     let limit = limit.and_then(|limit| u64::try_from(limit).ok());
-    let limit = limit.filter(|_| !name.starts_with(DELAYED_PREFIX));
+    let limit = limit.filter(|_| {
+        !name.starts_with(DELAYED_PREFIX) && !name.starts_with(crate::mqtt::SHARD_PREFIX)
+    });
     match limit.filter(|limit| topology.has_reached_queue_limit(Some(vhost.name()), *limit)) {
         Some(limit) => Err(precondition(format!(
             "cannot declare queue '{name}': queue limit in vhost '{}' ({limit}) is reached",

@@ -12,7 +12,7 @@ use crate::legacy::TopologyRule;
 use crate::{
     Exchange, ExchangeKind, QueueTable, Vhost, VhostTable, history_queue, no_exchange, precondition,
 };
-use leveret_amqp::{AMQPValue, RawProperties};
+use leveret_amqp::{AMQPValue, RawProperties, native};
 use leveret_amqp10_codec::filter::JmsHeaders;
 use leveret_base::{BrokerError, ClusterLevel, QueueId};
 
@@ -94,6 +94,21 @@ impl<'a> Traversal<'a, '_> {
         }
         for (target, _) in &targets.0 {
             self.add_target(target);
+        }
+    }
+
+    /// Adds only the queues of MQTT's subscriptions, because other bindings keep the meaning that they have in RabbitMQ.
+    fn add_mqtt_queues(&mut self, targets: &Targets) {
+        for (target, _) in &targets.0 {
+            if let Target::Queue(id) = target
+                && self
+                    .queues
+                    .get(*id)
+                    .is_some_and(|queue| crate::mqtt::ends_with_sessions(&queue.name))
+            {
+                self.progress.found = true;
+                self.out.extend(self.queues.target(*id));
+            }
         }
     }
 
@@ -368,6 +383,15 @@ impl<'t> Router<'t> {
                         walk.progress.paused = paused;
                         budget.left = left.ok_or(NoRoute::OutOfSteps(state.record()))?;
                         walk.progress.keys_done += 1;
+                    }
+                    if let Some((topic, key)) =
+                        native::mqtt_topic(&input.properties.0).zip(input.keys.first())
+                    {
+                        result.cacheable = false;
+                        let steps = trie.matches_levels(key, topic, &mut |targets| {
+                            walk.add_mqtt_queues(targets)
+                        });
+                        budget.left = budget.left.saturating_sub(steps);
                     }
                 }
                 BindingIndex::Headers(bindings) => {

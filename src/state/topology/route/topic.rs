@@ -71,6 +71,21 @@ fn words(key: &[u8]) -> impl Iterator<Item = &[u8]> {
     key.split(|byte| *byte == b'.').take(count)
 }
 
+/// Splits a key at the places where its MQTT topic has a slash. Returns `None` if the key is not that topic's.
+fn levels_of<'a>(mut key: &'a [u8], topic: &[u8]) -> Option<Vec<&'a [u8]>> {
+    let (mut levels, mut wanted) = (Vec::new(), topic.split(|byte| *byte == b'/'));
+    let first = wanted.next()?;
+    for level in wanted.rev() {
+        let before = key.strip_suffix(level)?;
+        levels.push(&key[before.len()..]);
+        key = before.strip_suffix(b".")?;
+    }
+    levels.push(key);
+    levels.reverse();
+    // Sparkplug's first level has three underscores in place of its dot.
+    (key == first || (key.starts_with(b"sp") && key.len() == first.len() + 2)).then_some(levels)
+}
+
 impl Trie {
     pub(super) fn insert(&mut self, pattern: &[u8], target: &Target) {
         let mut at = 0;
@@ -185,6 +200,41 @@ impl Trie {
             found(&self.nodes[at as usize].targets);
         }
         Some(steps)
+    }
+
+    /// Calls `found` for the patterns that match the `key` of an MQTT topic if `*` stands for a whole level, which may be several words.
+    /// It visits each node at most once, and returns the number of steps.
+    pub(super) fn matches_levels(
+        &self,
+        key: &[u8],
+        topic: &[u8],
+        found: &mut impl FnMut(&Targets),
+    ) -> usize {
+        let Some(levels) = levels_of(key, topic) else {
+            return 0;
+        };
+        let (mut pending, mut steps) = (vec![(0, &levels[..])], 0);
+        while let Some((at, levels)) = pending.pop() {
+            let node = &self.nodes[at as usize];
+            steps += 1;
+            node.hash
+                .into_iter()
+                .for_each(|rest| found(&self.nodes[rest as usize].targets));
+            let Some((level, rest)) = levels.split_first() else {
+                found(&node.targets);
+                continue;
+            };
+            let literal = level.split(|byte| *byte == b'.').try_fold(at, |at, word| {
+                self.nodes[at as usize].words.get(word).copied()
+            });
+            pending.extend(
+                literal
+                    .into_iter()
+                    .chain(node.star)
+                    .map(|child| (child, rest)),
+            );
+        }
+        steps
     }
 
     /// Returns the number of words that are done, and the nodes that they have reached.

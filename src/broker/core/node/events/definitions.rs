@@ -60,6 +60,7 @@ impl Broker {
                     removed
                         .queues
                         .iter()
+                        .filter(|queue| !queue.is_mqtt_shard())
                         .map(|queue| queue_event("queue.deleted", queue))
                         .chain(exchanges),
                 );
@@ -342,7 +343,9 @@ fn queue_policies(topology: &Topology, command: &TopologyCommand) -> QueuePolici
         TopologyCommand::Settings(SettingsCommand::DeletePolicy { vhost, .. }) => vhost,
         _ => return QueuePolicies::new(),
     };
-    let queues = topology.queues().filter(|queue| *queue.vhost == **vhost);
+    let queues = topology
+        .listed_queues()
+        .filter(|queue| *queue.vhost == **vhost);
     queues
         .map(|queue| (queue.id, queue.effective.clone()))
         .collect()

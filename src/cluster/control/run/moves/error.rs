@@ -27,6 +27,8 @@ pub(in crate::run) enum MoveError {
     Local,
     #[error("a stream keeps all its messages in one broker set, which assigns its offsets")]
     Stream,
+    #[error("a shard of MQTT keeps its sessions and retained messages in one broker set")]
+    MqttShard,
     #[error("a queue with message groups stays in its broker set until all nodes are upgraded")]
     Groups,
     #[error("it has {0}, which cannot be guaranteed across several broker sets")]

@@ -155,7 +155,7 @@ impl Mover {
         let found = self
             .cluster
             .topology()
-            .read(|topology| Some(topology.queue(vhost, name)?.id));
+            .read(|topology| Some(topology.queue_or_shard(vhost, name)?.id));
         let Some(queue) = found else {
             return Ok(PeerResponse::Refused(format!(
                 "cannot release {title}: {}",
@@ -207,7 +207,7 @@ impl Mover {
         let queue = self
             .cluster
             .topology()
-            .read(|topology| Some(topology.queue(vhost, name)?.id));
+            .read(|topology| Some(topology.queue_or_shard(vhost, name)?.id));
         let queue = queue.ok_or(MoveError::NoSuchQueue)?;
         let lock = self.locks.begin(queue).await;
         // An interrupted move is finished first.

@@ -51,7 +51,13 @@ fn may_deduplicate_by_group(record: &QueueRecord) -> bool {
             || scope.is_some_and(|scope| scope.as_bytes() == b"messageGroup"))
 }
 
-const FEATURES: [FeatureRule; 9] = [
+const FEATURES: [FeatureRule; 10] = [
+    FeatureRule {
+        name: "a shard of MQTT",
+        is_used: |record, _| record.is_mqtt_shard(),
+        allows: ONE_SET,
+        below_level_7: None,
+    },
     FeatureRule {
         name: "stream offsets",
         is_used: |record, _| record.kind == QueueKind::Stream,
@@ -176,6 +182,7 @@ impl QueueRules {
         Self {
             fixed: match record.kind {
                 _ if record.is_local() => Some(MoveError::Local),
+                _ if record.is_mqtt_shard() => Some(MoveError::MqttShard),
                 QueueKind::Stream => Some(MoveError::Stream),
                 _ => (record.has_groups() && !is_seventh).then_some(MoveError::Groups),
             },

@@ -30,7 +30,7 @@ impl Cluster {
                 token: options.token,
                 cluster: options.membership.formation.cluster,
                 others: others.map(|node| node.address.clone()).collect(),
-                queues: topology.queue_table().count(),
+                queues: topology.listed_queue_count(),
             }
         })
     }

@@ -8,6 +8,7 @@ mod acknowledgements;
 mod retained;
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::collections::VecDeque;
 
 use bytes::BufMut;
@@ -28,10 +29,12 @@ use crate::message::{
     NativeSection, expires_at_once, put_mqtt_properties, qos_of, remaining_expiry_s,
 };
 use crate::subscription::{MqttSubscription, SessionQueue};
-use crate::topic::matches;
 
 /// The header in which the core passes a message's identity. It replaces any header of that name, and no client sees it.
 pub(super) const SEQUENCE_HEADER: &str = "x-mqtt-position";
+/// The most messages and bytes that wait for a SUBACK. Beyond them, they are sent first, which the standard allows.
+const EARLY_MESSAGES_MAX: usize = 2048;
+const EARLY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Output that may have to wait until the flows are stored.
 pub(super) enum GatedOutput {
@@ -39,6 +42,8 @@ pub(super) enum GatedOutput {
     Publish(Vec<u8>),
     /// Acknowledges a message that the client has received at QoS 2.
     Settle(Lease, SourceSequence),
+    /// Holds back the output behind it until the SUBACK is sent.
+    AwaitSuback,
 }
 
 /// The source of a delivery.
@@ -61,6 +66,8 @@ struct WaitingPublish {
 pub(super) struct OutboundState {
     pub window: u16,
     last_id: u16,
+    /// The size of the messages behind [`GatedOutput::AwaitSuback`], while there is one.
+    early_bytes: Option<usize>,
     /// The packet identifiers that this connection has sent, with their origins, oldest first.
     in_flight: VecDeque<(u16, DeliveryOrigin)>,
     waiting: VecDeque<WaitingPublish>,
@@ -119,6 +126,8 @@ impl OutboundState {
 /// The way in which a session's subscriptions want one message.
 #[derive(Default)]
 struct MatchedOptions {
+    /// The highest number among the subscriptions.
+    newest: u64,
     qos: u8,
     retain_as_published: bool,
     /// The encoded Subscription Identifiers.
@@ -158,6 +167,7 @@ impl MqttSession {
             GatedOutput::Ack(kind, id, code) => {
                 self.send(|out, version| encode::ack(out, version, kind, id, code))
             }
+            GatedOutput::AwaitSuback => {}
             GatedOutput::Publish(packet) => self.send(|out, _| out.put_slice(&packet)),
             GatedOutput::Settle(lease, identity) => {
                 self.outbound.uncommitted.push((lease, identity))
@@ -173,36 +183,32 @@ impl MqttSession {
         section: &NativeSection<'a>,
     ) -> Option<(Cow<'a, str>, MatchedOptions)> {
         let mapping = self.settings.mapping;
-        let is_of_queue = |subscription: &&MqttSubscription| match queue {
-            SessionQueue::Own(index) => {
-                !subscription.is_shared() && usize::from(subscription.options.qos.min(1)) == *index
+        let (mut options, mut is_wanted, matched) =
+            (MatchedOptions::default(), false, Cell::new(false));
+        let mut add = |subscription: &MqttSubscription| {
+            matched.set(true);
+            if !subscription.options.no_local || section.publisher != Some(&self.client_id) {
+                is_wanted = true;
+                options.newest = options.newest.max(subscription.number);
+                options.add(subscription.options);
             }
-            shared => subscription.is_shared() && subscription.queue() == *shared,
         };
-        let candidates = || self.subscriptions.iter().filter(is_of_queue);
         let original = section
             .topic
             .filter(|topic| mapping.key(topic).as_bytes() == key);
-        let original = original
-            .filter(|topic| candidates().any(|subscription| matches(subscription.filter(), topic)));
-        let topic = original.map_or_else(|| Cow::Owned(mapping.topic(key)), Cow::Borrowed);
-        // A filter with a dot also receives what its binding key matches, as in RabbitMQ.
-        let is_match = |filter: &str| {
-            matches(filter, &topic)
-                || (original.is_none()
-                    && filter.contains(['.', '*'])
-                    && matches(&mapping.filter(&mapping.key(filter)), &topic))
-        };
-        let (mut options, mut is_matched, mut is_wanted) =
-            (MatchedOptions::default(), false, false);
-        for subscription in candidates().filter(|subscription| is_match(subscription.filter())) {
-            is_matched = true;
-            if !subscription.options.no_local || section.publisher != Some(&self.client_id) {
-                is_wanted = true;
-                options.add(subscription.options);
-            }
-        }
-        if !is_matched {
+        original
+            .into_iter()
+            .for_each(|topic| self.subscriptions.visit(queue, topic, &mut add));
+        let topic = original
+            .filter(|_| matched.get())
+            .map(Cow::Borrowed)
+            .unwrap_or_else(|| {
+                let topic = mapping.topic(key);
+                self.subscriptions.visit(queue, &topic, &mut add);
+                self.subscriptions.visit_by_binding(queue, &topic, &mut add);
+                Cow::Owned(topic)
+            });
+        if !matched.get() {
             // Another binding has routed it, or the subscription has been removed since.
             (options.qos, is_wanted) = (1, !topic.starts_with('$'));
         }
@@ -244,8 +250,13 @@ impl MqttSession {
             options.qos.min(qos_of(message.properties, &section)) * u8::from(!no_ack)
         };
         if section.retain {
-            self.outbound.note_live_retained(&topic);
+            self.outbound
+                .note_live_retained(&topic, self.filters.last_number);
         }
+        self.hold_until_suback(
+            options.newest,
+            message.properties.len() + message.body.len(),
+        );
         let expiry_s = remaining_expiry_s(message.properties, &section, || WallClock.now());
         // The queue delivers a message with an interval of 0 only if the client could take it at once.
         if expiry_s == Some(0) && !is_resent && !expires_at_once(message.properties) {
@@ -270,6 +281,28 @@ impl MqttSession {
             origin,
             false,
         );
+    }
+
+    /// Lets a message of this size, and all later ones, wait if the subscription with this number has not been acknowledged.
+    fn hold_until_suback(&mut self, subscription: u64, bytes: usize) {
+        if let Some(held) = &mut self.outbound.early_bytes {
+            *held += bytes;
+            if *held > EARLY_BYTES_MAX || self.gated.len() > EARLY_MESSAGES_MAX {
+                self.release_early_messages();
+            }
+        } else if subscription > self.filters.acknowledged_number {
+            self.outbound.early_bytes = Some(bytes);
+            self.gated.push_back((u64::MAX, GatedOutput::AwaitSuback));
+        }
+    }
+
+    pub(super) fn release_early_messages(&mut self) {
+        self.filters.acknowledged_number = self.filters.last_number;
+        if self.outbound.early_bytes.take().is_some() {
+            self.gated
+                .retain(|(_, output)| !matches!(output, GatedOutput::AwaitSuback));
+            self.send_waiting_output();
+        }
     }
 
     fn outgoing_properties(

@@ -1,13 +1,13 @@
-//! The retained messages for new subscriptions. They are read from the topology a page at a time, in the order of their topics.
+//! The retained messages for new subscriptions. They are read a page at a time, in the order of their topics.
 //!
 //! A persistent session stores the first topic that is not acknowledged, and continues there after a reconnect.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use leveret_base::{Clock, Millis, WallClock};
 use leveret_client::SourceSequence;
-use leveret_topology::MqttMessage;
+use leveret_core::mqtt::MqttMessage;
 use leveret_transport::SessionRequest;
 
 use super::{DeliveryOrigin, MatchedOptions, MqttRequest, MqttSession, OutboundState};
@@ -15,6 +15,7 @@ use crate::codec::SubscriptionOptions;
 use crate::codec::encode::OutgoingPublish;
 use crate::flows::RetainedPosition;
 use crate::message::{NativeSection, qos_of};
+use crate::store::RetainedPage;
 use crate::subscription::MqttSubscription;
 use crate::tasks::MqttTask;
 use crate::topic::literal_prefix;
@@ -22,6 +23,7 @@ use crate::topic::literal_prefix;
 /// The most topics that are remembered to keep an outdated retained message from following a live one.
 const NEWER_TOPICS_MAX: usize = 10_000;
 const SCANS_MAX: usize = 20_000;
+const SCANS_PER_READ_MAX: usize = 64;
 /// The source in the identity of a retained message. No queue has it.
 const RETAINED_SOURCE: u128 = u128::MAX;
 
@@ -33,6 +35,10 @@ pub(super) fn is_retained(identity: SourceSequence) -> bool {
 struct RetainedScan {
     filter: Box<str>,
     options: SubscriptionOptions,
+    /// The subscription's number.
+    number: u64,
+    /// Its messages that have been read and not sent.
+    page: VecDeque<(MqttMessage, Option<Millis>)>,
     /// The topic at which its next page starts.
     next: Option<String>,
     /// The number of its next messages that an earlier connection has sent.
@@ -42,15 +48,26 @@ struct RetainedScan {
 #[derive(Default)]
 pub(super) struct RetainedBacklog {
     scans: VecDeque<RetainedScan>,
-    /// The unsent messages of the first scan.
-    page: VecDeque<(MqttMessage, Option<Millis>)>,
+
     /// The identities, filters and topics of a persistent session's unacknowledged messages, oldest first.
     unacknowledged: VecDeque<(SourceSequence, Box<str>, String)>,
     is_reading: bool,
     /// Whether a SUBACK is outstanding.
     is_subscribing: bool,
-    /// The topics whose newer retained message has been delivered live.
-    newer_topics: BTreeSet<String>,
+    /// The topics whose newer retained message has been delivered live, each with the number of the last subscription at that time.
+    newer_topics: BTreeMap<String, u64>,
+}
+
+impl RetainedBacklog {
+    fn drop_finished_scans(&mut self) {
+        while self
+            .scans
+            .front()
+            .is_some_and(|scan| scan.page.is_empty() && scan.next.is_none())
+        {
+            self.scans.pop_front();
+        }
+    }
 }
 
 impl OutboundState {
@@ -78,25 +95,30 @@ impl OutboundState {
             scans.push_back(RetainedScan {
                 filter: subscription.name.clone(),
                 options: subscription.options,
+                number: subscription.number,
+                page: VecDeque::new(),
                 next: Some(first.to_owned()),
                 duplicates,
             });
         }
     }
 
-    pub fn add_retained(&mut self, page: Vec<(MqttMessage, Option<Millis>)>, next: Option<String>) {
+    pub fn add_retained(&mut self, pages: Vec<RetainedPage>) {
         if let Some(retained) = &mut self.retained {
-            (retained.page, retained.is_reading) = (page.into(), false);
-            if let Some(scan) = retained.scans.front_mut() {
-                scan.next = next;
+            retained.is_reading = false;
+            for (scan, page) in retained.scans.iter_mut().zip(pages) {
+                scan.page = page.messages.into();
+                scan.next = page.next;
             }
+            retained.drop_finished_scans();
         }
     }
 
     pub fn has_retained(&self) -> bool {
         self.retained
             .as_ref()
-            .is_some_and(|retained| !retained.page.is_empty())
+            .and_then(|retained| retained.scans.front())
+            .is_some_and(|scan| !scan.page.is_empty())
     }
 
     pub fn is_reading_retained(&self) -> bool {
@@ -138,11 +160,7 @@ impl OutboundState {
                 && positions
                     .last()
                     .is_some_and(|last| last.filter == scan.filter);
-            let unsent = retained
-                .page
-                .front()
-                .filter(|_| at == 0)
-                .map(|(message, _)| &message.topic);
+            let unsent = scan.page.front().map(|(message, _)| &message.topic);
             if let Some(topic) = unsent.or(scan.next.as_ref()).filter(|_| !is_started) {
                 positions.push(RetainedPosition {
                     filter: scan.filter.clone(),
@@ -154,13 +172,15 @@ impl OutboundState {
         positions
     }
 
-    pub(super) fn note_live_retained(&mut self, topic: &str) {
+    pub(super) fn note_live_retained(&mut self, topic: &str, last_subscription: u64) {
         if let Some(retained) = self
             .retained
             .as_mut()
             .filter(|retained| retained.newer_topics.len() < NEWER_TOPICS_MAX)
         {
-            retained.newer_topics.insert(topic.to_owned());
+            retained
+                .newer_topics
+                .insert(topic.to_owned(), last_subscription);
         }
     }
 
@@ -174,18 +194,29 @@ impl OutboundState {
 
     /// Returns the request that reads the next page, if the last one has been sent.
     pub(super) fn next_retained_request(&mut self) -> Option<MqttRequest> {
-        let retained = self.retained.as_mut().filter(|retained| {
-            !retained.is_subscribing && !retained.is_reading && retained.page.is_empty()
-        })?;
-        while let Some(scan) = retained.scans.front() {
-            if let Some(first) = scan.next.clone() {
-                retained.is_reading = true;
-                return Some(SessionRequest::Task(MqttTask::ReadRetained(
-                    scan.filter.clone(),
-                    first,
-                )));
+        let retained = self
+            .retained
+            .as_mut()
+            .filter(|retained| !retained.is_subscribing && !retained.is_reading)?;
+        if let Some(scan) = retained.scans.front() {
+            if !scan.page.is_empty() {
+                return None;
             }
-            retained.scans.pop_front();
+            // A filter that has needed a second page will probably fill this one too.
+            let count = if scan.next.as_deref() == Some(literal_prefix(&scan.filter)) {
+                SCANS_PER_READ_MAX
+            } else {
+                1
+            };
+            let searches = retained
+                .scans
+                .iter()
+                .take(count)
+                .map_while(|scan| Some((scan.filter.to_string(), scan.next.clone()?)));
+            retained.is_reading = true;
+            return Some(SessionRequest::Task(MqttTask::ReadRetained(
+                searches.collect(),
+            )));
         }
         if retained.unacknowledged.is_empty() {
             self.retained = None;
@@ -197,14 +228,24 @@ impl OutboundState {
 impl MqttSession {
     /// Offers the next retained message, and returns whether there was one that had room.
     pub(super) fn send_retained(&mut self) -> bool {
+        let has_offered = self.offer_retained();
+        if let Some(retained) = &mut self.outbound.retained {
+            retained.drop_finished_scans();
+        }
+        has_offered
+    }
+
+    fn offer_retained(&mut self) -> bool {
         let has_room = self.io.output.has_room()
             && self.gated.is_empty()
             && self.outbound.in_flight.len() < self.outbound.window.into();
         let Some(retained) = self.outbound.retained.as_mut().filter(|_| has_room) else {
             return false;
         };
-        let (Some((message, expires_at)), Some(scan)) =
-            (retained.page.pop_front(), retained.scans.front_mut())
+        let Some(((message, expires_at), scan)) = retained
+            .scans
+            .front_mut()
+            .and_then(|scan| Some((scan.page.pop_front()?, scan)))
         else {
             return false;
         };
@@ -224,7 +265,13 @@ impl MqttSession {
             .unacknowledged
             .iter()
             .any(|(sent, ..)| *sent == identity);
-        if expiry_s == Some(0) || is_in_flight || retained.newer_topics.contains(&message.topic) {
+        if expiry_s == Some(0)
+            || is_in_flight
+            || retained
+                .newer_topics
+                .get(&message.topic)
+                .is_some_and(|last| *last >= scan.number)
+        {
             return true;
         }
         let (section, mut matched, filter) = (

@@ -71,6 +71,7 @@ impl SetMachine {
                     | PartChange::Survey { .. },
                 ..
             } if is_below(ClusterLevel::SEVENTH) => Reply::Late,
+            Command::Mqtt(..) if is_below(ClusterLevel::SEVENTH) => Reply::NoQueue,
             Command::TrackStream { .. } if is_below(ClusterLevel::SIXTH) => Reply::Late,
             Command::ChangePart { queue, .. }
                 if is_below(ClusterLevel::SIXTH) && self.has_queue(*queue) =>

@@ -143,6 +143,8 @@ impl Queue {
         let count = pooled + self.purge(context);
         self.discard_history(context);
         self.purge_delayed(context);
+        self.retained_topics()
+            .for_each(|topic| context.live.remove(topic.position, 1));
         for deadline in self.deadlines() {
             context.timers.remove(&deadline);
         }

@@ -39,6 +39,7 @@ pub(in crate::set) enum QueueSection {
     Abandoned,
     Overhead,
     Moved,
+    Mqtt,
     Rescued,
 }
 
@@ -112,6 +113,7 @@ impl Queue {
             QueueSection::Overhead => self.overhead != RecentOverhead::default(),
             QueueSection::Rescued => self.is_rescued || self.has_raised_limits(),
             QueueSection::StreamTracking => self.tracking.is_some(),
+            QueueSection::Mqtt => self.mqtt.is_some(),
             QueueSection::SortedPages => {
                 let returned = self.backlog.levels().iter().map(|level| &level.returned);
                 returned
@@ -163,6 +165,7 @@ impl Queue {
             QueueSection::Overhead => self.overhead.put(out),
             QueueSection::Rescued => (self.is_rescued, self.rescued_size).put(out),
             QueueSection::StreamTracking => self.tracking.put(out),
+            QueueSection::Mqtt => self.mqtt.put(out),
             QueueSection::SortedPages => {
                 self.delayed.runs().put_later(out);
                 self.backlog.put_paged_returned(out);
@@ -226,6 +229,7 @@ impl Queue {
             QueueSection::Overhead => self.overhead = Stored::get(from)?,
             QueueSection::Rescued => (self.is_rescued, self.rescued_size) = Stored::get(from)?,
             QueueSection::StreamTracking => self.tracking = Stored::get(from)?,
+            QueueSection::Mqtt => self.mqtt = Stored::get(from)?,
             QueueSection::SortedPages => {
                 self.delayed.runs_mut().get_later(from)?;
                 self.backlog.get_paged_returned(from)?;

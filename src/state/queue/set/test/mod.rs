@@ -7,6 +7,7 @@ mod held;
 mod history;
 mod late;
 mod moves;
+mod mqtt;
 mod outages;
 pub(super) mod paged;
 mod paused;

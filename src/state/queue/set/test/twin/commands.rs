@@ -156,6 +156,7 @@ impl ReferenceModel {
                 no,
                 annotations,
             } => return self.annotate(consumer, no, annotations),
+            Command::Mqtt(..) => unreachable!("shards have their own model, in test/mqtt.rs"),
             Command::TrackStream { queue, change } => self.track_stream(queue, change.0, change.1),
             Command::ReadAhead { consumer, count } => return self.set_read_ahead(consumer, count),
             Command::Recall { consumer, first } => return self.recall(consumer, first),

@@ -1,0 +1,152 @@
+//! The stored sessions and retained messages, which are in their vhost's shards. No function here checks permissions.
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | `sessions`, `retained` | The operations of connections and operators |
+//! | `leader`, `duties` | The work of a shard's leader |
+//! | `opening` | Creates the shards, and moves the state of feature level 6 into them |
+//! | `legacy` | That state, for as long as a node of release 0.3 is a member |
+
+mod duties;
+mod leader;
+mod legacy;
+mod opening;
+mod retained;
+mod sessions;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId};
+use leveret_core::Reply;
+use leveret_core::mqtt::{MqttAction, MqttQuery, MqttTotals};
+use leveret_topology::{MqttCommand, MqttShards, Principal, TopologyCommand};
+
+pub use self::retained::RetainedPage;
+pub use self::sessions::{SessionOwner, SessionTerms};
+use crate::MqttServer;
+
+/// The time for a change or a read of the stored state, which needs a quorum.
+const STORE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval at which a node checks whether it has become a leader, and repeats a step that has failed.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval at which a node asks for the size of the shards of which it has no replica.
+const TOTALS_INTERVAL: Duration = Duration::from_secs(5);
+
+pub async fn with_store_timeout<T>(
+    step: impl Future<Output = Result<T, BrokerError>>,
+) -> Result<T, BrokerError> {
+    let no_quorum = |_| {
+        BrokerError::new(
+            ErrorCode::InternalError,
+            "the cluster has no quorum for MQTT sessions",
+        )
+    };
+    timeout(STORE_TIMEOUT, step).await.map_err(no_quorum)?
+}
+
+impl MqttServer {
+    /// Runs for as long as the node does. Every node must run it, because a leader need not have an MQTT listener.
+    pub async fn maintain_sessions(self: Arc<Self>) {
+        let maintain = async {
+            self.maintain_level_6().await;
+            tokio::join!(biased; self.open_shards(), self.lead_shards(), self.fetch_totals());
+        };
+        tokio::join!(biased; maintain, self.close_released_connections());
+    }
+
+    fn uses_shards(&self) -> bool {
+        self.broker.level() >= ClusterLevel::SEVENTH
+    }
+
+    fn all_open_shards(&self) -> Vec<QueueId> {
+        self.broker.topology().read(|topology| {
+            topology
+                .mqtt()
+                .all_shards()
+                .filter(|shards| shards.is_open)
+                .flat_map(MqttShards::all)
+                .collect()
+        })
+    }
+
+    async fn change_topology(
+        &self,
+        user: &Principal,
+        command: MqttCommand,
+    ) -> Result<(), BrokerError> {
+        self.broker
+            .change_session_state(user, &TopologyCommand::Mqtt(command))
+            .await
+    }
+
+    async fn change_shard(&self, shard: QueueId, action: MqttAction) -> Result<Reply, BrokerError> {
+        self.broker.use_shard(shard).await?.change(action).await
+    }
+
+    fn own_totals_of(&self, shard: QueueId) -> Option<MqttTotals> {
+        Some(
+            self.broker
+                .view_shard_at(
+                    self.broker.set_of_shard(shard)?,
+                    shard,
+                    0,
+                    &MqttQuery::default(),
+                )?
+                .totals,
+        )
+    }
+
+    fn totals_of(&self, shard: QueueId) -> MqttTotals {
+        self.own_totals_of(shard)
+            .or_else(|| self.remote_totals.lock().get(&shard).copied())
+            .unwrap_or_default()
+    }
+
+    /// Returns the numbers of the cluster's sessions, of its retained messages, and of their bytes.
+    #[must_use]
+    pub fn totals(&self) -> [u64; 3] {
+        let [sessions, messages, bytes] = self
+            .broker
+            .topology()
+            .read(|topology| topology.mqtt().totals());
+        let sum: MqttTotals = self
+            .all_open_shards()
+            .into_iter()
+            .map(|shard| self.totals_of(shard))
+            .sum();
+        [
+            sessions + sum.sessions,
+            messages + sum.messages,
+            bytes + sum.bytes,
+        ]
+    }
+
+    async fn fetch_totals(&self) {
+        let fetch = |shard| async move {
+            let view = with_store_timeout(async {
+                self.broker
+                    .use_shard(shard)
+                    .await?
+                    .query(&MqttQuery::default())
+                    .await
+            })
+            .await;
+            (
+                shard,
+                view.map_or_else(|_| self.totals_of(shard), |view| view.totals),
+            )
+        };
+        loop {
+            let mut shards = self.all_open_shards();
+            shards.retain(|shard| self.own_totals_of(*shard).is_none());
+            let totals = BTreeMap::from_iter(join_all(shards.into_iter().map(fetch)).await);
+            *self.remote_totals.lock() = totals;
+            sleep(TOTALS_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! A shard of a vhost's MQTT sessions and retained messages (feature level 7).
+//!
+//! A shard is a part of an internal queue that has no messages of its own. It is therefore placed, moved, backed up and deleted as a queue.
+
+mod action;
+mod duties;
+mod record;
+mod retained;
+mod sessions;
+
+use super::machine::SetMachine;
+use super::stored::{Decoder, In, Out, Stored, fields};
+use super::{LiveMap, Reply};
+use crate::Meta;
+use leveret_base::coding::Truncated;
+use leveret_base::{Millis, QueueId};
+use retained::RetainedIndex;
+use sessions::ShardSessions;
+
+pub use action::{
+    MqttAction, MqttConnect, MqttDisconnect, MqttRetain, RetainedLimits, RetainedWriter,
+};
+pub use duties::{MqttDuty, MqttDutyId, MqttDutyKind};
+pub use record::{MqttMessage, MqttSessionRecord, MqttWill, OwnerNode};
+pub use retained::{RetainedTopic, RetainedTopics, mqtt_filter_matches};
+
+/// The most deadlines of sessions, and of retained messages, that one command handles.
+const DEADLINES_MAX: usize = 512;
+/// The most topics that one query examines, because it holds up the broker set.
+const EXAMINED_TOPICS_MAX: usize = 2048;
+
+/// The state of one shard.
+#[derive(Default)]
+pub struct MqttShard {
+    sessions: ShardSessions,
+    retained: RetainedIndex,
+    /// Whether it has applied anything but imports. A delayed import must not undo that.
+    is_in_use: bool,
+}
+
+/// A question about a shard, which any replica can answer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MqttQuery {
+    /// Asks for the sessions from this client ID on.
+    pub sessions_from: Option<String>,
+    /// Asks for the retained messages that match each filter, from a topic on. The empty filter matches every topic.
+    pub searches: Vec<(String, String)>,
+    /// The most sessions, and the most topics for each filter.
+    pub limit: u32,
+}
+
+/// The answer to an [`MqttQuery`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MqttView {
+    /// The size of the shard.
+    pub totals: MqttTotals,
+    /// The sessions, by client ID.
+    pub sessions: Vec<(String, MqttSessionRecord)>,
+    /// The result of each search.
+    pub retained: Vec<RetainedTopics>,
+}
+
+/// The size of one or more shards.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MqttTotals {
+    /// The number of sessions.
+    pub sessions: u64,
+    /// The number of retained messages.
+    pub messages: u64,
+    /// The size of their topics, properties and payloads.
+    pub bytes: u64,
+}
+
+impl std::iter::Sum for MqttTotals {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), |sum, part| Self {
+            sessions: sum.sessions + part.sessions,
+            messages: sum.messages + part.messages,
+            bytes: sum.bytes + part.bytes,
+        })
+    }
+}
+
+impl MqttShard {
+    /// [`SetMachine::take_appended_streams`] has this ID when a shard has new work for its leader. No queue has it.
+    pub const NEW_WORK: QueueId = QueueId(0);
+
+    fn apply(
+        &mut self,
+        action: MqttAction,
+        meta: Meta,
+        live: &mut LiveMap,
+    ) -> Result<Reply, Reply> {
+        if action.is_import() && self.is_in_use {
+            return Err(Reply::Late);
+        }
+        self.is_in_use = !action.is_import();
+        let (sessions, now) = (&mut self.sessions, meta.now);
+        match action {
+            MqttAction::Connect(client_id, session, connect) => {
+                sessions.connect(client_id, session, connect, now)?;
+                return Ok(Reply::Count(meta.index));
+            }
+            MqttAction::Sync => return Ok(Reply::Count(meta.index)),
+            MqttAction::Disconnect(client_id, session, last) => {
+                sessions.disconnect(&client_id, session, last, now)?
+            }
+            MqttAction::SaveFlows(client_id, session, flows) => {
+                sessions.save_flows(&client_id, session, flows)?
+            }
+            MqttAction::Retain(retain) => self.retained.retain(&retain, meta, live)?,
+            MqttAction::Expire => {
+                sessions.expire(now);
+                self.retained.expire(now, live);
+            }
+            MqttAction::Resume => sessions.resume(now),
+            MqttAction::ReleaseNode(node) => sessions.release_node(node, now),
+            MqttAction::CheckDuty(id) => sessions
+                .duties
+                .check(&id)
+                .then_some(())
+                .ok_or(Reply::Late)?,
+            MqttAction::WillRetained(id) => {
+                sessions.duties.stop_retaining(&id.client_id, id.number)
+            }
+            MqttAction::FinishDuty(id) => sessions.duties.finish(&id),
+            MqttAction::ImportSession(client_id, record) => sessions.insert(client_id, record),
+            MqttAction::ImportWill(number, will) => {
+                sessions
+                    .duties
+                    .insert("", number, MqttDuty::PublishWill(will))
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn resume(&mut self, now: Millis) {
+        self.sessions.resume(now);
+    }
+
+    pub(super) fn retained(&self) -> impl Iterator<Item = RetainedTopic> {
+        self.retained.iter()
+    }
+
+    /// Returns the time from which [`MqttAction::Expire`] has something to do.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Millis> {
+        self.sessions
+            .next_deadline()
+            .into_iter()
+            .chain(self.retained.next_deadline())
+            .min()
+    }
+
+    /// Returns the nodes whose connections own sessions.
+    pub fn owner_nodes(&self) -> impl Iterator<Item = OwnerNode> {
+        self.sessions.owner_nodes()
+    }
+
+    /// Returns the duties of one kind that follow `after`, in order.
+    pub fn duties(
+        &self,
+        kind: MqttDutyKind,
+        after: Option<MqttDutyId>,
+    ) -> impl Iterator<Item = (&MqttDutyId, &MqttDuty)> {
+        self.sessions.duties.after(kind, after)
+    }
+
+    fn view(&self, query: &MqttQuery) -> MqttView {
+        let ([messages, bytes], limit) = (self.retained.totals(), query.limit as usize);
+        let sessions = query
+            .sessions_from
+            .iter()
+            .flat_map(|first| self.sessions.starting_at(first).take(limit));
+        let mut budget = EXAMINED_TOPICS_MAX;
+        MqttView {
+            totals: MqttTotals {
+                sessions: self.sessions.len() as u64,
+                messages,
+                bytes,
+            },
+            sessions: sessions
+                .map(|(client_id, record)| (client_id.clone(), record.clone()))
+                .collect(),
+            retained: query
+                .searches
+                .iter()
+                .map(|(filter, first)| self.retained.search(filter, first, limit, &mut budget))
+                .collect(),
+        }
+    }
+}
+
+impl SetMachine {
+    pub(super) fn change_mqtt_shard(&mut self, queue: QueueId, action: MqttAction) -> Reply {
+        let Some(queue) = self.queues.get_mut(&queue) else {
+            return Reply::NoQueue;
+        };
+        let (shard, context) = (queue.mqtt_mut().get_or_insert_default(), &mut self.context);
+        let duties = shard.sessions.duties.len();
+        let result = shard.apply(
+            action,
+            Meta {
+                index: self.index,
+                now: context.now,
+            },
+            &mut context.live,
+        );
+        if shard.sessions.duties.len() > duties {
+            context.appended_streams.insert(MqttShard::NEW_WORK);
+        }
+        result.unwrap_or_else(|refusal| refusal)
+    }
+
+    /// Returns a shard, if this broker set has it and it has applied a command.
+    #[must_use]
+    pub fn mqtt_shard(&self, queue: QueueId) -> Option<&MqttShard> {
+        self.queues.get(&queue)?.mqtt()
+    }
+
+    /// Answers a query. Returns `None` if this replica does not have the shard.
+    #[must_use]
+    pub fn view_mqtt_shard(&self, queue: QueueId, query: &MqttQuery) -> Option<MqttView> {
+        Some(
+            self.queues
+                .get(&queue)?
+                .mqtt()
+                .unwrap_or(&MqttShard::default())
+                .view(query),
+        )
+    }
+}
+
+macro_rules! sent_between_nodes {
+    ($($type:ident),*) => {$(
+        impl $type {
+            /// Encodes the value for another node.
+            #[must_use]
+            pub fn encode(&self) -> Vec<u8> {
+                let mut out = Vec::with_capacity(128);
+                self.put(&mut out);
+                out
+            }
+
+            /// Reads the output of [`Self::encode`].
+            #[must_use]
+            pub fn decode(bytes: &[u8]) -> Option<Self> {
+                Self::get(&mut Decoder::new(bytes)).ok()
+            }
+        }
+    )*};
+}
+sent_between_nodes!(MqttAction, MqttQuery, MqttView);
+
+fields!(MqttShard {
+    sessions,
+    retained,
+    is_in_use
+});
+fields!(MqttQuery {
+    sessions_from,
+    searches,
+    limit
+});
+fields!(MqttView {
+    totals,
+    sessions,
+    retained
+});
+fields!(MqttTotals {
+    sessions,
+    messages,
+    bytes
+});

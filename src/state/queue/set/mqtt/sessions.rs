@@ -1,0 +1,242 @@
+//! The sessions of one shard.
+//!
+//! Invariants:
+//! - A session has at most one owner, and only the owner's commands change it.
+//! - A will leaves its session and becomes a duty in one step, so it is never both discarded and published.
+//! - A client ID has no session while the queues of its last one are being deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+use super::duties::MqttDuties;
+use super::{
+    DEADLINES_MAX, MqttConnect, MqttDisconnect, MqttDuty, MqttDutyKind, MqttSessionRecord,
+    OwnerNode,
+};
+use crate::set::Reply;
+use crate::set::stored::{In, Out, Stored};
+use leveret_base::coding::Truncated;
+use leveret_base::{Millis, SessionId};
+
+/// A shard with this many duties accepts no further will, because due wills pile up while one of their queues is unavailable.
+const DUTIES_MAX: usize = 100_000;
+
+#[derive(Default)]
+pub(super) struct ShardSessions {
+    records: BTreeMap<String, MqttSessionRecord>,
+    deadlines: BTreeSet<(Millis, String)>,
+    /// The number of sessions that each node owns.
+    owners: BTreeMap<OwnerNode, u64>,
+    pub duties: MqttDuties,
+}
+
+impl ShardSessions {
+    pub fn len(&self) -> usize {
+        self.records.len()
+    }
+
+    pub fn starting_at(&self, first: &str) -> impl Iterator<Item = (&String, &MqttSessionRecord)> {
+        self.records
+            .range::<str, _>((Bound::Included(first), Bound::Unbounded))
+    }
+
+    pub fn owner_nodes(&self) -> impl Iterator<Item = OwnerNode> {
+        self.owners.keys().copied()
+    }
+
+    pub fn next_deadline(&self) -> Option<Millis> {
+        self.deadlines.first().map(|(at, _)| *at)
+    }
+
+    fn take(&mut self, client_id: &str) -> Option<MqttSessionRecord> {
+        let (client_id, record) = self.records.remove_entry(client_id)?;
+        if let Some(at) = record.deadline() {
+            self.deadlines.remove(&(at, client_id));
+        }
+        if let Some((_, node)) = record.owner
+            && let Some(count @ 2..) = self.owners.remove(&node)
+        {
+            self.owners.insert(node, count - 1);
+        }
+        Some(record)
+    }
+
+    pub fn insert(&mut self, client_id: String, record: MqttSessionRecord) {
+        self.take(&client_id);
+        self.deadlines
+            .extend(record.deadline().map(|at| (at, client_id.clone())));
+        if let Some((_, node)) = record.owner {
+            *self.owners.entry(node).or_default() += 1;
+        }
+        self.records.insert(client_id, record);
+    }
+
+    /// Changes a session, and then applies its deadlines that have passed.
+    fn change(
+        &mut self,
+        client_id: &str,
+        now: Millis,
+        change: impl FnOnce(&mut MqttSessionRecord),
+    ) {
+        let Some(mut record) = self.take(client_id) else {
+            return;
+        };
+        change(&mut record);
+        let is_due = |record: &MqttSessionRecord| record.deadline().is_some_and(|at| at <= now);
+        if is_due(&record)
+            && let Some(will) = record.will.take()
+        {
+            self.duties.add(client_id, MqttDuty::PublishWill(will), now);
+        }
+        if is_due(&record) {
+            self.duties.add(client_id, MqttDuty::EndSession, now);
+        } else {
+            self.insert(client_id.to_owned(), record);
+        }
+    }
+
+    /// Returns the reply if the connection does not get the session yet.
+    pub fn connect(
+        &mut self,
+        client_id: String,
+        session: SessionId,
+        connect: MqttConnect,
+        now: Millis,
+    ) -> Result<(), Reply> {
+        if let Some((owner, node)) = self.records.get(&client_id).and_then(|record| record.owner) {
+            if owner == session {
+                return Ok(());
+            }
+            self.duties
+                .insert(&client_id, owner.0, MqttDuty::CloseOwner(owner, node));
+            if connect.displaces != Some(owner) {
+                return Err(Reply::InUse);
+            }
+        }
+        self.change(&client_id, now, |record| {
+            record.release(now);
+            if connect.clean_start {
+                record.expiry = Some(Millis(0));
+                record.offline_since = now;
+            }
+        });
+        if self.duties.has(MqttDutyKind::EndSession, &client_id) {
+            return Err(Reply::Late);
+        }
+        if connect.clean_start && connect.has_definitions {
+            self.duties.add(&client_id, MqttDuty::EndSession, now);
+            return Err(Reply::Late);
+        }
+        let is_full = connect.will.is_some() && self.duties.len() >= DUTIES_MAX;
+        if is_full
+            || (connect.awaits_wills && self.duties.has(MqttDutyKind::PublishWill, &client_id))
+        {
+            // The session must not expire while its client waits.
+            self.change(&client_id, now, |record| record.offline_since = now);
+            return Err(Reply::Late);
+        }
+        self.duties.stop_retaining(&client_id, u64::MAX);
+        let existing = self.take(&client_id);
+        let record = MqttSessionRecord {
+            owner: Some((session, connect.node)),
+            is_resumed: existing.is_some(),
+            expiry: connect.expiry,
+            will: connect.will,
+            ..existing.unwrap_or_default()
+        };
+        self.insert(client_id, record);
+        Ok(())
+    }
+
+    fn owned_by(
+        &mut self,
+        client_id: &str,
+        session: SessionId,
+    ) -> Result<&mut MqttSessionRecord, Reply> {
+        self.records
+            .get_mut(client_id)
+            .filter(|record| record.is_owned_by(session))
+            .ok_or(Reply::InUse)
+    }
+
+    pub fn save_flows(
+        &mut self,
+        client_id: &str,
+        session: SessionId,
+        flows: Bytes,
+    ) -> Result<(), Reply> {
+        self.owned_by(client_id, session)
+            .map(|record| record.flows = flows)
+    }
+
+    pub fn disconnect(
+        &mut self,
+        client_id: &str,
+        session: SessionId,
+        last: MqttDisconnect,
+        now: Millis,
+    ) -> Result<(), Reply> {
+        let record = self.owned_by(client_id, session)?;
+        record.expiry = last.expiry;
+        record.will.take_if(|_| last.discards_will);
+        if let Some(flows) = last.flows {
+            record.flows = flows;
+        }
+        self.change(client_id, now, |record| _ = record.release(now));
+        Ok(())
+    }
+
+    pub fn expire(&mut self, now: Millis) {
+        let due = self.deadlines.iter().take_while(|(at, _)| *at <= now);
+        for (_, client_id) in due.take(DEADLINES_MAX).cloned().collect::<Vec<_>>() {
+            self.change(&client_id, now, |_| {});
+        }
+    }
+
+    /// O(sessions).
+    pub fn resume(&mut self, now: Millis) {
+        let restart = |(_, client_id): (Millis, String)| {
+            let record = self.records.get_mut(&client_id)?;
+            record.offline_since = now;
+            Some((record.deadline()?, client_id))
+        };
+        self.deadlines = std::mem::take(&mut self.deadlines)
+            .into_iter()
+            .filter_map(restart)
+            .collect();
+    }
+
+    /// O(sessions).
+    pub fn release_node(&mut self, failed: OwnerNode, now: Millis) {
+        let owned = self
+            .records
+            .iter()
+            .filter(|(_, record)| record.owner.is_some_and(|(_, node)| node == failed));
+        for client_id in owned
+            .map(|(client_id, _)| client_id.clone())
+            .collect::<Vec<_>>()
+        {
+            self.change(&client_id, now, |record| _ = record.release(now));
+        }
+    }
+}
+
+impl Stored for ShardSessions {
+    fn put(&self, out: &mut Out) {
+        self.duties.put(out);
+        self.records.put(out);
+    }
+
+    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+        let mut sessions = Self {
+            duties: Stored::get(from)?,
+            ..Self::default()
+        };
+        for _ in 0..from.varint()? {
+            sessions.insert(Stored::get(from)?, Stored::get(from)?);
+        }
+        Ok(sessions)
+    }
+}

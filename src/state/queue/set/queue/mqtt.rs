@@ -1,0 +1,18 @@
+//! A queue's side of an [MQTT shard](crate::set::mqtt).
+
+use crate::set::mqtt::{MqttShard, RetainedTopic};
+use crate::set::queue::Queue;
+
+impl Queue {
+    pub fn mqtt(&self) -> Option<&MqttShard> {
+        self.mqtt.as_deref()
+    }
+
+    pub fn mqtt_mut(&mut self) -> &mut Option<Box<MqttShard>> {
+        &mut self.mqtt
+    }
+
+    pub fn retained_topics(&self) -> impl Iterator<Item = RetainedTopic> {
+        self.mqtt().into_iter().flat_map(MqttShard::retained)
+    }
+}

@@ -1,0 +1,249 @@
+//! The internal queues that hold a vhost's MQTT sessions and retained messages (feature level 7).
+//!
+//! Their vhost does not list their names, so no client can address them.
+
+use std::collections::BTreeSet;
+
+use super::{MqttCommand, MqttSessionKey, MqttState, mqtt_queue_names};
+use crate::legacy::TopologyRule;
+use crate::{DeclareQueue, QueueRecord, Removed, Topology, TopologyReply, precondition};
+use leveret_amqp::value::{long_string, table};
+use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::{BrokerError, Digest, NodeId, QueueId, SessionId, SetId};
+
+pub(crate) const SHARD_PREFIX: &str = "amq.mqtt.";
+
+/// The shards of one vhost. Their queue IDs are consecutive, and their number never changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MqttShards {
+    /// The first shard.
+    pub first: QueueId,
+    count: u64,
+    /// Whether clients may use them.
+    pub is_open: bool,
+}
+
+impl MqttShards {
+    /// Returns the shard of a client ID or a topic. The hash is part of the stored format.
+    #[must_use]
+    pub fn of(self, name: &str) -> QueueId {
+        let mut digest = Digest::default();
+        digest.bytes(name.as_bytes());
+        QueueId(
+            self.first.0 + (digest.value().wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) % self.count,
+        )
+    }
+
+    /// Returns all shards.
+    pub fn all(self) -> impl Iterator<Item = QueueId> {
+        (self.first.0..self.first.0 + self.count).map(QueueId)
+    }
+}
+
+impl QueueRecord {
+    /// Returns whether the queue is a shard of MQTT's state.
+    #[must_use]
+    pub fn is_mqtt_shard(&self) -> bool {
+        self.name.starts_with(SHARD_PREFIX)
+    }
+}
+
+impl MqttState {
+    /// Returns a vhost's shards, if it has any.
+    #[must_use]
+    pub fn shards(&self, vhost: &str) -> Option<MqttShards> {
+        self.shards.get(vhost).copied()
+    }
+
+    /// Returns the shards of all vhosts.
+    pub fn all_shards(&self) -> impl Iterator<Item = MqttShards> {
+        self.shards.values().copied()
+    }
+
+    /// Returns the vhosts whose shards are needed and are not open yet.
+    #[must_use]
+    pub fn vhosts_to_open(&self) -> BTreeSet<&str> {
+        let created = self
+            .shards
+            .iter()
+            .filter_map(|(vhost, shards)| (!shards.is_open).then_some(vhost));
+        let used = self
+            .sessions
+            .keys()
+            .map(|(vhost, _)| vhost)
+            .chain(self.due_wills.values().map(|(vhost, _)| vhost));
+        created
+            .chain(used)
+            .chain(self.retained.vhosts())
+            .map(String::as_str)
+            .collect()
+    }
+
+    pub(crate) fn encode_level_7(&self, out: &mut Vec<u8>) {
+        out.put_varint(self.shards.len() as u64);
+        for (vhost, shards) in &self.shards {
+            out.put_blob(vhost.as_bytes());
+            out.put_varint(shards.first.0);
+            out.put_varint(shards.count);
+            out.put_flag(shards.is_open);
+        }
+        self.shared.encode(out);
+    }
+
+    pub(crate) fn decode_level_7(&mut self, reader: &mut Reader<'_>) -> Result<(), Truncated> {
+        for _ in 0..reader.varint()? {
+            self.shards.insert(
+                reader.text()?,
+                MqttShards {
+                    first: QueueId(reader.varint()?),
+                    count: reader.varint()?.max(1),
+                    is_open: reader.flag()?,
+                },
+            );
+        }
+        self.shared.decode(reader)
+    }
+}
+
+impl Topology {
+    /// Returns the queues that users see, which are all but MQTT's shards.
+    pub fn listed_queues(&self) -> impl Iterator<Item = &QueueRecord> {
+        self.queues().filter(|queue| !queue.is_mqtt_shard())
+    }
+
+    /// Returns the number of [`Self::listed_queues`].
+    #[must_use]
+    pub fn listed_queue_count(&self) -> u64 {
+        self.queues
+            .count()
+            .saturating_sub(self.mqtt.all_shards().map(|shards| shards.count).sum())
+    }
+
+    /// Like [`Self::queue`], for an operator's command on placement, which also applies to MQTT's shards.
+    #[must_use]
+    pub fn queue_or_shard(&self, vhost: &str, name: &str) -> Option<&QueueRecord> {
+        let shard = || {
+            self.mqtt
+                .shards(vhost)?
+                .all()
+                .filter_map(|id| self.queue_by_id(id))
+                .find(|shard| shard.name == name)
+        };
+        self.queue(vhost, name).or_else(shard)
+    }
+
+    /// Returns whether a client ID has queues or shared subscriptions.
+    #[must_use]
+    pub fn has_mqtt_definitions(&self, key: &MqttSessionKey) -> bool {
+        mqtt_queue_names(&key.1)
+            .iter()
+            .any(|name| self.queue(&key.0, name).is_some())
+            || self.mqtt.shared_subscriptions(key).next().is_some()
+    }
+
+    pub(crate) fn change_mqtt(
+        &mut self,
+        command: MqttCommand,
+    ) -> Result<TopologyReply, BrokerError> {
+        let ended = if self.follows(TopologyRule::MqttShards) {
+            self.change_mqtt_definitions(command)?
+        } else if self.follows(TopologyRule::Mqtt) {
+            self.mqtt.change(command, &self.vhosts)?
+        } else {
+            return Err(precondition("MQTT needs feature level 6".to_owned()));
+        };
+        let mut removed = Removed::default();
+        for (vhost, name) in ended {
+            if let Some(id) = self.queue(&vhost, &name).map(|record| record.id) {
+                self.remove_queue(id, &mut removed);
+            }
+        }
+        Ok(TopologyReply::Removed(removed))
+    }
+
+    /// Returns the vhosts and names of the queues that are no longer needed.
+    fn change_mqtt_definitions(
+        &mut self,
+        command: MqttCommand,
+    ) -> Result<Vec<(String, String)>, BrokerError> {
+        let mut ended = Vec::new();
+        match command {
+            MqttCommand::CreateShards(vhost, sets) => self.create_shards(vhost, &sets)?,
+            MqttCommand::OpenShards(vhost, first) => {
+                if let Some(shards) = self
+                    .mqtt
+                    .shards
+                    .get_mut(&vhost)
+                    .filter(|shards| shards.first == first)
+                {
+                    shards.is_open = true;
+                    self.mqtt.remove_level_6_state(&vhost);
+                }
+            }
+            MqttCommand::Share(key, queue, Some(subscription)) => {
+                self.vhosts.require(&key.0)?;
+                self.mqtt
+                    .shared
+                    .join(&key, queue, subscription, self.queues.allocate_id());
+            }
+            MqttCommand::Share(key, queue, None) => {
+                ended.extend(self.mqtt.shared.leave(&key, queue))
+            }
+            MqttCommand::EndSession(key, before) => {
+                ended = self.mqtt.shared.leave_all(&key, before);
+                let own = mqtt_queue_names(&key.1).into_iter().filter(|name| {
+                    self.queue(&key.0, name)
+                        .is_some_and(|queue| queue.id < before)
+                });
+                ended.extend(own.map(|name| (key.0.clone(), name)));
+            }
+            MqttCommand::Session(..)
+            | MqttCommand::Retain(..)
+            | MqttCommand::Expire
+            | MqttCommand::WillsPublished(_) => {
+                return Err(precondition(
+                    "the state of MQTT has moved to the broker sets".to_owned(),
+                ));
+            }
+        }
+        self.version.bump();
+        Ok(ended)
+    }
+
+    fn create_shards(&mut self, vhost: String, sets: &[SetId]) -> Result<(), BrokerError> {
+        if self.mqtt.shards.contains_key(&vhost) || sets.is_empty() {
+            return Ok(());
+        }
+        let first = self.queues.next_id();
+        for (number, set) in sets.iter().enumerate() {
+            // Only a missing vhost makes this fail, and so before the first shard.
+            self.declare_queue(
+                self.mqtt.now,
+                DeclareQueue {
+                    vhost: vhost.clone(),
+                    name: format!("{SHARD_PREFIX}{number}"),
+                    relaxed: false,
+                    server_named: true,
+                    durable: true,
+                    exclusive: false,
+                    auto_delete: false,
+                    arguments: table([("x-queue-type", long_string("classic"))]),
+                    session: SessionId(0),
+                    node: NodeId(0),
+                    incarnation: 0,
+                    sets: vec![*set],
+                    user: String::new(),
+                },
+            )?;
+        }
+        self.mqtt.shards.insert(
+            vhost,
+            MqttShards {
+                first,
+                count: sets.len() as u64,
+                is_open: false,
+            },
+        );
+        Ok(())
+    }
+}
