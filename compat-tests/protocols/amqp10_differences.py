@@ -22,8 +22,6 @@ GAPS = {
 
 DIFFERENCES = {
     "test_a_mechanism_that_is_not_offered_gets_outcome_1": SILENT_REFUSAL,
-    "test_a_refused_vhost_gets_open_and_close": SILENT_REFUSAL,
-    "test_a_vhosts_connection_limit_applies": SILENT_REFUSAL,
     "test_the_limit_of_links_applies": (
         "RabbitMQ ends only the session when a handle exceeds handle-max. Leveret closes the connection, as the standard requires."
     ),

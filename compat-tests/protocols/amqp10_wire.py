@@ -297,8 +297,9 @@ class Link:
     def until_flow(self):
         """Returns the deliveries before the link's next `flow`, which becomes `state`."""
         deliveries = []
-        while (one := self.expect("transfer", "flow")).kind == "transfer":
-            deliveries.append(self.receive(one))
+        while (one := self.expect("transfer", "flow")).kind == "transfer" or one.properties:
+            if one.kind == "transfer":
+                deliveries.append(self.receive(one))
         self.state, self.count = one, one.delivery_count
         return deliveries
 

@@ -98,13 +98,12 @@ def test_the_hostname_selects_a_vhost_only_with_its_prefix(amqp):
 
 
 @pytest.mark.parametrize("exists", [False, True], ids=["unknown", "forbidden"])
-def test_a_refused_vhost_gets_open_and_close(amqp, exists):
+def test_a_refused_vhost_gets_no_open(amqp, exists):
     amqp.user()
     if exists:
         amqp.node.api("PUT", f"vhosts/{amqp.name}", {})
-    connection = amqp.connect(amqp.name, "secret", hostname=f"vhost:{amqp.name}")
-    with ended("close", "unauthorized-access", amqp.name):
-        connection.expect()
+    with ended("drop"):
+        amqp.connect(amqp.name, "secret", hostname=f"vhost:{amqp.name}")
 
 
 def test_the_broker_sends_empty_frames_if_the_client_has_an_idle_timeout(amqp):
@@ -207,8 +206,8 @@ def test_a_message_above_the_consumers_limit_ends_the_session_and_stays_in_the_q
 def test_a_vhosts_connection_limit_applies(amqp):
     amqp.node.api("PUT", f"vhosts/{amqp.name}", {})
     amqp.node.api("PUT", f"vhost-limits/{amqp.name}/max-connections", {"value": 0})
-    with ended("close", "resource-limit-exceeded"):
-        amqp.connect(hostname=f"vhost:{amqp.name}").session()
+    with ended("drop"):
+        amqp.connect(hostname=f"vhost:{amqp.name}")
 
 
 def test_refreshing_a_token_does_nothing_for_an_internal_user(amqp):

@@ -7,7 +7,7 @@ import pytest
 
 from amqp10_fixtures import Amqp10Clients
 from amqp10_types import Described
-from amqp10_wire import RELEASED, SETTLED, UNSETTLED, bodies, ended, frame, message
+from amqp10_wire import ACCEPTED, RELEASED, SETTLED, UNSETTLED, Coordinator, bodies, ended, frame, message, within
 from nodes import Leveret
 from test_stomp_operations import ctl, metric
 
@@ -124,6 +124,18 @@ def test_an_alarm_shuts_the_window_but_lets_consumers_go_on(own):
     session.expect("flow", lambda one: one.incoming_window > 0)
     assert (sender.outcome(in_flight).kind, sender.publish(b"after")) == ("accepted", "accepted")
     assert bodies(receiver.take(2)) == [b"in flight", b"after"]
+
+
+def test_an_alarm_takes_the_publishers_credit_in_a_session_with_transactions(own):
+    address, session = own.queue(bodies=[b"job"]), own.session
+    sender, coordinator = session.sender(address), Coordinator(session)
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1")
+    assert session.expect("flow", lambda one: one.handle == sender.handle and one.link_credit == 0).incoming_window > 0
+    transaction = coordinator.declare()
+    session.receiver(address).get().settle(within(transaction, ACCEPTED))
+    assert coordinator.commit(transaction).kind == "accepted"
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1000GB")
+    assert sender.expect("flow").link_credit > 0
 
 
 def test_a_publisher_that_ignores_an_alarm_loses_its_session(own):

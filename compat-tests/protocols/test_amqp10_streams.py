@@ -200,3 +200,8 @@ def test_filters_read_messages_from_0_9_1(amqp):
         channel.basic_publish("", amqp.name, colour, pika.BasicProperties(headers={"colour": colour}, correlation_id="c1"))
     link = reader(amqp, address, FIRST | {"sql-filter": Described(SQL, "colour = 'blue' AND p.correlation_id = 'c1'")})
     assert link.get().body == b"blue"
+
+
+def test_a_stream_filter_needs_no_descriptor(amqp):
+    source = {"filter": symbol_keys({"rabbitmq:stream-offset-spec": "first"})}
+    assert amqp.session.receiver(amqp.queue("stream", [b"old"]), source).get().body == b"old"

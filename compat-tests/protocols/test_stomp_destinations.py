@@ -155,6 +155,7 @@ def test_a_durable_subscription_keeps_messages_until_it_is_removed(stomp, name):
     stomp.connect().subscribe(topic, DURABLE).disconnect()
     sender.publish(topic, b"kept")
     client = stomp.connect().subscribe(topic, DURABLE)
+    assert not client.messages, "the receipt comes first"
     assert client.bodies(1) == [b"kept"]
     client.request("UNSUBSCRIBE", {"id": "dur"})
     sender.publish(topic, b"also kept")

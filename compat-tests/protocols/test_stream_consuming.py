@@ -302,3 +302,26 @@ def test_a_message_from_amqp_has_its_exchange_and_routing_key(streams):
     channel.basic_publish("amq.direct", streams.name, b"a")
     [record] = client.chunk().records
     assert b"x-exchange\xa1\x0aamq.direct" in record and b"x-routing-key\xa1\x0d" + streams.name.encode() in record
+
+
+def test_every_chunk_id_of_the_statistics_is_delivered(leveret_streams):
+    client, name = leveret_streams.create(), leveret_streams.name
+    ids = [client.publish("a", "b").stats(name)[1]["committed_chunk_id"] for _ in range(3)]
+    client.subscribe(name)
+    starts = [client.chunk().messages()[0][0]]
+    while starts[-1] < ids[-1]:
+        starts.append(client.chunk().messages()[0][0])
+    assert set(ids) <= set(starts)
+
+
+def test_a_short_gap_between_filtered_messages_does_not_end_a_chunk(leveret_streams):
+    entries = [(number, text(["red", "blue"][number % 2]) + entry(number)) for number in range(9)]
+    leveret_streams.create().publish_entries(entries, version=2)
+    assert len(leveret_streams.subscribe(credit=1, properties={"filter.0": "red"}).chunk().records) > 1
+
+
+@pytest.mark.parametrize(("start", "offset"), [(FIRST, 0), (LAST, 2), (NEXT, 3), (at_offset(1), 1), (at_offset(9), 3), (at_time(0), 0)])
+def test_an_offset_specification_can_be_resolved(leveret_streams, start, offset):
+    client = leveret_streams.create().publish("a", "b").publish("c")
+    fields = client.request(Key.RESOLVE_OFFSET, text(leveret_streams.name), start, bytes(4))
+    assert (fields.code, fields.number("H"), fields.number("Q")) == (Code.OK, 4, offset)

@@ -19,7 +19,13 @@ const CONNECT_V5: &[u8] = b"\x10\x0e\0\x04MQTT\x05\x02\0\0\0\0\x01c";
 fn run_task(task: Task) -> TaskResult {
     match task {
         Task::SaveFlows(_, count) => TaskResult::Saved(Ok(count)),
-        Task::ReadRetained(..) => TaskResult::Retained(Vec::new(), None),
+        Task::ReadRetained(..) => TaskResult::Pages(vec![Default::default()]),
+        Task::Bind(changes) => TaskResult::Bound(vec![Ok(()); changes.len()]),
+        Task::Retain(messages) => TaskResult::Retained(Ok(leveret_mqtt::RetainOutcome {
+            count: messages.len(),
+            is_within_limits: true,
+            refusal: None,
+        })),
         _ => TaskResult::Step(Ok(None)),
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! Both follow the standard: they keep their state across connections, and reconnect to any node when theirs fails or is slow. A message's
 //! payload is its number. Packet identifiers are reused early, so that stale state in the broker shows.
+//!
+//! A device with a clean session retains its status and has a retained will. No earlier status or will may replace its current status.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,6 +21,8 @@ const PUBREC: u8 = 0x50;
 const PUBREL: u8 = 0x62;
 const PUBCOMP: u8 = 0x70;
 const SUBSCRIBE: u8 = 0x82;
+const RETAINED: u8 = 0x31;
+const STATUS_TOPIC: &[u8] = b"\0\x03d/s";
 const TOPIC: &[u8] = b"\0\x01t";
 /// The number of exchanges that the publisher has in progress at most.
 const WINDOW: usize = 4;
@@ -28,12 +32,25 @@ struct MqttClient(Socket);
 impl MqttClient {
     /// Returns the client, and whether its session was present.
     async fn connect(world: &World, at: usize, id: u8, is_clean: bool) -> Option<(Self, bool)> {
+        Self::connect_with_will(world, at, id, is_clean, &[]).await
+    }
+
+    /// `will` is the encoded topic and payload of a retained will, or nothing.
+    async fn connect_with_will(
+        world: &World,
+        at: usize,
+        id: u8,
+        is_clean: bool,
+        will: &[u8],
+    ) -> Option<(Self, bool)> {
+        let flags = if will.is_empty() { 0xc0 } else { 0xec };
         let mut client = Self(Socket::connect(world, at, Protocol::Mqtt)?);
         client.send(
             0x10,
             &[
                 b"\0\x04MQTT\x04",
-                &[0xc0 | u8::from(is_clean) << 1, 0, 0, 0, 1, id],
+                &[flags | u8::from(is_clean) << 1, 0, 0, 0, 1, id],
+                will,
                 b"\0\x05guest\0\x05guest",
             ],
         )?;
@@ -144,6 +161,35 @@ async fn subscribe(world: &World, unreleased: &mut BTreeSet<u16>) -> Option<()> 
     None
 }
 
+/// Runs one connection of the device. Its status and its will are its number. `stored` has the numbers whose status was acknowledged.
+async fn report_status(
+    world: &World,
+    number: [u8; 2],
+    stored: &mut BTreeSet<[u8; 2]>,
+) -> Option<()> {
+    let will = [STATUS_TOPIC, &[0, 2], &number].concat();
+    let (mut client, _) =
+        MqttClient::connect_with_will(world, world.any_node(), b'd', true, &will).await?;
+    client.send(RETAINED | 2, &[STATUS_TOPIC, &[0, 1], &number])?;
+    client.receive().await?;
+    stored.insert(number);
+    pause(world, 0..200).await;
+    client.send(SUBSCRIBE, &[&[0, 2], b"\0\x03d/+", &[0]])?;
+    client.receive().await?;
+    let (_, body) = client
+        .receive()
+        .await
+        .filter(|(kind, _)| *kind == RETAINED)?;
+    match body.last_chunk()? {
+        found if *found == number => world.with(|state| state.counts.retained += 1),
+        found if stored.contains(found) => world.violation(format!(
+            "the MQTT device's status {number:?} was replaced by {found:?}"
+        )),
+        _ => {}
+    }
+    Some(())
+}
+
 async fn create_subscription(world: &World) -> Option<()> {
     let (mut client, _) = MqttClient::connect(world, world.any_node(), b's', false).await?;
     client.send(SUBSCRIBE, &[&[0, 1], TOPIC, &[2]])?;
@@ -171,7 +217,14 @@ pub async fn run(world: World) {
             sleep(RETRY_EVERY).await;
         }
     };
-    tokio::join!(biased; publisher, subscriber);
+    let device = async {
+        let mut stored = BTreeSet::new();
+        for number in (0..u16::MAX).take_while(|_| world.phase() <= Phase::Load) {
+            report_status(&world, number.to_be_bytes(), &mut stored).await;
+            sleep(RETRY_EVERY).await;
+        }
+    };
+    tokio::join!(biased; publisher, subscriber, device);
     // A restored node has the subscriber's queue as it was during the load. A clean session deletes it.
     loop {
         MqttClient::connect(&world, world.plan.restore_node(), b's', true).await;

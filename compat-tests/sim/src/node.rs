@@ -152,12 +152,12 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     let node = broker(at, &cluster, &supervisor);
     let amqp = AmqpServer::new(Arc::clone(&node), AmqpSettings::default());
     let responder = Arc::downgrade(&node);
-cluster.stats_service().handler(move |request| {
-let node = responder.upgrade();
-let answer = async move { node?.answer_peer(&request).await };
-Box::pin(async { answer.await.unwrap_or_default() })
-});
-let mqtt = MqttServer::new(Arc::clone(&node), MqttSettings::default());
+    cluster.stats_service().handler(move |request| {
+        let node = responder.upgrade();
+        let answer = async move { node?.answer_peer(&request).await };
+        Box::pin(async { answer.await.unwrap_or_default() })
+    });
+    let mqtt = MqttServer::new(Arc::clone(&node), MqttSettings::default());
     supervisor.spawn_cancellable("MQTT sessions", Arc::clone(&mqtt).maintain_sessions());
     supervisor.spawn("lost queues", broker::watch_lost_queues(Arc::clone(&node)));
     let dead_letters = broker::run_set_effects(Arc::clone(&node), effects);

@@ -171,7 +171,32 @@ impl Operator {
         }
     }
 
+    /// Moves the shard of an MQTT client, or of the retained message.
+    fn move_mqtt_shard(&self) -> Option<()> {
+        let key = self.world.pick(&["p", "s", "d", "d/s"]);
+        let queue = serving(&self.world).first()?.topology().read(|topology| {
+            Some(
+                topology
+                    .queue_by_id(topology.mqtt().shards("/")?.of(key))?
+                    .name
+                    .clone(),
+            )
+        })?;
+        self.command(PeerRequest::Place {
+            from: None,
+            vhost: "/".to_owned(),
+            queue,
+            sets: Vec::new(),
+            parts: 1,
+            leaves_messages: false,
+        });
+        Some(())
+    }
+
     fn move_queue(&self) {
+        if self.world.random_in(0..3) == 0 {
+            self.move_mqtt_shard();
+        }
         let queue = self.any_queue();
         let ids = serving(&self.world).first().map(|cluster| {
             cluster

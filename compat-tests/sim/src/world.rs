@@ -98,6 +98,8 @@ pub struct Counts {
     pub sqs: u64,
     /// MQTT messages that arrived exactly once.
     pub mqtt: u64,
+    /// Retained MQTT messages that their device has read back.
+    pub retained: u64,
     /// AMQP 1.0 messages that were accepted with their annotation.
     pub amqp10: u64,
     /// Messages that were read from the stream.

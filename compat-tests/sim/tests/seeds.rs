@@ -10,13 +10,14 @@ use std::time::Duration;
 /// Any eight consecutive seeds cover all kinds of run. Seed 17 adds an upgrade, 32 a disk that fails reads, and 15 a failover.
 const SEEDS: [u64; 14] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 17, 32, 15];
 /// Minimum totals over all seeds. A lower count means that a client or a check has stopped working.
-const MINIMUM_COUNTS: [(&str, u64); 25] = [
+const MINIMUM_COUNTS: [(&str, u64); 26] = [
     ("confirmed", 5_000),
     ("ordered", 2_000),
     ("retries", 500),
     ("dead_letters", 500),
     ("sqs", 300),
     ("mqtt", 200),
+    ("retained", 10),
     ("amqp10", 100),
     ("stream", 300),
     ("commits", 100),

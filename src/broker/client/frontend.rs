@@ -39,7 +39,8 @@ pub trait Frontend: Send {
         message: OutgoingMessage<'_>,
     ) -> bool;
 
-    /// Returns whether a consumer with link credit can take another message. If not, a later `SetCredit` resumes its deliveries.
+    /// Returns whether a consumer can take another message. If not, a later `SetCredit` resumes its deliveries. For a consumer without
+    /// link credit, the core asks only once for each run of messages.
     fn has_credit(&mut self, _consumer: ConsumerId) -> bool {
         true
     }
@@ -67,10 +68,15 @@ pub trait Frontend: Send {
     ) {
     }
 
-    /// Announces deliveries from a stream that were stored at this time. `end` is the offset after the stream's last message.
+    /// Announces deliveries from a stream that were stored together.
     ///
     /// Returns whether the front end takes offsets from the leases, whose numbers are one higher. If not, it gets `x-stream-offset`.
-    fn begin_stream_run(&mut self, _consumer: ConsumerId, _stored_at: Millis, _end: u64) -> bool {
+    fn begin_stream_run(&mut self, _consumer: ConsumerId, _run: StoredRun) -> bool {
+        false
+    }
+
+    /// Returns whether the client filters a stream's messages again, and prefers a few unwanted ones to a gap in the offsets.
+    fn fills_filter_gaps(&self) -> bool {
         false
     }
 
@@ -92,6 +98,16 @@ pub trait Frontend: Send {
 
     /// Reports that a publish was refused, or that its outcome is unknown.
     fn nack_publish(&mut self, channel: ChannelId, number: u64);
+
+    /// Like [`Self::nack_publish`], because this queue is full.
+    fn nack_for_queue(&mut self, channel: ChannelId, number: u64, _queue: &str) {
+        self.nack_publish(channel, number);
+    }
+
+    /// Like [`Self::cancel_consumer`], because a delivery was not settled in time.
+    fn time_out_consumer(&mut self, channel: ChannelId, consumer: ConsumerId) {
+        self.cancel_consumer(channel, consumer);
+    }
 
     /// Reports that the broker has cancelled a consumer, for example because its queue was deleted.
     fn cancel_consumer(&mut self, channel: ChannelId, consumer: ConsumerId);
@@ -157,4 +173,15 @@ pub trait Frontend: Send {
     fn forget_delivery(&mut self, _channel: ChannelId, _tag: u64) -> bool {
         false
     }
+}
+
+/// The origin of consecutive messages of a stream.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StoredRun {
+    /// The index of their log entry.
+    pub entry: u64,
+    /// The time at which they were stored.
+    pub stored_at: Millis,
+    /// The offset after the stream's last message.
+    pub stream_end: u64,
 }

@@ -11,7 +11,7 @@ mod request;
 mod sasl;
 
 pub use channel_state::ChannelState;
-pub use frontend::{FailedOperation, Frontend, OutgoingMessage};
+pub use frontend::{FailedOperation, Frontend, OutgoingMessage, StoredRun};
 pub use interceptors::MessageInterceptors;
 pub use leveret_base::SourceSequence;
 pub use request::{
@@ -19,3 +19,6 @@ pub use request::{
     ExchangeDeclaration, Lease, LinkOptions, PublishRequest, PublishRun, QueueDeclaration,
     SettleOutcome, Settlement,
 };
+
+/// The header of [`ChannelRequest::Annotate`] that keeps a requeued message invisible until a time, in milliseconds since 1970.
+pub const DELIVERY_TIME: &str = "x-opt-delivery-time";

@@ -41,8 +41,8 @@ pub use leveret_client::{Frontend, SettleOutcome};
 pub use leveret_cluster::LeaseStatus;
 pub use leveret_cluster::{DecryptedAccessKey, RunnerAssignments};
 pub use leveret_queue::set::{
-    Overflow, QueueDemand, QueueStats, StreamQuery, StreamStart, StreamView, TrackingAction,
-    stream_publisher_source,
+    Overflow, QueueDemand, QueueStats, ReadFrom, StreamQuery, StreamStart, StreamView,
+    TrackingAction, stream_publisher_source,
 };
 pub use leveret_queue::set::{Reply, mqtt};
 pub use leveret_topology::Principal;

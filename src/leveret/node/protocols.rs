@@ -154,6 +154,15 @@ impl ProtocolServers {
                 kind.title(),
                 if uses_tls { "TLS" } else { "TCP" }
             );
+            if kind == PluginListener::Stream {
+                let advertised = self.stream.advertised_address(
+                    &self.broker.options.name,
+                    address.port(),
+                    uses_tls,
+                );
+                self.broker.stream_addresses.lock()[usize::from(uses_tls)]
+                    .get_or_insert(advertised);
+            }
             self.api.add_listener(Listener {
                 protocol: kind.listener_names()[usize::from(uses_tls)],
                 address,
@@ -213,6 +222,9 @@ impl ProtocolServers {
     fn stop(&self, running: &RunningPlugin) {
         running.tasks.iter().for_each(AbortHandle::abort);
         self.api.remove_listeners(&running.kind.listener_names());
+        if running.kind == PluginListener::Stream {
+            *self.broker.stream_addresses.lock() = [None, None];
+        }
         let title = running.kind.title();
         self.broker.allow_protocol(title, false);
         tracing::info!("stopped the {title} listeners");

@@ -123,6 +123,7 @@ use self::response::{
 };
 use self::routes::RequiredAccess;
 use self::samples::Samples;
+pub(crate) use self::streams::highest_lags;
 use super::NodeDescription;
 use super::host::ProcessHandle;
 use leveret_auth::Authentication;

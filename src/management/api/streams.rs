@@ -1,6 +1,6 @@
 //! The objects of AMQP 1.0 and of the stream protocol: sessions, stream connections, publishers, consumers, tracking and super streams.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use serde_json::{Map, Value, json};
 
@@ -54,6 +54,29 @@ pub async fn local_details(api: &Api, filter: &ClientFilter, protocol: &str) -> 
         rows.push(json!({"connection": connections::row(api, &client, SampleRanges::default()), "details": details}));
     }
     rows.into()
+}
+
+/// Returns the highest lag among this node's stream protocol consumers, by vhost and stream.
+pub async fn highest_lags(api: &Api) -> BTreeMap<(String, String), u64> {
+    let (rows, mut lags) = (
+        local_details(api, &ClientFilter::default(), STREAM_PROTOCOL).await,
+        BTreeMap::new(),
+    );
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    for row in rows.as_array().into_iter().flatten() {
+        for consumer in row["details"]["consumers"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|consumer| consumer["active"] == true)
+        {
+            let highest = lags
+                .entry((text(&row["connection"]["vhost"]), text(&consumer["stream"])))
+                .or_insert(0);
+            *highest = consumer["offset_lag"].as_u64().unwrap_or(0).max(*highest);
+        }
+    }
+    lags
 }
 
 async fn end_of_stream(api: &Api, vhost: &str, name: &str) -> Option<u64> {

@@ -17,6 +17,7 @@ mod objects;
 mod queues;
 mod raft;
 mod scheduling;
+mod streams;
 mod text;
 mod timeouts;
 mod trace;
@@ -36,7 +37,7 @@ use tokio::sync::Semaphore;
 use self::objects::DescribedClients;
 use self::text::MetricsWriter;
 use self::timeouts::ConsumerTimeouts;
-use super::api::Api;
+use super::api::{Api, highest_lags};
 use leveret_core::{Broker, alarm};
 use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::web::{ClientAddress, WebListener};
@@ -203,6 +204,7 @@ async fn aggregated(State(state): State<Arc<MetricsState>>) -> Response {
     federation::write_metrics(&mut text, &state);
     auth_backends::write_metrics(&mut text, &state);
     mqtt::write_metrics(&mut text, &state);
+    streams::write_lags(&mut text, &highest_lags(&state.api).await, None);
     text_response(text.finish())
 }
 
@@ -244,6 +246,7 @@ impl ScrapeScope {
 
 async fn per_object(State(state): State<Arc<MetricsState>>) -> Response {
     let described = describe_clients(&state).await;
+    let lags = highest_lags(&state.api).await;
     let write = move |state: &MetricsState| {
         let mut text = MetricsWriter::new("rabbitmq_");
         node::identity(&mut text, state, "per-object");
@@ -263,6 +266,7 @@ async fn per_object(State(state): State<Arc<MetricsState>>) -> Response {
         scheduling::write_metrics(&mut text, state);
         node::shovels(&mut text, state);
         federation::write_metrics(&mut text, state);
+        streams::write_lags(&mut text, &lags, Some(&scope));
         text.finish()
     };
     write_with_permit(state, write).await
@@ -272,6 +276,11 @@ async fn detailed(State(state): State<Arc<MetricsState>>, RawQuery(query): RawQu
     let (families, scope) = match selection(&state, &query.unwrap_or_default()) {
         Ok(wanted) => wanted,
         Err(reason) => return (StatusCode::BAD_REQUEST, reason).into_response(),
+    };
+    let lags = if families.iter().any(|family| family == streams::FAMILY) {
+        highest_lags(&state.api).await
+    } else {
+        Default::default()
     };
     let needs_descriptions = families
         .iter()
@@ -299,6 +308,7 @@ async fn detailed(State(state): State<Arc<MetricsState>>, RawQuery(query): RawQu
                     node::detailed(&mut text, state, family);
                 }
                 "auth_attempt_metrics" => node::auth(&mut text, state),
+                streams::FAMILY => streams::write_lags(&mut text, &lags, Some(&scope)),
                 "ra_metrics" => raft::write_rabbitmq_metrics(&mut text, state, true),
                 _ => {}
             }

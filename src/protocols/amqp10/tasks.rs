@@ -1,10 +1,10 @@
 //! The lookups in the topology that links and management requests need.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use leveret_amqp::value::table_to_bytes;
 use leveret_base::text::percent_encode;
-use leveret_base::{BrokerError, ErrorCode};
+use leveret_base::{BrokerError, ConsumerId, ErrorCode, QueueId};
 use leveret_core::{Broker, ClientHandle};
 use leveret_runtime::BoxedTask;
 use leveret_topology::{Permission, QueueRecord, Resource, Topology};
@@ -26,11 +26,14 @@ pub enum Amqp10Task {
     CheckTarget(Address),
     /// Finds the arguments of the bindings with these ends.
     FindBindings(BindingEnds),
+    /// Waits until a consumer is no longer as active as is known, or its link drops the queue. No job waits for it.
+    AwaitActivity(Weak<QueueId>, ConsumerId, Option<bool>),
 }
 
 /// A queue, and the names of its leader and of its replicas.
 pub struct FoundQueue {
     pub(crate) record: Arc<QueueRecord>,
+    pub(crate) is_single_active: bool,
     leader: Option<String>,
     replicas: Vec<String>,
 }
@@ -43,6 +46,8 @@ pub enum Amqp10Lookup {
     Target(Result<(), BrokerError>),
     /// For `FindBindings`.
     Bindings(Vec<FieldTable>),
+    /// For `AwaitActivity`.
+    Activity(ConsumerId, bool),
 }
 
 impl FoundQueue {
@@ -52,9 +57,9 @@ impl FoundQueue {
         let fields = [
             ("name", Value::string(&record.name)),
             ("vhost", Value::string(&*record.vhost)),
-            ("durable", Value::Boolean(record.durable)),
-            ("auto_delete", Value::Boolean(record.auto_delete)),
-            ("exclusive", Value::Boolean(record.exclusive.is_some())),
+            ("durable", Value::WideBoolean(record.durable)),
+            ("auto_delete", Value::WideBoolean(record.auto_delete)),
+            ("exclusive", Value::WideBoolean(record.exclusive.is_some())),
             ("type", Value::string(record.kind.name())),
             ("arguments", from_table(&record.arguments, Value::String)),
             (
@@ -119,12 +124,14 @@ fn find_queue(broker: &Broker, vhost: &str, name: &str) -> Option<FoundQueue> {
         .topology()
         .read(|topology| topology.shared_queue(vhost, name).cloned())?;
     let (leader, replicas) = broker.replica_nodes(&record);
+    let is_single_active = broker.queue_config(&record).single_active;
     let name = |node| {
         broker
             .topology()
             .read(|topology| topology.members().node(node).map(|node| node.name.clone()))
     };
     Some(FoundQueue {
+        is_single_active,
         record,
         leader: leader.and_then(name),
         replicas: replicas.into_iter().filter_map(name).collect(),
@@ -141,8 +148,21 @@ pub(crate) fn start_task(
         client.user().clone(),
         client.vhost().to_owned(),
     );
+    let session = client.session_id();
     Box::pin(async move {
         match task {
+            Amqp10Task::AwaitActivity(queue, consumer, known) => {
+                let mut current = known;
+                while current == known
+                    && let Some(queue) = queue.upgrade()
+                {
+                    current = broker
+                        .consumer_activity(*queue, consumer, session, known)
+                        .await
+                        .or(known);
+                }
+                Amqp10Lookup::Activity(consumer, current == Some(true))
+            }
             Amqp10Task::FindQueue(name) => {
                 let missing = || BrokerError::new(ErrorCode::NotFound, "no such queue");
                 let check = |topology: &Topology| {

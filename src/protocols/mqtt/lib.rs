@@ -36,6 +36,7 @@ use leveret_transport::{
 pub use codec::{ClientPacket, MqttVersion, decode_packet};
 pub use operator::{RetainedView, SessionView, SubscriptionView};
 pub use session::{MqttPeer, MqttSession};
+pub use tasks::RetainOutcome;
 pub use topic::TopicMapping;
 
 const SUBPROTOCOLS: (&[&str], bool) = (&["mqtt", "mqttv3.1"], true);

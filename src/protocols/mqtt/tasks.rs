@@ -49,10 +49,11 @@ pub struct OpenedSession {
 /// The outcome of [`MqttTask::Retain`].
 pub struct RetainOutcome {
     /// The number of messages that may now be routed.
-    pub(crate) count: usize,
-    pub(crate) is_within_limits: bool,
+    pub count: usize,
+    /// Whether the vhost's limits allowed all of them.
+    pub is_within_limits: bool,
     /// The error of the next message.
-    pub(crate) refusal: Option<BrokerError>,
+    pub refusal: Option<BrokerError>,
 }
 
 /// The result of an [`MqttTask`].

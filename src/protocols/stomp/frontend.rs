@@ -30,6 +30,8 @@ impl Frontend for StompSession {
                 ChannelAnswer::Consuming { consumer, .. },
             ) => {
                 self.subscriptions.insert(consumer, *subscription);
+                self.awaiting_receipt
+                    .extend(self.receipt.as_ref().map(|_| consumer));
             }
             (Some(StepAnswer::Cancelled(consumer)), _) => {
                 drop(self.subscriptions.remove(&consumer))
@@ -81,6 +83,10 @@ impl Frontend for StompSession {
             frame.end(message.body, self.settings.trailing_lf);
         });
         true
+    }
+
+    fn has_credit(&mut self, consumer: ConsumerId) -> bool {
+        !self.awaiting_receipt.contains(&consumer)
     }
 
     fn return_message(&mut self, _: ChannelId, _: Option<u64>, _: OutgoingMessage<'_>) {}

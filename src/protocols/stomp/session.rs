@@ -67,6 +67,8 @@ pub struct StompSession {
     pub(crate) steps: RequestQueue<SessionStep, StepAnswer>,
     /// The receipt of the frame whose steps are running.
     pub(crate) receipt: Option<Bytes>,
+    /// The consumers whose messages must follow that receipt.
+    pub(crate) awaiting_receipt: Vec<ConsumerId>,
     pub(crate) is_blocked: bool,
     /// The queues that it has declared, and whether each is auto-delete.
     pub(crate) declared: BTreeMap<String, bool>,
@@ -104,6 +106,7 @@ impl StompSession {
             heartbeats: [0; 2],
             steps: RequestQueue::default(),
             receipt: None,
+            awaiting_receipt: Vec::new(),
             is_blocked: false,
             declared: BTreeMap::new(),
             committing_after: None,
@@ -411,6 +414,16 @@ impl ProtocolSession for StompSession {
                 .take()
                 .into_iter()
                 .for_each(|id| self.send_receipt(&id));
+            if let Some(consumer) = self.awaiting_receipt.pop() {
+                return Some(SessionRequest::Channel(
+                    CHANNEL,
+                    ChannelRequest::SetCredit {
+                        consumer,
+                        credit: u32::MAX,
+                        report: None,
+                    },
+                ));
+            }
             if !self.io.budget.take_frame(input) {
                 break;
             }

@@ -37,6 +37,7 @@ pub mod key {
     pub const STATS: u16 = 28;
     pub const CREATE_SUPER_STREAM: u16 = 29;
     pub const DELETE_SUPER_STREAM: u16 = 30;
+    pub const RESOLVE_OFFSET: u16 = 31;
     /// The bit that marks a response.
     pub const RESPONSE: u16 = 0x8000;
 }
@@ -139,6 +140,7 @@ pub enum StreamRequest {
     /// Partitions, or with a key, Route.
     Partitions(String, Option<String>),
     Stats(String),
+    ResolveOffset(String, StreamStart),
     CreateSuperStream {
         name: String,
         partitions: Vec<String>,
@@ -259,6 +261,13 @@ impl FieldReader {
             key::ROUTE => {
                 let routing_key = self.text()?;
                 StreamRequest::Partitions(self.text()?, Some(routing_key))
+            }
+            key::RESOLVE_OFFSET => {
+                let request = StreamRequest::ResolveOffset(self.text()?, self.start()??);
+                if !self.0.is_empty() {
+                    self.map()?;
+                }
+                request
             }
             key::STATS => StreamRequest::Stats(self.text()?),
             key::CREATE_SUPER_STREAM => StreamRequest::CreateSuperStream {

@@ -1,6 +1,6 @@
 //! The front end for RabbitMQ's stream protocol.
 //!
-//! Every node serves every stream, so Metadata names the node that is asked. An entry is stored as one message, and a sub-entry batch is
+//! Every node serves every stream, so Metadata names the asked node as the leader. An entry is one message, and a sub-entry batch is
 //! expanded when it arrives. Chunks are built at delivery, from a cursor that writes nothing to the log. `tasks` has the operations on the
 //! topology and on a stream's tracking state, and the other modules do no I/O.
 
@@ -52,28 +52,43 @@ impl Default for StreamSettings {
     }
 }
 
+impl StreamSettings {
+    /// Returns the host and the port at which clients reach a node's listener.
+    #[must_use]
+    pub fn advertised_address(&self, node: &str, port: u16, uses_tls: bool) -> (String, u16) {
+        let listener = usize::from(uses_tls);
+        let host = self.advertised_hosts[listener]
+            .as_deref()
+            .or(self.advertised_hosts[0].as_deref());
+        (
+            host.or(node.rsplit('@').next())
+                .unwrap_or_default()
+                .to_owned(),
+            self.advertised_ports[listener].unwrap_or(port),
+        )
+    }
+}
+
 /// Returns the function that serves a listener's connections.
 #[must_use]
 pub fn handler(settings: &StreamSettings) -> ConnectionHandler {
     let settings = Arc::new(settings.clone());
     Arc::new(move |incoming: IncomingConnection| {
-        let (broker, listener) = (incoming.accepted.broker(), usize::from(incoming.uses_tls()));
-        let host = settings.advertised_hosts[listener]
-            .as_ref()
-            .or(settings.advertised_hosts[0].as_ref());
+        let (broker, uses_tls) = (incoming.accepted.broker(), incoming.uses_tls());
+        let (host, port) = settings.advertised_address(
+            &broker.options.name,
+            incoming.endpoints.local.port(),
+            uses_tls,
+        );
         let peer = StreamPeer {
             mechanisms: incoming.sasl_mechanisms(),
             cluster: broker.cluster_name(),
             message_bytes_max: usize::try_from(broker.access.load().max_message_size)
                 .unwrap_or(usize::MAX),
             errors: broker.stats.stream_errors.clone(),
-            host: host
-                .map_or_else(
-                    || broker.options.name.rsplit('@').next().unwrap_or_default(),
-                    String::as_str,
-                )
-                .to_owned(),
-            port: settings.advertised_ports[listener].unwrap_or(incoming.endpoints.local.port()),
+            host,
+            port,
+            uses_tls,
         };
         let session = StreamSession::new(Arc::clone(&settings), peer);
         run_session(

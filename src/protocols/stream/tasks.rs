@@ -1,23 +1,39 @@
 //! The lookups, tracking operations and waits that a session requests.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::join_all;
+
 use leveret_base::{BrokerError, ConsumerId, ErrorCode, QueueId};
-use leveret_core::{Broker, ClientHandle, StreamQuery, StreamView, TrackingAction, TrackingResult};
+use leveret_core::{
+    Broker, ClientHandle, ReadFrom, StreamQuery, StreamStart, StreamView, TrackingAction,
+    TrackingResult,
+};
 use leveret_runtime::BoxedTask;
 use leveret_topology::{Permission, Principal, QueueKind, QueueRecord, Resource, Topology};
 
 use crate::codec::code;
 use crate::{StreamSession, SuperStream};
 
-/// The interval at which a member of a group checks whose turn it is.
+/// The interval at which a member of a group checks whose turn it is, unless its node's replica tells it sooner.
 const TURN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The same while the turn is passing to it.
+const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// The time in which a client must answer a ConsumerUpdate.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A stream, or the response code for not having it.
 pub type FoundStream = Result<Arc<QueueRecord>, u16>;
+
+/// The other nodes that serve stream clients and have replicas of some streams.
+#[derive(Default)]
+pub struct StreamReplicas {
+    pub(crate) addresses: Vec<(String, u16)>,
+    /// For each stream, indexes into `addresses`.
+    pub(crate) of_streams: Vec<Vec<usize>>,
+}
 
 /// A member of a single active consumer group.
 #[derive(Debug)]
@@ -35,8 +51,10 @@ pub enum StreamTask {
     Find(Vec<String>, Option<Permission>),
     /// Reads or changes an offset or a publisher. Without the flag, it ends as soon as the command is on its way.
     Track(Arc<QueueRecord>, String, TrackingAction, bool),
-    /// Reads a stream's offsets.
-    Stats(Arc<QueueRecord>),
+    /// Reads a stream's offsets, and the run at which a subscription would start.
+    Stats(Arc<QueueRecord>, Option<StreamStart>),
+    /// Finds the other nodes that have replicas of these streams, for a client with or without TLS.
+    Locate(Vec<FoundStream>, bool),
     /// Reads a super stream.
     FindSuperStream(String),
     /// Checks that no part of a super stream exists.
@@ -53,11 +71,12 @@ pub enum StreamTask {
     AwaitUpdateTimeout(u32),
 }
 
-/// The result of a [`StreamTask`]. The first five answer a request's step.
+/// The result of a [`StreamTask`]. The first six answer a request's step.
 pub enum StreamTaskResult {
     Streams(Vec<FoundStream>),
     Tracked(Option<u64>),
     Stats(StreamView),
+    Replicas(StreamReplicas),
     SuperStream(SuperStream),
     /// A response code.
     Failed(u16),
@@ -138,7 +157,10 @@ async fn await_turn(
             member: Some((group.clone(), *consumer)),
             ..StreamQuery::new(stream.id)
         };
-        let is_due = match broker.view_stream(stream.set(), &query).await {
+        let changed = broker.turn_changed(stream.id);
+        let view = broker.view_stream(stream.set(), &query).await;
+        let is_next = !is_active && view.as_ref().is_some_and(|view| view.is_chosen);
+        let is_due = match view {
             Some(view) if is_active => !view.is_chosen,
             Some(view) if view.may_activate => {
                 broker
@@ -152,7 +174,43 @@ async fn await_turn(
         if is_due {
             return Some(StreamTaskResult::Turn(*consumer, !is_active));
         }
-        tokio::time::sleep(TURN_CHECK_INTERVAL).await;
+        _ = tokio::time::timeout(
+            if is_next {
+                HANDOVER_CHECK_INTERVAL
+            } else {
+                TURN_CHECK_INTERVAL
+            },
+            changed,
+        )
+        .await;
+    }
+}
+
+async fn locate(broker: &Broker, streams: &[FoundStream], tls: bool) -> StreamReplicas {
+    let members: Vec<_> = streams
+        .iter()
+        .map(|found| {
+            found
+                .as_ref()
+                .map(|stream| broker.replica_nodes(stream).1)
+                .unwrap_or_default()
+        })
+        .collect();
+    let ask = |node| async move { Some((node, broker.stream_address_of(node, tls).await?)) };
+    let found = join_all(BTreeSet::from_iter(members.concat()).into_iter().map(ask)).await;
+    let (nodes, addresses): (Vec<_>, _) = found.into_iter().flatten().unzip();
+    let of_streams = members
+        .iter()
+        .map(|members| {
+            members
+                .iter()
+                .filter_map(|node| nodes.binary_search(node).ok())
+                .collect()
+        })
+        .collect();
+    StreamReplicas {
+        addresses,
+        of_streams,
     }
 }
 
@@ -187,10 +245,15 @@ async fn run(
                 Err(_) => StreamTaskResult::Failed(code::STREAM_UNAVAILABLE),
             }
         }
-        StreamTask::Stats(stream) => {
-            let view = broker
-                .view_stream(stream.set(), &StreamQuery::new(stream.id))
-                .await;
+        StreamTask::Locate(streams, tls) => {
+            StreamTaskResult::Replicas(locate(broker, &streams, tls).await)
+        }
+        StreamTask::Stats(stream, start) => {
+            let query = StreamQuery {
+                from: start.map(ReadFrom::Start),
+                ..StreamQuery::new(stream.id)
+            };
+            let view = broker.view_stream(stream.set(), &query).await;
             view.map_or(
                 StreamTaskResult::Failed(code::STREAM_UNAVAILABLE),
                 StreamTaskResult::Stats,

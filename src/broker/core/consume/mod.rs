@@ -124,7 +124,8 @@ impl Receivers {
         let cancels = !event.close && io.frontend.supports_cancel_notify();
         leases.report_timeout(io, event.timeout, cancels);
         if cancels {
-            self.consumers.stop(io, event.consumer);
+            self.consumers
+                .stop_for(io, event.consumer, event.timeout.is_some());
         }
     }
 

@@ -334,7 +334,7 @@ impl Worker {
         match prepared {
             Prepared::Discard => {}
             Prepared::Unroutable => {
-                flight.result = PublishResult::Refused;
+                flight.result = PublishResult::Refused(None);
                 if let Some(record) = record.filter(|_| flight.retains) {
                     warn_of_missing_target(&self.missing_logged, &record);
                 }
@@ -422,13 +422,13 @@ impl Worker {
         let retains = || self.keeps_refused(key, flight.retains);
         match flight.result {
             PublishResult::Stored => {}
-            PublishResult::Refused | PublishResult::Misrouted | PublishResult::Dropped
+            PublishResult::Refused(_) | PublishResult::Misrouted | PublishResult::Dropped
                 if self.node.record_of(queue).is_some_and(is_delayed) =>
             {
                 return self.set_aside(key);
             }
             // Only a queue's own refusal proves that the dead letter cannot be delivered.
-            PublishResult::Refused if !retains() => {}
+            PublishResult::Refused(_) if !retains() => {}
             PublishResult::Unknown if !retains() => {
                 return self.ready.push_back((set, flight.letter));
             }
@@ -439,7 +439,7 @@ impl Worker {
                     .retained
                     .retry_at(key, Instant::now() + delay.min(RETRY_AFTER));
             }
-            PublishResult::Refused | PublishResult::Unknown => {
+            PublishResult::Refused(_) | PublishResult::Unknown => {
                 return self.retained.retry_at(key, Instant::now() + RETRY_AFTER);
             }
         }

@@ -123,7 +123,7 @@ impl Worker {
                 .is_none_or(|reply| !target_check::is_misrouted(reported, reply))
         });
         // The result for the queues that are left.
-        let is_refused = reported == PublishResult::Refused && !to.is_empty();
+        let is_refused = matches!(reported, PublishResult::Refused(_)) && !to.is_empty();
         let result = match is_refused && self.delayed.on_refused(&self.node, key.1, &to) {
             true => PublishResult::Stored,
             false => reported,
@@ -147,7 +147,9 @@ impl Worker {
             // No check shows which queue was missed.
             PublishResult::Misrouted if to.len() == count => false,
             // Each queue that is left has stored it or refused it.
-            PublishResult::Refused | PublishResult::Misrouted => !self.keeps_refused(key, retained),
+            PublishResult::Refused(_) | PublishResult::Misrouted => {
+                !self.keeps_refused(key, retained)
+            }
         };
         if is_settled && may_be_retried {
             for queue in to {

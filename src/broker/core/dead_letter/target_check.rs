@@ -38,7 +38,7 @@ mod test {
     use leveret_queue::set::PartStatus;
 
     fn misrouted(reply: Option<Reply>) -> [bool; 2] {
-        [Stored, Refused].map(|result| {
+        [Stored, Refused(None)].map(|result| {
             let (sender, receiver) = oneshot::channel();
             if let Some(reply) = reply.clone() {
                 sender.send(reply).unwrap();

@@ -21,6 +21,7 @@ pub(crate) mod rejected;
 pub(crate) mod replies;
 pub(crate) mod reply_relay;
 pub(crate) mod stream_access;
+pub(crate) mod turns;
 pub(crate) mod visibility;
 
 use std::sync::Arc;
@@ -162,6 +163,8 @@ pub struct Broker {
     pub(crate) postponed: parking_lot::Mutex<postponed::PostponedMessages>,
     /// The events that wait for the event exchange.
     pub(crate) events: PendingEvents,
+    /// The hosts and ports that this node advertises to stream clients, without and with TLS.
+    pub stream_addresses: parking_lot::Mutex<[Option<(String, u16)>; 2]>,
     /// Whether new client connections are refused.
     suspended: watch::Sender<bool>,
 }
@@ -241,6 +244,7 @@ impl Broker {
             history_lock: tokio::sync::Mutex::new(()),
             postponed: parking_lot::Mutex::default(),
             events: PendingEvents::default(),
+            stream_addresses: parking_lot::Mutex::default(),
             suspended: watch::Sender::new(false),
         })
     }

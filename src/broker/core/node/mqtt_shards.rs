@@ -170,13 +170,6 @@ impl ShardAccess {
 }
 
 impl Broker {
-    /// Returns the broker set of a shard.
-    #[must_use]
-    pub fn set_of_shard(&self, shard: QueueId) -> Option<SetId> {
-        self.topology()
-            .read(|topology| Some(topology.queue_table().target(shard)?.set))
-    }
-
     /// Begins an operation on a shard.
     ///
     /// # Errors
@@ -184,7 +177,7 @@ impl Broker {
     pub async fn use_shard(self: &Arc<Self>, shard: QueueId) -> Result<ShardAccess, BrokerError> {
         let _use = self.topology().use_queue(shard).await;
         let handle = self
-            .set_of_shard(shard)
+            .active_set_of(shard)
             .and_then(|set| self.cluster.set(set))
             .ok_or_else(unavailable)?
             .clone();

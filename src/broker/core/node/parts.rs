@@ -26,6 +26,13 @@ impl Broker {
         sets
     }
 
+    /// Returns a broker set that takes a queue's messages.
+    #[must_use]
+    pub fn active_set_of(&self, queue: QueueId) -> Option<SetId> {
+        self.topology()
+            .read(|topology| Some(topology.queue_table().target(queue)?.set))
+    }
+
     /// Returns a queue's record in this node's copy of the topology.
     pub(crate) fn record_of(&self, queue: QueueId) -> Option<QueueRecord> {
         self.topology()

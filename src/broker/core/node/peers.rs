@@ -19,7 +19,13 @@ const TOPOLOGY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "what")]
-enum CoreQuery {
+pub(super) enum CoreQuery {
+    /// Asks whether a consumer is active.
+    #[serde(rename = "consumer activity")]
+    Activity(super::turns::ActivityQuery),
+    /// Asks for the host and the port at which stream clients reach the node.
+    #[serde(rename = "stream address")]
+    StreamAddress { tls: bool },
     /// Waits for a version of the topology. The response says whether the node has reached it.
     #[serde(rename = "topology version")]
     TopologyVersion { version: u64 },
@@ -36,7 +42,7 @@ enum CoreQuery {
 }
 
 impl CoreQuery {
-    fn encode(&self) -> Bytes {
+    pub(super) fn encode(&self) -> Bytes {
         serde_json::to_vec(self).unwrap_or_default().into()
     }
 }
@@ -51,6 +57,16 @@ impl Broker {
             return Some(view);
         }
         match serde_json::from_slice(request).ok()? {
+            CoreQuery::Activity(query) => serde_json::to_vec(&self.own_activity(query).await)
+                .ok()
+                .map(Bytes::from),
+            CoreQuery::StreamAddress { tls } => serde_json::to_vec(
+                &self.stream_addresses.lock()[usize::from(tls)]
+                    .as_ref()
+                    .filter(|_| !self.is_suspended()),
+            )
+            .ok()
+            .map(Bytes::from),
             CoreQuery::CloseClient { session, reason } => {
                 self.close_own_client(SessionId(session), &reason);
                 Some(Bytes::from_static(b"true"))
@@ -83,16 +99,27 @@ impl Broker {
         attempt: usize,
         request: Bytes,
     ) -> Option<Bytes> {
-        let mut members = self
-            .topology()
-            .read(|topology| Some(topology.members().set(set)?.members.clone()))?;
+        let mut members = self.topology().read(|topology| {
+            let owner = || {
+                topology
+                    .members()
+                    .nodes()
+                    .find(|node| SetId::local(node.id) == set)
+                    .map(|node| vec![node.id])
+            };
+            topology
+                .members()
+                .set(set)
+                .map(|record| record.members.clone())
+                .or_else(owner)
+        })?;
         let unreachable = self.cluster.unreachable_nodes();
         members.retain(|node| *node != self.cluster.node() && !unreachable.contains_key(node));
         self.ask_node(*members.get(attempt.checked_rem(members.len())?)?, request)
             .await
     }
 
-    async fn ask_node(&self, node: NodeId, request: Bytes) -> Option<Bytes> {
+    pub(super) async fn ask_node(&self, node: NodeId, request: Bytes) -> Option<Bytes> {
         self.cluster
             .request_stats(request, Some(&[node]))
             .await

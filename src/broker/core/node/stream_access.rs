@@ -51,6 +51,20 @@ impl Broker {
         )
     }
 
+    /// Returns the address at which another node serves stream clients, if it does and responds at once.
+    pub async fn stream_address_of(&self, node: NodeId, tls: bool) -> Option<(String, u16)> {
+        if self.cluster.unreachable_nodes().contains_key(&node) {
+            return None;
+        }
+        let request = crate::node::peers::CoreQuery::StreamAddress { tls }.encode();
+        serde_json::from_slice(
+            &timeout(WAIT_MAX, self.ask_node(node, request))
+                .await
+                .ok()??,
+        )
+        .ok()
+    }
+
     /// Answers from this node's replica. With `waits`, a read without messages is repeated once when some arrive. Returns `None`
     /// if this node has no replica, or cannot read its index.
     async fn view_own_replica(

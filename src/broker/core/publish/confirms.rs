@@ -17,8 +17,8 @@ pub(crate) enum PublishResult {
     /// All its queues have been deleted.
     Dropped,
     Stored,
-    /// A queue has refused it.
-    Refused,
+    /// A queue has refused it. It is named if it is known to be full.
+    Refused(Option<leveret_base::QueueId>),
     /// It was not stored, because it was routed to a partition that takes no publishes.
     Misrouted,
     /// The reply was lost, or the broker set lost its quorum. The message may have been stored.
@@ -173,8 +173,9 @@ impl PendingConfirms {
     /// Marks the publish at `seq` as rejected. [`Self::applied`] reports its outcome.
     fn refused(&mut self, set: SetId, seq: u64, why: Refusal) {
         let result = match why {
-            Refusal::ByQueue => PublishResult::Refused,
+            Refusal::ByQueue => PublishResult::Refused(None),
             Refusal::Misrouted => PublishResult::Misrouted,
+            Refusal::Full(queue) => PublishResult::Refused(Some(queue)),
             Refusal::Deleted => PublishResult::Dropped,
         };
         if let Some(waiting) = self.pending_in(set) {
@@ -477,7 +478,10 @@ mod test {
         confirms.fail_up_to(SET, 1);
         confirms.refused(SET, 2, Refusal::ByQueue);
         confirms.applied(SET, 2, |outcome| results.push(outcome.result));
-        assert_eq!(results, [PublishResult::Unknown, PublishResult::Refused]);
+        assert_eq!(
+            results,
+            [PublishResult::Unknown, PublishResult::Refused(None)]
+        );
     }
 
     #[test]

@@ -155,6 +155,7 @@ const FENCED: u8 = 12;
 const ANNOTATIONS: u8 = 13;
 const MISROUTED: u8 = 14;
 const DELETED: u8 = 15;
+const FULL: u8 = 16;
 
 impl PipeEvents {
     /// Encodes the events as a frame: the fields, followed by the bodies, which are not copied.
@@ -244,8 +245,12 @@ fn put_event(out: &mut Vec<u8>, event: &PipeEvent) {
                 Refusal::ByQueue => REFUSED,
                 Refusal::Misrouted => MISROUTED,
                 Refusal::Deleted => DELETED,
+                Refusal::Full(_) => FULL,
             });
             out.put_varint(*seq);
+            if let Refusal::Full(queue) = why {
+                out.put_varint(queue.0);
+            }
         }
         PipeEvent::Duplicate(seq, first) => {
             out.put_u8(DUPLICATE);
@@ -299,6 +304,7 @@ fn get_event(reader: &mut Reader<'_>) -> Result<PipeEvent, Truncated> {
         APPLIED => PipeEvent::Applied(reader.varint()?),
         GAP => PipeEvent::Gap(reader.varint()?),
         FENCED => PipeEvent::Fenced(reader.varint()?),
+        FULL => PipeEvent::Refused(reader.varint()?, Refusal::Full(QueueId(reader.varint()?))),
         REFUSED => PipeEvent::Refused(reader.varint()?, Refusal::ByQueue),
         DELETED => PipeEvent::Refused(reader.varint()?, Refusal::Deleted),
         MISROUTED => PipeEvent::Refused(reader.varint()?, Refusal::Misrouted),
@@ -429,6 +435,10 @@ mod test {
             (PipeEvent::Gap(7), Bytes::new()),
             (PipeEvent::Fenced(2), Bytes::new()),
             (PipeEvent::Refused(8, Refusal::ByQueue), Bytes::new()),
+            (
+                PipeEvent::Refused(8, Refusal::Full(QueueId(3))),
+                Bytes::new(),
+            ),
             (PipeEvent::Refused(9, Refusal::Misrouted), Bytes::new()),
             (PipeEvent::Refused(10, Refusal::Deleted), Bytes::new()),
             (

@@ -208,10 +208,12 @@ impl LinkFilters {
     pub fn parse(set: &Value) -> Self {
         let mut filters = Self::default();
         for (name, filter) in set.entries() {
-            let Value::Described(pair) = filter else {
-                continue;
+            // Some clients send the stream filters without a descriptor, which RabbitMQ accepts.
+            let (kind, value) = match filter {
+                Value::Described(pair) => (&pair.0, &pair.1),
+                plain => (name, plain),
             };
-            let is_valid = match (filter.code(), &pair.1) {
+            let is_valid = match (filter.code(), value) {
                 (Some(descriptor::SQL_FILTER), Value::String(text))
                     if !filters.reads_messages() =>
                 {
@@ -235,8 +237,7 @@ impl LinkFilters {
                         .map(|tests| filters.properties.extend(tests))
                         .is_some()
                 }
-                (_, value) => pair
-                    .0
+                (_, value) => kind
                     .text()
                     .and_then(|kind| stream_argument(kind, value))
                     .map(|one| filters.arguments.push(one))

@@ -209,9 +209,20 @@ pub struct MessageConverter {
     prefix: Vec<u8>,
     /// Its length, if its conversion can be reused.
     length: Option<usize>,
+    /// The user of a stream publisher.
+    user: Box<str>,
 }
 
 impl MessageConverter {
+    /// Creates the converter of a stream publisher.
+    #[must_use]
+    pub fn for_stream_user(user: &str) -> Self {
+        Self {
+            user: user.into(),
+            ..Self::default()
+        }
+    }
+
     /// Converts a message that arrived over AMQP 1.0.
     ///
     /// # Errors
@@ -234,6 +245,7 @@ impl MessageConverter {
                     (MessageSource::Opaque, false, filter),
                     &[],
                     (&layout.0, layout.1),
+                    "",
                 );
                 IncomingMessage {
                     properties,
@@ -347,6 +359,7 @@ impl MessageConverter {
             (source, data.is_empty(), filter),
             &message[..body_start],
             (&pieces, footer),
+            &self.user,
         );
         let (to, subject) = (
             head.properties
@@ -436,8 +449,13 @@ fn stored_properties(
     (source, is_encoded, filter): (MessageSource, bool, Option<&[u8]>),
     head_bytes: &[u8],
     (pieces, footer): (&[(&[u8], usize)], &[u8]),
+    user: &str,
 ) -> RawProperties {
-    let basic = to_basic::properties(head, source, is_encoded, filter);
+    let mut basic = to_basic::properties(head, source, is_encoded, filter);
+    // The stream protocol accepts any user ID, and other protocols present it as checked.
+    basic
+        .user_id
+        .take_if(|id| !matches!(source, MessageSource::Amqp) && *id != user);
     let mut native = Vec::with_capacity(head_bytes.len() + 24);
     native.push(source as u8);
     native.put_varint(

@@ -140,9 +140,7 @@ fn put_header_annotations(
                 .decode()
                 .map(|value| ("x-opt-deaths", from_basic::deaths(&value))),
             b"x-opt-deaths" if is_dead_letter => None,
-            b"x-delivery-count" | b"x-acquired-count" | b"x-message-id" | b"x-correlation-id" => {
-                None
-            }
+            b"x-acquired-count" | b"x-message-id" | b"x-correlation-id" => None,
             b"CC" if head.is_some() => None,
             b"CC" => value
                 .decode()

@@ -37,7 +37,7 @@ fn uuid_text(uuid: [u8; 16]) -> String {
 fn to_field(value: &Value, depth: u32) -> Option<AMQPValue> {
     Some(match value {
         Value::Null => AMQPValue::Void,
-        Value::Boolean(flag) => AMQPValue::Boolean(*flag),
+        Value::Boolean(flag) | Value::WideBoolean(flag) => AMQPValue::Boolean(*flag),
         Value::UByte(number) => AMQPValue::ShortShortUInt(*number),
         Value::UShort(number) => AMQPValue::ShortUInt(*number),
         Value::UInt(number) => AMQPValue::LongUInt(*number),
@@ -183,10 +183,10 @@ pub(super) fn properties(
         } else {
             short_text(head.annotations.get("x-basic-type"))
         },
-        // The stream protocol does not check the user, so other protocols must not present it as checked.
+
         user_id: field(1)
             .binary()
-            .filter(|user| is_checked && !user.is_empty())
+            .filter(|user| !user.is_empty())
             .map(|user| user.slice(..user.len().min(SHORT_BYTES_MAX))),
         app_id: short_text(field(10)),
         cluster_id: None,

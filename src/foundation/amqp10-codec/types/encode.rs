@@ -88,7 +88,7 @@ impl Value {
     fn put_constructor(&self, out: &mut BytesMut) {
         out.put_u8(match self {
             Self::Null => 0x40,
-            Self::Boolean(_) => 0x56,
+            Self::WideBoolean(_) | Self::Boolean(_) => 0x56,
             Self::UByte(_) => 0x50,
             Self::UShort(_) => 0x60,
             Self::UInt(_) => 0x70,
@@ -125,7 +125,7 @@ impl Value {
         };
         match self {
             Self::Null => {}
-            Self::Boolean(flag) => out.put_u8((*flag).into()),
+            Self::WideBoolean(flag) | Self::Boolean(flag) => out.put_u8((*flag).into()),
             Self::UByte(number) => out.put_u8(*number),
             Self::UShort(number) => out.put_u16(*number),
             Self::UInt(number) => out.put_u32(*number),

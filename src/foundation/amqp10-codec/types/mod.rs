@@ -17,6 +17,8 @@ pub enum Value {
     #[default]
     Null,
     Boolean(bool),
+    /// A boolean in the encoding with a byte for its value. It is decoded as `Boolean`.
+    WideBoolean(bool),
     UByte(u8),
     UShort(u16),
     UInt(u32),

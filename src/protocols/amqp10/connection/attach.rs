@@ -43,6 +43,8 @@ pub(super) struct PendingAttach {
     temporary_queue: Option<String>,
     filters: LinkFilters,
     is_stream: bool,
+    /// The queue, if it has a single active consumer.
+    single_active: Option<leveret_base::QueueId>,
 }
 
 impl PendingAttach {
@@ -137,6 +139,13 @@ impl PendingAttach {
     }
 
     fn consume(&self, queue: &str) -> JobStep {
+        JobStep::channel(
+            self.session,
+            ChannelRequest::Consume(self.consume_request(queue)),
+        )
+    }
+
+    fn consume_request(&self, queue: &str) -> ConsumeRequest {
         let property = |name, argument| {
             Some((
                 argument,
@@ -147,7 +156,7 @@ impl PendingAttach {
             property("rabbitmq:priority", "x-priority"),
             property("rabbitmq:consumer-timeout", "x-consumer-timeout"),
         ];
-        let request = ConsumeRequest {
+        ConsumeRequest {
             queue: queue.to_owned(),
             tag: self.handle.to_string(),
             no_ack: false,
@@ -163,8 +172,7 @@ impl PendingAttach {
             prefetch: 0,
             channel_limited: false,
             credit: Some(0),
-        };
-        JobStep::channel(self.session, ChannelRequest::Consume(request))
+        }
     }
 
     fn declare(&self, queue: &str, is_temporary: bool) -> JobStep {
@@ -228,6 +236,7 @@ impl Amqp10Connection {
             temporary_queue,
             filters,
             is_stream: false,
+            single_active: None,
         });
         match self.plan_attach(&mut pending) {
             Err(cause) => self.refuse_attach(&pending, &cause),
@@ -350,6 +359,10 @@ impl Amqp10Connection {
         let must_declare = found.is_none()
             && matches!(address, Address::DeclaredQueue(_))
             && !queue.starts_with(REPLY_PREFIX);
+        pending.single_active = found
+            .as_ref()
+            .filter(|found| found.is_single_active)
+            .map(|found| found.record.id);
         pending.is_stream = found.is_some_and(|found| found.record.kind == QueueKind::Stream)
             && pending.is_consumer();
         if pending.is_stream {
@@ -436,6 +449,11 @@ impl Amqp10Connection {
             pending.is_consumer(),
         );
         let is_coordinator = pending.terminus().code() == Some(descriptor::COORDINATOR);
+        let queue = pending
+            .temporary_queue
+            .clone()
+            .or_else(|| pending.address.as_ref()?.queue().map(str::to_owned));
+        let request = queue.as_ref().map(|queue| pending.consume_request(queue));
         let PendingAttach {
             session: number,
             handle,
@@ -444,14 +462,15 @@ impl Amqp10Connection {
             temporary_queue,
             filters,
             is_stream,
+            single_active,
         } = pending;
         let link = if is_consumer {
             LinkEnd::Outgoing(Box::new(OutgoingLink {
                 name,
                 address: shown,
-                queue: temporary_queue
-                    .clone()
-                    .or_else(|| address?.queue().map(str::to_owned)),
+                queue,
+                request,
+                activity: single_active.map(super::link_state::LinkActivity::new),
                 consumer,
                 is_direct: is_management || reply_queue.is_some(),
                 sends_settled: sends_settled || is_management,

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::{BrokerError, ChannelId, Clock, ConsumerId, Millis, WallClock};
+use leveret_base::{BrokerError, ChannelId, Clock, ConsumerId, WallClock};
 use leveret_client::{
     ChannelAnswer, ChannelState, CreditReport, FailedOperation, Frontend, Lease, OutgoingMessage,
 };
@@ -15,7 +15,7 @@ use super::session::{LinkEnd, LinkSession};
 use super::{Amqp10Connection, channel_of};
 use crate::frame::error;
 use crate::message::{bare_sections, to_table};
-use crate::types::Value;
+use crate::types::{Value, descriptor};
 
 pub(super) fn session_of(channel: ChannelId) -> u16 {
     channel.0.wrapping_sub(1)
@@ -235,7 +235,7 @@ impl Frontend for Amqp10Connection {
         )
     }
 
-    fn begin_stream_run(&mut self, _: ConsumerId, _: Millis, _: u64) -> bool {
+    fn begin_stream_run(&mut self, _: ConsumerId, _: leveret_client::StoredRun) -> bool {
         true
     }
 
@@ -269,6 +269,34 @@ impl Frontend for Amqp10Connection {
         );
         self.answer_publish(session_of(channel), publish, rejected(&cause));
         self.touch(session_of(channel));
+    }
+
+    fn nack_for_queue(&mut self, channel: ChannelId, publish: u64, queue: &str) {
+        let info = Value::map(
+            Value::Symbol,
+            [
+                ("queue", Value::string(queue)),
+                ("reason", Value::symbol("maxlen")),
+            ],
+        );
+        let cause = [
+            Value::symbol("amqp:resource-limit-exceeded"),
+            Value::string("a queue is full"),
+            info,
+        ];
+        self.answer_publish(
+            session_of(channel),
+            publish,
+            Value::composite(
+                descriptor::REJECTED,
+                [Value::composite(descriptor::ERROR, cause)],
+            ),
+        );
+        self.touch(session_of(channel));
+    }
+
+    fn time_out_consumer(&mut self, _: ChannelId, consumer: ConsumerId) {
+        self.on_consumer_timeout(consumer);
     }
 
     fn cancel_consumer(&mut self, _: ChannelId, consumer: ConsumerId) {

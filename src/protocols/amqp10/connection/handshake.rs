@@ -181,14 +181,13 @@ impl Amqp10Connection {
     }
 
     pub(super) fn on_opened(&mut self, vhost: &str, failure: Option<LoginFailure>) {
-        match failure {
-            None => self.send_open(),
-            Some(LoginFailure::Limit(text)) => self.fail(&error("resource-limit-exceeded", text)),
-            Some(_) => self.fail(&error(
-                "unauthorized-access",
-                format!("access to vhost '{vhost}' refused, or it does not exist"),
-            )),
-        }
+        let reason = match failure {
+            None => return self.send_open(),
+            Some(LoginFailure::Limit(text)) => text,
+            Some(_) => format!("access to vhost '{vhost}' refused, or it does not exist"),
+        };
+        // An error would have to follow an `open`, after which RabbitMQ's Python client tries to recover the connection for ever.
+        self.io.close(reason, leveret_transport::CloseCode::Normal);
     }
 
     pub(super) fn send_open(&mut self) {

@@ -8,17 +8,13 @@ use leveret_core::Publication;
 use leveret_transport::{SessionIo, SessionPublish, SessionRequest};
 
 use super::attach::REPLY_PREFIX;
-use super::session::{HeldFrame, INCOMING_WINDOW, LinkEnd, LinkSession, unattached};
+use super::session::{LinkEnd, LinkSession, unattached};
 use super::{Amqp10Connection, channel_of, send};
 use crate::address::Address;
 use crate::frame::{Amqp10Error, IDENTIFIER_BYTES_MAX, error, required};
 use crate::message::{MessageConverter, MessageError};
 use crate::types::{Value, descriptor};
 
-/// A publisher's credit. It is restored when half is used, unless as many messages wait for their queues.
-const LINK_CREDIT: u32 = 8192;
-/// The credit of a link to the management node or to a coordinator.
-const CONTROL_CREDIT: u32 = 8;
 const MANAGEMENT_BYTES_MAX: u64 = 128 * 1024;
 /// The most bytes of a session's incomplete messages, in multiples of `max_message_size`.
 const PARTIAL_MESSAGES_MAX: u64 = 4;
@@ -73,10 +69,12 @@ pub(super) struct IncomingLink {
     pub settle_mode: u8,
     pub delivery_count: u32,
     pub credit: u32,
+    /// Whether the broker announces no credit, but still accepts the transfers that are on their way.
+    pub is_paused: bool,
     pub unconfirmed: u32,
     pub temporary_queue: Option<String>,
     /// A delivery whose last frame has not arrived.
-    partial: Option<(IncomingDelivery, BytesMut)>,
+    pub partial: Option<(IncomingDelivery, BytesMut)>,
     pub converter: MessageConverter,
 }
 
@@ -98,6 +96,7 @@ impl IncomingLink {
             settle_mode,
             delivery_count,
             credit: 0,
+            is_paused: false,
             unconfirmed: 0,
             temporary_queue,
             partial: None,
@@ -105,10 +104,14 @@ impl IncomingLink {
         }
     }
 
-    fn flow_fields(&self, handle: u32) -> Vec<Value> {
-        [handle, self.delivery_count, self.credit]
-            .map(Value::UInt)
-            .to_vec()
+    pub fn flow_fields(&self, handle: u32) -> Vec<Value> {
+        [
+            handle,
+            self.delivery_count,
+            if self.is_paused { 0 } else { self.credit },
+        ]
+        .map(Value::UInt)
+        .to_vec()
     }
 
     /// Handles a publisher's `flow`, and returns the answer if it wants one.
@@ -328,42 +331,6 @@ impl LinkSession {
                     ],
                 ),
             );
-        }
-    }
-
-    /// Restores the window and the publishers' credit, or shuts the window while publishers are blocked.
-    pub fn renew_credit(&mut self, io: &mut SessionIo, is_blocked: bool) {
-        let is_low = !is_blocked && self.incoming_window <= INCOMING_WINDOW / 2;
-        if !self.is_ending
-            && (std::mem::replace(&mut self.is_window_shut, is_blocked) != is_blocked || is_low)
-        {
-            self.incoming_window = if is_blocked {
-                self.incoming_window
-            } else {
-                INCOMING_WINDOW
-            };
-            self.send_flow(io, Vec::new());
-        }
-        let mut flows = Vec::new();
-        for (handle, link) in &mut self.links {
-            let LinkEnd::Incoming(link) = link else {
-                continue;
-            };
-            let full = if matches!(
-                link.target,
-                LinkTarget::Management | LinkTarget::Coordinator
-            ) {
-                CONTROL_CREDIT
-            } else {
-                LINK_CREDIT
-            };
-            if link.credit <= full / 2 && link.unconfirmed < full && link.partial.is_none() {
-                link.credit = full;
-                flows.push((*handle, link.flow_fields(*handle)));
-            }
-        }
-        for (handle, fields) in flows {
-            self.send_in_order(io, handle, HeldFrame::Flow(fields));
         }
     }
 }

@@ -58,6 +58,8 @@ pub(super) enum JobEnd {
     /// The queue of an address has been looked up.
     Resolved(Box<PendingAttach>),
     Attached(Box<PendingAttach>),
+    /// A link that had timed out has a new consumer.
+    Resumed(u16, u32),
     /// Sends a frame on a session, behind its transfers.
     Send(u16, Value),
     Management(Box<PendingManagement>),
@@ -161,6 +163,7 @@ impl Amqp10Connection {
             JobEnd::SessionEnded(number, cause) => self.on_session_ended(number, cause),
             JobEnd::Resolved(attach) => self.on_resolved(attach, results.queue),
             JobEnd::Attached(attach) => self.on_attached(*attach, results),
+            JobEnd::Resumed(number, handle) => self.on_resumed(number, handle, results),
             JobEnd::Send(number, frame) => self.send_in_order(number, frame),
             JobEnd::Management(request) => self.on_management_done(request, results),
             JobEnd::Published(discharge) => self.on_transaction_published(discharge),

@@ -7,7 +7,9 @@ mod attach;
 mod frontend;
 mod handshake;
 mod incoming;
+mod incoming_credit;
 mod jobs;
+mod link_state;
 mod management;
 mod outgoing;
 mod publish_run;
@@ -250,6 +252,10 @@ impl ProtocolSession for Amqp10Connection {
     }
 
     fn task_done(&mut self, result: Amqp10Lookup) {
+        if let Amqp10Lookup::Activity(consumer, is_active) = result {
+            self.on_activity(consumer, is_active);
+            return;
+        }
         self.answer_job(|results| match result {
             Amqp10Lookup::Queue(queue) => {
                 results.existed.get_or_insert(queue.is_some());
@@ -257,6 +263,7 @@ impl ProtocolSession for Amqp10Connection {
             }
             Amqp10Lookup::Target(result) => results.error = result.err(),
             Amqp10Lookup::Bindings(bindings) => results.bindings = bindings,
+            Amqp10Lookup::Activity(..) => {}
         });
     }
 

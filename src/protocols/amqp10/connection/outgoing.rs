@@ -1,6 +1,6 @@
 //! Links to consumers: credit, deliveries, and the client's dispositions.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
@@ -8,7 +8,7 @@ use bytes::{BufMut, BytesMut};
 use leveret_amqp::FieldTable;
 use leveret_base::ConsumerId;
 use leveret_client::{
-    ChannelRequest, CreditReport, Lease, OutgoingMessage, SettleOutcome, Settlement,
+    ChannelRequest, CreditReport, DELIVERY_TIME, Lease, OutgoingMessage, SettleOutcome, Settlement,
 };
 use leveret_transport::{SessionIo, SessionRequest};
 
@@ -36,6 +36,10 @@ pub(super) struct OutgoingLink {
     pub address: Option<String>,
     pub queue: Option<String>,
     pub consumer: Option<ConsumerId>,
+    /// The request for a new consumer after a timeout, and the deliveries of which the client must first settle one.
+    pub request: Option<leveret_client::ConsumeRequest>,
+    pub timed_out: BTreeSet<u64>,
+    pub activity: Option<super::link_state::LinkActivity>,
     /// Whether its messages come from no queue: management responses and direct replies. Without credit, they are dropped.
     pub is_direct: bool,
     pub is_stream: bool,
@@ -95,7 +99,7 @@ impl OutgoingLink {
             .then_some(CreditReport::Drain)
             .or(echo);
         self.has_new_credit = !self.is_direct;
-        self.is_direct.then(|| self.report(handle, 0))?
+        (self.is_direct || self.consumer.is_none()).then(|| self.report(handle, 0))?
     }
 }
 
@@ -138,7 +142,15 @@ fn modified_annotations(state: &Value) -> Result<Option<(Arc<FieldTable>, usize)
             "the annotations of an outcome exceed 16 KiB",
         ));
     }
-    Ok(Some((Arc::new(annotation_headers(annotations)), bytes)))
+    let mut headers = annotation_headers(annotations);
+    if let Value::Timestamp(due) = annotations.get(DELIVERY_TIME) {
+        // A timestamp in a header would have only seconds.
+        headers.insert(
+            DELIVERY_TIME.into(),
+            leveret_amqp::AMQPValue::LongLongInt(*due),
+        );
+    }
+    Ok(Some((Arc::new(headers), bytes)))
 }
 
 pub(super) fn settled_by_sender(first: u32, last: u32, state: Value) -> Value {
@@ -181,6 +193,12 @@ impl LinkSession {
                     report: link.report,
                 };
                 requests.push_back(SessionRequest::Channel(channel_of(self.number), request));
+                requests.extend(
+                    link.activity
+                        .as_mut()
+                        .and_then(|activity| activity.watch(consumer))
+                        .map(SessionRequest::Task),
+                );
             }
         }
     }
@@ -288,10 +306,14 @@ impl Amqp10Connection {
             return None;
         }
         let is_settled = link.sends_settled;
+        let has_activity = link.activity.is_some();
         match (is_settled, link.is_direct) {
             (true, true) => {}
             (true, false) => Settlement::append(&mut self.settlements, lease, SettleOutcome::Ack),
             (false, _) => session.unsettled.push(session.deliveries, (handle, lease)),
+        }
+        if has_activity {
+            session.report_activity(&mut self.io, handle, true);
         }
         session.transfer(
             &mut self.io,
@@ -358,6 +380,7 @@ impl Amqp10Connection {
                 .extend(session.unsettled.range(start..=start + span).map(annotate));
         }
         if is_transactional {
+            self.resume_timed_out(number, start..=start + span);
             return self.settle_later(number, start..=start + span, is_settled, state);
         }
         let outcome = settle_outcome(state)
@@ -376,6 +399,7 @@ impl Amqp10Connection {
                 .1
                 .push(settled_by_sender(first, last, state.clone()));
         }
+        self.resume_timed_out(number, start..=start + span);
         Ok(())
     }
 

@@ -58,6 +58,8 @@ pub(super) struct LinkSession {
     /// The frames that the client may still send. While publishers are blocked, the broker announces 0 but accepts them.
     pub incoming_window: u32,
     pub is_window_shut: bool,
+    /// Whether one of its consumers has ever timed out.
+    pub has_timed_out: bool,
     pub next_outgoing_id: u32,
     pub remote_incoming_window: u32,
     pub remote_outgoing_window: u32,

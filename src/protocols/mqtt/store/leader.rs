@@ -137,7 +137,7 @@ impl MqttServer {
             for shard in self.all_open_shards() {
                 if let Some(set) = self
                     .broker
-                    .set_of_shard(shard)
+                    .active_set_of(shard)
                     .filter(|set| sets.contains(set))
                 {
                     wait = wait.min(leader.start_work(set, shard).unwrap_or(wait));

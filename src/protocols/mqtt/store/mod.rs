@@ -92,7 +92,7 @@ impl MqttServer {
         Some(
             self.broker
                 .view_shard_at(
-                    self.broker.set_of_shard(shard)?,
+                    self.broker.active_set_of(shard)?,
                     shard,
                     0,
                     &MqttQuery::default(),

@@ -63,7 +63,8 @@ impl MqttServer {
                 .broker
                 .topology()
                 .read(|topology| topology.mqtt().shards(vhost));
-            let set = shards.and_then(|shards| self.broker.set_of_shard(shards.of(&message.topic)));
+            let set =
+                shards.and_then(|shards| self.broker.active_set_of(shards.of(&message.topic)));
             set.is_some_and(|set| self.broker.alarms.full_sets().contains(&set))
         };
         while !self.broker.alarms.full_sets().is_empty() && messages.iter().any(is_full) {

@@ -9,7 +9,7 @@ use leveret_amqp::value::{long_string, table};
 use leveret_amqp10_codec::message::MessageEncoder;
 use leveret_base::{ConsumerId, Millis};
 use leveret_client::{
-    ChannelRequest, ConsumeRequest, Lease, OutgoingMessage, SettleOutcome, Settlement,
+    ChannelRequest, ConsumeRequest, Lease, OutgoingMessage, SettleOutcome, Settlement, StoredRun,
 };
 use leveret_core::{StreamStart, TrackingAction};
 use leveret_topology::{Permission, QueueRecord};
@@ -24,8 +24,6 @@ use crate::tasks::{GroupMember, StreamTask};
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// The bytes of a Deliver frame before its entries.
 const DELIVER_OVERHEAD: usize = 65;
-/// A chunk has one timestamp, so it ends at a message that was stored this much later than its first.
-const CHUNK_SPAN_MAX: Millis = Millis(1000);
 
 /// The chunk that is being filled, or that waits for credit.
 #[derive(Default)]
@@ -34,6 +32,8 @@ struct OpenChunk {
     entries: BytesMut,
     count: u16,
     first_offset: u64,
+    /// A chunk has the messages of one log entry, so that every chunk ID in a stream's statistics is delivered.
+    entry: u64,
     stored_at: Millis,
 }
 
@@ -49,8 +49,8 @@ pub(super) struct StreamSubscription {
     /// The correlation ID of a ConsumerUpdate that has not been answered, and whether it activates.
     update: Option<(u32, bool)>,
     chunk: OpenChunk,
-    /// The time at which the messages that arrive now were stored, and the end of the stream.
-    pub run: (Millis, u64),
+    /// The origin of the messages that arrive now.
+    pub run: StoredRun,
     pub consumed: u64,
     pub last_offset: Option<u64>,
 }
@@ -77,7 +77,7 @@ impl StreamSubscription {
 
     /// Sends the first `length` bytes of the open chunk, which are all its counted entries.
     fn send_chunk(&mut self, io: &mut SessionIo, (id, is_v2): (u8, bool), length: usize) {
-        let (chunk, committed) = (&mut self.chunk, self.run.1.saturating_sub(1));
+        let (chunk, committed) = (&mut self.chunk, self.run.stream_end.saturating_sub(1));
         let entries = &chunk.entries[..length];
         io.output.send(|out| {
             out.reserve(DELIVER_OVERHEAD + length);
@@ -241,7 +241,7 @@ impl StreamSession {
             member,
             update: None,
             chunk: OpenChunk::default(),
-            run: (Millis(0), 0),
+            run: StoredRun::default(),
             consumed: 0,
             last_offset: None,
         };
@@ -286,8 +286,10 @@ impl StreamSession {
             .subscriptions
             .iter_mut()
             .find(|(_, subscription)| subscription.consumer == lease.consumer)?;
-        let (chunk, offset, stored_at) =
-            (&mut subscription.chunk, lease.no - 1, subscription.run.0);
+        let (chunk, offset) = (&mut subscription.chunk, lease.no - 1);
+        let StoredRun {
+            entry, stored_at, ..
+        } = subscription.run;
         let start = chunk.entries.len();
         let [prefix, rest] = chunk.encoder.stream_entry(message);
         chunk.entries.put_u32((prefix.len() + rest.len()) as u32);
@@ -295,7 +297,7 @@ impl StreamSession {
         chunk.entries.put_slice(rest);
         chunk.encoder.shrink();
         let continues = offset == chunk.first_offset + u64::from(chunk.count)
-            && stored_at.since(chunk.stored_at) < CHUNK_SPAN_MAX;
+            && (entry, stored_at) == (chunk.entry, chunk.stored_at);
         if chunk.count > 0
             && (!continues || chunk.count == u16::MAX || chunk.entries.len() > bytes_max)
         {
@@ -303,7 +305,9 @@ impl StreamSession {
         }
         let chunk = &mut subscription.chunk;
         if chunk.count == 0 {
-            (chunk.first_offset, chunk.stored_at) = (offset, stored_at);
+            chunk.first_offset = offset;
+            chunk.entry = entry;
+            chunk.stored_at = stored_at;
         }
         chunk.count += 1;
         Settlement::append(&mut self.settlements, lease, SettleOutcome::Ack);
@@ -320,7 +324,7 @@ impl StreamSession {
                 );
                 if subscription
                     .last_offset
-                    .is_some_and(|last| last + 1 >= subscription.run.1)
+                    .is_some_and(|last| last + 1 >= subscription.run.stream_end)
                 {
                     subscription.chunk.entries = BytesMut::new();
                 }
@@ -396,8 +400,8 @@ impl StreamSession {
 
     pub(super) fn on_update_timeout(&mut self, correlation: u32) {
         if self.updating(correlation).is_some() {
-            self.fail(
-                code::PRECONDITION_FAILED,
+            leveret_client::Frontend::shut_down(
+                self,
                 "the client did not answer a ConsumerUpdate within 60 seconds",
             );
         }

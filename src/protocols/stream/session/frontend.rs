@@ -4,10 +4,12 @@ use std::ops::RangeInclusive;
 
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Millis};
+use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode};
 use leveret_client::{
-    ChannelAnswer, ChannelState, FailedOperation, Frontend, Lease, OutgoingMessage,
+    ChannelAnswer, ChannelState, FailedOperation, Frontend, Lease, OutgoingMessage, StoredRun,
 };
+
+use leveret_transport::{CloseCode, ProtocolSession};
 
 use super::{CHANNEL, StreamSession};
 use crate::codec::code;
@@ -76,10 +78,14 @@ impl Frontend for StreamSession {
         subscription.member.as_ref().map(|_| subscription.is_active)
     }
 
-    fn begin_stream_run(&mut self, consumer: ConsumerId, stored_at: Millis, end: u64) -> bool {
+    fn begin_stream_run(&mut self, consumer: ConsumerId, run: StoredRun) -> bool {
         self.subscription_of(consumer)
             .into_iter()
-            .for_each(|subscription| subscription.run = (stored_at, end));
+            .for_each(|subscription| subscription.run = run);
+        true
+    }
+
+    fn fills_filter_gaps(&self) -> bool {
         true
     }
 
@@ -120,8 +126,10 @@ impl Frontend for StreamSession {
         self.is_blocked = reason.is_some();
     }
 
+    /// Like RabbitMQ, it sends no Close, on which the JavaScript client throws an uncaught exception.
     fn shut_down(&mut self, reason: &str) {
-        self.fail(code::OK, reason);
+        self.flush_output();
+        self.io.close(reason, CloseCode::Normal);
     }
 
     fn is_blocked(&self) -> bool {
@@ -159,7 +167,7 @@ impl Frontend for StreamSession {
                 ("offset", count(offset)),
                 (
                     "offset_lag",
-                    count(subscription.run.1.saturating_sub(offset + 1)),
+                    count(subscription.run.stream_end.saturating_sub(offset + 1)),
                 ),
                 ("active", AMQPValue::Boolean(subscription.is_active)),
                 ("activity_status", long_string(subscription.activity())),

@@ -18,8 +18,8 @@ use crate::tasks::StreamTask;
 /// The largest frame if neither side has a limit.
 const FRAME_BYTES_MAX: u32 = 512 * 1024 * 1024;
 /// The commands that ExchangeCommandVersions lists.
-const LISTED_KEYS: [u16; 19] = [
-    1, 2, 5, 6, 7, 9, 10, 11, 12, 13, 14, 15, 22, 23, 24, 25, 28, 29, 30,
+const LISTED_KEYS: [u16; 20] = [
+    1, 2, 5, 6, 7, 9, 10, 11, 12, 13, 14, 15, 22, 23, 24, 25, 28, 29, 30, 31,
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

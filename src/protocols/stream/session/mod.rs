@@ -27,7 +27,7 @@ use self::publish::{PublishFrame, StreamPublisher, UnconfirmedRecords};
 use crate::codec::{
     StreamCommand, StreamRequest, TextMap, code, decode_command, key, put_frame, put_text,
 };
-use crate::tasks::{FoundStream, StreamTask, StreamTaskResult};
+use crate::tasks::{FoundStream, StreamReplicas, StreamTask, StreamTaskResult};
 use crate::{EntryReader, StreamSettings, SuperStream};
 
 /// The protocol has no channels, so this one is never opened.
@@ -52,6 +52,8 @@ pub struct StreamPeer {
     pub host: String,
     /// The port.
     pub port: u16,
+    /// Whether the connection uses TLS.
+    pub uses_tls: bool,
     /// `max_message_size`
     pub message_bytes_max: usize,
     /// The node's counters of error responses.
@@ -66,6 +68,7 @@ struct StageResults {
     streams: Vec<FoundStream>,
     number: Option<u64>,
     stats: StreamView,
+    replicas: StreamReplicas,
     super_stream: SuperStream,
     consumer: Option<ConsumerId>,
 }
@@ -90,6 +93,8 @@ pub struct StreamSession {
     client_properties: TextMap,
     /// The SASL mechanism and the user name of the login.
     login: (String, Option<String>),
+    /// The name of the user, which may differ from that of the login.
+    user: String,
     frame_bytes_max: u32,
     takes_deliver_v2: bool,
     pending: Option<Box<PendingRequest>>,
@@ -122,6 +127,7 @@ impl StreamSession {
             login: (String::new(), None),
             frame_bytes_max: HANDSHAKE_FRAME_BYTES_MAX,
             takes_deliver_v2: false,
+            user: String::new(),
             pending: None,
             requests: VecDeque::new(),
             publishers: BTreeMap::new(),
@@ -378,6 +384,7 @@ impl ProtocolSession for StreamSession {
     }
 
     fn authenticated(&mut self, user: Option<&leveret_core::Principal>) {
+        self.user = user.map(|user| user.name().to_owned()).unwrap_or_default();
         self.answer(|_| user.is_none().then_some(code::AUTHENTICATION_FAILED));
     }
 
@@ -408,6 +415,7 @@ impl ProtocolSession for StreamSession {
                     StreamTaskResult::Streams(streams) => results.streams = streams,
                     StreamTaskResult::Tracked(number) => results.number = number,
                     StreamTaskResult::Stats(view) => results.stats = view,
+                    StreamTaskResult::Replicas(replicas) => results.replicas = replicas,
                     StreamTaskResult::SuperStream(found) => results.super_stream = found,
                     StreamTaskResult::Failed(code) => return Some(code),
                     _ => {}

@@ -158,7 +158,7 @@ impl StreamSession {
                 let (routing_key, reference, converter) = (
                     name.to_owned().into(),
                     reference.to_owned(),
-                    MessageConverter::default(),
+                    MessageConverter::for_stream_user(&self.user),
                 );
                 let publisher = StreamPublisher {
                     serial,

@@ -18,6 +18,8 @@ use crate::{SuperStream, stream_arguments};
 pub(super) const REFERENCE_BYTES_MAX: usize = 255;
 /// One StoreOffset in this many waits until it is applied, which bounds those that are on their way.
 const STORES_PER_WAIT: u32 = 256;
+/// The kind of offset specification that is an absolute offset.
+const OFFSET_TYPE: u16 = 4;
 
 /// The steps of a request's next stage, or its response code.
 pub(super) type NextStage = Result<Vec<BrokerRequest>, u16>;
@@ -119,9 +121,12 @@ impl StreamSession {
             {
                 Err(code::PRECONDITION_FAILED)
             }
-            (StreamRequest::Query { stream, .. } | StreamRequest::Stats(stream), 0) => {
-                find(stream, Permission::Read)
-            }
+            (
+                StreamRequest::Query { stream, .. }
+                | StreamRequest::Stats(stream)
+                | StreamRequest::ResolveOffset(stream, _),
+                0,
+            ) => find(stream, Permission::Read),
             (StreamRequest::Query { reference, .. }, 1) => {
                 let (action, waits) = match (results.number, pending.key) {
                     (Some(offset), _) => (
@@ -143,7 +148,14 @@ impl StreamSession {
             {
                 Err(code::NO_OFFSET)
             }
-            (StreamRequest::Stats(_), 1) => task(StreamTask::Stats(results.stream()?)),
+            (StreamRequest::Stats(_), 1) => task(StreamTask::Stats(results.stream()?, None)),
+            (StreamRequest::ResolveOffset(_, start), 1) => {
+                task(StreamTask::Stats(results.stream()?, Some(*start)))
+            }
+            (StreamRequest::Metadata(_), 1) => task(StreamTask::Locate(
+                results.streams.clone(),
+                self.peer.uses_tls,
+            )),
             (StreamRequest::Create(name, _), 0) if !is_valid_name(name) => {
                 Err(code::PRECONDITION_FAILED)
             }
@@ -232,6 +244,16 @@ impl StreamSession {
                     put_list(out, &streams, |out, stream| put_text(out, stream))
                 });
             }
+            StreamRequest::ResolveOffset(..) => self.respond(pending, outcome, |out| {
+                out.put_u16(OFFSET_TYPE);
+                out.put_u64(
+                    results
+                        .stats
+                        .runs
+                        .first()
+                        .map_or(results.stats.next, |run| run.offset),
+                );
+            }),
             StreamRequest::Stats(_) => {
                 let view = &results.stats;
                 let stats = [
@@ -263,7 +285,7 @@ impl StreamSession {
     }
 }
 
-/// Names this node as the only one, and as the leader of every stream.
+/// Names this node as the leader of every stream, so that publishers need not move when a leader changes.
 fn put_metadata(
     out: &mut BytesMut,
     pending: &PendingRequest,
@@ -271,22 +293,32 @@ fn put_metadata(
     names: &[String],
 ) {
     out.put_u32(pending.correlation);
-    put_list(out, &[0], |out, broker| {
-        out.put_u16(*broker);
-        put_text(out, host);
-        out.put_u32(port.into());
-    });
+    let replicas = &pending.results.replicas;
+    let others = replicas
+        .addresses
+        .iter()
+        .map(|(host, port)| (host.as_str(), *port));
+    put_list(
+        out,
+        &Vec::from_iter((0..).zip([(host, port)].into_iter().chain(others))),
+        |out, &(broker, (host, port))| {
+            out.put_u16(broker);
+            put_text(out, host);
+            out.put_u32(port.into());
+        },
+    );
     put_list(
         out,
         &names
             .iter()
             .zip(&pending.results.streams)
+            .zip(&replicas.of_streams)
             .collect::<Vec<_>>(),
-        |out, (name, found)| {
+        |out, ((name, found), replicas)| {
             put_text(out, name);
             out.put_u16(found.as_ref().err().copied().unwrap_or(code::OK));
             out.put_u16(if found.is_ok() { 0 } else { u16::MAX });
-            out.put_u32(0);
+            put_list(out, replicas, |out, index| out.put_u16(*index as u16 + 1));
         },
     );
 }

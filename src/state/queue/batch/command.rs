@@ -3,13 +3,14 @@
 use bytes::{BufMut, BytesMut};
 
 use crate::set::{
-    Command, IfMissing, NodeFailure, Outcome, ReceiptClaim, ReceiveOptions, Rewind, TransferAction,
+    Command, IfMissing, NodeFailure, ReceiptClaim, ReceiveOptions, Rewind, TransferAction,
 };
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, SessionId};
 
 use super::config::{decode_config, decode_consumer, encode_consumer, put_configuration};
 use super::opcodes::*;
+use super::outcome::{decode_outcome, encode_outcome};
 use super::part::{get_change, put_change};
 use super::reader::get_u128;
 use super::tracking::{get_action, put_action};
@@ -127,6 +128,16 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_u8(MQTT);
             out.put_varint(queue.0);
             out.put_blob(&action.encode());
+        }
+        Command::DelayRequeue {
+            consumer,
+            no,
+            delay,
+        } => {
+            out.put_u8(DELAY_REQUEUE);
+            [consumer.0, *no, delay.0]
+                .into_iter()
+                .for_each(|number| out.put_varint(number));
         }
         Command::TrackStream { queue, change } => {
             out.put_u8(TRACK_STREAM);
@@ -402,6 +413,11 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             get_queue(reader)?,
             Box::new(crate::set::mqtt::MqttAction::decode(reader.blob()?).ok_or(Truncated)?),
         ),
+        DELAY_REQUEUE => Command::DelayRequeue {
+            consumer: ConsumerId(reader.varint()?),
+            no: reader.varint()?,
+            delay: Millis(reader.varint()?),
+        },
         TRACK_STREAM => Command::TrackStream {
             queue: get_queue(reader)?,
             change: Box::new((reader.text()?, get_action(reader)?)),
@@ -552,34 +568,6 @@ fn get_queue(reader: &mut Reader<'_>) -> Result<QueueId, Truncated> {
 
 pub(super) fn get_varint_u32(reader: &mut Reader<'_>) -> Result<u32, Truncated> {
     u32::try_from(reader.varint()?).map_err(|_| Truncated)
-}
-
-pub(crate) fn encode_outcome(out: &mut impl BufMut, outcome: Outcome) {
-    match outcome {
-        Outcome::Ack => out.put_u8(0),
-        Outcome::Requeue { failed: false } => out.put_u8(1),
-        Outcome::Requeue { failed: true } => out.put_u8(2),
-        Outcome::Reject => out.put_u8(3),
-        Outcome::Extend { visibility } => {
-            out.put_u8(4);
-            out.put_varint(visibility.0);
-        }
-        Outcome::Delete => out.put_u8(5),
-    }
-}
-
-pub(crate) fn decode_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Truncated> {
-    Ok(match reader.u8()? {
-        0 => Outcome::Ack,
-        1 => Outcome::Requeue { failed: false },
-        2 => Outcome::Requeue { failed: true },
-        3 => Outcome::Reject,
-        4 => Outcome::Extend {
-            visibility: Millis(reader.varint()?),
-        },
-        5 => Outcome::Delete,
-        _ => return Err(Truncated),
-    })
 }
 
 /// Writes an optional number as a varint: the value plus one, or 0 for `None`.

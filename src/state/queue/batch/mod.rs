@@ -38,6 +38,7 @@ mod extract;
 mod merge;
 mod message;
 mod opcodes;
+mod outcome;
 mod part;
 mod pool;
 mod reader;
@@ -46,12 +47,12 @@ mod transfer;
 mod writer;
 
 pub use annotations::{get_annotations, put_annotations};
-pub(crate) use command::{decode_outcome, encode_outcome};
 pub use extract::{extract, extract_by_reading, message_count};
 pub use merge::{is_deferrable, mark_deferrable, merge};
 pub use message::{
     Message, MessageError, MessageFlags, MessageParts, MessageView, message, stamp, view,
 };
+pub(crate) use outcome::{decode_outcome, encode_outcome};
 pub use part::{
     get_part_status, get_part_survey, get_window, put_part_status, put_part_survey, put_window,
 };

@@ -53,3 +53,4 @@ pub(super) const CLAIM_RUN: u8 = 49;
 pub(super) const EXPIRE: u8 = 50;
 pub(super) const DEAD_LETTER_ACCEPTED: u8 = 51;
 pub(super) const MQTT: u8 = 52;
+pub(super) const DELAY_REQUEUE: u8 = 53;

@@ -119,6 +119,22 @@ impl SetMachine {
         }
     }
 
+    pub(super) fn delay_requeue(&mut self, id: ConsumerId, no: u64, delay: leveret_base::Millis) {
+        if let Some(consumer) = self
+            .context
+            .consumers
+            .get(&id)
+            .filter(|consumer| !(consumer.read_only || consumer.is_get_holder))
+            && let Some(position) = consumer.leases.position(no)
+            && let Some(queue) = self
+                .queues
+                .get_mut(&consumer.queue)
+                .filter(|queue| !queue.is_stream())
+        {
+            queue.delay_requeue(position, self.context.now.plus(delay));
+        }
+    }
+
     /// Returns the annotations of this broker set's messages.
     #[must_use]
     pub fn annotations(&self) -> &AnnotatedMessages {

@@ -136,6 +136,12 @@ pub enum Command {
         no: u64,
         annotations: super::Annotations,
     },
+    /// Keeps a leased message invisible until `delay` from now, if it is requeued. There is no reply. From [`ClusterLevel::SEVENTH`] on.
+    DelayRequeue {
+        consumer: ConsumerId,
+        no: u64,
+        delay: Millis,
+    },
     /// Reads or changes one of a stream's stored offsets, publishers or groups, by its name. From [`ClusterLevel::SIXTH`] on.
     TrackStream {
         queue: QueueId,

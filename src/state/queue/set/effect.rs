@@ -12,8 +12,10 @@ use super::part::PartStatus;
 /// The reason why a broker set has refused a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The queue itself has refused it, for example because it is full.
+    /// The queue itself has refused it. A node of an earlier release gives no other reason.
     ByQueue,
+    /// This queue is full.
+    Full(QueueId),
     /// The broker set has no partition of the queue that takes publishes. The queue has moved or is still being created, so it may well
     /// accept the message.
     Misrouted,

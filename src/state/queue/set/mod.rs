@@ -48,6 +48,7 @@ mod test;
 mod totals;
 mod tracking;
 mod transfer;
+mod turns;
 mod unfinished;
 
 pub use annotations::{AnnotatedMessages, Annotations};
@@ -81,3 +82,4 @@ pub use tracking::{TrackingAction, stream_publisher_source};
 pub use transfer::{
     ClockShift, CopyProgress, PendingTransfer, TransferAction, TransferPlan, TransferStep,
 };
+pub use turns::turn_signal;

@@ -111,6 +111,11 @@ impl SetMachine {
                 return;
             }
             Command::Tick => return,
+            Command::DelayRequeue {
+                consumer,
+                no,
+                delay,
+            } => return self.delay_requeue(consumer, no, delay),
             Command::Mqtt(queue, action) => self.change_mqtt_shard(queue, *action),
             Command::EnableLevel { level } => {
                 self.enable_level(level);

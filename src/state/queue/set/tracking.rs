@@ -198,6 +198,9 @@ impl SetMachine {
         name: String,
         action: TrackingAction,
     ) -> Reply {
+        if matches!(action, TrackingAction::Join(..) | TrackingAction::Resign(_)) {
+            self.context.signal_turn(queue);
+        }
         match self
             .queues
             .get_mut(&queue)

@@ -131,7 +131,7 @@ impl ChannelPublisher {
         let is_settled_by_others = self.is_link && !route.unroutable;
         let is_refused = !route.limits.is_complete() && !is_settled_by_others;
         if let Some(ticket) = ticket.take_if(|_| is_refused) {
-            self.report_outcome(io, ticket, PublishResult::Refused);
+            self.report_outcome(io, ticket, PublishResult::Refused(None));
         }
         if !io.context.append(channel, &message, &plan, ticket) && !is_refused {
             handle_unroutable(io, channel, publish);
@@ -149,12 +149,18 @@ impl ChannelPublisher {
             result,
             tx: ticket.tx,
         };
-        self.pass_on(&mut io.frontend, &mut io.context.tally, outcome);
+        self.pass_on(&io.node, &mut io.frontend, &mut io.context.tally, outcome);
     }
 
     /// Passes an outcome on to the publisher or to its transaction.
     #[inline]
-    fn pass_on(&mut self, frontend: &mut dyn Frontend, tally: &mut Tally, outcome: ConfirmOutcome) {
+    fn pass_on(
+        &mut self,
+        node: &crate::Broker,
+        frontend: &mut dyn Frontend,
+        tally: &mut Tally,
+        outcome: ConfirmOutcome,
+    ) {
         let (channel, numbers) = (outcome.channel, outcome.numbers);
         let is_stored = outcome.result == PublishResult::Stored;
         if outcome.tx {
@@ -169,14 +175,23 @@ impl ChannelPublisher {
             frontend.confirm(channel, numbers);
         } else {
             tally.touch(channel);
-            numbers.for_each(|number| frontend.nack_publish(channel, number));
+            let full = match outcome.result {
+                PublishResult::Refused(Some(queue)) => node.topology().read(|topology| {
+                    Some(topology.queue_table().governing_queue(queue)?.name.clone())
+                }),
+                _ => None,
+            };
+            numbers.for_each(|number| match &full {
+                Some(queue) => frontend.nack_for_queue(channel, number, queue),
+                None => frontend.nack_publish(channel, number),
+            });
         }
     }
 
     /// Sends the confirms and answers the commits that an event decides.
     pub fn on_event(&mut self, io: &mut ClientIo, event: &Event) {
         io.context.on_publish_event(event, |tally, outcome| {
-            self.pass_on(&mut io.frontend, tally, outcome)
+            self.pass_on(&io.node, &mut io.frontend, tally, outcome)
         });
         self.answer_commits(io);
     }

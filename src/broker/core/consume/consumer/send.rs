@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use leveret_amqp::RawProperties;
 use leveret_base::Position;
-use leveret_client::{Lease, OutgoingMessage, SettleOutcome};
+use leveret_client::{Lease, OutgoingMessage, SettleOutcome, StoredRun};
 use leveret_queue::batch;
 use leveret_queue::batch::MessageView;
 use leveret_queue::set::{Annotations, Delivery};
@@ -21,6 +21,9 @@ use crate::rules::headers::{
 };
 use crate::rules::stream::matches_stream_filter;
 use crate::work::{ClientIo, Work};
+
+/// The most bytes of unwanted messages that fill a gap, which cost less than a round trip. Each message counts 64 more.
+const FILLED_GAP_BYTES_MAX: usize = 16 * 1024;
 
 /// The result of an attempt to send a run.
 #[derive(Default)]
@@ -101,11 +104,21 @@ impl LocalConsumer {
         run: &mut SentRun,
     ) -> RunEnd {
         let (channel, queue, main) = (self.leases.channel(), self.leases.queue(), self.main);
+        if credit.is_none() && !io.frontend.has_credit(main) {
+            return RunEnd::NoCredit;
+        }
         let (no_ack, redelivered) = (self.settings.config.no_ack, delivery.redelivered);
         let (mut allowed, mut knows_offsets) = (credit.map_or(u64::MAX, u64::from), false);
         if let Flow::Cursor(cursor) = &self.flow {
             let stored_at = batch::published_at(payload, delivery.first.slot()).unwrap_or_default();
-            knows_offsets = io.frontend.begin_stream_run(main, stored_at, cursor.end());
+            knows_offsets = io.frontend.begin_stream_run(
+                main,
+                StoredRun {
+                    entry: delivery.first.index(),
+                    stored_at,
+                    stream_end: cursor.end(),
+                },
+            );
             // Without leases, the connection applies the prefetch itself.
             if self.settings.prefetch > 0 {
                 allowed =
@@ -116,6 +129,7 @@ impl LocalConsumer {
         let has_firehose = io.context.firehose_enabled();
         let mut traced = TracedDeliveries::new(redelivered);
         let (mut skipped, mut bytes, mut last_sent) = (0, 0, 0);
+        let mut gap_end = 0;
         let end = loop {
             if delivery.count == 0 {
                 break RunEnd::Complete;
@@ -129,7 +143,9 @@ impl LocalConsumer {
                 break RunEnd::NoCredit;
             }
             match &batch::view(payload, delivery.first.slot()) {
-                Ok(message) if self.selects(io, message, knows_offsets) => {
+                Ok(message)
+                    if delivery.first_no < gap_end || self.selects(io, message, knows_offsets) =>
+                {
                     self.settle_skipped(io, delivery, std::mem::take(&mut skipped));
                     let lease = Lease {
                         consumer: delivery.consumer,
@@ -165,7 +181,16 @@ impl LocalConsumer {
                         traced.add(&io.node, queue, (!no_ack).then_some(lease.no), &properties);
                     }
                 }
-                Ok(_) => skipped += 1,
+                Ok(_) => {
+                    if run.count > 0
+                        && skipped == 0
+                        && let Some(end) = self.end_of_short_gap(io, delivery, payload)
+                    {
+                        gap_end = end;
+                        continue;
+                    }
+                    skipped += 1;
+                }
                 Err(error) => {
                     tracing::error!(set = %self.leases.set(), position = ?delivery.first, %error, "a message cannot be read");
                     io.node.stats.unreadable.inc();
@@ -201,6 +226,27 @@ impl LocalConsumer {
                 .trace_deliveries(io, &self.trace_subject(), traced);
         }
         end
+    }
+
+    /// Returns the number of the run's next selected message, if the front end wants the messages before it too.
+    fn end_of_short_gap(
+        &self,
+        io: &mut ClientIo,
+        delivery: &Delivery,
+        payload: &Bytes,
+    ) -> Option<u64> {
+        let mut room = io
+            .frontend
+            .fills_filter_gaps()
+            .then_some(FILLED_GAP_BYTES_MAX)?;
+        for at in 0..delivery.count {
+            let message = batch::view(payload, delivery.first.slot() + at).ok()?;
+            if self.selects(io, &message, false) {
+                return Some(delivery.first_no + u64::from(at));
+            }
+            room = room.checked_sub(message.properties.len() + message.body.len() + 64)?;
+        }
+        None
     }
 
     /// Returns whether a message passes the consumer's stream filter, and that of its front end.

@@ -47,6 +47,10 @@ impl Consumers {
             .get_mut(&main)
             .and_then(|one| one.credit.as_mut())
         else {
+            self.any_part(main, |part| {
+                part.resume(&mut io.work);
+                false
+            });
             return;
         };
         *known = credit;

@@ -255,6 +255,10 @@ impl Consumers {
 
     /// Cancels a consumer on the broker's initiative, in every partition of its queue. Its unsettled messages may still be settled.
     pub fn stop(&mut self, io: &mut ClientIo, id: ConsumerId) {
+        self.stop_for(io, id, false);
+    }
+
+    pub fn stop_for(&mut self, io: &mut ClientIo, id: ConsumerId, is_timeout: bool) {
         let Some(main) = self.all.get(&id).map(|consumer| consumer.main()) else {
             return;
         };
@@ -265,8 +269,12 @@ impl Consumers {
         for &(set, consumer) in subscriber.parts() {
             io.context.push(set, &Command::Unsubscribe { consumer });
         }
-        io.frontend
-            .cancel_consumer(consumer.leases().channel(), main);
+        let channel = consumer.leases().channel();
+        if is_timeout {
+            io.frontend.time_out_consumer(channel, main);
+        } else {
+            io.frontend.cancel_consumer(channel, main);
+        }
         self.detach(io, main);
     }
 

@@ -7,7 +7,10 @@ use bytes::Bytes;
 
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::{table, table_to_bytes};
-use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Millis, QueueId, SetId};
+use leveret_base::{
+    BrokerError, ChannelId, Clock, ClusterLevel, ConsumerId, ErrorCode, Millis, QueueId, SetId,
+    WallClock,
+};
 use leveret_client::{FailedOperation, Lease, SettleOutcome, Settlement};
 use leveret_cluster::QueueUse;
 use leveret_queue::set::Command;
@@ -166,6 +169,21 @@ impl HeldLeases {
             annotations: encoded.collect(),
         };
         io.context.push(self.set, &command);
+        let due = headers
+            .inner()
+            .get(leveret_client::DELIVERY_TIME)
+            .and_then(leveret_amqp::value::as_int)
+            .and_then(|due| u64::try_from(due).ok());
+        if let Some(due) = due.filter(|_| io.node.level() >= ClusterLevel::SEVENTH) {
+            io.context.push(
+                self.set,
+                &Command::DelayRequeue {
+                    consumer: self.id,
+                    no,
+                    delay: Millis(due).since(WallClock.now()),
+                },
+            );
+        }
     }
 
     pub(super) fn has_receipts(&self) -> bool {

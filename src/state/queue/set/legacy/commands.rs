@@ -86,6 +86,7 @@ impl SetMachine {
                 Reply::Done
             }
             Command::Detach { .. }
+            | Command::DelayRequeue { .. }
             | Command::NodeFailed { .. }
             | Command::DeadLetterAccepted { .. }
                 if is_below(ClusterLevel::SEVENTH) =>

@@ -175,7 +175,10 @@ fn refuse(
     context.totals.refused += u64::from(count);
     for slot in 0..count {
         let seq = source.seq + u64::from(slot);
-        effects.push(Effect::Refused(Source { seq, ..source }, Refusal::ByQueue));
+        effects.push(Effect::Refused(
+            Source { seq, ..source },
+            Refusal::Full(queue.id),
+        ));
     }
     if queue.config.overflow == Overflow::RejectPublishDlx && queue.config.dead_letters {
         context.live.add(piece.run.first, u64::from(count));

@@ -22,6 +22,9 @@ impl Queue {
         self.subscribers
             .attach(id, config.priority, config.exclusive);
         self.elect_active(context);
+        if self.config.single_active || self.tracking.is_some() {
+            context.signal_turn(self.id);
+        }
     }
 
     /// Selects the active consumer, after a consumer was added or removed.
@@ -41,6 +44,9 @@ impl Queue {
             stream.remove_waiting(id);
         }
         self.elect_active(context);
+        if self.config.single_active || self.tracking.is_some() {
+            context.signal_turn(self.id);
+        }
         context.totals.consumers -= 1;
         self.touch(context);
     }

@@ -165,6 +165,11 @@ impl Search<'_> {
 }
 
 impl Queue {
+    /// Gives a leased message a due time, like one that was picked while it was delayed.
+    pub fn delay_requeue(&mut self, position: Position, due: leveret_base::Millis) {
+        self.tracked.mark_picked(position, due);
+    }
+
     /// Finds the unleased messages among `wanted`, in queue order.
     pub fn find(
         &self,

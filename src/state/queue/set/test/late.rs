@@ -161,7 +161,7 @@ fn at_least_once_dead_letters_count_towards_the_limit_until_forwarded() {
     let refused = |effects: Vec<Effect>| {
         let refusals = effects
             .iter()
-            .filter(|e| matches!(e, Effect::Refused(_, Refusal::ByQueue)));
+            .filter(|e| matches!(e, Effect::Refused(_, Refusal::Full(_))));
         refusals.count()
     };
     set.run(Command::Unsubscribe {

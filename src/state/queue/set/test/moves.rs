@@ -97,7 +97,7 @@ fn the_retry_of_a_refused_publish_is_stored_from_level_six_on() {
         assert_eq!(refusal(&publish_with_id(&mut set, 1)), None);
         assert_eq!(
             refusal(&publish_with_id(&mut set, 2)),
-            Some(Refusal::ByQueue)
+            Some(Refusal::Full(Q))
         );
         assert_eq!(refusal(&publish_with_id(&mut set, 1)), None, "a duplicate");
         get(&mut set);

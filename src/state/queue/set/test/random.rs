@@ -201,6 +201,8 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         3 => (consumer(), 0..20u64, any::<bool>()).prop_map(|(consumer, until, drain)| Command::SetCredit { consumer, until, drain }),
         3 => (consumer(), 1..6u64, "[ab]", any::<u8>())
             .prop_map(|(consumer, no, name, value)| Command::Annotate { consumer, no, annotations: [(name, vec![value])].into() }),
+        5 => (consumer(), 1..6u64, (0..60u64).prop_map(Millis))
+            .prop_map(|(consumer, no, delay)| Command::DelayRequeue { consumer, no, delay }),
         5 => (queue(), "[ab]", tracking_action()).prop_map(|(queue, name, action)| Command::TrackStream {
             queue, change: Box::new((name, action)),
         }),

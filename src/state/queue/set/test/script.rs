@@ -310,7 +310,7 @@ fn a_full_queue_drops_its_head_or_refuses() {
         .publish(5)
         .iter()
         .filter_map(|e| {
-            if let Effect::Refused(s, Refusal::ByQueue) = e {
+            if let Effect::Refused(s, Refusal::Full(Q)) = e {
                 Some(s.seq)
             } else {
                 None

@@ -467,7 +467,7 @@ impl ReferenceModel {
                 let seq = source.seq + u64::from(slot);
                 self.seen
                     .refused
-                    .push((Source { seq, ..source }, Refusal::ByQueue));
+                    .push((Source { seq, ..source }, Refusal::Full(run.queue)));
                 if dlx {
                     self.dead_letter(run.queue, message, DeathReason::MaxLen);
                 }

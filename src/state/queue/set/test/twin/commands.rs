@@ -156,6 +156,11 @@ impl ReferenceModel {
                 no,
                 annotations,
             } => return self.annotate(consumer, no, annotations),
+            Command::DelayRequeue {
+                consumer,
+                no,
+                delay,
+            } => return self.delay_requeue(consumer, no, delay.0),
             Command::Mqtt(..) => unreachable!("shards have their own model, in test/mqtt.rs"),
             Command::TrackStream { queue, change } => self.track_stream(queue, change.0, change.1),
             Command::ReadAhead { consumer, count } => return self.set_read_ahead(consumer, count),

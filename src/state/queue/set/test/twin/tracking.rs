@@ -48,6 +48,21 @@ impl ReferenceModel {
         );
     }
 
+    pub(super) fn delay_requeue(&mut self, consumer: ConsumerId, no: u64, delay: u64) {
+        let applies = self.seventh
+            && self
+                .consumers
+                .get(&consumer)
+                .is_some_and(|consumer| !(consumer.is_non_destructive() || consumer.getter));
+        if let Some(lease) = self
+            .leases
+            .iter_mut()
+            .find(|lease| applies && (lease.consumer, lease.no) == (consumer, no))
+        {
+            lease.message.due = Some(self.now + delay);
+        }
+    }
+
     pub(super) fn annotate(&mut self, consumer: ConsumerId, no: u64, added: Annotations) {
         let applies = self.sixth
             && self
