@@ -12,9 +12,6 @@ SELECTOR = "RabbitMQ ignores a JMS selector and delivers every message. Leveret 
 
 # The tests that RabbitMQ passes and Leveret fails.
 GAPS = {
-    "test_deleting_a_queue_detaches_its_publisher_at_once": (
-        "RabbitMQ detaches a publisher when its quorum queue is deleted. Leveret releases the next message and detaches the link then."
-    ),
     "test_an_exclusive_queue_keeps_its_durable_flag": (
         "RabbitMQ's response repeats `durable` for an exclusive queue. Leveret reports false, as the queue ends with its connection."
     ),

@@ -190,7 +190,7 @@ def test_deleting_a_queue_detaches_its_publisher_at_once(amqp):
     sender.publish()
     amqp.management.request("DELETE", address)
     with ended("detach", "resource-deleted"):
-        sender.publish()
+        sender.expect()
 
 
 def test_deleting_an_exchange_releases_the_next_message_and_detaches_the_link(amqp):

@@ -76,3 +76,11 @@ def test_a_monitor_sees_only_the_sessions_of_its_vhosts(site, topic):
     assert site.broker.request("GET", path("sessions", topic), login=login)[0] == 401
     site.broker.add_user(*login, tags="monitoring")
     assert site.broker.api("GET", path("sessions", topic), login=login)["name"] == topic
+
+
+def test_a_session_that_has_lost_its_queue_is_not_present(node, topic):
+    with Clients(node) as site:
+        client = site.subscriber(topic, client_id=topic, session_expiry=3600)
+        node.api("DELETE", f"queues/%2F/mqtt-subscription-{topic}qos1")
+        client.until_closed()
+        assert [bool(site.resume(topic).connack.session_present) for _ in range(2)] == [False, True]

@@ -287,8 +287,8 @@ def test_a_trace_follows_a_message_from_publisher_to_consumer(leveret_streams):
     streams.wait_until_equal(events, {(event, streams.row_of(client)["name"]) for event in ["published", "delivered"]})
 
 
-def test_a_stopping_node_sends_close(start_streams):
+def test_a_stopping_node_sends_no_close(start_streams):
     streams = start_streams()
     client = streams.create().subscribe(streams.name)
     streams.node.process.terminate()
-    assert client.until_closed() is not None
+    assert client.until_closed() is None

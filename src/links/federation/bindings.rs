@@ -29,7 +29,7 @@ impl Propagation {
         local: impl Iterator<Item = BindingRef<'a>>,
     ) -> UpstreamBindings {
         let binding = |binding: BindingRef<'_>| {
-            let arguments = self.arguments(binding.arguments.cloned().unwrap_or_default())?;
+            let arguments = self.arguments(binding.arguments())?;
             Some((
                 (
                     binding.routing_key.to_owned(),

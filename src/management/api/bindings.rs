@@ -38,14 +38,13 @@ pub fn definition(binding: &BindingRef<'_>) -> Value {
         "destination": binding.destination,
         "destination_type": if binding.to_queue { "queue" } else { "exchange" },
         "routing_key": binding.routing_key,
-        "arguments": binding.arguments.map_or_else(|| json!({}), values::from_table),
+        "arguments": values::from_table(&binding.arguments()),
     })
 }
 
 /// Returns a binding as it appears in listings.
 fn row(binding: &BindingRef<'_>) -> Value {
-    let none = FieldTable::default();
-    let arguments = binding.arguments.unwrap_or(&none);
+    let arguments = &binding.arguments();
     let mut row = definition(binding);
     row["properties_key"] = json!(properties_key(binding.routing_key, arguments));
     row
@@ -237,13 +236,13 @@ impl<'a> BindingEndpoints<'a> {
                 .bindings()
                 .all()
                 .filter(|binding| self.matches(binding));
-            let none = FieldTable::default();
+
             let binding = bindings.find(|binding| {
-                let arguments = binding.arguments.unwrap_or(&none);
+                let arguments = &binding.arguments();
                 let binding_key = properties_key(binding.routing_key, arguments);
                 binding_key == key || binding_key == quote(key)
             })?;
-            let arguments = binding.arguments.cloned().unwrap_or_default();
+            let arguments = binding.arguments();
             Some((binding.routing_key.to_owned(), arguments, row(&binding)))
         });
         found.ok_or_else(ApiError::not_found)

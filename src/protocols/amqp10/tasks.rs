@@ -15,6 +15,9 @@ use crate::message::from_table;
 use crate::types::Value;
 use leveret_amqp::FieldTable;
 
+/// A connection checks its publishers' queues at most this often, however often the topology changes.
+const DELETION_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
+
 /// A binding's source, whether its destination is a queue, its destination and its key.
 pub type BindingEnds = (String, bool, String, String);
 
@@ -28,6 +31,8 @@ pub enum Amqp10Task {
     FindBindings(BindingEnds),
     /// Waits until a consumer is no longer as active as is known, or its link drops the queue. No job waits for it.
     AwaitActivity(Weak<QueueId>, ConsumerId, Option<bool>),
+    /// Waits until a queue is deleted. No job waits for it.
+    AwaitDeletion(QueueId),
 }
 
 /// A queue, and the names of its leader and of its replicas.
@@ -48,6 +53,8 @@ pub enum Amqp10Lookup {
     Bindings(Vec<FieldTable>),
     /// For `AwaitActivity`.
     Activity(ConsumerId, bool),
+    /// For `AwaitDeletion`.
+    Deleted(QueueId),
 }
 
 impl FoundQueue {
@@ -151,6 +158,16 @@ pub(crate) fn start_task(
     let session = client.session_id();
     Box::pin(async move {
         match task {
+            Amqp10Task::AwaitDeletion(queue) => {
+                let topology = broker.topology();
+                while let Some(version) = topology
+                    .read(|topology| topology.queue_by_id(queue).map(|_| topology.version()))
+                {
+                    tokio::time::sleep(DELETION_CHECK_INTERVAL).await;
+                    topology.changed_since(version).await;
+                }
+                Amqp10Lookup::Deleted(queue)
+            }
             Amqp10Task::AwaitActivity(queue, consumer, known) => {
                 let mut current = known;
                 while current == known
@@ -203,9 +220,7 @@ pub(crate) fn start_task(
                         (one.to_queue, one.destination, one.routing_key)
                             == (to_queue, &destination, &key)
                     });
-                    let found: Vec<_> = found
-                        .map(|one| one.arguments.cloned().unwrap_or_default())
-                        .collect();
+                    let found: Vec<_> = found.map(|one| one.arguments()).collect();
                     // As an error, the absence of bindings is reported only under the topology's lease.
                     let missing = || BrokerError::new(ErrorCode::NotFound, "no such binding");
                     Some(found)

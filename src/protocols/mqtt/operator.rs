@@ -144,6 +144,7 @@ impl MqttServer {
                         expiry,
                         discards_will: true,
                         flows: None,
+                        queues: None,
                     })
                     .await;
             });

@@ -143,7 +143,7 @@ impl MqttSubscription {
             if let Some(queue) = topology.queue(vhost, name) {
                 let bindings = topology.bindings().between(vhost, &exchange, queue.id);
                 all.extend(bindings.map(|(key, arguments)| {
-                    Self::from_binding(index, key, arguments, settings.mapping)
+                    Self::from_binding(index, key, &arguments, settings.mapping)
                 }));
             }
         }

@@ -161,7 +161,13 @@ impl SessionOwner {
                 flows: record.flows.clone(),
             }))
         };
-        let opened = broker.authorized_change(&self.user, read).await?;
+        let mut opened = broker.authorized_change(&self.user, read).await?;
+        if opened.has_queue.into_iter().map(u32::from).sum::<u32>() < record.queues {
+            // Subscriptions were deleted with their queue. A client that is told so subscribes again, and forgets its packet identifiers.
+            opened.is_resumed = false;
+            opened.flows = Bytes::new();
+            self.save_flows(Bytes::new()).await?;
+        }
         let shared = opened
             .subscriptions
             .iter()

@@ -78,14 +78,13 @@ impl SuperStream {
     #[must_use]
     pub fn find(topology: &Topology, vhost: &str, name: &str) -> Option<Self> {
         topology.exchange(vhost, name)?;
-        let order =
-            |arguments: Option<&FieldTable>| as_int(arguments?.inner().get(PARTITION_ORDER)?);
+        let order = |arguments: FieldTable| as_int(arguments.inner().get(PARTITION_ORDER)?);
         let mut bindings: Vec<_> = topology
             .bindings()
             .with_source(vhost, name)
             .filter(|binding| binding.to_queue)
             .collect();
-        bindings.sort_by_key(|binding| (order(binding.arguments), binding.destination));
+        bindings.sort_by_cached_key(|binding| (order(binding.arguments()), binding.destination));
         let partitions = bindings
             .iter()
             .map(|binding| {

@@ -298,8 +298,11 @@ fn is_orphan(topology: &Topology, queue: &QueueRecord) -> bool {
         .bindings()
         .deleted_with(&queue.vhost, Resource::Queue(&queue.name));
     bindings.iter().any(|binding| {
-        let arguments = binding.arguments.map(FieldTable::inner);
-        let name = arguments.and_then(|table| as_text(table.get(SUBSCRIPTION_ARGUMENT)?));
+        let arguments = binding.arguments();
+        let name = arguments
+            .inner()
+            .get(SUBSCRIPTION_ARGUMENT)
+            .and_then(as_text);
         name.map(|name| format!("{}/{name}", binding.source))
             .filter(|key| subscription_queue_name(key) == queue.name)
             .is_some_and(|key| {

@@ -43,8 +43,8 @@ pub(super) struct PendingAttach {
     temporary_queue: Option<String>,
     filters: LinkFilters,
     is_stream: bool,
-    /// The queue, if it has a single active consumer.
-    single_active: Option<leveret_base::QueueId>,
+    /// The queue that its address names, and whether that has a single active consumer.
+    found: Option<(leveret_base::QueueId, bool)>,
 }
 
 impl PendingAttach {
@@ -236,7 +236,7 @@ impl Amqp10Connection {
             temporary_queue,
             filters,
             is_stream: false,
-            single_active: None,
+            found: None,
         });
         match self.plan_attach(&mut pending) {
             Err(cause) => self.refuse_attach(&pending, &cause),
@@ -359,10 +359,9 @@ impl Amqp10Connection {
         let must_declare = found.is_none()
             && matches!(address, Address::DeclaredQueue(_))
             && !queue.starts_with(REPLY_PREFIX);
-        pending.single_active = found
+        pending.found = found
             .as_ref()
-            .filter(|found| found.is_single_active)
-            .map(|found| found.record.id);
+            .map(|found| (found.record.id, found.is_single_active));
         pending.is_stream = found.is_some_and(|found| found.record.kind == QueueKind::Stream)
             && pending.is_consumer();
         if pending.is_stream {
@@ -462,7 +461,7 @@ impl Amqp10Connection {
             temporary_queue,
             filters,
             is_stream,
-            single_active,
+            found,
         } = pending;
         let link = if is_consumer {
             LinkEnd::Outgoing(Box::new(OutgoingLink {
@@ -470,7 +469,9 @@ impl Amqp10Connection {
                 address: shown,
                 queue,
                 request,
-                activity: single_active.map(super::link_state::LinkActivity::new),
+                activity: found.and_then(|(queue, is_single_active)| {
+                    is_single_active.then(|| super::link_state::LinkActivity::new(queue))
+                }),
                 consumer,
                 is_direct: is_management || reply_queue.is_some(),
                 sends_settled: sends_settled || is_management,
@@ -487,12 +488,18 @@ impl Amqp10Connection {
                 Some(address) => LinkTarget::fixed(&address),
                 None => LinkTarget::Anonymous,
             };
-            LinkEnd::Incoming(Box::new(IncomingLink::new(
-                (name, shown),
-                target,
-                &attach,
-                temporary_queue,
-            )))
+            let queue = found.map(|(queue, _)| queue);
+            self.requests.extend(
+                queue
+                    .filter(|queue| self.watched.insert(*queue))
+                    .map(|queue| {
+                        leveret_transport::SessionRequest::Task(Amqp10Task::AwaitDeletion(queue))
+                    }),
+            );
+            LinkEnd::Incoming(Box::new(IncomingLink {
+                queue,
+                ..IncomingLink::new((name, shown), target, &attach, temporary_queue)
+            }))
         };
         if let Some((session, _)) = self.open_session(number) {
             session.links.insert(handle, link);

@@ -65,6 +65,8 @@ pub(super) struct IncomingLink {
     pub name: String,
     pub address: Option<String>,
     pub target: LinkTarget,
+    /// The queue that its address named when it was attached.
+    pub queue: Option<leveret_base::QueueId>,
     /// `snd-settle-mode`
     pub settle_mode: u8,
     pub delivery_count: u32,
@@ -97,6 +99,7 @@ impl IncomingLink {
             delivery_count,
             credit: 0,
             is_paused: false,
+            queue: None,
             unconfirmed: 0,
             temporary_queue,
             partial: None,

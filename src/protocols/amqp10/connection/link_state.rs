@@ -1,4 +1,4 @@
-//! The states of a consumer's link that RabbitMQ 4.3 has added: waiting for its turn, and timed out.
+//! The changes of a link that its queue causes: a consumer's turn or timeout, and the deletion of a publisher's queue.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -67,6 +67,28 @@ impl LinkSession {
 }
 
 impl Amqp10Connection {
+    pub(super) fn detach_publishers(&mut self, queue: QueueId) {
+        self.watched.remove(&queue);
+        let links = self.sessions.values().flat_map(|session| {
+            session
+                .links
+                .iter()
+                .map(|(handle, link)| (session.number, *handle, link))
+        });
+        let publishers = links.filter(
+            |(.., link)| matches!(link, LinkEnd::Incoming(link) if link.queue == Some(queue)),
+        );
+        for (number, handle) in
+            Vec::from_iter(publishers.map(|(number, handle, _)| (number, handle)))
+        {
+            self.fail_link(
+                number,
+                handle,
+                &crate::frame::error("resource-deleted", "the link's queue has been deleted"),
+            );
+        }
+    }
+
     pub(super) fn on_activity(&mut self, consumer: ConsumerId, is_active: bool) -> Option<()> {
         let (number, handle) = *self.consumers.get(&consumer)?;
         let (session, io) = self.open_session(number)?;

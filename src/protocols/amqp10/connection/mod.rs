@@ -17,7 +17,7 @@ mod run_map;
 mod session;
 mod transaction;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::BytesMut;
@@ -57,6 +57,8 @@ pub struct Amqp10Connection {
     sessions: BTreeMap<u16, LinkSession>,
     /// The session and the handle of each consumer's link.
     consumers: HashMap<ConsumerId, (u16, u32)>,
+    /// The queues whose deletion a task waits for.
+    watched: BTreeSet<leveret_base::QueueId>,
     jobs: VecDeque<Job>,
     /// Requests that have no answer.
     requests: VecDeque<Amqp10Request>,
@@ -86,6 +88,7 @@ impl Amqp10Connection {
             sessions: BTreeMap::new(),
             consumers: HashMap::default(),
             jobs: VecDeque::new(),
+            watched: BTreeSet::new(),
             requests: VecDeque::new(),
             settlements: Vec::new(),
             touched: Vec::new(),
@@ -252,9 +255,12 @@ impl ProtocolSession for Amqp10Connection {
     }
 
     fn task_done(&mut self, result: Amqp10Lookup) {
-        if let Amqp10Lookup::Activity(consumer, is_active) = result {
-            self.on_activity(consumer, is_active);
-            return;
+        match result {
+            Amqp10Lookup::Activity(consumer, is_active) => {
+                return self.on_activity(consumer, is_active).unwrap_or_default();
+            }
+            Amqp10Lookup::Deleted(queue) => return self.detach_publishers(queue),
+            _ => {}
         }
         self.answer_job(|results| match result {
             Amqp10Lookup::Queue(queue) => {
@@ -263,7 +269,7 @@ impl ProtocolSession for Amqp10Connection {
             }
             Amqp10Lookup::Target(result) => results.error = result.err(),
             Amqp10Lookup::Bindings(bindings) => results.bindings = bindings,
-            Amqp10Lookup::Activity(..) => {}
+            Amqp10Lookup::Activity(..) | Amqp10Lookup::Deleted(_) => {}
         });
     }
 

@@ -179,6 +179,9 @@ impl MqttSession {
             expiry: self.expiry,
             discards_will: self.discards_will || !self.is_accepted,
             flows: self.flows.as_ref().map(|flows| flows.encode()),
+            queues: self
+                .is_accepted
+                .then(|| self.has_queue.into_iter().map(u32::from).sum()),
         })
     }
 

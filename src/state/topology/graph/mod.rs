@@ -6,11 +6,11 @@
 #[cfg(test)]
 mod test;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::route::{BindingIndex, Target};
-use crate::table::put_table;
+use crate::table::{get_table, put_table};
 use crate::{Exchange, ExchangeName};
 use leveret_amqp::FieldTable;
 
@@ -18,9 +18,9 @@ use leveret_amqp::FieldTable;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct BindingKey {
     target: Target,
-    key: String,
-    /// Encoded, so that they have an order.
-    arguments: Vec<u8>,
+    key: Box<str>,
+    /// Encoded, so that they have an order and take little memory.
+    arguments: Box<[u8]>,
 }
 
 impl BindingKey {
@@ -29,17 +29,22 @@ impl BindingKey {
         put_table(&mut encoded, arguments);
         Self {
             target,
-            key,
-            arguments: encoded,
+            key: key.into(),
+            arguments: encoded.as_slice().into(),
         }
     }
+}
+
+/// Decodes a binding's arguments. The implicit binding of a queue has no bytes.
+pub(crate) fn decode_arguments(encoded: &[u8]) -> FieldTable {
+    get_table(&mut leveret_base::coding::Reader::new(encoded)).unwrap_or_default()
 }
 
 /// An exchange with its outgoing bindings.
 #[derive(Debug)]
 pub(crate) struct ExchangeState {
     record: Exchange,
-    bindings: BTreeMap<BindingKey, FieldTable>,
+    bindings: BTreeSet<BindingKey>,
     /// Shared with a message that is being routed in slices, and copied if it changes meanwhile.
     index: Arc<BindingIndex>,
 }
@@ -53,38 +58,38 @@ impl ExchangeState {
         &self.index
     }
 
-    /// Returns each binding's destination, key and arguments.
-    pub fn bindings(&self) -> impl ExactSizeIterator<Item = (&Target, &str, &FieldTable)> {
+    /// Returns each binding's destination, key and encoded arguments.
+    pub fn bindings(&self) -> impl ExactSizeIterator<Item = (&Target, &str, &[u8])> {
         self.bindings
             .iter()
-            .map(|(key, arguments)| (&key.target, key.key.as_str(), arguments))
+            .map(|key| (&key.target, &*key.key, &*key.arguments))
     }
 
     /// Returns the keys and arguments of the bindings to one destination. It does not visit the others.
-    pub fn bindings_to(&self, target: Target) -> impl Iterator<Item = (&str, &FieldTable)> {
+    pub fn bindings_to(&self, target: Target) -> impl Iterator<Item = (&str, FieldTable)> {
         self.entries_to(target)
-            .map(|(key, arguments)| (key.key.as_str(), arguments))
+            .map(|key| (&*key.key, decode_arguments(&key.arguments)))
     }
 
     pub fn has_binding(&self, target: Target, key: &str, arguments: &FieldTable) -> bool {
         self.bindings
-            .contains_key(&BindingKey::new(target, key.to_owned(), arguments))
+            .contains(&BindingKey::new(target, key.to_owned(), arguments))
     }
 
-    fn entries_to(&self, target: Target) -> impl Iterator<Item = (&BindingKey, &FieldTable)> {
+    fn entries_to(&self, target: Target) -> impl Iterator<Item = &BindingKey> {
         let first = BindingKey {
             target: target.clone(),
-            key: String::new(),
-            arguments: Vec::new(),
+            key: Box::default(),
+            arguments: Box::default(),
         };
         self.bindings
             .range(first..)
-            .take_while(move |(key, _)| key.target == target)
+            .take_while(move |key| key.target == target)
     }
 
     /// Returns whether the binding existed.
     fn remove_binding(&mut self, key: &BindingKey) -> bool {
-        let existed = self.bindings.remove(key).is_some();
+        let existed = self.bindings.remove(key);
         if existed {
             Arc::make_mut(&mut self.index).remove(&key.target, &key.key, &key.arguments);
         }
@@ -142,7 +147,7 @@ impl ExchangeGraph {
     pub fn copy_for_routing(&self) -> Self {
         let copy = |state: &ExchangeState| ExchangeState {
             record: state.record.clone(),
-            bindings: BTreeMap::new(),
+            bindings: BTreeSet::new(),
             index: Arc::clone(&state.index),
         };
         Self {
@@ -159,7 +164,7 @@ impl ExchangeGraph {
     pub fn insert(&mut self, record: Exchange) {
         let state = ExchangeState {
             index: Arc::new(BindingIndex::new(&record)),
-            bindings: BTreeMap::new(),
+            bindings: BTreeSet::new(),
             record,
         };
         self.exchanges.insert(state.record.name.to_string(), state);
@@ -173,7 +178,7 @@ impl ExchangeGraph {
                 continue;
             };
             let source = &state.record.name;
-            for key in state.bindings.keys() {
+            for key in &state.bindings {
                 self.decrement_incoming(&key.target, source);
             }
             removed.push(ExchangeName {
@@ -196,13 +201,13 @@ impl ExchangeGraph {
             return false;
         };
         let key = BindingKey::new(target, key, &arguments);
-        if state.bindings.contains_key(&key) {
+        if state.bindings.contains(&key) {
             return false;
         }
         Arc::make_mut(&mut state.index).insert(&key.target, &key.key, &arguments, &key.arguments);
         let sources = self.incoming.entry(key.target.clone()).or_default();
         *sources.entry(state.record.name.clone()).or_default() += 1;
-        state.bindings.insert(key, arguments);
+        state.bindings.insert(key);
         true
     }
 
@@ -259,10 +264,7 @@ impl ExchangeGraph {
             let Some(state) = self.exchanges.get_mut(&*source) else {
                 continue;
             };
-            let keys: Vec<_> = state
-                .entries_to(target.clone())
-                .map(|(key, _)| key.clone())
-                .collect();
+            let keys: Vec<_> = state.entries_to(target.clone()).cloned().collect();
             for key in keys {
                 state.remove_binding(&key);
             }

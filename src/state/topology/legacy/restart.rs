@@ -51,7 +51,7 @@ impl Topology {
             source: binding.source.to_owned(),
             destination,
             routing_key: binding.routing_key.to_owned(),
-            arguments: binding.arguments.cloned().unwrap_or_default(),
+            arguments: binding.arguments(),
             session: owner.unwrap_or(SessionId(0)),
         })
     }

@@ -274,6 +274,7 @@ fn get_record(reader: &mut Reader<'_>) -> Result<MqttSessionRecord, Truncated> {
         offline_since: Millis(reader.varint()?),
         will: get_option(reader, get_will)?.map(Box::new),
         flows: get_bytes(reader)?,
+        queues: 0,
     })
 }
 

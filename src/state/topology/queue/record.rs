@@ -528,8 +528,16 @@ pub struct BindingRef<'a> {
     pub destination: &'a str,
     /// Binding key.
     pub routing_key: &'a str,
-    /// Arguments.
-    pub arguments: Option<&'a FieldTable>,
+    /// See [`Self::arguments`].
+    pub encoded_arguments: &'a [u8],
+}
+
+impl BindingRef<'_> {
+    /// Decodes the arguments.
+    #[must_use]
+    pub fn arguments(&self) -> FieldTable {
+        crate::graph::decode_arguments(self.encoded_arguments)
+    }
 }
 
 /// `queue 'q' in vhost '/'`.

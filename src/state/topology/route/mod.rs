@@ -81,7 +81,11 @@ impl Targets {
     fn insert(&mut self, target: &Target) {
         match self.0.binary_search_by(|(other, _)| other.cmp(target)) {
             Ok(at) => self.0[at].1 += 1,
-            Err(at) => self.0.insert(at, (target.clone(), 1)),
+            Err(at) => {
+                // Most keys have one destination.
+                self.0.reserve_exact(usize::from(self.0.is_empty()));
+                self.0.insert(at, (target.clone(), 1));
+            }
         }
     }
 

@@ -20,14 +20,18 @@ impl<'a> BindingList<'a> {
 
     /// All bindings: those of the default exchange first (one per queue), then by vhost and source.
     pub fn all(self) -> impl Iterator<Item = BindingRef<'a>> {
-        let implicit = self.queues.all().map(|queue| BindingRef {
-            vhost: &queue.vhost,
-            source: "",
-            to_queue: true,
-            destination: &queue.name,
-            routing_key: &queue.name,
-            arguments: None,
-        });
+        let implicit = self
+            .queues
+            .all()
+            .filter(|queue| !queue.is_mqtt_shard())
+            .map(|queue| BindingRef {
+                vhost: &queue.vhost,
+                source: "",
+                to_queue: true,
+                destination: &queue.name,
+                routing_key: &queue.name,
+                encoded_arguments: &[],
+            });
         let states = self.vhosts.all().flat_map(|vhost| vhost.exchanges().iter());
         implicit.chain(states.flat_map(move |state| self.bindings_in(state)))
     }
@@ -57,7 +61,7 @@ impl<'a> BindingList<'a> {
                     Target::Exchange(name) => name,
                 },
                 routing_key,
-                arguments: Some(arguments),
+                encoded_arguments: arguments,
             })
     }
 
@@ -108,7 +112,7 @@ impl<'a> BindingList<'a> {
         vhost: &str,
         exchange: &str,
         queue: QueueId,
-    ) -> impl Iterator<Item = (&'a str, &'a FieldTable)> {
+    ) -> impl Iterator<Item = (&'a str, FieldTable)> {
         let source = self
             .vhosts
             .get(vhost)

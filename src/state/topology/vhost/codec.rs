@@ -111,7 +111,7 @@ fn put_bindings(out: &mut Vec<u8>, state: &ExchangeState) {
             }
         }
         out.put_blob(key.as_bytes());
-        put_table(out, arguments);
+        out.extend_from_slice(arguments);
     }
 }
 

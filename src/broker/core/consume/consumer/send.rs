@@ -182,8 +182,7 @@ impl LocalConsumer {
                     }
                 }
                 Ok(_) => {
-                    if run.count > 0
-                        && skipped == 0
+                    if skipped == 0
                         && let Some(end) = self.end_of_short_gap(io, delivery, payload)
                     {
                         gap_end = end;

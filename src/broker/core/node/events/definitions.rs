@@ -95,7 +95,11 @@ fn queue_created(queue: &QueueRecord) -> BrokerEvent {
         .terms("arguments", &queue.arguments)
 }
 
-fn binding_event(key: &'static str, binding: BindingRef<'_>) -> BrokerEvent {
+fn binding_event(
+    key: &'static str,
+    binding: BindingRef<'_>,
+    arguments: &FieldTable,
+) -> BrokerEvent {
     BrokerEvent::new(key)
         .text("vhost", binding.vhost)
         .text("source_name", binding.source)
@@ -110,12 +114,10 @@ fn binding_event(key: &'static str, binding: BindingRef<'_>) -> BrokerEvent {
             },
         )
         .text("routing_key", binding.routing_key)
-        .terms(
-            "arguments",
-            binding.arguments.unwrap_or(&FieldTable::default()),
-        )
+        .terms("arguments", arguments)
 }
 
+/// Returns a binding without its arguments.
 fn requested_binding(bind: &Bind) -> BindingRef<'_> {
     let (Destination::Queue(destination) | Destination::Exchange(destination)) = &bind.destination;
     BindingRef {
@@ -124,7 +126,7 @@ fn requested_binding(bind: &Bind) -> BindingRef<'_> {
         to_queue: matches!(bind.destination, Destination::Queue(_)),
         destination,
         routing_key: &bind.routing_key,
-        arguments: Some(&bind.arguments),
+        encoded_arguments: &[],
     }
 }
 
@@ -136,7 +138,7 @@ fn command_events(topology: &Topology, command: &TopologyCommand) -> Vec<BrokerE
             .deleted_with(vhost, resource)
             .into_iter();
         bindings
-            .map(|binding| binding_event("binding.deleted", binding))
+            .map(|binding| binding_event("binding.deleted", binding, &binding.arguments()))
             .collect()
     };
     let permission = |key, user: &str, vhost: &str| {
@@ -166,10 +168,10 @@ fn command_events(topology: &Topology, command: &TopologyCommand) -> Vec<BrokerE
                 .unwrap_or_default();
         }
         TopologyCommand::Bind(bind) if !topology.bindings().contains(bind) => {
-            binding_event("binding.created", requested_binding(bind))
+            binding_event("binding.created", requested_binding(bind), &bind.arguments)
         }
         TopologyCommand::Unbind(bind) if topology.bindings().contains(bind) => {
-            binding_event("binding.deleted", requested_binding(bind))
+            binding_event("binding.deleted", requested_binding(bind), &bind.arguments)
         }
         TopologyCommand::DeleteVhost { name } => {
             BrokerEvent::new("vhost.deleted").text("name", name)

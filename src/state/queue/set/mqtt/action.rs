@@ -69,6 +69,8 @@ pub struct MqttDisconnect {
     pub discards_will: bool,
     /// The packet identifiers in flight. Without them, the stored ones stay.
     pub flows: Option<Bytes>,
+    /// The number of the session's own queues, unless the connection was refused.
+    pub queues: Option<u32>,
 }
 
 /// The most that a vhost or a shard retains. The limits are part of each command, because nodes may be configured differently.
@@ -152,7 +154,8 @@ fields!(MqttConnect {
 fields!(MqttDisconnect {
     expiry,
     discards_will,
-    flows
+    flows,
+    queues
 });
 fields!(RetainedLimits { messages, bytes });
 fields!(

@@ -63,6 +63,8 @@ pub struct MqttSessionRecord {
     pub will: Option<Box<MqttWill>>,
     /// The packet identifiers in flight at QoS 2, as the owner encodes them.
     pub flows: Bytes,
+    /// The number of queues that it had when its last owner left (from feature level 7 on).
+    pub queues: u32,
 }
 
 impl MqttSessionRecord {
@@ -123,5 +125,6 @@ fields!(MqttSessionRecord {
     expiry,
     offline_since,
     will,
-    flows
+    flows,
+    queues
 });

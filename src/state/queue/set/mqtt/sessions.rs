@@ -180,6 +180,7 @@ impl ShardSessions {
     ) -> Result<(), Reply> {
         let record = self.owned_by(client_id, session)?;
         record.expiry = last.expiry;
+        record.queues = last.queues.unwrap_or(record.queues);
         record.will.take_if(|_| last.discards_will);
         if let Some(flows) = last.flows {
             record.flows = flows;

@@ -60,6 +60,7 @@ impl Shard {
                 expiry: Some(Millis(100)),
                 discards_will,
                 flows: None,
+                queues: None,
             },
         ))
     }
