@@ -3,7 +3,7 @@
 import time
 
 from amqp10_types import Symbol, Timestamp
-from amqp10_wire import message, modified
+from amqp10_wire import ACCEPTED, Coordinator, message, modified, within
 
 pytest_plugins = ["amqp10_fixtures"]
 
@@ -38,3 +38,12 @@ def test_a_timeout_releases_the_delivery_and_the_link_resumes_when_the_client_se
     assert link.drain() == []
     delivery.settle()
     assert link.get().body == b"slow"
+
+
+def test_a_transaction_that_accepts_a_timed_out_delivery_is_rolled_back(leveret_amqp):
+    session = leveret_amqp.session
+    link = session.receiver(leveret_amqp.queue("quorum", [b"slow"]), properties={Symbol("rabbitmq:consumer-timeout"): 1000})
+    coordinator, delivery = Coordinator(session), link.get()
+    session.expect("disposition", lambda one: not one.role)
+    delivery.settle(within(transaction := coordinator.declare(), ACCEPTED))
+    assert coordinator.commit(transaction).kind == "rejected"

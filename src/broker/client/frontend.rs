@@ -184,4 +184,6 @@ pub struct StoredRun {
     pub stored_at: Millis,
     /// The offset after the stream's last message.
     pub stream_end: u64,
+    /// The offset after the last of them.
+    pub end: u64,
 }

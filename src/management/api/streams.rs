@@ -43,12 +43,11 @@ pub async fn local_details(api: &Api, filter: &ClientFilter, protocol: &str) -> 
                 ends.insert(key.clone(), end_of_stream(api, &key.0, &key.1).await);
             }
             // A consumer without credit does not see the stream grow.
-            if let (Some(end), Some(offset), true) = (
-                ends[&key],
-                consumer["offset"].as_u64(),
-                consumer["consumed"] != 0,
-            ) {
-                consumer["offset_lag"] = end.saturating_sub(offset + 1).into();
+            let position = consumer
+                .as_object_mut()
+                .and_then(|fields| fields.remove("position")?.as_u64());
+            if let Some((end, position)) = ends[&key].zip(position) {
+                consumer["offset_lag"] = end.saturating_sub(position).into();
             }
         }
         rows.push(json!({"connection": connections::row(api, &client, SampleRanges::default()), "details": details}));

@@ -28,8 +28,8 @@ pub enum MqttTask {
     Open(SessionTerms),
     /// Stores the flows, which include this many changes. Result: `Saved`.
     SaveFlows(Bytes, u64),
-    /// Retains messages, until the user may not publish with the routing key of one. Result: `Retained`.
-    Retain(Vec<(Bytes, MqttMessage)>),
+    /// Stores the retained ones among consecutive publishes, until the user may not use the routing key of one. Result: `Retained`.
+    Retain(Vec<(Bytes, Option<MqttMessage>)>),
     /// Changes the bindings of several filters. Result: `Bound`.
     Bind(Vec<BindingChange>),
     /// Joins or leaves the shared subscription with this queue. Result: `Step`.
@@ -186,21 +186,23 @@ impl SessionOwner {
 
     async fn retain(
         &self,
-        requested: Vec<(Bytes, MqttMessage)>,
+        requested: Vec<(Bytes, Option<MqttMessage>)>,
     ) -> Result<RetainOutcome, BrokerError> {
         let (mut messages, mut refusal) = (Vec::with_capacity(requested.len()), None);
+        let mut count = 0;
         for (routing_key, message) in requested {
             refusal = self.check_publish(&routing_key).await.err();
             if refusal.is_some() {
                 break;
             }
-            messages.push(message);
+            messages.extend(message);
+            count += 1;
         }
         self.server.wait_for_alarms(&self.key.0, &messages).await;
         let is_within_limits =
             with_store_timeout(self.server.retain(&self.user, &self.key.0, &messages)).await?;
         Ok(RetainOutcome {
-            count: messages.len(),
+            count,
             is_within_limits,
             refusal,
         })

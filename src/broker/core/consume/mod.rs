@@ -123,9 +123,14 @@ impl Receivers {
         };
         let cancels = !event.close && io.frontend.supports_cancel_notify();
         leases.report_timeout(io, event.timeout, cancels);
+        // A queue that ends without consumers does not wait for this one to continue.
+        let queue_stays = io
+            .node
+            .record_of(leases.queue())
+            .is_some_and(|record| !io.node.queue_config(&record).deletes_itself());
         if cancels {
             self.consumers
-                .stop_for(io, event.consumer, event.timeout.is_some());
+                .stop_for(io, event.consumer, event.timeout.is_some() && queue_stays);
         }
     }
 

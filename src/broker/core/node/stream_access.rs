@@ -20,6 +20,7 @@ const QUERY_TAG: u8 = 1;
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+const ADDRESS_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The result of [`Broker::track_stream`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +59,7 @@ impl Broker {
         }
         let request = crate::node::peers::CoreQuery::StreamAddress { tls }.encode();
         serde_json::from_slice(
-            &timeout(WAIT_MAX, self.ask_node(node, request))
+            &timeout(ADDRESS_TIMEOUT, self.ask_node(node, request))
                 .await
                 .ok()??,
         )

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use leveret_amqp::RawProperties;
+use leveret_amqp::native::mqtt_topic;
 use leveret_base::{BrokerError, HashMap, QueueId, SetId};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{
@@ -57,6 +58,8 @@ pub(crate) struct Route {
     pub is_cacheable: bool,
     /// Whether the route leads to a federation link, and so does not apply to messages that have crossed one.
     pub counts_hops: bool,
+    /// The MQTT topic that it applies to, if the routing key does not show its levels.
+    pub mqtt_topic: Option<Bytes>,
     /// A topology version in which a target queue is being switched to another broker set. Publishers wait for the next version.
     pub switching: Option<u64>,
     /// A topology version in which a target queue has only partitions whose disks are full. Publishers wait for it to move.
@@ -76,7 +79,8 @@ impl Route {
             || self.traces == TraceMode::Always
             || !self.limits.is_empty()
             || self.switching.is_some()
-            || self.full.is_some();
+            || self.full.is_some()
+            || self.mqtt_topic.is_some();
         match &self.sets[..] {
             [(set, queues)]
                 if self.is_cacheable
@@ -93,7 +97,9 @@ impl Route {
     /// Returns whether this cached route is valid for another message with the same exchange and key.
     #[inline]
     fn applies_to(&self, publish: &RouteRequest<'_>) -> bool {
-        self.limits.accepts(publish.size) && !(self.counts_hops && publish.is_federated())
+        self.limits.accepts(publish.size)
+            && self.mqtt_topic.as_deref() == mqtt_topic(&publish.properties.0)
+            && !(self.counts_hops && publish.is_federated())
     }
 
     pub fn target_queues(&self) -> impl Iterator<Item = QueueId> + Clone + '_ {
@@ -135,6 +141,7 @@ impl Route {
             unroutable: self.unroutable,
             is_cacheable: self.is_cacheable,
             counts_hops: self.counts_hops,
+            mqtt_topic: self.mqtt_topic.clone(),
             switching,
             traces: self.traces,
             traced_queue_names: OnceLock::new(),
@@ -320,8 +327,7 @@ impl RouteCache {
             self.version = version;
             self.clear();
         }
-        let cacheable = publish.more_keys.is_empty()
-            && leveret_amqp::native::mqtt_topic(&publish.properties.0).is_none();
+        let cacheable = publish.more_keys.is_empty();
         if cacheable {
             if let Some((exchange, key, route)) = &self.last
                 && exchange == publish.exchange
@@ -483,6 +489,7 @@ impl RouteCache {
                 && limits.is_complete()
                 && !(result.counts_hops && publish.is_federated()),
             counts_hops: result.counts_hops,
+            mqtt_topic: mqtt_topic(&publish.properties.0).map(Bytes::copy_from_slice),
             limits,
             switching,
             traces,

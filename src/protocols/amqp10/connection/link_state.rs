@@ -155,24 +155,36 @@ impl Amqp10Connection {
         Some(())
     }
 
-    /// Resumes the timed-out links of which the client has settled a delivery.
-    pub(super) fn resume_timed_out(&mut self, number: u16, settled: RangeInclusive<u64>) {
+    /// Returns the timed-out deliveries among those that the client has settled, and resumes the links that have no others.
+    pub(super) fn settle_timed_out(
+        &mut self,
+        number: u16,
+        settled: RangeInclusive<u64>,
+    ) -> Vec<u64> {
+        let (mut late, mut resumed) = (Vec::new(), Vec::new());
         let session = self
             .sessions
-            .get(&number)
+            .get_mut(&number)
             .filter(|session| session.has_timed_out);
-        let is_settled = |link: &LinkEnd| matches!(link, LinkEnd::Outgoing(link) if link.timed_out.range(settled.clone()).next().is_some());
-        let links = session.into_iter().flat_map(|session| &session.links);
-        for handle in
-            Vec::from_iter(links.filter_map(|(handle, link)| is_settled(link).then_some(*handle)))
-        {
+        for (handle, link) in session.into_iter().flat_map(|session| &mut session.links) {
+            let LinkEnd::Outgoing(link) = link else {
+                continue;
+            };
+            while let Some(&id) = link.timed_out.range(settled.clone()).next() {
+                link.timed_out.remove(&id);
+                late.push(id);
+                resumed.extend(link.timed_out.is_empty().then_some(*handle));
+            }
+        }
+        for handle in resumed {
             self.consume_again(number, handle);
         }
+        late
     }
 
     fn consume_again(&mut self, number: u16, handle: u32) -> Option<()> {
         let link = self.sessions.get_mut(&number)?.outgoing(handle)?;
-        link.timed_out.clear();
+
         let step = JobStep::channel(number, ChannelRequest::Consume(link.request.clone()?));
         self.start_job([step], JobEnd::Resumed(number, handle));
         Some(())

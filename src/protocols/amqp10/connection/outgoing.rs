@@ -36,7 +36,7 @@ pub(super) struct OutgoingLink {
     pub address: Option<String>,
     pub queue: Option<String>,
     pub consumer: Option<ConsumerId>,
-    /// The request for a new consumer after a timeout, and the deliveries of which the client must first settle one.
+    /// The request for a new consumer after a timeout, and the deliveries that the client must first settle.
     pub request: Option<leveret_client::ConsumeRequest>,
     pub timed_out: BTreeSet<u64>,
     pub activity: Option<super::link_state::LinkActivity>,
@@ -380,8 +380,15 @@ impl Amqp10Connection {
                 .extend(session.unsettled.range(start..=start + span).map(annotate));
         }
         if is_transactional {
-            self.resume_timed_out(number, start..=start + span);
-            return self.settle_later(number, start..=start + span, is_settled, state);
+            let has_timed_out = !self
+                .settle_timed_out(number, start..=start + span)
+                .is_empty();
+            return self.settle_later(
+                number,
+                start..=start + span,
+                (is_settled, has_timed_out),
+                state,
+            );
         }
         let outcome = settle_outcome(state)
             .ok_or_else(|| error("not-implemented", "the delivery state is unknown"))?;
@@ -399,7 +406,21 @@ impl Amqp10Connection {
                 .1
                 .push(settled_by_sender(first, last, state.clone()));
         }
-        self.resume_timed_out(number, start..=start + span);
+        for id in self
+            .settle_timed_out(number, start..=start + span)
+            .into_iter()
+            .filter(|_| !is_settled)
+        {
+            // This settles it before the answer that confirms the client's outcome.
+            self.send(
+                number,
+                &settled_by_sender(
+                    id as u32,
+                    id as u32,
+                    Value::composite(descriptor::RELEASED, []),
+                ),
+            );
+        }
         Ok(())
     }
 

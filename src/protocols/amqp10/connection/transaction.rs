@@ -117,7 +117,7 @@ impl Amqp10Connection {
         &mut self,
         number: u16,
         deliveries: RangeInclusive<u64>,
-        is_settled: bool,
+        (is_settled, has_timed_out): (bool, bool),
         state: &Value,
     ) -> Result<(), Amqp10Error> {
         let outcome = settle_outcome(state.field(1))
@@ -144,9 +144,12 @@ impl Amqp10Connection {
             .filter(|_| is_settled)
             .for_each(|one| session.unsettled.remove(one.delivery));
         self.io.budget.spend(settlements.len() * ENTRY_BYTES);
-        self.transaction(state, settlements.len() * ENTRY_BYTES)?
-            .settlements
-            .extend(settlements);
+        let transaction = self.transaction(state, settlements.len() * ENTRY_BYTES)?;
+        if has_timed_out {
+            transaction.failure =
+                Some("a delivery had timed out, and its message was requeued".to_owned());
+        }
+        transaction.settlements.extend(settlements);
         Ok(())
     }
 

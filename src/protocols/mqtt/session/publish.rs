@@ -207,7 +207,7 @@ impl MqttSession {
         let messages = publishes.filter_map(|publish| {
             Some((
                 publish.message.as_ref()?.routing_key.clone(),
-                publish.retained.as_deref()?.clone(),
+                publish.retained.as_deref().cloned(),
             ))
         });
         self.inbound.is_retaining = true;
@@ -230,7 +230,8 @@ impl MqttSession {
         while (outcome.count > 0 || outcome.refusal.is_some())
             && let Some(MqttStep::Publish(publish)) = self.steps.get_mut(at)
         {
-            if publish.retained.take().is_some() {
+            if publish.message.is_some() {
+                publish.retained = None;
                 publish.refusal = outcome.refusal.take_if(|_| outcome.count == 0);
                 outcome.count = outcome.count.saturating_sub(1);
             }

@@ -67,6 +67,18 @@ fn is_single_active(properties: &TextMap) -> bool {
 }
 
 impl StreamSubscription {
+    /// Returns the offset up to which it has received or skipped the stream, once it has read anything.
+    pub fn position(&self) -> Option<u64> {
+        if self.chunk.count > 0 {
+            return Some(self.chunk.first_offset);
+        }
+        let stalled_at = self
+            .last_offset
+            .filter(|_| self.credit == 0)
+            .map(|last| last + 1);
+        stalled_at.or((self.run.end > 0).then_some(self.run.end))
+    }
+
     pub fn activity(&self) -> &'static str {
         match (&self.member, self.is_active) {
             (None, _) => "up",

@@ -167,7 +167,16 @@ impl Frontend for StreamSession {
                 ("offset", count(offset)),
                 (
                     "offset_lag",
-                    count(subscription.run.stream_end.saturating_sub(offset + 1)),
+                    count(
+                        subscription
+                            .run
+                            .stream_end
+                            .saturating_sub(subscription.position().unwrap_or(0)),
+                    ),
+                ),
+                (
+                    "position",
+                    subscription.position().map_or(AMQPValue::Void, count),
                 ),
                 ("active", AMQPValue::Boolean(subscription.is_active)),
                 ("activity_status", long_string(subscription.activity())),

@@ -387,7 +387,6 @@ impl<'t> Router<'t> {
                     if let Some((topic, key)) =
                         native::mqtt_topic(&input.properties.0).zip(input.keys.first())
                     {
-                        result.cacheable = false;
                         let steps = trie.matches_levels(key, topic, &mut |targets| {
                             walk.add_mqtt_queues(targets)
                         });

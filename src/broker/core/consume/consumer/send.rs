@@ -117,6 +117,7 @@ impl LocalConsumer {
                     entry: delivery.first.index(),
                     stored_at,
                     stream_end: cursor.end(),
+                    end: delivery.last_no(),
                 },
             );
             // Without leases, the connection applies the prefetch itself.
