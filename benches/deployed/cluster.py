@@ -1,5 +1,6 @@
-"""Starts three nodes of Leveret, RabbitMQ or the floor, and reads what they have used."""
+"""Starts nodes of Leveret, RabbitMQ or the floor, and reads what they have used."""
 
+import argparse
 import base64
 import contextlib
 import json
@@ -15,14 +16,21 @@ from pathlib import Path
 
 NODES = range(3)
 # The offsets of a node's ports from its AMQP port.
-MANAGEMENT, METRICS, PEERS, AMQPS = 10, 20, 30, 40
+MANAGEMENT, METRICS, PEERS, AMQPS, MQTT = 10, 20, 30, 40, 50
 START_TIMEOUT_S = 240
+
+
+def parse_brokers(parser: argparse.ArgumentParser, arguments: list[str]) -> dict[str, Path]:
+    brokers = {name: Path(path).resolve() for name, _, path in (broker.rpartition("=") for broker in arguments)}
+    if "" in brokers or not all(path.exists() for path in brokers.values()):
+        parser.error("each broker must be NAME=PATH, with a path that exists")
+    return brokers
 
 
 @dataclass
 class Deployment:
     peer_address: str
-    disk_library: Path
+    disk_library: Path | None
     disk_delay_us: int
     # The directory of cacertfile.pem, certfile.pem and keyfile.pem, if clients and nodes use TLS.
     certificates: Path | None
@@ -39,13 +47,13 @@ class Cluster:
         self.processes: list[subprocess.Popen[bytes]] = []
         self.pids: list[int] = []
 
-    def start(self) -> None:
+    def start(self, nodes: range = NODES) -> None:
         self.directory.mkdir()
         (self.directory / "writes").write_bytes(bytes(8))
-        for node in NODES:
+        for node in nodes:
             self.start_node(node)
         # Leveret adds the replicas of new nodes in the background.
-        time.sleep(10)
+        time.sleep(10 if len(nodes) > 1 else 0)
 
     def start_node(self, node: int) -> None:
         home, port, deployment = self.directory / str(node), self.port + node, self.deployment
@@ -59,7 +67,7 @@ class Cluster:
             RABBITMQ_NODENAME=f"n{port}@{deployment.peer_address}",
             RABBITMQ_CONFIG_FILE=f"{home}/rabbitmq.conf",
             RABBITMQ_PID_FILE=f"{home}/pid",
-            LD_PRELOAD=str(deployment.disk_library),
+            LD_PRELOAD=str(deployment.disk_library or ""),
             DISK_DELAY_US=str(deployment.disk_delay_us),
             DISK_COUNTER=f"{self.directory}/writes",
         )
@@ -73,10 +81,14 @@ class Cluster:
             self.configure_leveret(node, settings)
             command = [str(self.broker), "--data-dir", f"{home}/data"]
         (home / "rabbitmq.conf").write_text("".join(f"{key} = {value}\n" for key, value in settings.items()))
+        self.launch(command, environment, home, "Server startup complete")
+
+    def launch(self, command: list[str], environment: dict[str, str], home: Path, ready: str) -> None:
+        """Starts a node, and waits until its output contains `ready`."""
         with (home / "output").open("w") as output:
             self.processes.append(subprocess.Popen(command, env=environment, stdout=output, stderr=output, start_new_session=True))
         deadline = time.monotonic() + START_TIMEOUT_S
-        while "Server startup complete" not in (text := (home / "output").read_text()):
+        while ready not in (text := (home / "output").read_text()):
             if time.monotonic() > deadline or self.processes[-1].poll() is not None:
                 raise SystemExit(f"{self.broker} did not start:\n{text[-2000:]}")
             time.sleep(0.2)

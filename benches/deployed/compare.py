@@ -16,7 +16,7 @@ from pathlib import Path
 from statistics import mean, median
 
 import network
-from cluster import NODES, Cluster, Deployment
+from cluster import NODES, Cluster, Deployment, parse_brokers
 
 SOURCES = Path(__file__).resolve().parent
 TOOLS = SOURCES.parents[1] / "target" / "deployed"
@@ -92,9 +92,7 @@ def main() -> None:
     parser.add_argument("--tls", action="store_true", help="for clients and between the nodes")
     parser.add_argument("brokers", nargs="+", metavar="NAME=PATH", help="Leveret, leveret-bench as the floor, or RabbitMQ's conda prefix")
     arguments = parser.parse_args()
-    brokers = {name: Path(path).resolve() for name, _, path in (broker.rpartition("=") for broker in arguments.brokers)}
-    if "" in brokers or not all(path.exists() for path in brokers.values()):
-        parser.error("each broker must be NAME=PATH, with a path that exists")
+    brokers = parse_brokers(parser, arguments.brokers)
     if (arguments.tls or arguments.round_trip_us) and any(path.name == "leveret-bench" for path in brokers.values()):
         parser.error("the floor supports neither --tls nor --round-trip-us")
     install_tools()
