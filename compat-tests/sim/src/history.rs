@@ -372,7 +372,12 @@ impl History {
         let record = &self.records[&id];
         let deduplicated =
             self.plan.queues[id.queue].deduplication && !self.queue_was_missing(record);
-        match record.fresh > if deduplicated { 1 } else { record.attempts } {
+        // `PurgeQueue` clears the deduplication IDs, so a retry after it is a new message.
+        let copies = match deduplicated {
+            true => 1 + self.sqs_purges_of(id),
+            false => usize::MAX,
+        };
+        match record.fresh > record.attempts || record.fresh as usize > copies {
             true => Err(format!(
                 "duplicate: {id} was published {} times and delivered {} times as a new message",
                 record.attempts, record.fresh
@@ -465,12 +470,9 @@ impl History {
         }
         let group = self.records[&id].message.group;
         for (holder, held, held_group) in self.held.iter().filter(|held| held.1.queue == id.queue) {
-            let published = self.records[held].published;
-            let purged =
-                |one: &Removal| one.ends_leases && one.queue == id.queue && published <= one.until;
             let rule = if queue.single_active && *holder != consumer {
                 "single active consumer"
-            } else if queue.groups && *held_group == group && !self.removals.iter().any(purged) {
+            } else if queue.groups && *held_group == group && self.sqs_purges_of(*held) == 0 {
                 "message group"
             } else {
                 continue;
@@ -483,6 +485,15 @@ impl History {
         }
         self.held.push((consumer, id, group));
         self.overlaps.remove(&consumer).map_or(Ok(()), Err)
+    }
+
+    /// Counts the `PurgeQueue` requests that may have taken effect after the message was first published.
+    fn sqs_purges_of(&self, id: MessageId) -> usize {
+        let published = self.records[&id].published;
+        let purges = self.removals.iter().filter(|one| one.ends_leases);
+        purges
+            .filter(|one| one.queue == id.queue && published <= one.until)
+            .count()
     }
 
     /// Whether the message may have gone to a queue that was not declared yet, or that a client then deleted.
