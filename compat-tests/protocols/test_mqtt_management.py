@@ -84,3 +84,13 @@ def test_a_session_that_has_lost_its_queue_is_not_present(node, topic):
         node.api("DELETE", f"queues/%2F/mqtt-subscription-{topic}qos1")
         client.until_closed()
         assert [bool(site.resume(topic).connack.session_present) for _ in range(2)] == [False, True]
+
+
+def test_a_user_without_permissions_cannot_end_a_shared_subscription(node, topic):
+    node.api("PUT", f"users/{topic}", {"password": "secret", "tags": ""})
+    node.api("PUT", f"permissions/%2F/{topic}", dict.fromkeys(["configure", "write", "read"], "^$"))
+    with Clients(node) as site:
+        site.subscriber(f"$share/g/{topic}", client_id=topic, session_expiry=3600).disconnect()
+        site.publish(topic, "kept")
+        site.open().connect(topic, user=topic, password="secret")
+        assert site.resume(topic).receive().payload == b"kept"

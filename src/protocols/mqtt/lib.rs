@@ -120,10 +120,10 @@ impl MqttSettings {
 pub struct MqttServer {
     broker: Arc<Broker>,
     settings: Arc<MqttSettings>,
-    /// The connections that have taken a session, each with the number of this node's failures before that.
-    owners: Mutex<BTreeMap<SessionId, u64>>,
-    /// The last known size of the shards of which this node has no replica.
-    remote_totals: Mutex<BTreeMap<QueueId, MqttTotals>>,
+    /// The connections that have a session, or want one.
+    owners: Mutex<BTreeMap<SessionId, store::LocalOwner>>,
+    /// The last known size of each shard, for a node without its replica.
+    last_totals: Mutex<BTreeMap<QueueId, MqttTotals>>,
 }
 
 impl MqttServer {
@@ -134,7 +134,7 @@ impl MqttServer {
             broker,
             settings: Arc::new(settings),
             owners: Mutex::default(),
-            remote_totals: Mutex::default(),
+            last_totals: Mutex::default(),
         })
     }
 

@@ -132,8 +132,13 @@ impl SessionOwner {
             Permission::Read
         };
         let check = |topology: &Topology| {
+            let shared = topology
+                .mqtt()
+                .shared_subscriptions(&self.key)
+                .map(|(queue, _)| queue);
             let mut existing = own_queues
                 .iter()
+                .chain(shared)
                 .filter(|name| topology.queue(vhost, name).is_some());
             existing.try_for_each(|name| self.check_queue(topology, name, permission))
         };

@@ -222,10 +222,10 @@ impl Broker {
 
     /// Returns a receiver that is closed when a shard in this node's replica of a broker set next gets a duty.
     #[must_use]
-    pub fn watch_shards(&self, set: SetId) -> Option<watch::Receiver<()>> {
+    pub fn watch_shard(&self, set: SetId, shard: QueueId) -> Option<watch::Receiver<()>> {
         self.cluster
             .set(set)?
-            .with(|replica| replica.watch_stream(MqttShard::NEW_WORK))
+            .with(|replica| replica.watch_stream(shard))
     }
 
     /// Answers a query if this node has a replica that has applied the entry `index`.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use leveret_base::{Clock, QueueId, SetId, SystemClock};
 use leveret_core::LeaseStatus;
@@ -20,6 +20,14 @@ use crate::MqttServer;
 const RUNNING_MAX: usize = 256;
 const PAUSE_AFTER_ACTION: Duration = Duration::from_millis(20);
 const RESUME_INTERVAL: Duration = Duration::from_secs(1);
+/// A watch ends after this time, because its shard may have moved or been deleted.
+const WATCH_TIME: Duration = Duration::from_secs(10);
+
+enum FinishedWork {
+    Duty(MqttDutyId),
+    Action,
+    Watch,
+}
 
 /// One shard's running duties of one kind.
 #[derive(Default)]
@@ -53,19 +61,36 @@ struct ShardWork {
     duties: [RunningDuties; MqttDutyKind::ALL.len()],
     /// Whether an action for the whole shard is running.
     has_action: bool,
+    is_watched: bool,
+}
+
+impl ShardWork {
+    fn is_running(&self) -> bool {
+        self.has_action
+            || self.is_watched
+            || self.duties.iter().any(|duties| !duties.ids.is_empty())
+    }
 }
 
 struct ShardLeader<'a> {
     server: &'a MqttServer,
     work: BTreeMap<QueueId, ShardWork>,
-    /// Each returns its shard, and its duty unless it is an action.
-    running: FuturesUnordered<BoxFuture<'a, (QueueId, Option<MqttDutyId>)>>,
+    running: FuturesUnordered<BoxFuture<'a, (QueueId, FinishedWork)>>,
 }
 
 impl ShardLeader<'_> {
     /// Starts a shard's new work, and returns the time until its next deadline.
     fn start_work(&mut self, set: SetId, shard: QueueId) -> Option<Duration> {
         let (server, work) = (self.server, self.work.entry(shard).or_default());
+        if !work.is_watched
+            && let Some(mut watch) = server.broker.watch_shard(set, shard)
+        {
+            work.is_watched = true;
+            self.running.push(Box::pin(async move {
+                _ = timeout(WATCH_TIME, watch.changed()).await;
+                (shard, FinishedWork::Watch)
+            }));
+        }
         let (duties, nodes, deadline) = server.broker.read_own_shard(set, shard, |state| {
             (
                 MqttDutyKind::ALL.map(|kind| work.duties[kind as usize].start_next(state, kind)),
@@ -81,7 +106,7 @@ impl ShardLeader<'_> {
                 {
                     sleep(CHECK_INTERVAL).await;
                 }
-                (shard, Some(id))
+                (shard, FinishedWork::Duty(id))
             }));
         }
         let wait = deadline.map(|at| Duration::from_millis(at.since(SystemClock.now()).0));
@@ -105,18 +130,20 @@ impl ShardLeader<'_> {
             self.running.push(Box::pin(async move {
                 drop(with_store_timeout(server.change_shard(shard, action)).await);
                 sleep(pause).await;
-                (shard, None)
+                (shard, FinishedWork::Action)
             }));
         }
         wait.filter(|wait| !wait.is_zero())
     }
 
-    fn finish(&mut self, (shard, duty): (QueueId, Option<MqttDutyId>)) {
+    fn finish(&mut self, (shard, finished): (QueueId, FinishedWork)) -> QueueId {
         let work = self.work.entry(shard).or_default();
-        match duty {
-            Some(id) => _ = work.duties[id.kind as usize].ids.remove(&id),
-            None => work.has_action = false,
+        match finished {
+            FinishedWork::Duty(id) => _ = work.duties[id.kind as usize].ids.remove(&id),
+            FinishedWork::Action => work.has_action = false,
+            FinishedWork::Watch => work.is_watched = false,
         }
+        shard
     }
 }
 
@@ -128,32 +155,31 @@ impl MqttServer {
             work: BTreeMap::new(),
             running: FuturesUnordered::new(),
         };
+        let mut check_all_at = Instant::now();
         loop {
-            let (sets, mut wait) = (self.broker.led_sets(), CHECK_INTERVAL);
-            let watches = sets.iter().filter_map(|set| self.broker.watch_shards(*set));
-            let mut new_duties: FuturesUnordered<_> = watches
-                .map(|mut watch| async move { _ = watch.changed().await })
-                .collect();
-            for shard in self.all_open_shards() {
+            let mut shards = BTreeSet::new();
+            tokio::select! {
+                biased;
+                () = sleep_until(check_all_at) => {
+                    check_all_at = Instant::now() + CHECK_INTERVAL;
+                    shards.extend(self.all_open_shards());
+                    leader.work.retain(|_, work| work.is_running());
+                }
+                Some(done) = leader.running.next() => shards.extend([leader.finish(done)]),
+            }
+            while let Some(Some(done)) = leader.running.next().now_or_never() {
+                shards.insert(leader.finish(done));
+            }
+            let sets = self.broker.led_sets();
+            for shard in shards {
                 if let Some(set) = self
                     .broker
                     .active_set_of(shard)
                     .filter(|set| sets.contains(set))
+                    && let Some(wait) = leader.start_work(set, shard)
                 {
-                    wait = wait.min(leader.start_work(set, shard).unwrap_or(wait));
+                    check_all_at = check_all_at.min(Instant::now() + wait.max(PAUSE_AFTER_ACTION));
                 }
-            }
-            leader.work.retain(|_, work| {
-                work.has_action || work.duties.iter().any(|duties| !duties.ids.is_empty())
-            });
-            tokio::select! {
-                biased;
-                Some(done) = leader.running.next() => leader.finish(done),
-                Some(()) = new_duties.next() => {}
-                () = sleep(wait) => {}
-            }
-            while let Some(Some(done)) = leader.running.next().now_or_never() {
-                leader.finish(done);
             }
         }
     }

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `sessions`, `retained` | The operations of connections and operators |
 //! | `leader`, `duties` | The work of a shard's leader |
+//! | `owners` | Closes the connections that have lost their session unnoticed |
 //! | `opening` | Creates the shards, and moves the state of feature level 6 into them |
 //! | `legacy` | That state, for as long as a node of release 0.3 is a member |
 
@@ -11,21 +12,21 @@ mod duties;
 mod leader;
 mod legacy;
 mod opening;
+mod owners;
 mod retained;
 mod sessions;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId};
 use leveret_core::Reply;
 use leveret_core::mqtt::{MqttAction, MqttQuery, MqttTotals};
 use leveret_topology::{MqttCommand, MqttShards, Principal, TopologyCommand};
 
+pub use self::owners::LocalOwner;
 pub use self::retained::RetainedPage;
 pub use self::sessions::{SessionOwner, SessionTerms};
 use crate::MqttServer;
@@ -34,8 +35,6 @@ use crate::MqttServer;
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval at which a node checks whether it has become a leader, and repeats a step that has failed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval at which a node asks for the size of the shards of which it has no replica.
-const TOTALS_INTERVAL: Duration = Duration::from_secs(5);
 
 pub async fn with_store_timeout<T>(
     step: impl Future<Output = Result<T, BrokerError>>,
@@ -54,7 +53,7 @@ impl MqttServer {
     pub async fn maintain_sessions(self: Arc<Self>) {
         let maintain = async {
             self.maintain_level_6().await;
-            tokio::join!(biased; self.open_shards(), self.lead_shards(), self.fetch_totals());
+            tokio::join!(biased; self.open_shards(), self.lead_shards(), self.compare_owners());
         };
         tokio::join!(biased; maintain, self.close_released_connections());
     }
@@ -103,7 +102,7 @@ impl MqttServer {
 
     fn totals_of(&self, shard: QueueId) -> MqttTotals {
         self.own_totals_of(shard)
-            .or_else(|| self.remote_totals.lock().get(&shard).copied())
+            .or_else(|| self.last_totals.lock().get(&shard).copied())
             .unwrap_or_default()
     }
 
@@ -124,29 +123,5 @@ impl MqttServer {
             messages + sum.messages,
             bytes + sum.bytes,
         ]
-    }
-
-    async fn fetch_totals(&self) {
-        let fetch = |shard| async move {
-            let view = with_store_timeout(async {
-                self.broker
-                    .use_shard(shard)
-                    .await?
-                    .query(&MqttQuery::default())
-                    .await
-            })
-            .await;
-            (
-                shard,
-                view.map_or_else(|_| self.totals_of(shard), |view| view.totals),
-            )
-        };
-        loop {
-            let mut shards = self.all_open_shards();
-            shards.retain(|shard| self.own_totals_of(*shard).is_none());
-            let totals = BTreeMap::from_iter(join_all(shards.into_iter().map(fetch)).await);
-            *self.remote_totals.lock() = totals;
-            sleep(TOTALS_INTERVAL).await;
-        }
     }
 }

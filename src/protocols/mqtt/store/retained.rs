@@ -19,6 +19,8 @@ use crate::{MqttServer, RetainedView};
 /// The bounds of one read: its messages for each filter, and the bytes of all.
 pub(super) const PAGE_TOPICS_MAX: usize = 512;
 pub(super) const PAGE_BYTES_MAX: u64 = 256 * 1024;
+/// A filter's later pages are this many times larger, so that more of their messages share a read from the disk.
+const LATER_PAGE_FACTOR: usize = 8;
 
 /// Retained messages that match one filter, in the order of their topics.
 #[derive(Default)]
@@ -160,6 +162,7 @@ impl MqttServer {
         let view = access
             .query(&MqttQuery {
                 sessions_from: None,
+                owners_on: None,
                 searches,
                 limit: limit as u32,
             })
@@ -195,7 +198,10 @@ impl MqttServer {
                 wanted.entry(shard).or_default().push(at);
             }
         }
-        let limit = PAGE_TOPICS_MAX / shards.all().count();
+        let is_later =
+            matches!(searches, [(filter, first)] if first != crate::topic::literal_prefix(filter));
+        let factor = if is_later { LATER_PAGE_FACTOR } else { 1 };
+        let limit = PAGE_TOPICS_MAX * factor / shards.all().count();
         let results = try_join_all(wanted.iter().map(|(shard, indexes)| {
             self.search_shard(
                 *shard,
@@ -212,7 +218,8 @@ impl MqttServer {
                 .for_each(|(at, found)| parts[at].push(found));
             used.insert(shard, access);
         }
-        let (mut pages, mut bytes_left) = (Vec::<RetainedPage>::new(), PAGE_BYTES_MAX);
+        let (mut pages, mut bytes_left) =
+            (Vec::<RetainedPage>::new(), PAGE_BYTES_MAX * factor as u64);
         for parts in parts {
             let RetainedTopics { found, next } = merge(parts, &mut bytes_left);
             let mut by_shard = BTreeMap::<QueueId, Vec<_>>::new();
@@ -257,6 +264,7 @@ impl MqttServer {
             while let Some(first) = next {
                 let query = MqttQuery {
                     sessions_from: None,
+                    owners_on: None,
                     searches: vec![(String::new(), first)],
                     limit: u32::MAX,
                 };

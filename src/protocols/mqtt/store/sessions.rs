@@ -81,6 +81,7 @@ impl SessionOwner {
             Some(record) => record?,
             None => self.take_in_shard(terms, &check).await?,
         };
+        self.set_key(Some(self.key.clone()));
         record
             .filter(|record| record.is_owned_by(self.session))
             .ok_or_else(|| BrokerError::new(ErrorCode::InternalError, TAKEN_OVER))
@@ -136,12 +137,23 @@ impl SessionOwner {
         }
     }
 
+    fn set_key(&self, key: Option<MqttSessionKey>) {
+        if let Some(owner) = self.server.owners.lock().get_mut(&self.session) {
+            owner.key = key;
+        }
+    }
+
     /// Lets the connection be closed when the cluster next declares its node failed.
     pub(super) fn register(&self) -> OwnerNode {
         let (broker, mut owners) = (&self.server.broker, self.server.owners.lock());
-        let closings = *owners
+        let closings = *broker.topology().closings().borrow();
+        let closings = owners
             .entry(self.session)
-            .or_insert(*broker.topology().closings().borrow());
+            .or_insert(super::LocalOwner {
+                closings,
+                key: None,
+            })
+            .closings;
         OwnerNode {
             pipe: broker.cluster.pipe(),
             closings,
@@ -177,7 +189,7 @@ impl SessionOwner {
 
     /// Gives the session up, unless another connection has it. It waits for a quorum, because the session would otherwise stay online.
     pub async fn give_up(&self, last: MqttDisconnect) {
-        self.server.owners.lock().remove(&self.session);
+        self.set_key(None);
         let at_level_6 = MqttSessionChange::Disconnect {
             expiry: last.expiry,
             discards_will: last.discards_will,
@@ -191,6 +203,7 @@ impl SessionOwner {
         {
             sleep(CHECK_INTERVAL).await;
         }
+        self.server.owners.lock().remove(&self.session);
     }
 
     /// Joins the shared subscription with this queue, or with `None` leaves it.
@@ -236,19 +249,6 @@ impl MqttServer {
                 .cluster
                 .unreachable_nodes()
                 .contains_key(&node.pipe.node))
-    }
-
-    /// Closes the connections from before each time that the cluster has declared this node failed. Runs until the node stops.
-    pub(super) async fn close_released_connections(&self) {
-        let mut closings = self.broker.topology().closings();
-        while closings.changed().await.is_ok() {
-            let current = *closings.borrow_and_update();
-            let owners = self.owners.lock();
-            let released = owners.iter().filter(|(_, closings)| **closings < current);
-            for client in released.filter_map(|(session, _)| self.broker.clients.get(*session)) {
-                client.close(NODE_WAS_UNREACHABLE);
-            }
-        }
     }
 
     pub(crate) async fn stored_session(

@@ -1,6 +1,7 @@
 //! Statistics for metrics. The sums over all queues are maintained incrementally, so reading them is O(1).
 
 use super::machine::SetMachine;
+use super::mqtt::MqttShard;
 use super::queue::Queue;
 use leveret_base::QueueId;
 
@@ -190,7 +191,12 @@ impl Queue {
             .filter_map(|level| level.history.as_ref());
         let retained: u64 = histories.map(|history| size(history.retained.size())).sum();
         let visible = retained.max(size((stats.ready, stats.ready_bytes)) + leased);
+        let topics = self
+            .mqtt()
+            .map(MqttShard::retained_size)
+            .unwrap_or_default();
         visible
+            + size(topics.into())
             + size((
                 delayed.count() + dead.count(),
                 delayed.bytes() + dead.bytes(),

@@ -210,6 +210,19 @@ impl Topology {
         Ok(ended)
     }
 
+    /// Removes a vhost's other shards, after its deletion has removed one. If that deletion was interrupted, the vhost gets new ones.
+    pub(crate) fn remove_shards(&mut self, vhost: &str, removed: &mut Removed) {
+        for shard in self
+            .mqtt
+            .shards
+            .remove(vhost)
+            .into_iter()
+            .flat_map(MqttShards::all)
+        {
+            self.remove_queue(shard, removed);
+        }
+    }
+
     fn create_shards(&mut self, vhost: String, sets: &[SetId]) -> Result<(), BrokerError> {
         if self.mqtt.shards.contains_key(&vhost) || sets.is_empty() {
             return Ok(());

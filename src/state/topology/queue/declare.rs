@@ -171,6 +171,9 @@ impl Topology {
         if let Some(vhost) = self.vhosts.get_mut(&record.vhost) {
             vhost.remove_queue(&record, removed);
         }
+        if record.is_mqtt_shard() {
+            self.remove_shards(&record.vhost, removed);
+        }
         removed.queues.push(record);
         self.version.bump();
     }

@@ -29,6 +29,8 @@ pub enum MqttAction {
     Resume,
     /// Takes the sessions from the connections of a node that has failed.
     ReleaseNode(OwnerNode),
+    /// Takes the session from a connection that no longer exists.
+    ReleaseOwner(OwnerNode, SessionId),
     /// Replies `Late` if a duty is finished, or if its will must no longer be retained.
     CheckDuty(MqttDutyId),
     /// Records that a due will has been retained.
@@ -140,6 +142,7 @@ variants!(MqttAction {
     10 => FinishDuty(duty),
     11 => ImportSession(client_id, record),
     12 => ImportWill(number, will),
+    13 => ReleaseOwner(node, session),
 });
 variants!(RetainedWriter { 0 => Client, 1 => Will(version), 2 => Import });
 fields!(MqttConnect {

@@ -13,7 +13,7 @@ use super::stored::{Decoder, In, Out, Stored, fields};
 use super::{LiveMap, Reply};
 use crate::Meta;
 use leveret_base::coding::Truncated;
-use leveret_base::{Millis, QueueId};
+use leveret_base::{Millis, QueueId, SessionId};
 use retained::RetainedIndex;
 use sessions::ShardSessions;
 
@@ -47,6 +47,8 @@ pub struct MqttQuery {
     pub searches: Vec<(String, String)>,
     /// The most sessions, and the most topics for each filter.
     pub limit: u32,
+    /// Asks for the connections of this node that own sessions.
+    pub owners_on: Option<OwnerNode>,
 }
 
 /// The answer to an [`MqttQuery`].
@@ -58,6 +60,8 @@ pub struct MqttView {
     pub sessions: Vec<(String, MqttSessionRecord)>,
     /// The result of each search.
     pub retained: Vec<RetainedTopics>,
+    /// The node's connections, in order.
+    pub owners: Vec<SessionId>,
 }
 
 /// The size of one or more shards.
@@ -82,9 +86,6 @@ impl std::iter::Sum for MqttTotals {
 }
 
 impl MqttShard {
-    /// [`SetMachine::take_appended_streams`] has this ID when a shard has new work for its leader. No queue has it.
-    pub const NEW_WORK: QueueId = QueueId(0);
-
     fn apply(
         &mut self,
         action: MqttAction,
@@ -113,6 +114,7 @@ impl MqttShard {
                 sessions.expire(now);
                 self.retained.expire(now, live);
             }
+            MqttAction::ReleaseOwner(node, owner) => sessions.release_owner(node, owner, now),
             MqttAction::Resume => sessions.resume(now),
             MqttAction::ReleaseNode(node) => sessions.release_node(node, now),
             MqttAction::CheckDuty(id) => sessions
@@ -132,6 +134,11 @@ impl MqttShard {
             }
         }
         Ok(Reply::Done)
+    }
+
+    /// Returns the number of retained messages and their size.
+    pub(super) fn retained_size(&self) -> [u64; 2] {
+        self.retained.totals()
     }
 
     pub(super) fn resume(&mut self, now: Millis) {
@@ -174,6 +181,11 @@ impl MqttShard {
             .flat_map(|first| self.sessions.starting_at(first).take(limit));
         let mut budget = EXAMINED_TOPICS_MAX;
         MqttView {
+            owners: query
+                .owners_on
+                .into_iter()
+                .flat_map(|node| self.sessions.owners_on(node))
+                .collect(),
             totals: MqttTotals {
                 sessions: self.sessions.len() as u64,
                 messages,
@@ -207,7 +219,7 @@ impl SetMachine {
             &mut context.live,
         );
         if shard.sessions.duties.len() > duties {
-            context.appended_streams.insert(MqttShard::NEW_WORK);
+            context.appended_streams.insert(queue.id());
         }
         result.unwrap_or_else(|refusal| refusal)
     }
@@ -260,12 +272,14 @@ fields!(MqttShard {
 fields!(MqttQuery {
     sessions_from,
     searches,
-    limit
+    limit,
+    owners_on
 });
 fields!(MqttView {
     totals,
     sessions,
-    retained
+    retained,
+    owners
 });
 fields!(MqttTotals {
     sessions,

@@ -27,8 +27,8 @@ const DUTIES_MAX: usize = 100_000;
 pub(super) struct ShardSessions {
     records: BTreeMap<String, MqttSessionRecord>,
     deadlines: BTreeSet<(Millis, String)>,
-    /// The number of sessions that each node owns.
-    owners: BTreeMap<OwnerNode, u64>,
+    /// The client ID of each owner.
+    owners: BTreeMap<(OwnerNode, SessionId), String>,
     pub duties: MqttDuties,
 }
 
@@ -43,7 +43,25 @@ impl ShardSessions {
     }
 
     pub fn owner_nodes(&self) -> impl Iterator<Item = OwnerNode> {
-        self.owners.keys().copied()
+        let first = self.owners.keys().next().map(|(node, _)| *node);
+        std::iter::successors(first, |node| {
+            Some(
+                self.owners
+                    .range((
+                        Bound::Excluded((*node, SessionId(u64::MAX))),
+                        Bound::Unbounded,
+                    ))
+                    .next()?
+                    .0
+                    .0,
+            )
+        })
+    }
+
+    pub fn owners_on(&self, node: OwnerNode) -> impl Iterator<Item = SessionId> {
+        self.owners
+            .range((node, SessionId(0))..=(node, SessionId(u64::MAX)))
+            .map(|((_, owner), _)| *owner)
     }
 
     pub fn next_deadline(&self) -> Option<Millis> {
@@ -55,10 +73,8 @@ impl ShardSessions {
         if let Some(at) = record.deadline() {
             self.deadlines.remove(&(at, client_id));
         }
-        if let Some((_, node)) = record.owner
-            && let Some(count @ 2..) = self.owners.remove(&node)
-        {
-            self.owners.insert(node, count - 1);
+        if let Some((owner, node)) = record.owner {
+            self.owners.remove(&(node, owner));
         }
         Some(record)
     }
@@ -67,9 +83,11 @@ impl ShardSessions {
         self.take(&client_id);
         self.deadlines
             .extend(record.deadline().map(|at| (at, client_id.clone())));
-        if let Some((_, node)) = record.owner {
-            *self.owners.entry(node).or_default() += 1;
-        }
+        self.owners.extend(
+            record
+                .owner
+                .map(|(owner, node)| ((node, owner), client_id.clone())),
+        );
         self.records.insert(client_id, record);
     }
 
@@ -209,16 +227,14 @@ impl ShardSessions {
             .collect();
     }
 
-    /// O(sessions).
     pub fn release_node(&mut self, failed: OwnerNode, now: Millis) {
-        let owned = self
-            .records
-            .iter()
-            .filter(|(_, record)| record.owner.is_some_and(|(_, node)| node == failed));
-        for client_id in owned
-            .map(|(client_id, _)| client_id.clone())
-            .collect::<Vec<_>>()
-        {
+        for owner in Vec::from_iter(self.owners_on(failed)) {
+            self.release_owner(failed, owner, now);
+        }
+    }
+
+    pub fn release_owner(&mut self, node: OwnerNode, owner: SessionId, now: Millis) {
+        if let Some(client_id) = self.owners.get(&(node, owner)).cloned() {
             self.change(&client_id, now, |record| _ = record.release(now));
         }
     }

@@ -94,6 +94,7 @@ impl Shard {
         while let Some(first) = next {
             let query = MqttQuery {
                 sessions_from: None,
+                owners_on: None,
                 searches: vec![(filter.into(), first)],
                 limit: 3,
             };
