@@ -71,7 +71,7 @@ pub trait Frontend: Send {
     /// Announces deliveries from a stream that were stored together.
     ///
     /// Returns whether the front end takes offsets from the leases, whose numbers are one higher. If not, it gets `x-stream-offset`.
-    fn begin_stream_run(&mut self, _consumer: ConsumerId, _run: StoredRun) -> bool {
+    fn begin_stream_run(&mut self, _consumer: ConsumerId, _run: StreamRunOrigin) -> bool {
         false
     }
 
@@ -177,7 +177,7 @@ pub trait Frontend: Send {
 
 /// The origin of consecutive messages of a stream.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct StoredRun {
+pub struct StreamRunOrigin {
     /// The index of their log entry.
     pub entry: u64,
     /// The time at which they were stored.

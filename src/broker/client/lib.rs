@@ -11,7 +11,7 @@ mod request;
 mod sasl;
 
 pub use channel_state::ChannelState;
-pub use frontend::{FailedOperation, Frontend, OutgoingMessage, StoredRun};
+pub use frontend::{FailedOperation, Frontend, OutgoingMessage, StreamRunOrigin};
 pub use interceptors::MessageInterceptors;
 pub use leveret_base::SourceSequence;
 pub use request::{

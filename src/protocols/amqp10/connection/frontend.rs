@@ -235,7 +235,7 @@ impl Frontend for Amqp10Connection {
         )
     }
 
-    fn begin_stream_run(&mut self, _: ConsumerId, _: leveret_client::StoredRun) -> bool {
+    fn begin_stream_run(&mut self, _: ConsumerId, _: leveret_client::StreamRunOrigin) -> bool {
         true
     }
 

@@ -9,7 +9,8 @@ use leveret_amqp::value::{long_string, table};
 use leveret_amqp10_codec::message::MessageEncoder;
 use leveret_base::{ConsumerId, Millis};
 use leveret_client::{
-    ChannelRequest, ConsumeRequest, Lease, OutgoingMessage, SettleOutcome, Settlement, StoredRun,
+    ChannelRequest, ConsumeRequest, Lease, OutgoingMessage, SettleOutcome, Settlement,
+    StreamRunOrigin,
 };
 use leveret_core::{StreamStart, TrackingAction};
 use leveret_topology::{Permission, QueueRecord};
@@ -50,7 +51,7 @@ pub(super) struct StreamSubscription {
     update: Option<(u32, bool)>,
     chunk: OpenChunk,
     /// The origin of the messages that arrive now.
-    pub run: StoredRun,
+    pub run: StreamRunOrigin,
     pub consumed: u64,
     pub last_offset: Option<u64>,
 }
@@ -253,7 +254,7 @@ impl StreamSession {
             member,
             update: None,
             chunk: OpenChunk::default(),
-            run: StoredRun::default(),
+            run: StreamRunOrigin::default(),
             consumed: 0,
             last_offset: None,
         };
@@ -299,7 +300,7 @@ impl StreamSession {
             .iter_mut()
             .find(|(_, subscription)| subscription.consumer == lease.consumer)?;
         let (chunk, offset) = (&mut subscription.chunk, lease.no - 1);
-        let StoredRun {
+        let StreamRunOrigin {
             entry, stored_at, ..
         } = subscription.run;
         let start = chunk.entries.len();

@@ -6,7 +6,7 @@ use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode};
 use leveret_client::{
-    ChannelAnswer, ChannelState, FailedOperation, Frontend, Lease, OutgoingMessage, StoredRun,
+    ChannelAnswer, ChannelState, FailedOperation, Frontend, Lease, OutgoingMessage, StreamRunOrigin,
 };
 
 use leveret_transport::{CloseCode, ProtocolSession};
@@ -78,7 +78,7 @@ impl Frontend for StreamSession {
         subscription.member.as_ref().map(|_| subscription.is_active)
     }
 
-    fn begin_stream_run(&mut self, consumer: ConsumerId, run: StoredRun) -> bool {
+    fn begin_stream_run(&mut self, consumer: ConsumerId, run: StreamRunOrigin) -> bool {
         self.subscription_of(consumer)
             .into_iter()
             .for_each(|subscription| subscription.run = run);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use leveret_amqp::RawProperties;
 use leveret_base::Position;
-use leveret_client::{Lease, OutgoingMessage, SettleOutcome, StoredRun};
+use leveret_client::{Lease, OutgoingMessage, SettleOutcome, StreamRunOrigin};
 use leveret_queue::batch;
 use leveret_queue::batch::MessageView;
 use leveret_queue::set::{Annotations, Delivery};
@@ -113,7 +113,7 @@ impl LocalConsumer {
             let stored_at = batch::published_at(payload, delivery.first.slot()).unwrap_or_default();
             knows_offsets = io.frontend.begin_stream_run(
                 main,
-                StoredRun {
+                StreamRunOrigin {
                     entry: delivery.first.index(),
                     stored_at,
                     stream_end: cursor.end(),
