@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::as_text;
-use leveret_base::{QueueId, SessionId};
+use leveret_base::{Millis, QueueId, SessionId};
 use leveret_core::Broker;
 use leveret_core::mqtt::{MqttTotals, RetainedLimits};
 use leveret_net::tls::NameFrom;
@@ -114,6 +114,11 @@ impl MqttSettings {
     fn exchange_name(&self) -> String {
         String::from_utf8_lossy(&self.exchange).into_owned()
     }
+}
+
+/// Converts a Session Expiry Interval. `None` is for ever.
+fn session_expiry(seconds: u32) -> Option<Millis> {
+    (seconds != u32::MAX).then(|| Millis(u64::from(seconds) * 1000))
 }
 
 /// The state that the MQTT connections of a node share.

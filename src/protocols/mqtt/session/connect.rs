@@ -132,7 +132,7 @@ impl MqttSession {
     /// Applies the configured limit to a Session Expiry Interval, and returns the result.
     fn set_expiry(&mut self, requested_s: u32) -> u32 {
         let granted = requested_s.min(self.settings.session_expiry_max_s);
-        self.expiry = (granted != u32::MAX).then(|| Millis(u64::from(granted) * 1000));
+        self.expiry = crate::session_expiry(granted);
         granted
     }
 

@@ -11,13 +11,14 @@ use leveret_core::mqtt::{MqttAction, MqttDuty, MqttDutyId, MqttWill, RetainedWri
 use leveret_core::{DirectClient, Publication, PublishFailure, Reply};
 use leveret_topology::{MqttCommand, Principal};
 
-use crate::MqttServer;
 use crate::flows::sequence_of;
 use crate::session::TAKEN_OVER;
+use crate::{MqttServer, session_expiry};
 
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// The client's own last message may overtake one attempt. After that, other clients are writing, and would replace the will anyway.
 const RETAIN_ATTEMPTS: usize = 3;
+const SESSIONS_PER_ADOPTION: usize = 1024;
 
 fn unfinished() -> BrokerError {
     BrokerError::new(ErrorCode::InternalError, "a duty must be repeated")
@@ -55,6 +56,28 @@ impl MqttServer {
             }
         }
         self.change_shard(shard, MqttAction::FinishDuty(id.clone()))
+            .await
+            .map(drop)
+    }
+
+    /// Gives a session to the queues that a recovery has left without one, so that they expire.
+    pub(super) async fn adopt_sessions(
+        &self,
+        shard: QueueId,
+        lost_nodes: u64,
+    ) -> Result<(), BrokerError> {
+        let client_ids = self
+            .broker
+            .authorized_change(&Principal::operator(), |topology| {
+                Ok(topology.mqtt_client_ids(shard))
+            })
+            .await?;
+        let expiry = session_expiry(self.settings.session_expiry_max_s);
+        for some in Vec::from_iter(client_ids).chunks(SESSIONS_PER_ADOPTION) {
+            self.change_shard(shard, MqttAction::Adopt(some.to_vec(), expiry))
+                .await?;
+        }
+        self.change_shard(shard, MqttAction::FinishAdoption(lost_nodes))
             .await
             .map(drop)
     }

@@ -82,6 +82,22 @@ impl ShardLeader<'_> {
     /// Starts a shard's new work, and returns the time until its next deadline.
     fn start_work(&mut self, set: SetId, shard: QueueId) -> Option<Duration> {
         let (server, work) = (self.server, self.work.entry(shard).or_default());
+        let lost_nodes = server.broker.cluster.excluded_nodes().len() as u64;
+        if lost_nodes
+            > server
+                .broker
+                .read_own_shard(set, shard, |state| state.adopted_after)
+                .unwrap_or(0)
+        {
+            if !std::mem::replace(&mut work.has_action, true) {
+                self.running.push(Box::pin(async move {
+                    drop(with_store_timeout(server.adopt_sessions(shard, lost_nodes)).await);
+                    sleep(CHECK_INTERVAL).await;
+                    (shard, FinishedWork::Action)
+                }));
+            }
+            return None;
+        }
         if !work.is_watched
             && let Some(mut watch) = server.broker.watch_shard(set, shard)
         {

@@ -127,6 +127,15 @@ pub fn mqtt_queue_names(client_id: &str) -> [String; 2] {
     ["qos0", "qos1"].map(|suffix| queue_name(SESSION_QUEUE_PREFIX, client_id, suffix))
 }
 
+/// Returns the client ID in the name of a session's queue, unless that name may have been shortened.
+fn client_id_of(queue: &str) -> Option<&str> {
+    let rest = queue
+        .strip_prefix(SESSION_QUEUE_PREFIX)
+        .filter(|_| queue.len() <= QUEUE_NAME_BYTES_MAX - char::MAX.len_utf8())?;
+    rest.strip_suffix("qos0")
+        .or_else(|| rest.strip_suffix("qos1"))
+}
+
 /// Returns the name of the queue for `$share/GROUP/FILTER`, given `GROUP/FILTER`.
 #[must_use]
 pub fn mqtt_shared_queue_name(group_and_filter: &str) -> String {

@@ -141,6 +141,29 @@ impl Topology {
             || self.mqtt.shared_subscriptions(key).next().is_some()
     }
 
+    /// Returns a shard's client IDs with definitions that only the end of their session removes. O(queues).
+    #[must_use]
+    pub fn mqtt_client_ids(&self, shard: QueueId) -> BTreeSet<String> {
+        let queues = self
+            .queues()
+            .filter(|queue| !queue.arguments.contains_key("x-expires"));
+        let own =
+            queues.filter_map(|queue| Some((&*queue.vhost, super::client_id_of(&queue.name)?)));
+        let shared = self
+            .mqtt
+            .shared
+            .sessions()
+            .map(|(vhost, client_id)| (vhost.as_str(), client_id.as_str()));
+        own.chain(shared)
+            .filter(|(vhost, client_id)| {
+                self.mqtt
+                    .shards(vhost)
+                    .is_some_and(|shards| shards.of(client_id) == shard)
+            })
+            .map(|(_, client_id)| client_id.to_owned())
+            .collect()
+    }
+
     pub(crate) fn change_mqtt(
         &mut self,
         command: MqttCommand,

@@ -65,6 +65,10 @@ impl SharedSubscriptions {
             .collect()
     }
 
+    pub fn sessions(&self) -> impl Iterator<Item = &MqttSessionKey> {
+        self.all.keys().map(|(key, _)| key)
+    }
+
     pub fn remove_vhost(&mut self, name: &str) {
         self.all.retain(|((vhost, _), _), _| vhost != name);
         self.members.retain(|(vhost, _), _| vhost != name);

@@ -41,6 +41,10 @@ pub enum MqttAction {
     ImportSession(String, MqttSessionRecord),
     /// Adds a due will from the topology, with its number there. Replies `Late` once the shard is in use.
     ImportWill(u64, Box<MqttWill>),
+    /// Creates offline sessions with this expiry for the client IDs that have none, because a recovery may have lost them.
+    Adopt(Vec<String>, Option<Millis>),
+    /// Records that the sessions have been adopted after recoveries that have declared this many nodes lost.
+    FinishAdoption(u64),
 }
 
 /// A connection's request for a session.
@@ -143,6 +147,8 @@ variants!(MqttAction {
     11 => ImportSession(client_id, record),
     12 => ImportWill(number, will),
     13 => ReleaseOwner(node, session),
+    14 => Adopt(client_ids, expiry),
+    15 => FinishAdoption(lost_nodes),
 });
 variants!(RetainedWriter { 0 => Client, 1 => Will(version), 2 => Import });
 fields!(MqttConnect {

@@ -100,6 +100,12 @@ impl MqttDuties {
             .is_some_and(|duty| !matches!(duty, MqttDuty::PublishWill(will) if !will.retain))
     }
 
+    pub fn cancel(&mut self, kind: MqttDutyKind, client_id: &str) {
+        while let Some((id, _)) = self.pending.range(of_client(kind, client_id)).next() {
+            self.finish(&id.clone());
+        }
+    }
+
     pub fn finish(&mut self, id: &MqttDutyId) {
         self.pending.remove(id);
     }

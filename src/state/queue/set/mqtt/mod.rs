@@ -36,6 +36,8 @@ pub struct MqttShard {
     retained: RetainedIndex,
     /// Whether it has applied anything but imports. A delayed import must not undo that.
     is_in_use: bool,
+    /// See [`MqttAction::FinishAdoption`].
+    pub adopted_after: u64,
 }
 
 /// A question about a shard, which any replica can answer.
@@ -115,6 +117,8 @@ impl MqttShard {
                 self.retained.expire(now, live);
             }
             MqttAction::ReleaseOwner(node, owner) => sessions.release_owner(node, owner, now),
+            MqttAction::Adopt(client_ids, expiry) => sessions.adopt(client_ids, expiry, now),
+            MqttAction::FinishAdoption(lost_nodes) => self.adopted_after = lost_nodes,
             MqttAction::Resume => sessions.resume(now),
             MqttAction::ReleaseNode(node) => sessions.release_node(node, now),
             MqttAction::CheckDuty(id) => sessions
@@ -267,7 +271,8 @@ sent_between_nodes!(MqttAction, MqttQuery, MqttView);
 fields!(MqttShard {
     sessions,
     retained,
-    is_in_use
+    is_in_use,
+    adopted_after
 });
 fields!(MqttQuery {
     sessions_from,

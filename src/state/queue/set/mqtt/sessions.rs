@@ -207,6 +207,23 @@ impl ShardSessions {
         Ok(())
     }
 
+    pub fn adopt(&mut self, mut client_ids: Vec<String>, expiry: Option<Millis>, now: Millis) {
+        client_ids.retain(|client_id| !self.records.contains_key(client_id));
+        for client_id in client_ids {
+            // The lost entries may have finished that duty, and the queues may belong to a later session.
+            self.duties.cancel(MqttDutyKind::EndSession, &client_id);
+            self.insert(
+                client_id,
+                MqttSessionRecord {
+                    expiry,
+                    offline_since: now,
+                    queues: 1,
+                    ..MqttSessionRecord::default()
+                },
+            );
+        }
+    }
+
     pub fn expire(&mut self, now: Millis) {
         let due = self.deadlines.iter().take_while(|(at, _)| *at <= now);
         for (_, client_id) in due.take(DEADLINES_MAX).cloned().collect::<Vec<_>>() {

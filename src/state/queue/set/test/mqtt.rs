@@ -312,3 +312,18 @@ proptest! {
         prop_assert_eq!(shard.0.machine.live().total(), 0);
     }
 }
+
+#[test]
+fn an_adopted_session_keeps_its_queues_until_it_expires() {
+    let mut shard = Shard::new();
+    let adopt = || MqttAction::Adopt(vec!["c".into()], Some(Millis(500)));
+    shard.connect(1, with_will(0));
+    shard.apply(adopt());
+    assert_eq!(shard.disconnect(1, true), Reply::Done);
+    shard.0.now += 100;
+    shard.apply(MqttAction::Expire);
+    assert_eq!(shard.duties().len(), 1);
+    shard.apply(adopt());
+    assert_eq!(shard.expire_after(400), []);
+    assert_eq!(shard.expire_after(100), [EndSession]);
+}
