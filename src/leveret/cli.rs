@@ -7,6 +7,7 @@ pub mod ctl;
 pub mod doctor;
 mod keys;
 mod message;
+mod message_keys;
 mod migrate;
 mod operator;
 mod pause;
@@ -39,6 +40,7 @@ use leveret::config::{
 };
 use leveret::http::api::{check_definition_file, definition_files};
 pub use message::{get, publish};
+pub use message_keys::{KeyArgs, change_by_key};
 pub use migrate::{MigrateArgs, migrate};
 pub use pause::{PauseArgs, set_paused};
 pub use peek_rewind::{PeekArgs, RewindArgs, peek, rewind};
@@ -148,6 +150,16 @@ pub enum Command {
     Pause(PauseArgs),
     /// Restart the deliveries of a paused queue
     Resume(PauseArgs),
+    /// Remove a waiting or delayed message by its key (requires x-message-keys)
+    Cancel(KeyArgs),
+    /// Give a waiting or delayed message a new delay, by its key (requires x-message-keys)
+    Reschedule {
+        #[command(flatten)]
+        message: KeyArgs,
+        /// The new delay from now, such as 0s, 90s or 2h
+        #[arg(long, value_name = "DURATION", value_parser = message_keys::parse_delay)]
+        delay: u64,
+    },
     /// Acknowledge, requeue or reject a message by its receipt handle, even if its consumer has disconnected
     Settle(SettleArgs),
     /// Show the history of traced messages: who published, received and acknowledged them, and when

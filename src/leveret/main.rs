@@ -94,6 +94,12 @@ fn main() -> ExitCode {
         Some(Command::Resume(args)) => run_with_config(&cli.options, |loaded| {
             cli::set_paused(&loaded.config, &args, false)
         }),
+        Some(Command::Cancel(message)) => run_with_config(&cli.options, |loaded| {
+            cli::change_by_key(&loaded.config, &message, None)
+        }),
+        Some(Command::Reschedule { message, delay }) => run_with_config(&cli.options, |loaded| {
+            cli::change_by_key(&loaded.config, &message, Some(delay))
+        }),
         Some(Command::Settle(args)) => {
             run_with_config(&cli.options, |loaded| cli::settle(&loaded.config, &args))
         }

@@ -95,6 +95,12 @@ pub struct Options {
     /// Give each message a random x-delay, between this many milliseconds and twice as many
     #[arg(long, conflicts_with_all = OTHER_PROTOCOLS)]
     pub delay: Option<u64>,
+    /// Give each message this header, such as x-group-id or x-message-key, with a random number
+    #[arg(long, conflicts_with_all = OTHER_PROTOCOLS, conflicts_with = "delay")]
+    pub header: Option<String>,
+    /// The number of different values of that header
+    #[arg(long, requires = "header")]
+    pub header_values: Option<std::num::NonZeroU64>,
     /// Let each publisher send to all queues in turn
     #[arg(long, conflicts_with_all = OTHER_PROTOCOLS)]
     pub interleave: bool,

@@ -238,7 +238,15 @@ pub fn append_message(
     let queue = in_turn.as_deref().unwrap_or(queue);
     let delay = options
         .delay
-        .map(|delay| delay + (random >> 16) % delay.max(1));
+        .map(|delay| ("x-delay", delay + (random >> 16) % delay.max(1)));
+    let header = options.header.as_deref().map(|name| {
+        (
+            name,
+            options
+                .header_values
+                .map_or(random, |values| (random >> 16) % values),
+        )
+    });
     let out = &mut connection.out;
     out.method(CHANNEL, 60, 40, |out| {
         out.u16(0);
@@ -252,7 +260,7 @@ pub fn append_message(
         body.len() as u64,
         !options.transient,
         id.as_deref(),
-        delay,
+        delay.or(header),
     );
     out.body(CHANNEL, connection.frame_max, body);
 }

@@ -159,18 +159,18 @@ impl FrameWriter {
         size: u64,
         persistent: bool,
         id: Option<&str>,
-        delay: Option<u64>,
+        header: Option<(&str, u64)>,
     ) {
         let start = self.open(HEADER, channel);
         self.u16(60);
         self.u16(0);
         self.u64(size);
-        self.u16(u16::from(delay.is_some()) << 13 | 1 << 12 | u16::from(id.is_some()) << 7);
-        if let Some(delay) = delay {
+        self.u16(u16::from(header.is_some()) << 13 | 1 << 12 | u16::from(id.is_some()) << 7);
+        if let Some((name, value)) = header {
             self.table(|out| {
-                out.short("x-delay");
+                out.short(name);
                 out.u8(b'l');
-                out.u64(delay);
+                out.u64(value);
             });
         }
         self.u8(if persistent { 2 } else { 1 });

@@ -186,6 +186,22 @@ impl Client {
         self.call((90, 20), &[]).await
     }
 
+    /// exchange.declare of a durable exchange.
+    pub async fn declare_exchange(
+        &mut self,
+        name: &str,
+        kind: &str,
+        arguments: &[(&str, Field)],
+    ) -> Option<()> {
+        let mut declare = BytesMut::new();
+        declare.put_u16(0);
+        short(&mut declare, name);
+        short(&mut declare, kind);
+        declare.put_u8(0b10);
+        table(&mut declare, arguments);
+        self.call((40, 10), &declare).await
+    }
+
     /// queue.declare of a durable queue.
     pub async fn declare(&mut self, queue: &str, arguments: &[(&str, Field)]) -> Option<()> {
         let mut declare = BytesMut::new();
@@ -196,11 +212,16 @@ impl Client {
         self.call((50, 10), &declare).await
     }
 
-    /// Adds or removes a binding to `amq.direct`.
-    pub async fn set_binding(&mut self, queue: &str, key: &str, exists: bool) -> Option<()> {
+    /// Adds or removes a binding.
+    pub async fn set_binding(
+        &mut self,
+        (queue, exchange): (&str, &str),
+        key: &str,
+        exists: bool,
+    ) -> Option<()> {
         let mut bind = BytesMut::new();
         bind.put_u16(0);
-        [queue, "amq.direct", key]
+        [queue, exchange, key]
             .iter()
             .for_each(|name| short(&mut bind, name));
         bind.extend(exists.then_some(0));
@@ -272,7 +293,7 @@ impl Client {
     /// Publishes to a queue by its name. Priority 0 is sent as none.
     pub fn publish(
         &self,
-        queue: &str,
+        (exchange, key): (&str, &str),
         id: &str,
         priority: u8,
         headers: &[(&str, Field)],
@@ -280,8 +301,8 @@ impl Client {
     ) {
         let mut publish = BytesMut::new();
         publish.put_u16(0);
-        short(&mut publish, "");
-        short(&mut publish, queue);
+        short(&mut publish, exchange);
+        short(&mut publish, key);
         publish.put_u8(0);
         self.send(CHANNEL, (60, 40), &publish);
         let mut properties = BytesMut::new();

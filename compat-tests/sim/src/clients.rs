@@ -17,8 +17,8 @@ use crate::plan::Scenario;
 use crate::queues::EXPIRING_NAME;
 use crate::world::{Phase, World};
 use crate::{
-    amqp10, backup, consumer, links, mqtt, operator, publisher, removals, routing, sqs, stream,
-    transactions,
+    amqp10, backup, consumer, jobs, links, mqtt, operator, publisher, removals, routing, sqs,
+    stream, transactions,
 };
 
 /// The pause before a client retries.
@@ -61,6 +61,7 @@ pub async fn run_all(world: World) -> turmoil::Result {
         tokio::spawn(stream::run(world.clone()));
         tokio::spawn(transactions::run(world.clone()));
         tokio::spawn(routing::run(world.clone()));
+        tokio::spawn(jobs::run(world.clone()));
         tokio::spawn(links::run(world.clone()));
     }
     for (index, queue) in world.plan.queues.iter().enumerate() {

@@ -80,7 +80,7 @@ async fn publish(world: &World, numbers: &Mutex<Numbers>, last: &mut u64) -> Opt
     client.enable_confirms().await?;
     while world.phase() == Phase::Load {
         *last += 1;
-        client.publish(SOURCE, "", 0, &[], &last.to_string());
+        client.publish(("", SOURCE), "", 0, &[], &last.to_string());
         match client.receive().await? {
             Incoming::Confirm { acked: true, .. } => numbers.lock().confirmed.insert(*last),
             _ => return None,

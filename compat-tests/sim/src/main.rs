@@ -25,6 +25,7 @@ mod disk;
 mod faults;
 mod history;
 mod invariants;
+mod jobs;
 mod links;
 mod mqtt;
 mod net;

@@ -182,20 +182,27 @@ impl Operator {
                     .clone(),
             )
         })?;
+        self.move_anywhere(queue);
+        Some(())
+    }
+
+    fn move_anywhere(&self, queue: String) {
+        let sets = vec![SetId(self.world.random_in(1..4) as u32)];
         self.command(PeerRequest::Place {
             from: None,
             vhost: "/".to_owned(),
             queue,
-            sets: Vec::new(),
+            sets,
             parts: 1,
             leaves_messages: false,
         });
-        Some(())
     }
 
     fn move_queue(&self) {
         if self.world.random_in(0..3) == 0 {
             self.move_mqtt_shard();
+        } else {
+            self.move_anywhere(self.world.pick(&crate::jobs::QUEUES).to_owned());
         }
         let queue = self.any_queue();
         let ids = serving(&self.world).first().map(|cluster| {

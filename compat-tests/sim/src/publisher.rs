@@ -73,7 +73,13 @@ pub fn publish(world: &World, at: usize, client: &Client, message: Message) {
         &world.plan.queues[message.id.queue].name,
         message.id.to_string(),
     );
-    client.publish(queue, &id, message.priority, &headers, &message.body());
+    client.publish(
+        ("", queue),
+        &id,
+        message.priority,
+        &headers,
+        &message.body(),
+    );
 }
 
 struct Publisher {

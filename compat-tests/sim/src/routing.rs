@@ -35,7 +35,9 @@ async fn check_one_binding(world: World) -> Option<()> {
         .declare(QUEUE, &[("x-max-length", Field::Number(0))])
         .await?;
     for exists in [true, false] {
-        binder.set_binding(QUEUE, &key, exists).await?;
+        binder
+            .set_binding((QUEUE, "amq.direct"), &key, exists)
+            .await?;
         let is_routed = tokio::select! {
             biased;
             // Such a node may use a binding that no longer exists.

@@ -108,6 +108,9 @@ pub struct Counts {
     pub commits: u64,
     /// Publishes whose route was checked right after a change.
     pub routed: u64,
+    /// Deliveries under a limit, and message keys that were checked.
+    pub limited: u64,
+    pub keyed: u64,
     /// Deliveries of messages with a priority.
     pub prioritised: u64,
     /// Deliveries without acknowledgement.

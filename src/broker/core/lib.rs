@@ -32,6 +32,7 @@ pub use connection::authorization::CREDENTIAL_EXPIRED;
 pub use connection::handle::ClientHandle;
 pub use dead_letter::run as run_set_effects;
 pub use direct::bindings::BindingChange;
+pub use direct::message_keys::KeyOutcome;
 pub use direct::peek::{PeekPage, PeekQuery, PeekedMessage, peek_local};
 pub use direct::pick::{MOVED_COUNT, MessageLocation, PickAction, PickOutcome};
 pub use direct::receive::{ReceiptResult, ReceiveRequest, ReceivedMessage};
@@ -40,11 +41,11 @@ pub use direct::{DirectClient, FetchedMessage, PublishFailure};
 pub use leveret_client::{Frontend, SettleOutcome};
 pub use leveret_cluster::LeaseStatus;
 pub use leveret_cluster::{DecryptedAccessKey, RunnerAssignments};
+pub use leveret_queue::set::{KeyChange, ReachedLimit, Reply, mqtt};
 pub use leveret_queue::set::{
     Overflow, QueueDemand, QueueStats, ReadFrom, StreamQuery, StreamStart, StreamView,
     TrackingAction, stream_publisher_source,
 };
-pub use leveret_queue::set::{Reply, mqtt};
 pub use leveret_topology::Principal;
 pub use node::access::clients::{
     AcceptedConnection, ChannelView, Client, ConnectionDetails, ConnectionInfo, ConsumerView,

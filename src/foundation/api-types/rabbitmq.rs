@@ -124,7 +124,7 @@ pub const TRUST_STORE_PLUGIN: &str = "rabbitmq_trust_store";
 pub const STREAM_MANAGEMENT_PLUGIN: &str = "rabbitmq_stream_management";
 
 /// The plugins whose features are built in, each with the listener that it needs. A plugin without a listener is always enabled.
-pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 38] = [
+pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 39] = [
     ("oauth2_client", None),
     ("rabbitmq_amqp1_0", None),
     ("rabbitmq_auth_backend_cache", None),
@@ -150,6 +150,7 @@ pub const BUILT_IN_PLUGINS: [(&str, Option<PluginListener>); 38] = [
     ("rabbitmq_jms_topic_exchange", None),
     ("rabbitmq_management", Some(PluginListener::Management)),
     ("rabbitmq_management_agent", None),
+    ("rabbitmq_message_deduplication", None),
     ("rabbitmq_mqtt", Some(PluginListener::Mqtt)),
     ("rabbitmq_peer_discovery_common", None),
     ("rabbitmq_peer_discovery_dns", None),

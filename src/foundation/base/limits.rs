@@ -35,6 +35,14 @@ pub const REMOVED_AHEAD_MAX: usize = 100_000;
 pub const GROUP_BLOCKED_MAX: usize = 20_000;
 /// Maximum number of skipped messages while a receive searches for more messages of the same group.
 pub const GROUP_LOOKAHEAD_MAX: usize = 1_000;
+/// The most groups of a queue whose recent deliveries count towards their rate. The queue waits while it has this many.
+pub const RATE_LIMITED_GROUPS_MAX: u64 = 500_000;
+/// The highest value of `max-in-flight`, `max-delivery-rate` and `delivery-burst`.
+pub const DELIVERY_LIMIT_MAX: u64 = 1_000_000_000;
+/// The longest `delivery-rate-period`, which is one day.
+pub const DELIVERY_PERIOD_MS_MAX: u64 = 86_400_000;
+/// The most messages with the same key that one publish or request affects.
+pub const MESSAGES_PER_KEY_MAX: usize = 1_000;
 /// The highest `x-max-priority` of a queue with fair queuing, which is also the highest priority in a quorum queue.
 pub const FAIR_PRIORITY_MAX: u8 = 31;
 /// Largest `x-receive-limit` (CMQ's and SQS's bound).

@@ -42,6 +42,7 @@ mod list;
 mod log;
 mod logins;
 mod message_actions;
+mod message_keys;
 mod messages;
 mod migration;
 mod mqtt;

@@ -101,6 +101,7 @@ impl QueueSummary {
         all.active = all.active.or(stats.active);
         all.retained += stats.retained;
         all.replayed += stats.replayed;
+        all.reached_limit = all.reached_limit.or(stats.reached_limit);
         let all = &mut self.flow;
         all.published += flow.published;
         all.delivered += flow.delivered;
@@ -347,6 +348,7 @@ pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Valu
                 stats.active.map(|active| active.0),
                 stats.retained,
                 stats.replayed,
+                stats.reached_limit.map(|limit| limit as u64),
             ],
             [
                 flow.published,
@@ -413,6 +415,8 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
         // Nodes of the first release do not send these values.
         retained: number(0, 8).unwrap_or(0),
         replayed: number(0, 9).unwrap_or(0),
+        reached_limit: number(0, 10)
+            .and_then(|at| leveret_core::ReachedLimit::ALL.get(at as usize).copied()),
     };
     let flow = QueueCounters {
         published: number(1, 0)?,

@@ -365,6 +365,10 @@ fn add_counts(
     let values = summary.values();
     let lengths = &values[QUEUE.len()..];
     row.insert("messages_delayed".to_owned(), json!(summary.stats.delayed));
+    row.insert(
+        "limited_by".to_owned(),
+        json!(summary.stats.reached_limit.map(|limit| limit.name())),
+    );
     if summary.partial {
         row.insert("counts_partial".to_owned(), json!(true));
     }

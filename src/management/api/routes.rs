@@ -11,8 +11,9 @@ use super::error::ApiError;
 use super::{
     Context, HandlerResult, balance, bindings, configuration, connections, definitions, doctor,
     events, exchanges, federation, health, import, keys, limits, log, logins, message_actions,
-    messages, migration, mqtt, nodes, overview, peek, permissions, policies, queue_pause,
-    queue_settings, queues, quorum, receipts, sets, shovels, streams, topics, trace, users, vhosts,
+    message_keys, messages, migration, mqtt, nodes, overview, peek, permissions, policies,
+    queue_pause, queue_settings, queues, quorum, receipts, sets, shovels, streams, topics, trace,
+    users, vhosts,
 };
 
 /// The access that an endpoint requires.
@@ -182,6 +183,8 @@ const TABLE: &[ApiRoute] = table! {
     "queues/{v}/*/contents" "queue {2} in vhost {1}": DELETE Any "purge" queues::purge(vhost, name);
     "queues/{v}/*/pause" "queue {2} in vhost {1}": PUT Any "pause" queue_pause::pause(vhost, name);
     "queues/{v}/*/resume" "queue {2} in vhost {1}": PUT Any "resume" queue_pause::resume(vhost, name);
+    "queues/{v}/*/cancel" "queue {2} in vhost {1}": POST Any "cancel a message in" message_keys::cancel(vhost, name);
+    "queues/{v}/*/reschedule" "queue {2} in vhost {1}": POST Any "reschedule a message in" message_keys::reschedule(vhost, name);
     "queues/{v}/*/get": POST Any "" messages::get(vhost, queue);
     "queues/{v}/*/actions" "queue {2} in vhost {1}": POST Admin "act on" queues::post_action(vhost, name);
     "bindings": GET Any bindings::all();

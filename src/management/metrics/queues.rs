@@ -225,6 +225,7 @@ fn add_part(row: &mut QueueMetricsRow, is_leader: bool, stats: &QueueStats, flow
     row.is_leader = true;
     row.stats.ready += stats.ready;
     row.stats.delayed += stats.delayed;
+    row.stats.reached_limit = row.stats.reached_limit.or(stats.reached_limit);
     row.stats.unsettled += stats.unsettled;
     row.stats.ready_bytes += stats.ready_bytes;
     row.stats.unsettled_bytes += stats.unsettled_bytes;
@@ -279,11 +280,18 @@ const HEAD: &[Metric<QueueMetricsRow, u64>] = &[(
     |row| row.head_timestamp.unwrap_or_default(),
 )];
 
-const DELAYED: &[Metric<QueueMetricsRow, u64>] = &[(
-    "queue_messages_delayed",
-    "Messages that are waiting for their delay to end; they do not count as ready",
-    |row| row.stats.delayed,
-)];
+const DELAYED: &[Metric<QueueMetricsRow, u64>] = &[
+    (
+        "queue_messages_delayed",
+        "Messages that are waiting for their delay to end; they do not count as ready",
+        |row| row.stats.delayed,
+    ),
+    (
+        "queue_delivery_limited",
+        "1 while a delivery limit holds ready messages back",
+        |row| row.stats.reached_limit.is_some().into(),
+    ),
+];
 
 const DISK: &[Metric<QueueMetricsRow, u64>] = &[
     (

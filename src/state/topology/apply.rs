@@ -263,7 +263,7 @@ impl Topology {
         }
         self.vhosts
             .require_mut(&declare.vhost)?
-            .add_exchange(declare, self.level)?;
+            .add_exchange(declare, self.level, || self.queues.allocate_id().0)?;
         self.version.bump();
         Ok(TopologyReply::Done)
     }

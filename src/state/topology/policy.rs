@@ -18,6 +18,7 @@ use crate::legacy::{TopologyRule, policy_key_level};
 use crate::policy::keys::{
     CLASSIC, MergeRule, QUORUM, STREAM, format_erlang_term, is_valid_value, key_row,
 };
+use crate::queue::delivery_limits::{lower_rate, rate_of_burst};
 use crate::queue::record::{QueueKind, QueueRecord};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::ClusterLevel;
@@ -101,6 +102,9 @@ pub enum PolicyError {
         /// RabbitMQ's name for the setting.
         title: &'static str,
     },
+    /// A key has an invalid value. The fields are the key and the allowed values.
+    #[error("{0} {1}")]
+    Range(&'static str, String),
 }
 
 /// A policy of either scope.
@@ -159,6 +163,10 @@ pub fn validate_policy(
         return Err(PolicyError::UnknownKeys(unknown));
     }
     for (key, value) in &policy.definition {
+        if let Some((name, _, keys::ValueRule::Explained(kind), ..)) = known(key.as_str()) {
+            kind.check(name, value, &policy.definition)
+                .map_err(|allowed| PolicyError::Range(name, allowed))?;
+        }
         if let Some((_, _, rule, _, title)) = known(key.as_str())
             && !is_valid_value(*rule, value)
         {
@@ -290,6 +298,14 @@ fn merge_policies((user, operator): &PolicyPair) -> Option<Arc<EffectivePolicy>>
         .as_ref()
         .map(|policy| policy.definition.clone())
         .unwrap_or_default();
+    if let Some(operator) = operator {
+        // An operator's rate comes with the operator's burst.
+        let mut kept = definition.inner().clone();
+        kept.retain(|key, _| {
+            rate_of_burst(key.as_str()).is_none_or(|rate| !operator.definition.contains_key(&rate))
+        });
+        definition = kept.into();
+    }
     for (key, operator_value) in operator.iter().flat_map(|policy| &policy.definition) {
         let merged = match definition.inner().get(key.as_str()) {
             Some(user_value) => merge(key.as_str(), user_value, operator_value),
@@ -306,6 +322,9 @@ fn merge_policies((user, operator): &PolicyPair) -> Option<Arc<EffectivePolicy>>
 
 fn merge(key: &str, user_value: &AMQPValue, operator: &AMQPValue) -> AMQPValue {
     let merge_rule = key_row(key).map_or(MergeRule::Operator, |row| row.3);
+    if merge_rule == MergeRule::LowerRate {
+        return lower_rate(user_value, operator).clone();
+    }
     let (Some(a), Some(b)) = (integer(user_value), integer(operator)) else {
         return operator.clone();
     };
@@ -313,7 +332,7 @@ fn merge(key: &str, user_value: &AMQPValue, operator: &AMQPValue) -> AMQPValue {
         MergeRule::Min => a.min(b),
         MergeRule::Max => a.max(b),
         MergeRule::Limit => stricter_limit(a, b),
-        MergeRule::UserOnly | MergeRule::Operator => b,
+        MergeRule::LowerRate | MergeRule::UserOnly | MergeRule::Operator => b,
     })
 }
 

@@ -1,8 +1,10 @@
 //! The `x-` arguments of queues and exchanges that have no effect. As in RabbitMQ, a declaration may have any.
 
 use leveret_amqp::FieldTable;
+use leveret_base::limits::DEDUPLICATION_KEYS_MAX;
 
 use crate::queue::arguments::is_known;
+use crate::queue::delivery_limits::PLUGIN_SWITCH;
 use crate::{Exchange, ExchangeKind, QueueRecord};
 
 /// Federation links mark their queues and exchanges with this.
@@ -30,7 +32,10 @@ impl QueueRecord {
     /// Returns the name of each argument that has no effect, and a warning about it.
     #[must_use]
     pub fn unknown_arguments(&self) -> Vec<(String, String)> {
-        unknown(&self.arguments, is_known, || self.title())
+        let has_effect = |name: &str| {
+            is_known(name) && (name != PLUGIN_SWITCH || self.kind != crate::QueueKind::Stream)
+        };
+        unknown(&self.arguments, has_effect, || self.title())
     }
 }
 
@@ -40,6 +45,7 @@ impl Exchange {
     pub fn unknown_arguments(&self) -> Vec<(String, String)> {
         let is_known = |name: &str| match name {
             "x-super-stream" | "x-trace" => true,
+            "x-cache-size" | "x-cache-ttl" | "x-cache-persistence" => self.deduplicates(),
             "x-delayed-type" => self.kind == ExchangeKind::Delayed,
             "x-recent-history-length" => self.kind == ExchangeKind::RecentHistory,
             "x-max-hops" | "x-downstream-name" | "x-downstream-vhost" => {
@@ -47,8 +53,21 @@ impl Exchange {
             }
             _ => false,
         };
-        unknown(&self.arguments, is_known, || {
-            format!("exchange '{}' in vhost '{}'", self.name, self.vhost)
-        })
+        let title = || format!("exchange '{}' in vhost '{}'", self.name, self.vhost);
+        let mut found = unknown(&self.arguments, is_known, title);
+        if self
+            .cache()
+            .is_some_and(|cache| cache.size as usize > DEDUPLICATION_KEYS_MAX)
+        {
+            let warning = format!(
+                "the argument `x-cache-size` of {} has no effect above {DEDUPLICATION_KEYS_MAX}",
+                title()
+            );
+            found.push((
+                "x-cache-size".to_owned(),
+                warning.replace(char::is_control, " "),
+            ));
+        }
+        found
     }
 }

@@ -11,7 +11,7 @@ use leveret_queue::batch;
 use leveret_queue::batch::{Message, PublishOptions};
 use leveret_queue::set::DeadLetter;
 use leveret_topology::route::RouteInput;
-use leveret_topology::{GroupUsage, QueueRecord, TraceMode};
+use leveret_topology::{QueueRecord, TraceMode};
 
 use crate::dead_letter::dead_letter_rules::{may_cycle, receive_history, target_of};
 use crate::dead_letter::delayed_routing::DelayedRouter;
@@ -19,8 +19,9 @@ use crate::dead_letter::letter_route::LetterRoute;
 use crate::node::Broker;
 use crate::node::replies::{ADDRESS_PREFIX, ReplyMessage};
 use crate::publish::context::ClientContext;
+use crate::publish::message_keys::KeyUsage;
 use crate::publish::own_messages::choose_partitions;
-use crate::publish::publish_options::message_group;
+use crate::publish::publish_options::{message_group, partition_selector};
 use crate::publish::routes::{group_by_set, switching_version};
 use crate::publish::trace::message_trace;
 use crate::rules::death::{DeadLetterProperties, Death, routing_keys};
@@ -35,12 +36,12 @@ pub(crate) struct OutgoingLetter {
     /// Whether this or an earlier dead-lettering replaced its routing key.
     pub rekeyed: bool,
     pub sets: Vec<(SetId, Vec<QueueId>)>,
-    /// The key of its message group, if a target queue needs it, and whether it requests fair queuing.
-    pub group: (u32, bool),
+    pub options: PublishOptions,
+    pub keys: KeyUsage,
     /// Whether a target queue is being switched to another set.
     pub switching: bool,
-    /// Set for a message that leaves a delayed exchange. It is published with these options, once for each element of `sets`.
-    pub after_delay: Option<PublishOptions>,
+    /// Whether it leaves a delayed exchange. It is then published once for each element of `sets`.
+    pub is_after_delay: bool,
     /// For the trace, if it is traced.
     pub trace: Option<message_trace::TracedDeath>,
 }
@@ -136,7 +137,7 @@ impl LetterRouter<'_> {
             }
         };
         let exchange = target.exchange.to_string();
-        let Some((found, sets, traces, groups)) =
+        let Some((found, sets, traces, (options, key_usage))) =
             self.find_targets(record, &exchange, &keys, &death_headers, letter)
         else {
             return Prepared::Unfinished;
@@ -181,9 +182,10 @@ impl LetterRouter<'_> {
             .read(|topology| switching_version(topology, targets));
         Prepared::Routed(Box::new(OutgoingLetter {
             switching: switching.is_some(),
-            after_delay: None,
+            is_after_delay: false,
             rekeyed: message.flags.rekeyed,
-            group: message_group(&death_headers.properties, groups),
+            options,
+            keys: key_usage,
             message,
             properties: death_headers.properties,
             exchange,
@@ -214,8 +216,8 @@ impl LetterRouter<'_> {
         Prepared::Unreadable
     }
 
-    /// Routes a dead letter. Returns whether any queue matched, the targets that do not form a cycle, the trace mode, and how the targets
-    /// use the message group. Returns `None` if that needs another slice.
+    /// Routes a dead letter. Returns whether any queue matched, the targets that do not form a cycle, the trace mode, and the options
+    /// of its publishes. Returns `None` if that needs another slice.
     fn find_targets(
         &mut self,
         record: &QueueRecord,
@@ -223,7 +225,12 @@ impl LetterRouter<'_> {
         keys: &[Bytes],
         death_headers: &DeadLetterProperties,
         letter: &DeadLetter,
-    ) -> Option<(bool, Vec<(SetId, Vec<QueueId>)>, TraceMode, GroupUsage)> {
+    ) -> Option<(
+        bool,
+        Vec<(SetId, Vec<QueueId>)>,
+        TraceMode,
+        (PublishOptions, KeyUsage),
+    )> {
         let reason = letter.reason;
         let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         self.node.cluster.topology().read(|topology| {
@@ -248,9 +255,28 @@ impl LetterRouter<'_> {
                 .router()
                 .trace_mode(&record.vhost, exchange, &targets);
             let groups = topology.router().group_usage(&targets);
-            let (group, _) = message_group(&death_headers.properties, groups);
-            choose_partitions(self.node, topology, &mut targets, (letter.id, group));
-            Some((found, group_by_set(&targets), traces, groups))
+            let (properties, keys) = (
+                &death_headers.properties,
+                KeyUsage::of(topology, &input, &targets),
+            );
+            let (group, fair) = message_group(properties, groups);
+            let mut options = PublishOptions {
+                priority: properties.priority(),
+                group,
+                fair,
+                ..PublishOptions::default()
+            };
+            keys.add_to(&mut options.identity, properties);
+            choose_partitions(
+                self.node,
+                topology,
+                &mut targets,
+                (
+                    partition_selector(&options.identity).unwrap_or(letter.id),
+                    group,
+                ),
+            );
+            Some((found, group_by_set(&targets), traces, (options, keys)))
         })
     }
 }

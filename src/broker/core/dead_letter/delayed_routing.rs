@@ -17,6 +17,7 @@ use crate::dead_letter::letter_route::LetterRoute;
 use crate::node::Broker;
 use crate::observe::log_limit::LogLimit;
 use crate::observe::protocol_counters::ProtocolLabel;
+use crate::publish::message_keys::KeyUsage;
 use crate::publish::own_messages::choose_partitions;
 use crate::publish::publish_options::{options_after_delay, partition_selector};
 use crate::publish::queue_limits::QueueLimits;
@@ -36,6 +37,7 @@ struct DueRoute {
     /// The queues of each publish.
     publishes: Vec<(SetId, Vec<QueueId>)>,
     options: PublishOptions,
+    keys: KeyUsage,
     traces: TraceMode,
     switching: bool,
     /// Whether a migration makes the publishers of a target queue wait.
@@ -90,15 +92,16 @@ impl DelayedRouter {
             }
             return Prepared::Discard;
         }
-        let options = route.options;
+
         Prepared::Routed(Box::new(OutgoingLetter {
             exchange: message.exchange.clone(),
             routing_key: message.routing_key.clone(),
             rekeyed: message.flags.rekeyed,
             sets: route.publishes,
-            group: (options.group, options.fair),
+            options: route.options,
+            keys: route.keys,
             switching: route.switching,
-            after_delay: Some(options),
+            is_after_delay: true,
             message,
             properties,
             trace,
@@ -177,11 +180,13 @@ fn find_route(
             config.overflow != Overflow::DropHead
         })
     };
-    let options = options_after_delay(
+    let mut options = options_after_delay(
         &properties,
         topology.queue_table().any_deduplicates(&targets),
         topology.router().group_usage(&targets),
     );
+    let keys = KeyUsage::of(topology, &input, &targets);
+    keys.add_to(&mut options.identity, &properties);
     let selector = partition_selector(&options.identity).unwrap_or(letter.id);
     choose_partitions(node, topology, &mut targets, (selector, options.group));
     let (alone, together): (Vec<_>, Vec<_>) = targets.iter().copied().partition(may_refuse);
@@ -190,6 +195,7 @@ fn find_route(
     Some(DueRoute {
         publishes,
         options,
+        keys,
         traces: topology.router().trace_mode(vhost, exchange, &targets),
         switching: switching_version(topology, targets.iter().map(|to| to.queue)).is_some(),
         blocked,

@@ -3,7 +3,7 @@
 use tokio::sync::oneshot;
 
 use leveret_base::{ChannelId, ClusterLevel, QueueId, SetId};
-use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
+use leveret_queue::batch::{MessageFlags, MessageParts};
 use leveret_queue::set::{Command, Reply};
 
 use super::dead_letter_routing::OutgoingLetter;
@@ -11,6 +11,7 @@ use super::dead_letter_tracker::DeadLetterKey;
 use super::{Worker, target_check};
 use crate::publish::confirms::PublishResult;
 use crate::publish::publisher::ConfirmTicket;
+use crate::publish::routes::split_by;
 
 /// The maximum number of queues of a checked publish, whose checks must fit in its batch.
 const CHECKED_QUEUES_MAX: usize = 1024;
@@ -35,7 +36,7 @@ impl Worker {
     ) -> usize {
         let parts = MessageParts {
             flags: MessageFlags {
-                dead_lettered: letter.after_delay.is_none(),
+                dead_lettered: !letter.is_after_delay,
                 rekeyed: letter.rekeyed,
                 traced: letter.message.flags.traced,
             },
@@ -45,17 +46,12 @@ impl Worker {
             properties: &letter.properties.0,
             body: std::slice::from_ref(&letter.message.body),
         };
-        let options = letter.after_delay.unwrap_or(PublishOptions {
-            priority: letter.properties.priority(),
-            group: letter.group.0,
-            fair: letter.group.1,
-            ..PublishOptions::default()
-        });
+
         letter
             .trace
             .iter()
             .for_each(|trace| trace.record(&self.node));
-        let (level, needs_each) = (self.node.level(), retains && letter.after_delay.is_none());
+        let (level, needs_each) = (self.node.level(), retains && !letter.is_after_delay);
         let is_checked = needs_each || level < ClusterLevel::SEVENTH;
         let queues_max = match (needs_each || self.retained.is_retry(key), is_checked) {
             (true, _) => 1,
@@ -63,7 +59,16 @@ impl Worker {
             (false, false) => usize::MAX,
         };
         let mut count = 0;
-        for (set, queues) in &letter.sets {
+        let by_cache = letter
+            .options
+            .identity
+            .cached
+            .map(|_| split_by(&letter.sets, |queue| letter.keys.caches.get(queue)));
+        for (set, queues) in by_cache.as_ref().unwrap_or(&letter.sets) {
+            let mut options = letter.options;
+            letter
+                .keys
+                .select_cache(&mut options.identity, &letter.properties, queues);
             let (set, Some(handle)) = (*set, self.node.cluster.set(*set)) else {
                 continue;
             };

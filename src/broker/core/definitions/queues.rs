@@ -161,7 +161,7 @@ impl Caller {
         record: &QueueRecord,
     ) -> Result<bool, BrokerError> {
         let (queue, config) = (record.id, Box::new(self.node.queue_config(record)));
-        if config.groups || config.fair {
+        if config.groups || config.fair || config.limits.is_set() || config.keys.is_some() {
             // A broker set that is still at a lower feature level would create the queue without these features.
             for set in record.sets() {
                 self.node.send_feature_level(self.set(set)?);

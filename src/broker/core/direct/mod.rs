@@ -11,6 +11,7 @@ pub(crate) mod get;
 pub(crate) mod history;
 pub(crate) mod holder;
 pub(crate) mod links;
+pub(crate) mod message_keys;
 pub(crate) mod message_trace;
 pub(crate) mod peek;
 pub(crate) mod pick;

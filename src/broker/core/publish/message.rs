@@ -21,7 +21,7 @@ use crate::publish::publish_options::{
     check_delay, link_identity, partition_selector, publish_options,
 };
 use crate::publish::publisher::ConfirmTicket;
-use crate::publish::routes::{Route, RouteRequest, select_partitions};
+use crate::publish::routes::{Route, RouteRequest, select_partitions, split_by};
 
 /// A message that has passed admission. The fields are those of [`PublishRequest`].
 pub(crate) struct MessageRef<'a, Part = Bytes> {
@@ -179,6 +179,7 @@ impl ClientContext {
                 self.caller.node.level()
             });
         }
+        route.keys.add_to(&mut options.identity, message.properties);
         let rotation = self.publisher.next_selector(!route.partitioned.is_empty());
         // An identity always selects the same partition, which is the only one that knows it.
         let rotation = partition_selector(&options.identity).unwrap_or(rotation);
@@ -187,7 +188,10 @@ impl ClientContext {
         let uses_queue_delays =
             options.delay.is_none() && !is_direct && route.limits.delays(message.properties);
         if uses_queue_delays {
-            targets = Cow::Owned(route.limits.split_by_delay(&targets));
+            targets = Cow::Owned(split_by(&targets, |queue| route.limits.delay_of(*queue)));
+        }
+        if options.identity.cached.is_some() {
+            targets = Cow::Owned(split_by(&targets, |queue| route.keys.caches.get(queue)));
         }
         PublishPlan {
             route,
@@ -242,6 +246,9 @@ impl ClientContext {
         let ticket = ticket.map(|ticket| self.publisher.share(ticket, plan.targets.len()));
         for (set, queues) in &*plan.targets {
             let mut options = plan.options;
+            route
+                .keys
+                .select_cache(&mut options.identity, message.properties, queues);
             if plan.uses_queue_delays {
                 options.delay = queues
                     .first()

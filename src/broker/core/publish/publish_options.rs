@@ -75,6 +75,22 @@ fn requested_delays(
     )
 }
 
+/// Returns the delay with which a client reschedules a message, which may be 0.
+///
+/// # Errors
+/// 406 unless `x-delay` or `x-deliver-at` is valid.
+pub(crate) fn new_delay(properties: &RawProperties, now: Millis) -> Result<Millis, BrokerError> {
+    check_delay(properties, || now)?;
+    let (after, until) = requested_delays(properties, || now);
+    let is_valid = |name: &str| {
+        properties.header(name.as_bytes()).is_some_and(|value| {
+            matches!(value, AMQPValue::Timestamp(_)) || parse_unsigned(&value).is_some()
+        })
+    };
+    after.max(until).or((is_valid("x-delay") || is_valid("x-deliver-at")).then_some(Millis(0)))
+.ok_or_else(|| BrokerError::new(ErrorCode::PreconditionFailed, format!("rescheduling needs x-deliver-at, or x-delay from 0 to {MESSAGE_DELAY_MS_MAX} ms")))
+}
+
 /// Returns the options of a publish, and the properties to store.
 #[inline]
 pub(crate) fn publish_options<'a>(
@@ -106,7 +122,7 @@ pub(crate) fn publish_options<'a>(
                 .deduplicates
                 .then(|| deduplication_key(properties, route.groups.ordered))
                 .flatten(),
-            sequence: None,
+            ..PublishIdentity::default()
         },
         group,
         fair,
@@ -131,7 +147,7 @@ pub(crate) fn options_after_delay(
                 .then(|| deduplication_key(properties, false))
                 .flatten()
                 .map(without_order),
-            sequence: None,
+            ..PublishIdentity::default()
         },
         group,
         fair,
@@ -237,7 +253,11 @@ pub(super) fn link_identity(
     let key = key.filter(|key| key.number == 0);
     // Earlier releases cannot read a publish that has both.
     let sequence = sequence.filter(|_| key.is_none() || level() >= ClusterLevel::SEVENTH);
-    PublishIdentity { key, sequence }
+    PublishIdentity {
+        key,
+        sequence,
+        ..PublishIdentity::default()
+    }
 }
 
 /// Returns the number that selects the partition of a message with an identity. Consecutive forwarded messages share one.
@@ -246,14 +266,17 @@ pub(crate) fn partition_selector(identity: &PublishIdentity) -> Option<u64> {
     let of_sequence =
         |sequence: SourceSequence| (sequence.number >> 6).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     let of_key = identity.key.map(|key| key.name as u64);
-    of_key.or_else(|| identity.sequence.map(of_sequence))
+    of_key
+        .or(identity.message_key.map(|key| key.selector()))
+        .or(identity.cached.map(|key| key.name as u64))
+        .or_else(|| identity.sequence.map(of_sequence))
 }
 
 /// Returns the key of a message's group, or 0 if no target queue uses it, and whether the message requests fair queuing.
 pub(crate) fn message_group(properties: &RawProperties, usage: GroupUsage) -> (u32, bool) {
     let requested = usage.fair_on_request
         && properties.header(fifo::FAIR.as_bytes()) == Some(AMQPValue::Boolean(true));
-    match usage.ordered || usage.fair || requested {
+    match usage.ordered || usage.stored || requested {
         true => (group_key(properties), requested),
         false => (0, false),
     }
@@ -292,7 +315,7 @@ fn original_identity(properties: &RawProperties) -> Option<OriginalPublish> {
     })
 }
 
-fn digest(kind: &[u8], name: &[u8]) -> u128 {
+pub(super) fn digest(kind: &[u8], name: &[u8]) -> u128 {
     let digest = Sha256::new().chain_update(kind).chain_update([0]);
     let digest = digest.chain_update(name).finalize();
     digest

@@ -12,6 +12,7 @@ use crate::node::receipt::RECEIPTS_EXCHANGE;
 use crate::node::replies::ADDRESS_PREFIX;
 use crate::publish::context::ClientContext;
 use crate::publish::message::MessageRef;
+use crate::publish::message_keys::KEYS_EXCHANGE;
 use crate::publish::publisher::ConfirmTicket;
 use crate::publish::routes::Route;
 
@@ -64,6 +65,7 @@ impl ClientContext {
 
     fn allows_runs(&mut self, (exchange, routing_key): (&[u8], &[u8])) -> bool {
         exchange != RECEIPTS_EXCHANGE.as_bytes()
+            && exchange != KEYS_EXCHANGE.as_bytes()
             && !routing_key.starts_with(ADDRESS_PREFIX)
             && !self.firehose_enabled()
     }

@@ -4,7 +4,7 @@
 
 use leveret_amqp::RawProperties;
 use leveret_amqp::value::as_int;
-use leveret_base::{BrokerError, ErrorCode, Millis, QueueId, SetId};
+use leveret_base::{BrokerError, ErrorCode, Millis, QueueId};
 use leveret_topology::route::QueueTarget;
 use leveret_topology::{QueueRecord, Topology};
 
@@ -91,17 +91,5 @@ impl QueueLimits {
             .delays
             .binary_search_by_key(&queue, |(queue, _)| *queue);
         at.ok().map(|at| self.delays[at].1)
-    }
-
-    /// Splits each broker set's queues into groups with the same delay, because one publish command has one delay.
-    pub fn split_by_delay(&self, targets: &[(SetId, Vec<QueueId>)]) -> Vec<(SetId, Vec<QueueId>)> {
-        let mut split = Vec::new();
-        for (set, queues) in targets {
-            let mut queues = queues.clone();
-            queues.sort_by_key(|queue| self.delay_of(*queue));
-            let groups = queues.chunk_by(|a, b| self.delay_of(*a) == self.delay_of(*b));
-            split.extend(groups.map(|group| (*set, group.to_vec())));
-        }
-        split
     }
 }

@@ -18,6 +18,7 @@ use leveret_topology::{
 use crate::node::Broker;
 use crate::observe::meters::ExchangeMeter;
 use crate::observe::published_queues::PublishedQueues;
+use crate::publish::message_keys::KeyUsage;
 use crate::publish::queue_limits::QueueLimits;
 
 /// The maximum number of cached routes per connection. The cache is cleared when it is full.
@@ -44,6 +45,7 @@ pub(crate) struct Route {
     pub deduplicates: bool,
     /// How the target queues use the message's group.
     pub groups: GroupUsage,
+    pub keys: KeyUsage,
     /// The route of a delayed message, if it differs because an `x-delayed-message` exchange holds the message.
     pub delayed: Option<Arc<Route>>,
     /// The target queues' own delays and size limits.
@@ -134,6 +136,7 @@ impl Route {
             held: self.held.clone(),
             deduplicates: self.deduplicates,
             groups: self.groups,
+            keys: self.keys.clone(),
             delayed: None,
             limits: self.limits.clone(),
             queues: self.queues,
@@ -200,6 +203,24 @@ pub(crate) fn group_by_set(targets: &[QueueTarget]) -> Vec<(SetId, Vec<QueueId>)
         }
     }
     sets
+}
+
+/// Splits each broker set's queues into groups with the same option, because one publish command has one value of it.
+pub(crate) fn split_by<T: Ord>(
+    targets: &[(SetId, Vec<QueueId>)],
+    option: impl Fn(&QueueId) -> T,
+) -> Vec<(SetId, Vec<QueueId>)> {
+    let mut split = Vec::new();
+    for (set, queues) in targets {
+        let mut queues = queues.clone();
+        queues.sort_by_key(&option);
+        split.extend(
+            queues
+                .chunk_by(|one, next| option(one) == option(next))
+                .map(|group| (*set, group.to_vec())),
+        );
+    }
+    split
 }
 
 /// Returns the topology's version if one of `queues` is being switched to another broker set.
@@ -408,6 +429,7 @@ impl RouteCache {
         let mut partitioned = Vec::new();
         let mut held = Vec::new();
         let mut found = 0;
+        let mut key_usage = KeyUsage::default();
         let mut limits = QueueLimits::default();
         let (mut deduplicates, mut groups) = (false, GroupUsage::default());
         let mut traces = TraceMode::Never;
@@ -446,6 +468,10 @@ impl RouteCache {
                 false => topology.router().route(&input, &mut self.targets),
             };
             groups = topology.router().group_usage(&self.targets);
+            key_usage.has_keyed_queue = topology.router().uses_message_keys(&self.targets);
+            if routed.as_ref().is_ok_and(|result| result.reaches_cache) {
+                key_usage.caches = topology.router().exchange_caches(&input, is_delayed);
+            }
             let has_holds = *self
                 .has_holds
                 .get_or_insert_with(|| topology.parameter_table().has_publish_holds());
@@ -460,6 +486,10 @@ impl RouteCache {
                     Some((to.queue, topology.queue_by_id(to.queue)?.held_queue()?))
                 };
                 held.extend(self.targets.iter().filter_map(with_owner));
+                for (holding, queue) in &held {
+                    let cache = key_usage.caches.get(queue).map(|cache| (*holding, *cache));
+                    key_usage.caches.extend(cache);
+                }
             }
             traces = topology
                 .router()
@@ -481,6 +511,7 @@ impl RouteCache {
             held,
             deduplicates,
             groups,
+            keys: key_usage,
             delayed: None,
             meter: node.meters.exchange(publish.vhost, publish.exchange),
             unroutable: found <= result.histories,

@@ -149,9 +149,10 @@ const QUEUE_COLUMNS: [&str; 19] = [
     "exclusive_consumer_pid",
 ];
 
-const QUEUE_STATS_COLUMNS: [&str; 29] = [
+const QUEUE_STATS_COLUMNS: [&str; 30] = [
     "consumers",
     "messages_delayed",
+    "limited_by",
     "slave_pids",
     "synchronised_slave_pids",
     "mirror_pids",

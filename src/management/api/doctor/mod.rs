@@ -416,12 +416,16 @@ fn growing_queues(api: &Api, threshold: Duration) -> Vec<GrowingQueue> {
                 (record.kind != QueueKind::Stream).then(|| (record.title(), record.is_paused()))
             })?;
             let stats = handle.with(|replica| replica.machine().queue_stats(queue));
+            // A backlog is the purpose of a delivery limit.
+            let stats = stats
+                .flatten()
+                .filter(|stats| paused || stats.reached_limit.is_none())?;
             Some(GrowingQueue {
                 title,
                 from: growth.from,
                 to: growth.peak,
                 duration: now.duration_since(growth.since),
-                consumers: stats.flatten()?.consumers,
+                consumers: stats.consumers,
                 paused,
             })
         });

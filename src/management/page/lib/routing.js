@@ -23,7 +23,7 @@ import { argument, plural } from './format.js';
  */
 
 /** Exchanges that route a message to all of their bindings. */
-const FANOUT_TYPES = ['fanout', 'x-recent-history', 'x-federation-upstream'];
+const FANOUT_TYPES = ['fanout', 'x-recent-history', 'x-federation-upstream', 'x-message-deduplication'];
 
 /** Exchanges that choose one of their bindings. @type {Record<string, string>} */
 const SINGLE_BINDING_TYPES = {

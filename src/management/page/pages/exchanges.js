@@ -120,6 +120,8 @@ const ARGUMENTS = [
       help: 'number of recent messages sent to a new binding',
     },
   ],
+  ['x-message-deduplication', { key: 'x-cache-size', label: 'Cache size', type: 'number', value: '10000', help: 'keys to remember' }],
+  ['x-message-deduplication', { key: 'x-cache-ttl', label: 'Cache TTL', type: 'number', help: 'lifetime of a key, in milliseconds' }],
 ];
 
 /** @param {Page} page */

@@ -150,6 +150,11 @@ const LEVERET_KEYS = [
     },
   ],
   [QUEUE, false, { key: 'fair-queuing', label: 'Fair queuing', type: 'boolean', help: 'message groups (x-group-id) take turns' }],
+  [QUEUE, true, { key: 'max-in-flight', label: 'Max in flight', type: 'number', help: 'unacknowledged messages of all consumers' }],
+  [QUEUE, true, { key: 'max-delivery-rate', label: 'Max delivery rate', value: '100/s', help: 'such as 100/s, 20/m or 5/10s' }],
+  [QUEUE, true, { key: 'max-in-flight-per-group', label: 'Max in flight per group', type: 'number', help: 'for each x-group-id' }],
+  [QUEUE, true, { key: 'max-delivery-rate-per-group', label: 'Max rate per group', value: '10/s', help: 'for each x-group-id' }],
+  [QUEUE, false, { key: 'message-keys', label: 'Message keys', value: 'keep-first', help: 'keep-first, keep-latest or keep-all' }],
   [
     QUEUE,
     true,

@@ -75,6 +75,10 @@ const VIEWS = [
 const stateOf = (state) =>
   badge(state, ['running', 'idle'].includes(state) ? '' : ['flow', 'minority', 'paused'].includes(state) ? 'warn' : 'bad');
 
+/** Shows that a delivery limit holds messages back. @param {any} queue */
+const limitBadge = ({ limited_by: limit }) =>
+  limit && h('span', { 'data-testid': 'limited', title: `Ready messages wait for ${limit}` }, badge('limited', ''));
+
 /** The arguments that have no abbreviation. @param {any} queue */
 const otherArguments = (queue) =>
   Object.entries(queue.arguments ?? {})
@@ -148,7 +152,7 @@ function list(page) {
       { id: 'policy', label: 'Policy', show: (queue) => queue.policy && link(to.policy(queue.vhost, queue.policy), queue.policy) },
       { id: 'consumers', label: 'Consumers', number: true },
       { id: 'consumer_capacity', label: 'Consumer capacity', number: true, hidden: true, format: percent },
-      { id: 'state', label: 'State', show: (queue) => [stateOf(queue.state), partialBadge(queue)] },
+      { id: 'state', label: 'State', show: (queue) => [stateOf(queue.state), limitBadge(queue), partialBadge(queue)] },
       { id: 'messages_ready', label: 'Ready', title: COUNT_HELP.ready, group: 'Messages', number: true },
       { id: 'messages_unacknowledged', label: 'Unacked', title: COUNT_HELP.unacked, group: 'Messages', number: true },
       { id: 'messages', label: 'Total', title: COUNT_HELP.total, group: 'Messages', number: true },
@@ -277,7 +281,7 @@ function queuePage(page) {
     const pause = pauseControls(page, queue);
     return [
       h('p', { class: 'crumbs' }, link('#/queues', 'Queues and Streams'), page.vhosts.length > 1 && ` › ${vhost}`),
-      h('div', { class: 'title' }, h('h1', name), badge(queue.type), stateOf(queue.state), pause.button, chart.selector()),
+      h('div', { class: 'title' }, h('h1', name), badge(queue.type), stateOf(queue.state), limitBadge(queue), pause.button, chart.selector()),
       queueTabs(page, queue),
       pause.notice,
       partialNotice(queue),

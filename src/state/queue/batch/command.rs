@@ -124,6 +124,10 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(*no);
             super::put_annotations(out, annotations);
         }
+        Command::ChangeByKey(queue, key, change) => {
+            out.put_u8(CHANGE_BY_KEY);
+            crate::set::put_stored(out, &(*queue, *key, *change));
+        }
         Command::Mqtt(queue, action) => {
             out.put_u8(MQTT);
             out.put_varint(queue.0);
@@ -409,6 +413,10 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             no: reader.varint()?,
             annotations: super::get_annotations(reader)?,
         },
+        CHANGE_BY_KEY => {
+            let (queue, key, change) = crate::set::get_stored(reader)?;
+            Command::ChangeByKey(queue, key, change)
+        }
         MQTT => Command::Mqtt(
             get_queue(reader)?,
             Box::new(crate::set::mqtt::MqttAction::decode(reader.blob()?).ok_or(Truncated)?),

@@ -4,7 +4,7 @@ use bytes::{BufMut, BytesMut};
 
 use crate::set::{
     ConsumerConfig, Credit, DelayedRetry, Overflow, PauseState, QueueConfig, RetainConfig,
-    StreamRules, StreamStart, TimeoutAction,
+    StreamRules, StreamStart, TimeoutAction, get_stored, put_stored,
 };
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Millis, SessionId};
@@ -17,6 +17,7 @@ const CONFIG_VERSION_SECOND: u8 = 3;
 const CONFIG_VERSION_FOURTH: u8 = 4;
 const CONFIG_VERSION_FIFTH: u8 = 5;
 const CONFIG_VERSION_SIXTH: u8 = 6;
+const CONFIG_VERSION_SEVENTH: u8 = 7;
 
 fn decode_timeout_action(byte: u8) -> Result<TimeoutAction, Truncated> {
     match byte {
@@ -42,6 +43,7 @@ pub(super) fn put_configuration(
 pub(super) fn encode_config(out: &mut BytesMut, config: &QueueConfig) {
     let needs_second_level = config.retain.is_some() || config.deduplication.is_some();
     let version = match config.receive_limit.is_some() {
+        _ if config.limits.is_set() || config.keys.is_some() => CONFIG_VERSION_SEVENTH,
         _ if config.pause != PauseState::INITIAL || config.fair => CONFIG_VERSION_SIXTH,
         _ if config.groups => CONFIG_VERSION_FIFTH,
         true => CONFIG_VERSION_FOURTH,
@@ -100,11 +102,14 @@ pub(super) fn encode_config(out: &mut BytesMut, config: &QueueConfig) {
         out.put_varint(config.pause.0);
         out.put_flag(config.fair);
     }
+    if version >= CONFIG_VERSION_SEVENTH {
+        put_stored(out, &(config.limits, config.keys));
+    }
 }
 
 pub(super) fn decode_config(reader: &mut Reader<'_>) -> Result<Box<QueueConfig>, Truncated> {
     let version = reader.u8()?;
-    if !(CONFIG_VERSION..=CONFIG_VERSION_SIXTH).contains(&version) {
+    if !(CONFIG_VERSION..=CONFIG_VERSION_SEVENTH).contains(&version) {
         return Err(Truncated);
     }
     let flags = reader.u8()?;
@@ -131,14 +136,7 @@ pub(super) fn decode_config(reader: &mut Reader<'_>) -> Result<Box<QueueConfig>,
         delivery_limit: get_option(reader)?.map(|l| u32::try_from(l).unwrap_or(u32::MAX)),
         visibility: Millis(reader.varint()?),
         timeout_action: decode_timeout_action(reader.u8()?)?,
-        delayed_retry: None,
-        retain: None,
-        deduplication: None,
-        receive_limit: None,
-        groups: false,
-        fair: false,
-        stream: None,
-        pause: PauseState::INITIAL,
+        ..QueueConfig::default()
     };
     let retry = reader.u8()?;
     if retry != 0 {
@@ -172,6 +170,9 @@ pub(super) fn decode_config(reader: &mut Reader<'_>) -> Result<Box<QueueConfig>,
     if version >= CONFIG_VERSION_SIXTH {
         config.pause = PauseState(reader.varint()?);
         config.fair = reader.flag()?;
+    }
+    if version >= CONFIG_VERSION_SEVENTH {
+        (config.limits, config.keys) = get_stored(reader)?;
     }
     Ok(Box::new(config))
 }

@@ -54,3 +54,4 @@ pub(super) const EXPIRE: u8 = 50;
 pub(super) const DEAD_LETTER_ACCEPTED: u8 = 51;
 pub(super) const MQTT: u8 = 52;
 pub(super) const DELAY_REQUEUE: u8 = 53;
+pub(super) const CHANGE_BY_KEY: u8 = 54;

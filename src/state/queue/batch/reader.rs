@@ -61,6 +61,7 @@ pub struct ChunkItems<'b, 'a> {
 
 /// One decoded command of an entry.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a publish must not allocate")]
 pub enum BatchItem<'a> {
     /// A publish.
     Publish(PublishItem<'a>),
@@ -248,7 +249,11 @@ impl<'a> ChunkItems<'_, 'a> {
     fn publish(&mut self) -> Result<PublishItem<'a>, BatchError> {
         let reader = &mut self.reader;
         let flags = reader.u8()?;
-        let queue_count = reader.varint()?;
+        let (mut queue_count, mut identity) = (reader.varint()?, PublishIdentity::default());
+        if queue_count == 0 {
+            (identity.message_key, identity.cached) = crate::set::get_stored(reader)?;
+            queue_count = reader.varint()?;
+        }
         let queues = *reader;
         for _ in 0..queue_count {
             reader.varint()?;
@@ -268,10 +273,9 @@ impl<'a> ChunkItems<'_, 'a> {
         } else {
             None
         };
-        let identity = match flags & (8 | 128) {
-            0 => PublishIdentity::default(),
-            _ => get_identity(reader, flags)?,
-        };
+        if flags & (8 | 128) != 0 {
+            get_identity(reader, flags, &mut identity)?;
+        }
         let group = match flags & 16 {
             0 => 0,
             _ => reader.u32()?,
@@ -295,8 +299,11 @@ impl<'a> ChunkItems<'_, 'a> {
 }
 
 /// Reads the identity of a publish that has one. Flag 8 alone announces a key, flags 8 and 128 a sequence, and flag 128 alone both.
-fn get_identity(reader: &mut Reader<'_>, flags: u8) -> Result<PublishIdentity, BatchError> {
-    let mut identity = PublishIdentity::default();
+fn get_identity(
+    reader: &mut Reader<'_>,
+    flags: u8,
+    identity: &mut PublishIdentity,
+) -> Result<(), BatchError> {
     if flags & (8 | 128) != 8 | 128 {
         identity.key = Some(DeduplicationKey {
             name: get_u128(reader)?,
@@ -316,5 +323,5 @@ fn get_identity(reader: &mut Reader<'_>, flags: u8) -> Result<PublishIdentity, B
             number: reader.varint()?,
         });
     }
-    Ok(identity)
+    Ok(())
 }

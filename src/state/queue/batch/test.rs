@@ -48,6 +48,7 @@ fn sealed() -> Bytes {
                 }),
             }),
             sequence: None,
+            ..PublishIdentity::default()
         },
         group: 77,
         fair: true,
@@ -75,7 +76,11 @@ fn identity_keeps_the_released_flags_unless_it_has_both_parts() {
         (None, sequence, 136),
         (key, sequence, 128),
     ] {
-        let identity = PublishIdentity { key, sequence };
+        let identity = PublishIdentity {
+            key,
+            sequence,
+            ..PublishIdentity::default()
+        };
         let mut builder = BatchBuilder::default();
         let options = PublishOptions {
             identity,

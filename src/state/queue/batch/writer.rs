@@ -116,7 +116,12 @@ impl BatchBuilder {
         self.reserve(parts.properties.len() + size);
         let out = &mut self.buffer;
         out.put_u8(opcodes::PUBLISH);
-        let PublishIdentity { key, sequence } = &options.identity;
+        let PublishIdentity {
+            key,
+            sequence,
+            message_key,
+            cached,
+        } = &options.identity;
         let flags = u8::from(options.ttl.is_some())
             | u8::from(options.priority.is_some()) << 1
             | u8::from(options.delay.is_some()) << 2
@@ -126,6 +131,11 @@ impl BatchBuilder {
             | u8::from(options.fair) << 6
             | u8::from(sequence.is_some()) << 7;
         out.put_u8(flags);
+        if message_key.is_some() || cached.is_some() {
+            // All flags are taken, and a publish never has 0 queues.
+            out.put_varint(0);
+            crate::set::put_stored(out, &(*message_key, *cached));
+        }
         out.put_varint(queues.len() as u64);
         for queue in queues {
             out.put_varint(queue.0);

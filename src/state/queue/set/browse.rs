@@ -129,9 +129,11 @@ impl BrowsePage {
     }
 
     fn level(&mut self, at: u8, level: &PriorityLevel, store: &mut PageContext) {
-        self.sorted(&level.returned, store, |_, piece| {
-            BrowsedRun::from_piece(piece, piece.run.expires_at)
-        });
+        for runs in level.sorted() {
+            self.sorted(runs, store, |_, piece| {
+                BrowsedRun::from_piece(piece, piece.run.expires_at)
+            });
+        }
         if let Some(history) = &level.history
             && let Some(replay) = &history.replay
         {

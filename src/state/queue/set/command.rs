@@ -82,6 +82,9 @@ pub enum Command {
     Transfer(QueueId, Box<super::TransferAction>),
     /// Acts on an MQTT shard. From [`ClusterLevel::SEVENTH`] on.
     Mqtt(QueueId, Box<MqttAction>),
+    /// Cancels or reschedules the waiting messages with a key. [`Reply::Count`], [`Reply::NoQueue`], or [`Reply::InUse`] if all messages
+    /// with that key are leased. From [`ClusterLevel::SEVENTH`] on.
+    ChangeByKey(QueueId, super::MessageKey, super::KeyChange),
     /// Reads the state of a queue partition (from [`ClusterLevel::SIXTH`] on). [`Reply::Part`] or [`Reply::NoQueue`].
     InspectPart { queue: QueueId },
     /// Reads the next [`limits::DEDUPLICATION_KEYS_PER_COMMAND`] keys of a queue's deduplication window (from [`ClusterLevel::SIXTH`] on).
@@ -285,6 +288,7 @@ impl Command {
                 | Self::Get { .. }
                 | Self::Receive { .. }
                 | Self::Pick { .. }
+                | Self::ChangeByKey(..)
                 | Self::Rewind { .. }
                 | Self::Configure { .. }
                 | Self::ConfigureAt { .. }
@@ -357,6 +361,10 @@ pub struct PublishIdentity {
     pub key: Option<DeduplicationKey>,
     /// The transport's number, which every queue checks (from [`ClusterLevel::SIXTH`] on).
     pub sequence: Option<SourceSequence>,
+    /// The key that it has while it is in a queue with `x-message-keys` (from [`ClusterLevel::SEVENTH`] on).
+    pub message_key: Option<super::MessageKey>,
+    /// Its key in a deduplicating exchange that it has passed (from [`ClusterLevel::SEVENTH`] on).
+    pub cached: Option<super::CachedKey>,
 }
 
 impl PublishIdentity {
@@ -364,7 +372,10 @@ impl PublishIdentity {
     #[must_use]
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.key.is_none() && self.sequence.is_none()
+        self.key.is_none()
+            && self.sequence.is_none()
+            && self.message_key.is_none()
+            && self.cached.is_none()
     }
 }
 
@@ -372,7 +383,7 @@ impl From<DeduplicationKey> for PublishIdentity {
     fn from(key: DeduplicationKey) -> Self {
         Self {
             key: Some(key),
-            sequence: None,
+            ..Self::default()
         }
     }
 }
@@ -380,8 +391,8 @@ impl From<DeduplicationKey> for PublishIdentity {
 impl From<SourceSequence> for PublishIdentity {
     fn from(sequence: SourceSequence) -> Self {
         Self {
-            key: None,
             sequence: Some(sequence),
+            ..Self::default()
         }
     }
 }

@@ -50,6 +50,7 @@ fn piece_of(first: Position, reason: DeathReason, size: u32, expires_at: Millis)
         size,
         expires_at,
         group: 0,
+        key: 0,
     };
     Piece::new(run, reason as u8)
 }

@@ -20,7 +20,7 @@ pub enum Refusal {
     /// accept the message.
     Misrouted,
     /// The broker set has deleted all the queues that the publish names (from feature level 7 on). The publisher's node decides whether
-    /// the message may be dropped.
+    /// the message may be dropped. A change by key that finds no message has this reason too.
     Deleted,
 }
 

@@ -28,7 +28,7 @@ impl SetMachine {
         &mut self,
         source: Source,
         skip: u32,
-        run: Enqueue,
+        (run, key): (Enqueue, Option<super::MessageKey>),
         effects: &mut Effects,
     ) {
         let slots = Position::SLOTS_MAX;
@@ -48,7 +48,10 @@ impl SetMachine {
             }
             return;
         };
-        queue.enqueue(source, skip, run, &mut self.context, effects);
+        match key {
+            Some(key) => queue.enqueue_keyed(source, (run, key), &mut self.context, effects),
+            None => queue.enqueue(source, skip, (run, None), &mut self.context, effects),
+        }
         queue.check_pools_after_publish(run.priority, &mut self.context, effects);
     }
 }

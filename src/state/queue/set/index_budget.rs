@@ -3,7 +3,7 @@
 //! Whenever they have grown by some runs, the largest indexes move to pages until the rest fits. Pages are replicated state, so the budget
 //! is the same on every replica, and counts runs instead of allocated bytes. It is the set's share of its busiest member's budget.
 //!
-//! The budget excludes the page that each queue is consuming, and the messages that a queue with message groups may skip. An
+//! The budget excludes the page that each queue is consuming, and the first skipped message of each message group. An
 //! index that is too small for a page stays in memory, so very many queues can exceed the budget by up to 10 KB each.
 
 use std::cmp::Reverse;
@@ -12,7 +12,6 @@ use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::pages::RUNS_MAX;
 use super::queue::paging::QueueIndex;
-use leveret_base::limits;
 
 /// The limits by which indexes move to pages.
 #[derive(Clone, Copy, Debug)]
@@ -27,8 +26,7 @@ pub struct IndexBudget {
     added_runs_min: usize,
     /// The number of runs that stay in memory at the front of sorted runs, and at the end of a stream.
     pub(super) kept_runs: usize,
-    /// The same for a queue with message groups. It would otherwise read the same page again to skip its locked groups.
-    pub(super) kept_grouped_runs: usize,
+
     /// The most runs in a page of sorted runs.
     pub(super) page_runs: usize,
     /// The number of written pages after which the rest is left to the next entry, so that the broker set is not held up.
@@ -48,7 +46,7 @@ impl IndexBudget {
         new_page_runs_min: 256,
         added_runs_min: 64,
         kept_runs: 32,
-        kept_grouped_runs: limits::GROUP_BLOCKED_MAX + RUNS_MAX,
+
         page_runs: RUNS_MAX,
         pages_per_entry: 16,
         step_runs: 4096,
@@ -61,7 +59,7 @@ impl IndexBudget {
         new_page_runs_min: 2,
         added_runs_min: 1,
         kept_runs: 1,
-        kept_grouped_runs: 1,
+
         page_runs: 3,
         pages_per_entry: 4,
         step_runs: 2,
@@ -72,12 +70,14 @@ impl IndexBudget {
         match index {
             QueueIndex::Ready(_) => (8, self.new_page_runs_min),
             QueueIndex::Returned(_, None)
+            | QueueIndex::Skipped(_, None)
             | QueueIndex::Delayed(None)
             | QueueIndex::DeadLetters(None) => (24, self.new_page_runs_min),
             QueueIndex::Returned(_, Some(_))
+            | QueueIndex::Skipped(_, Some(_))
             | QueueIndex::Delayed(Some(_))
             | QueueIndex::DeadLetters(Some(_)) => (24, self.added_runs_min),
-            QueueIndex::Grouped => (80, self.new_page_runs_min),
+            QueueIndex::Keys => (32, self.new_page_runs_min),
             QueueIndex::Retained(_) | QueueIndex::Stream => (40, self.new_page_runs_min),
         }
     }
@@ -121,7 +121,7 @@ impl SetMachine {
             }
         };
         for (id, queue) in &self.queues {
-            queue.memory_use(budget, |index, runs| add(*id, index, runs));
+            queue.memory_use(|index, runs| add(*id, index, runs));
         }
         for (id, letters) in &self.orphaned {
             letters

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use super::backlog::history::History;
 use super::backlog::ready::for_each_live_run;
-use super::lease::Piece;
+use super::lease::{Piece, Timer};
 use super::machine::SetMachine;
 use super::pages::{NEVER, PageRef};
 use super::queue::Queue;
 use super::sorted::SortedRuns;
 use super::stream::{OffsetRun, StreamIndex};
 use super::{Credit, Overflow, receiver_of};
-use leveret_base::{Position, QueueId, SessionId, limits};
+use leveret_base::{Millis, Position, QueueId, SessionId, limits};
 
 impl SetMachine {
     /// Panics with the offending values if an invariant is violated.
@@ -37,7 +37,11 @@ impl SetMachine {
                 live += stream.pages().iter().map(|page| page.messages).sum::<u64>();
             }
             for level in queue.backlog().levels() {
-                let mut runs: Vec<_> = self.pieces(&level.returned).map(|p| p.run).collect();
+                let mut runs: Vec<_> = level
+                    .sorted()
+                    .flat_map(|runs| self.pieces(runs))
+                    .map(|p| p.run)
+                    .collect();
                 assert_eq!(level.ready.messages, level.ready.count_messages());
                 let tombstones = &level.ready.tombstones;
                 let mut own: Vec<_> = level.ready.in_memory().collect();
@@ -126,7 +130,7 @@ impl SetMachine {
             let mut locking = leased.clone();
             locking.extend(
                 self.pieces(queue.delayed().runs())
-                    .filter(|piece| piece.acquired > 0),
+                    .filter(|piece| piece.acquired > 0 && queue.config().orders_groups()),
             );
             queue.backlog().check_groups(&locking);
             let unsettled = leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();
@@ -210,11 +214,7 @@ impl SetMachine {
                 tracked.extend((0..piece.run.count).map(|slot| piece.run.first.plus(slot)));
             }
         };
-        let levels = queue.backlog().levels().iter();
-        let returned = levels.map(|level| &level.returned);
-        let waits = returned
-            .chain([queue.delayed().runs()])
-            .flat_map(|runs| self.pieces(runs));
+        let waits = queue.sorted_runs().flat_map(|runs| self.pieces(runs));
         waits.for_each(|piece| add(&piece, 1));
         for (id, consumer) in &self.context.consumers {
             let own = u32::from(*id == receiver_of(queue.id()));
@@ -242,6 +242,13 @@ impl SetMachine {
             .store
             .query(|store| runs.visit(store, |_, _| true, |piece| pieces.push(piece)));
         assert_eq!((read, runs.is_empty()), (Ok(()), pieces.is_empty()));
+        assert_eq!(
+            runs.messages(),
+            pieces
+                .iter()
+                .map(|piece| u64::from(piece.run.count))
+                .sum::<u64>()
+        );
         pieces.into_iter()
     }
 
@@ -252,7 +259,16 @@ impl SetMachine {
 
     /// Whether any ready message can be delivered.
     fn has_deliverable(&self, queue: &Queue) -> bool {
-        if !queue.backlog().has_groups() {
+        // A search for an unlocked group may be unfinished.
+        if queue.allowance(&self.context) == 0
+            || self
+                .context
+                .timers
+                .contains(&(self.context.now.plus(Millis(1)), Timer::Limits(queue.id())))
+        {
+            return false;
+        }
+        if !queue.backlog().is_sorted() {
             return !queue.backlog().is_empty();
         }
         let mut levels = queue.backlog().levels().iter();
@@ -260,15 +276,16 @@ impl SetMachine {
             let ready = &level.ready;
             let mut runs: Vec<_> = ready.in_memory().collect();
             runs.extend(ready.middle.iter().flat_map(|page| self.read_page(page)));
-            let mut own: Vec<_> = self
-                .pieces(&level.returned)
+            let mut own: Vec<_> = level
+                .sorted()
+                .flat_map(|runs| self.pieces(runs))
                 .map(|piece| piece.run)
                 .collect();
             for run in runs {
                 for_each_live_run(&ready.tombstones, run, &mut |run| own.push(run));
             }
             own.iter()
-                .any(|run| !queue.backlog().is_group_locked(run.group))
+                .any(|run| queue.backlog().group_allowance(run.group, self.context.now) > 0)
         })
     }
 

@@ -21,6 +21,8 @@ pub(super) struct Piece {
     pub acquired: u32,
     pub failed: u32,
     pub level: u8,
+    /// Whether it joins no lane when it becomes visible, although it has a group.
+    pub keeps_level: bool,
     /// Offset of the first message in its priority level's history ([`super::backlog::history`]), or 0 if it is not retained.
     pub history_offset: u64,
     /// Number of HTTP receives. `received` is the time of the first.
@@ -44,6 +46,7 @@ impl Piece {
             acquired: 0,
             failed: 0,
             level,
+            keeps_level: false,
             history_offset: 0,
             receives: 0,
             received: Millis(0),
@@ -319,6 +322,7 @@ impl InFlightRuns {
                 size: 0,
                 expires_at: NEVER,
                 group: 0,
+                key: 0,
             };
             Piece::new(run, 0)
         };
@@ -397,6 +401,7 @@ pub(super) struct ChannelLimit {
 /// The subject of a deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
+    Limits(QueueId),
     Leases(ConsumerId),
     Delayed(QueueId),
     MessageExpiry(QueueId),

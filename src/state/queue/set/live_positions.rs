@@ -151,7 +151,7 @@ impl LiveSearch<'_> {
         }
         for (number, level) in queue.backlog().levels().iter().enumerate() {
             let lane = lane(queue.id(), number);
-            self.add_sorted(lane, &level.returned);
+            level.sorted().for_each(|runs| self.add_sorted(lane, runs));
             level
                 .ready
                 .visit(from, to, self.store, in_lane(self.each, lane));

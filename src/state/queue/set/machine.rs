@@ -210,6 +210,12 @@ impl SetMachine {
                     queue.dispatch(&mut self.context, effects);
                 }
             }
+            Timer::Limits(id) => {
+                self.queues
+                    .entry(id)
+                    .and_modify(|queue| queue.timer_fired(QueueTimer::Limits));
+                self.dispatch(id, effects);
+            }
             Timer::QueueExpiry(id) => self.on_expiry_timer(id, at, effects),
             Timer::Retention(id) => {
                 if let Some(queue) = self.queues.get_mut(&id) {

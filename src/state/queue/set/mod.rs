@@ -8,12 +8,15 @@ mod command;
 mod dead_letters;
 mod deduplication;
 mod deleted;
+mod delivery_limits;
 mod effect;
 mod enqueue;
+mod get;
 mod held;
 mod index_budget;
 #[cfg(test)]
 mod invariants;
+mod keys;
 mod lease;
 mod lease_map;
 mod legacy;
@@ -59,14 +62,16 @@ pub use command::{
     Outcome, Overflow, PublishIdentity, QueueConfig, ReceiptClaim, ReceiveOptions, RetainConfig,
     Rewind, Source, StreamRules, StreamStart, TimeoutAction,
 };
-pub use deduplication::{ExportedKeys, KeyCursor, WindowEntry};
+pub use deduplication::{CachedKey, ExchangeCache, ExportedKeys, KeyCursor, WindowEntry};
 pub use deleted::IfMissing;
+pub use delivery_limits::{DeliveryLimit, DeliveryLimits, DeliveryRate, ReachedLimit};
 pub use effect::{
     DeadLetter, DeathReason, Delivery, Effect, Effects, EndedLease, ReceivedRun, Refusal, Reply,
     Rewound, TimedOut,
 };
 pub use held::HeldMessages;
 pub use index_budget::IndexBudget;
+pub use keys::{KeyChange, KeyMode, MessageKey};
 pub use live::LiveMap;
 pub use live_positions::LiveSearchError;
 pub use machine::{Applied, SetMachine, SnapshotError};
@@ -76,6 +81,7 @@ pub use part::{ConsumerChannel, PartChange, PartStatus, PartSurvey, partition_of
 pub use pause::PauseState;
 pub use receive::receiver_of;
 pub use rescue::{QueueLoss, RescuedState};
+pub(crate) use stored::{get_stored, put_stored};
 pub use stream_view::{ReadFrom, StreamQuery, StreamRun, StreamView};
 pub use totals::{QueueCounters, QueueStats, SetTotals};
 pub use tracking::{TrackingAction, stream_publisher_source};

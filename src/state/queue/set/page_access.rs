@@ -3,20 +3,26 @@
 //! A page that cannot be read looks empty to the code that walks an index. A command that met such a page stops the state machine, and a
 //! query returns the error in place of its result. An incomplete result therefore never leaves the state machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use super::pages::{self, PageError, PageRef, Pages, Run};
+use super::sorted::{self, DuePiece};
 use super::stored::Decoder;
 use super::stream::PageCache;
 use leveret_base::coding::Truncated;
+
+const CACHED_SORTED_PAGES_MAX: usize = 8;
 
 /// The page storage, the next free page ID, and a cache of decoded stream pages.
 pub(super) struct PageContext {
     pub pages: Box<dyn Pages>,
     pub next_id: u64,
     pub hot: PageCache,
+    /// The pages of sorted runs that were read last. This is not replicated state.
+    sorted: VecDeque<(u64, Arc<[DuePiece]>)>,
     /// The number of runs that the indexes in memory have gained since their [budget](super::index_budget) was last checked.
     pub growth: u64,
     /// For each page that was read in the background, the number of runs before it at that time. This is not replicated state.
@@ -42,21 +48,36 @@ impl PageContext {
     }
 
     pub fn read(&mut self, id: u64) -> Vec<Run> {
-        self.read_with(id, |run, _| Ok(run))
+        self.read_with(id, |runs, _| Ok(runs))
     }
 
-    /// Reads a page. `complete` gets each run, and reads that run's details.
+    pub fn read_sorted(&mut self, id: u64) -> Arc<[DuePiece]> {
+        if let Some((_, runs)) = self.sorted.iter().find(|(cached, _)| *cached == id) {
+            return Arc::clone(runs);
+        }
+        let runs: Arc<[_]> = self
+            .read_with(id, |runs, from| {
+                runs.into_iter()
+                    .map(|run| sorted::get_details(run, from))
+                    .collect()
+            })
+            .into();
+        if !runs.is_empty() {
+            self.sorted.truncate(CACHED_SORTED_PAGES_MAX - 1);
+            self.sorted.push_front((id, Arc::clone(&runs)));
+        }
+        runs
+    }
+
+    /// Reads a page. `complete` gets its runs, and reads what follows them.
     pub fn read_with<T>(
         &mut self,
         id: u64,
-        complete: impl Fn(Run, &mut Decoder<'_>) -> Result<T, Truncated>,
+        complete: impl FnOnce(Vec<Run>, &mut Decoder<'_>) -> Result<Vec<T>, Truncated>,
     ) -> Vec<T> {
         let items = self.pages.read(id).and_then(|bytes| {
             let (runs, details) = pages::decode(id, &bytes)?;
-            let mut details = Decoder::new(details);
-            let items = runs.into_iter().map(|run| complete(run, &mut details));
-            items
-                .collect::<Result<_, _>>()
+            complete(runs, &mut Decoder::new(details))
                 .map_err(|Truncated| PageError::Damaged { id })
         });
         items.unwrap_or_else(|error| {
@@ -79,6 +100,7 @@ impl PageContext {
     pub fn discard(&mut self, id: u64) {
         self.hot.retain(|(cached, _)| *cached != id);
         self.approached.remove(&id);
+        self.sorted.retain(|(cached, _)| *cached != id);
         self.pages.discard(id);
     }
 }
@@ -92,6 +114,7 @@ impl PageAccess {
             pages,
             next_id: 1,
             hot: PageCache::new(),
+            sorted: VecDeque::new(),
             growth: 0,
             approached: BTreeMap::new(),
             error: None,

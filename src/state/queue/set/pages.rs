@@ -13,7 +13,10 @@
 //! | Count, size | varint each | Messages (plus [`GROUPED`] if a group follows), and body bytes of each |
 //! | Time | varint | Expiry, or arrival in a stream, in ms plus 1; 0 for never |
 //! | Group | varint | Only if the run has one |
+//! | Key | 4 | Only if the run has one, which [`KEYED`] announces |
 //! | After the runs | | Only in a page of [sorted runs](super::sorted): each run's due time and delivery state |
+//!
+//! A page without runs belongs to a table of [keys](super::keys), whose records follow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -30,6 +33,8 @@ use leveret_base::{Millis, Position};
 pub(super) const RUNS_MAX: usize = 4096;
 /// Flag in a run's count, set if a message group follows.
 const GROUPED: u64 = 1 << 24;
+/// Flag in a run's count, set if a key follows.
+const KEYED: u64 = 1 << 25;
 /// The expiry of a message that has none.
 pub(super) const NEVER: Millis = Millis(u64::MAX);
 
@@ -44,8 +49,10 @@ pub(super) struct Run {
     pub size: u32,
     /// Expiry time, or [`NEVER`]. In a stream, this is the arrival time instead.
     pub expires_at: Millis,
-    /// Their message group ([`super::backlog::groups`]), 0 for none. With fair queuing, only delayed messages have one.
+    /// Their message group ([`super::backlog::groups`]), 0 for none.
     pub group: u32,
+    /// The start of its message's [key](super::keys), 0 for none. A run with a key has one message.
+    pub key: u32,
 }
 
 impl Run {
@@ -61,6 +68,7 @@ impl Run {
             && self.size == next.size
             && self.expires_at == next.expires_at
             && self.group == next.group
+            && self.key | next.key == 0
     }
 }
 
@@ -179,11 +187,15 @@ fn unzigzag(value: u64) -> i64 {
 pub(super) fn put_run(out: &mut Vec<u8>, run: &Run, last: &mut u64) {
     out.put_varint(zigzag(run.first.0.wrapping_sub(*last) as i64));
     let grouped = if run.group == 0 { 0 } else { GROUPED };
-    out.put_varint(u64::from(run.count) | grouped);
+    let keyed = if run.key == 0 { 0 } else { KEYED };
+    out.put_varint(u64::from(run.count) | grouped | keyed);
     out.put_varint(u64::from(run.size));
     out.put_varint(run.expires_at.0.wrapping_add(1));
     if run.group != 0 {
         out.put_varint(u64::from(run.group));
+    }
+    if run.key != 0 {
+        out.extend_from_slice(&run.key.to_le_bytes());
     }
     *last = run.first.0;
 }
@@ -192,8 +204,8 @@ pub(super) fn put_run(out: &mut Vec<u8>, run: &Run, last: &mut u64) {
 pub(super) fn get_run(reader: &mut Reader<'_>, last: &mut u64) -> Result<Run, Truncated> {
     let first = last.wrapping_add(unzigzag(reader.varint()?) as u64);
     let count = reader.varint()?;
-    let grouped = count & GROUPED != 0;
-    let count = u32::try_from(count & !GROUPED).map_err(|_| Truncated)?;
+    let (grouped, keyed) = (count & GROUPED != 0, count & KEYED != 0);
+    let count = u32::try_from(count & !(GROUPED | KEYED)).map_err(|_| Truncated)?;
     let size = u32::try_from(reader.varint()?).map_err(|_| Truncated)?;
     let expires_at = Millis(reader.varint()?.wrapping_sub(1));
     let group = match grouped {
@@ -211,6 +223,7 @@ pub(super) fn get_run(reader: &mut Reader<'_>, last: &mut u64) -> Result<Run, Tr
         size,
         expires_at,
         group,
+        key: if keyed { reader.u32()? } else { 0 },
     })
 }
 
@@ -262,6 +275,7 @@ mod test {
                 first: Position::new(u64::from(1000 - i * 7), i),
                 count: i + 1,
                 size: i * 1000,
+                key: i % 5,
                 expires_at: if i % 3 == 0 {
                     NEVER
                 } else {

@@ -9,7 +9,9 @@ mod duplicates;
 mod enqueue;
 mod holders;
 pub(super) mod holds;
+mod keyed;
 mod lifecycle;
+mod limiter;
 mod mqtt;
 mod overhead;
 pub(super) mod paging;
@@ -156,6 +158,9 @@ pub(super) struct Queue {
     overhead: RecentOverhead,
     timers: QueueTimers,
     deduplication: Option<Box<DeduplicationWindow>>,
+    exchange_caches: Option<Box<super::deduplication::ExchangeCaches>>,
+    keys: Option<Box<super::keys::KeyTable>>,
+    limiter: Option<Box<limiter::QueueLimiter>>,
     readers: HistoryReaders,
     waiting_nodes: WaitingNodes,
     tracked: TrackedMessages,
@@ -178,6 +183,7 @@ impl Queue {
             id,
             backlog: Backlog::new(&config),
             stream: config.stream.map(|_| Box::default()),
+            limiter: config.limits.is_set().then(Box::default),
             config,
             unsettled: Unsettled::default(),
             delayed: Delays::default(),
@@ -192,6 +198,8 @@ impl Queue {
             counters: QueueCounters::default(),
             timers: QueueTimers::default(),
             deduplication: None,
+            exchange_caches: None,
+            keys: None,
             readers: HistoryReaders::default(),
             waiting_nodes: WaitingNodes::default(),
             tracked: TrackedMessages::default(),
@@ -303,14 +311,19 @@ impl Queue {
             active: self.subscribers.active(),
             retained: self.backlog.retained_count(),
             replayed: self.backlog.replay_len(),
+            reached_limit: self.reached_limit(),
         }
     }
 
-    /// Makes a run visible for the first time, at the end of its priority level.
-    fn make_visible(&mut self, mut piece: Piece, context: &mut QueueContext) {
-        self.backlog.assign_lane(&mut piece);
-        self.retain_run(&mut piece, context);
-        self.push(piece, context);
+    /// Gives a run that becomes visible for the first time its lane, and its place in the history.
+    #[inline]
+    fn assign_place(&mut self, piece: &mut Piece, context: &mut QueueContext) {
+        let level = piece.level;
+        self.backlog.assign_lane(piece, context.rules);
+        if piece.level != level {
+            self.update_key(piece, Millis(0), context.store.get_mut());
+        }
+        self.retain_run(piece, context);
     }
 
     /// Appends a new run to its priority level, or to the stream.
@@ -339,7 +352,7 @@ impl Queue {
     ) {
         for level in (0..self.backlog.levels().len()).rev() {
             while *budget > 0 {
-                let head = self.backlog.head(level as u8, context.store.get_mut());
+                let head = self.backlog.head(level as u8, context);
                 if head.is_none_or(|piece| piece.run.expires_at > at) {
                     break;
                 }
@@ -386,7 +399,7 @@ impl Queue {
             context.live.remove(piece.run.first, count);
             return;
         }
-        self.tracked.forget(&piece);
+        self.forget(&piece, context.store.get_mut());
         *match reason {
             DeathReason::Rejected => &mut context.totals.died_rejected,
             DeathReason::Expired => &mut context.totals.died_expired,
@@ -503,33 +516,6 @@ impl Queue {
         }
     }
 
-    pub fn delay(&mut self, piece: Piece, due: Millis, context: &mut QueueContext) {
-        self.tracked.mark_waiting(&piece, due);
-        if piece.acquired > 0 {
-            self.backlog.lock_group(&piece);
-        }
-        self.delayed.insert(due, piece, context.store.get_mut());
-        self.arm(QueueTimer::Delayed, due, context);
-    }
-
-    /// Makes up to `budget` delayed runs visible that were due at or before `at`.
-    pub fn release_due(&mut self, at: Millis, budget: &mut usize, context: &mut QueueContext) {
-        while let Some((due, piece)) = self.delayed.runs().first() {
-            if due > at || *budget == 0 {
-                self.arm(QueueTimer::Delayed, due, context);
-                return;
-            }
-            *budget -= 1;
-            self.delayed.pop_first(context.store.get_mut());
-            if piece.acquired == 0 {
-                self.make_visible(piece, context);
-            } else {
-                self.backlog.unlock_group(&piece);
-                self.put_back(piece, context);
-            }
-        }
-    }
-
     /// The number and the size of the waiting messages that count towards the length limits.
     pub fn limited_size(&self) -> (u64, u64) {
         let (count, bytes) = self.backlog.regular_size();
@@ -538,7 +524,8 @@ impl Queue {
 
     /// The number of ready messages, or 0 if none can be delivered.
     pub fn deliverable(&mut self, context: &mut QueueContext) -> u64 {
-        if self.backlog.is_blocked(context.store.get_mut())
+        if (self.backlog.is_sorted() && self.backlog.next_head(&self.config, context).is_none())
+            || self.allowance(context) == 0
             || self.is_stopped()
             || self.awaits_release(context)
         {

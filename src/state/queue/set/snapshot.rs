@@ -18,6 +18,7 @@
 //! | | | Per queue, the pages of delayed and returned messages; the purged pages; the growth of the indexes; the required epoch |
 //! | | | The unfinished settlements; the queues whose last consumer has just left |
 //! | | | The shares of the index budget; per queue, the average overhead of a message |
+//! | | | Per queue, its groups and skipped messages, its delivery limits, its message keys and the caches of its exchanges |
 //! | | | The frozen and the arriving queues; per queue, the receipts from before a transfer, and the size of older partitions |
 //! | | | The MQTT shards |
 //! | Only after a [rescue](super::rescue) | | The last entry of its replay, and the queues that have lost messages |
@@ -365,6 +366,10 @@ impl SetMachine {
         self.put_queues(QueueSection::Abandoned, out);
         self.budget_shares.put(out);
         self.put_queues(QueueSection::Overhead, out);
+        self.put_queues(QueueSection::SortedBacklog, out);
+        self.put_queues(QueueSection::DeliveryLimits, out);
+        self.put_queues(QueueSection::MessageKeys, out);
+        self.put_queues(QueueSection::ExchangeCaches, out);
         self.transfers.put(out);
         self.put_queues(QueueSection::Moved, out);
         self.put_queues(QueueSection::Mqtt, out);
@@ -387,6 +392,10 @@ impl SetMachine {
         self.get_queues(QueueSection::Abandoned, from)?;
         self.budget_shares = u32::get(from)?.max(super::IndexBudget::SHARES_MIN);
         self.get_queues(QueueSection::Overhead, from)?;
+        self.get_queues(QueueSection::SortedBacklog, from)?;
+        self.get_queues(QueueSection::DeliveryLimits, from)?;
+        self.get_queues(QueueSection::MessageKeys, from)?;
+        self.get_queues(QueueSection::ExchangeCaches, from)?;
         self.transfers = Stored::get(from)?;
         self.get_queues(QueueSection::Moved, from)?;
         self.get_queues(QueueSection::Mqtt, from)

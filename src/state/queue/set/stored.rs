@@ -30,14 +30,15 @@ use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, Sessio
 /// Flags in the encoded priority level of a [`Piece`].
 const HAS_HISTORY_OFFSET: u16 = 256;
 const HAS_RECEIVES: u16 = 512;
+const KEEPS_LEVEL: u16 = 1024;
 
 pub(super) type Out = Vec<u8>;
 pub(super) type In<'a, 'b> = &'a mut Decoder<'b>;
 
 /// A reader of stored values. For a queue from another broker set, it translates every position, page and time.
-pub(super) struct Decoder<'a> {
+pub(crate) struct Decoder<'a> {
     reader: Reader<'a>,
-    pub relocation: Option<&'a Relocation>,
+    pub(super) relocation: Option<&'a Relocation>,
 }
 
 impl<'a> Decoder<'a> {
@@ -68,9 +69,21 @@ impl DerefMut for Decoder<'_> {
 }
 
 /// A value that can be stored in a snapshot.
-pub(super) trait Stored: Sized {
+pub(crate) trait Stored: Sized {
     fn put(&self, out: &mut Out);
     fn get(from: In<'_, '_>) -> Result<Self, Truncated>;
+}
+
+/// Appends a value to a command.
+pub(crate) fn put_stored(out: &mut bytes::BytesMut, value: &impl Stored) {
+    let mut bytes = Out::with_capacity(64);
+    value.put(&mut bytes);
+    out.put_blob(&bytes);
+}
+
+/// Reads what [`put_stored`] has written.
+pub(crate) fn get_stored<T: Stored>(reader: &mut Reader<'_>) -> Result<T, Truncated> {
+    T::get(&mut Decoder::new(reader.blob()?))
 }
 
 macro_rules! number {
@@ -209,7 +222,9 @@ impl Piece {
         self.acquired.put(out);
         self.failed.put(out);
         let (has_offset, received) = (self.history_offset > 0, self.receives > 0);
-        let flags = u16::from(has_offset) * HAS_HISTORY_OFFSET + u16::from(received) * HAS_RECEIVES;
+        let flags = u16::from(has_offset) * HAS_HISTORY_OFFSET
+            + u16::from(received) * HAS_RECEIVES
+            + u16::from(self.keeps_level) * KEEPS_LEVEL;
         (u16::from(self.level) + flags).put(out);
         if has_offset {
             self.history_offset.put(out);
@@ -235,6 +250,7 @@ impl Piece {
             run,
             acquired,
             failed,
+            keeps_level: level & KEEPS_LEVEL != 0,
             level: u8::try_from(level % HAS_HISTORY_OFFSET).map_err(|_| Truncated)?,
             history_offset,
             receives,
@@ -304,7 +320,11 @@ fields!(QueueConfig {
     auto_delete,
     delayed_retry,
     stream
-} + { retain, deduplication, receive_limit, groups, pause, fair });
+} + { retain, deduplication, receive_limit, groups,
+    pause,
+    fair,
+    limits,
+    keys });
 
 fields!(OriginalPublish { id, number });
 fields!(RetainConfig { rewind, retention });
@@ -496,7 +516,11 @@ impl Stored for ReadyIndex {
 /// The history and the paged returned messages are stored in later sections.
 impl Stored for PriorityLevel {
     fn put(&self, out: &mut Out) {
-        self.returned.put_front(|(_, first)| first, out);
+        let with_skipped = self.returned_below_level_7();
+        with_skipped
+            .as_ref()
+            .unwrap_or(&self.returned)
+            .put_front(|(_, first)| first, out);
         self.ready.put(out);
     }
     fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
@@ -504,6 +528,7 @@ impl Stored for PriorityLevel {
             returned: SortedRuns::get_front(|first| (AT_ONCE, first), from)?,
             ready: Stored::get(from)?,
             history: None,
+            skipped: None,
         })
     }
 }

@@ -106,6 +106,8 @@ pub struct QueueStats {
     pub retained: u64,
     /// Ready messages that a rewind restored.
     pub replayed: u64,
+    /// The limit that holds ready messages back.
+    pub reached_limit: Option<super::ReachedLimit>,
 }
 
 /// Message counters of one queue since this replica loaded it, for listings. They are not in snapshots, so they differ between replicas.

@@ -49,6 +49,8 @@ pub(crate) enum TopologyRule {
     JmsExchanges,
     /// The sessions and retained messages of MQTT are in the broker sets.
     MqttShards,
+    /// Queues have delivery limits and message keys, and the exchange type `x-message-deduplication` exists.
+    LimitsAndKeys,
 }
 
 impl TopologyRule {
@@ -72,6 +74,7 @@ impl TopologyRule {
             | Self::GroupsSpread
             | Self::JmsExchanges
             | Self::MqttShards
+            | Self::LimitsAndKeys
             | Self::HomeSetDeletesQueue => ClusterLevel::SEVENTH,
         };
         level >= introduced
@@ -117,8 +120,22 @@ pub(crate) fn limit_to_level(
     if level < ClusterLevel::FOURTH {
         config.receive_limit = None;
     }
+    if !TopologyRule::LimitsAndKeys.holds_at(level) {
+        (config.limits, config.keys) = Default::default();
+    }
     config.groups &= TopologyRule::MessageGroups.holds_at(level);
     config.fair &= TopologyRule::FairQueuing.holds_at(level);
+}
+
+fn is_limit_or_keys(key: &str) -> bool {
+    matches!(
+        key.trim_end_matches("-per-group"),
+        "max-in-flight"
+            | "max-delivery-rate"
+            | "delivery-burst"
+            | "message-keys"
+            | "message-deduplication"
+    )
 }
 
 /// The feature level from which an argument is checked. Nodes of earlier releases accept any value for it.
@@ -129,6 +146,7 @@ pub(crate) fn argument_level(key: &str) -> ClusterLevel {
         "x-receive-limit" => ClusterLevel::FOURTH,
         "x-message-groups" => ClusterLevel::FIFTH,
         "x-fair-queuing" => ClusterLevel::SIXTH,
+        _ if key.strip_prefix("x-").is_some_and(is_limit_or_keys) => ClusterLevel::SEVENTH,
         _ => ClusterLevel::FIRST,
     }
 }
@@ -141,6 +159,7 @@ pub(crate) fn policy_key_level(key: &str) -> ClusterLevel {
         "trace" => ClusterLevel::THIRD,
         "receive-limit" => ClusterLevel::FOURTH,
         "fair-queuing" | "max-parts" | "failover" => ClusterLevel::SIXTH,
+        _ if is_limit_or_keys(key.trim_start_matches("x-")) => ClusterLevel::SEVENTH,
         _ => ClusterLevel::FIRST,
     }
 }

@@ -1,6 +1,7 @@
 //! The table of policy keys. Each row has the queue types that support the key, its valid values, and the rule for merging an operator
 //! policy's value with a user policy's.
 
+use crate::queue::delivery_limits::{LimitValue, PLUGIN_SWITCH};
 use crate::table::{Value, erlang_binary, integer, text, view};
 use leveret_amqp::AMQPValue;
 use leveret_base::limits::{PARTS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN};
@@ -15,6 +16,8 @@ pub(crate) enum ValueRule {
     MaxAge,
     Flag,
     Any,
+    /// Its own check gives the reason for a refusal.
+    Explained(LimitValue),
 }
 
 /// The rule for merging an operator policy's value with a user policy's. `UserOnly` keys are invalid in operator policies.
@@ -25,6 +28,7 @@ pub(crate) enum MergeRule {
     Max,
     /// The larger if one is negative (no limit), else the smaller.
     Limit,
+    LowerRate,
     Operator,
 }
 
@@ -40,8 +44,8 @@ pub(crate) const SEGMENT_BYTES_MAX: i64 = 3_000_000_000;
 
 /// The known keys. Keys that only affect exchanges list all queue types, so that they do not stop a policy from matching a queue.
 const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {
-    use MergeRule::{Limit, Max, Min, Operator, UserOnly};
-    use ValueRule::{Any, AtLeast, Between, Flag, Integer, MaxAge, OneOf, Text};
+    use MergeRule::{Limit, LowerRate, Max, Min, Operator, UserOnly};
+    use ValueRule::{Any, AtLeast, Between, Explained, Flag, Integer, MaxAge, OneOf, Text};
     &[
         (
             "alternate-exchange",
@@ -250,6 +254,62 @@ const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {
             "fair queuing value",
         ),
         (
+            "max-in-flight",
+            CLASSIC | QUORUM,
+            Explained(LimitValue::Count),
+            Min,
+            "max-in-flight",
+        ),
+        (
+            "max-delivery-rate",
+            CLASSIC | QUORUM,
+            Explained(LimitValue::Rate),
+            LowerRate,
+            "max-delivery-rate",
+        ),
+        (
+            "delivery-burst",
+            CLASSIC | QUORUM,
+            Explained(LimitValue::Burst),
+            Min,
+            "delivery-burst",
+        ),
+        (
+            "max-in-flight-per-group",
+            CLASSIC | QUORUM,
+            Explained(LimitValue::Count),
+            Min,
+            "max-in-flight-per-group",
+        ),
+        (
+            "max-delivery-rate-per-group",
+            CLASSIC | QUORUM,
+            Explained(LimitValue::Rate),
+            LowerRate,
+            "max-delivery-rate-per-group",
+        ),
+        (
+            "delivery-burst-per-group",
+            CLASSIC | QUORUM,
+            Explained(LimitValue::Burst),
+            Min,
+            "delivery-burst-per-group",
+        ),
+        (
+            "message-keys",
+            CLASSIC | QUORUM,
+            Explained(LimitValue::KeyMode),
+            UserOnly,
+            "message-keys",
+        ),
+        (
+            PLUGIN_SWITCH,
+            CLASSIC | QUORUM,
+            Explained(LimitValue::Switch),
+            UserOnly,
+            PLUGIN_SWITCH,
+        ),
+        (
             "max-parts",
             ALL,
             Between(1, PARTS_MAX as i64),
@@ -298,7 +358,7 @@ pub(crate) fn is_valid_value(rule: ValueRule, value: &AMQPValue) -> bool {
     let word = text(value).map(String::from_utf8_lossy);
     let number = integer(value);
     match rule {
-        ValueRule::Any => true,
+        ValueRule::Any | ValueRule::Explained(_) => true,
         ValueRule::Text => word.is_some(),
         ValueRule::Integer => number.is_some(),
         ValueRule::AtLeast(min) => number.is_some_and(|number| number >= min),

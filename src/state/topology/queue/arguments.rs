@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use crate::policy::keys::{SEGMENT_BYTES_MAX, max_age_s};
 use crate::precondition;
+use crate::queue::delivery_limits::{LimitValue, PLUGIN_SWITCH};
 use crate::queue::groups::check_fair_queuing;
 use crate::queue::record::{QueueKind, QueueRecord, queue_title};
 use crate::table::{format_value, integer, lookup, text, view};
@@ -36,6 +37,7 @@ enum ArgumentRule {
     Groups,
     Fair,
     DeadLetterKey,
+    Limit(LimitValue),
     Word(&'static [&'static [u8]], &'static str),
     MaxAge,
 }
@@ -146,6 +148,46 @@ const TABLE: &[KnownArgument] = &[
     ),
     ("x-message-groups", CLASSIC | QUORUM, ArgumentRule::Groups),
     ("x-fair-queuing", CLASSIC | QUORUM, ArgumentRule::Fair),
+    (
+        "x-max-in-flight",
+        CLASSIC | QUORUM,
+        ArgumentRule::Limit(LimitValue::Count),
+    ),
+    (
+        "x-max-delivery-rate",
+        CLASSIC | QUORUM,
+        ArgumentRule::Limit(LimitValue::Rate),
+    ),
+    (
+        "x-delivery-burst",
+        CLASSIC | QUORUM,
+        ArgumentRule::Limit(LimitValue::Burst),
+    ),
+    (
+        "x-max-in-flight-per-group",
+        CLASSIC | QUORUM,
+        ArgumentRule::Limit(LimitValue::Count),
+    ),
+    (
+        "x-max-delivery-rate-per-group",
+        CLASSIC | QUORUM,
+        ArgumentRule::Limit(LimitValue::Rate),
+    ),
+    (
+        "x-delivery-burst-per-group",
+        CLASSIC | QUORUM,
+        ArgumentRule::Limit(LimitValue::Burst),
+    ),
+    (
+        "x-message-keys",
+        CLASSIC | QUORUM,
+        ArgumentRule::Limit(LimitValue::KeyMode),
+    ),
+    (
+        PLUGIN_SWITCH,
+        CLASSIC | QUORUM | STREAM,
+        ArgumentRule::Limit(LimitValue::Switch),
+    ),
     ("x-trace", CLASSIC | QUORUM | STREAM, ArgumentRule::Bool),
     ("x-receipt-handle", CLASSIC | QUORUM, ArgumentRule::Bool),
     (
@@ -223,7 +265,7 @@ pub(crate) fn validate(
         if kinds & bit(kind) != 0
             && let Some(value) = lookup(arguments, key)
         {
-            check(*rule, value, arguments, level)
+            check((key, *rule), value, arguments, level)
                 .map_err(|reason| invalid(key, &title, &reason))?;
         }
     }
@@ -253,7 +295,7 @@ pub(crate) fn unsupported_type(
 }
 
 fn check(
-    rule: ArgumentRule,
+    (key, rule): (&str, ArgumentRule),
     value: &AMQPValue,
     arguments: &FieldTable,
     level: ClusterLevel,
@@ -295,8 +337,17 @@ fn check(
         }
         ArgumentRule::Fair if *value == AMQPValue::Boolean(true) => check_fair_queuing(arguments),
         ArgumentRule::Groups | ArgumentRule::Fair => {
-            check(ArgumentRule::Bool, value, arguments, level)
+            check((key, ArgumentRule::Bool), value, arguments, level)
         }
+        ArgumentRule::Limit(LimitValue::Count | LimitValue::Rate)
+            if QueueRecord::requested_parts(arguments) > 1
+                && !(key.ends_with("-per-group") && QueueRecord::requests_groups(arguments)) =>
+        {
+            Err("\"not together with x-parts\"".to_owned())
+        }
+        ArgumentRule::Limit(kind) => kind
+            .check(key, value, arguments)
+            .map_err(|allowed| format!("\"{allowed}\"")),
         ArgumentRule::DeadLetterKey => {
             expect_text(value)?;
             let paired = lookup(arguments, "x-dead-letter-exchange").is_some();
@@ -388,7 +439,11 @@ pub(crate) fn check_equivalent(
     let known = |(key, kinds, _): &&KnownArgument| {
         level >= crate::legacy::argument_level(key) && kinds & bit(queue.kind) != 0
     };
-    let known = TABLE.iter().filter(known);
+    // RabbitMQ does not compare the arguments of plugins.
+    let known = TABLE
+        .iter()
+        .filter(known)
+        .filter(|(key, ..)| *key != PLUGIN_SWITCH);
     let keys = first.iter().chain(known.map(|(key, ..)| key));
     for key in keys {
         let current = lookup(&queue.arguments, key);

@@ -14,8 +14,8 @@ use leveret_base::limits::FAIR_PRIORITY_MAX;
 pub struct GroupUsage {
     /// A queue delivers the messages of a group one at a time.
     pub ordered: bool,
-    /// A queue has fair queuing.
-    pub fair: bool,
+    /// A queue stores it for another reason. From feature level 7 on all do, because a policy may limit their groups later.
+    pub stored: bool,
     /// The cluster's feature level allows a message to request fair queuing.
     pub fair_on_request: bool,
 }
@@ -50,7 +50,8 @@ impl Router<'_> {
         GroupUsage {
             ordered: self.follows(TopologyRule::MessageGroups)
                 && self.queues().any_has(QueueFeature::MessageGroups, targets),
-            fair: fair_on_request && self.queues().any_has(QueueFeature::FairQueuing, targets),
+            stored: self.follows(TopologyRule::LimitsAndKeys)
+                || (fair_on_request && self.queues().any_has(QueueFeature::FairQueuing, targets)),
             fair_on_request,
         }
     }

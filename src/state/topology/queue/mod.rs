@@ -4,6 +4,7 @@ pub(crate) mod arguments;
 pub(crate) mod consumer_arguments;
 pub(crate) mod declare;
 pub(crate) mod deleted;
+pub(crate) mod delivery_limits;
 pub(crate) mod groups;
 pub(crate) mod lease_timeout;
 pub(crate) mod partition_keys;

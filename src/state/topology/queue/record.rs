@@ -349,6 +349,7 @@ impl QueueRecord {
         level: ClusterLevel,
     ) -> QueueConfig {
         let mut config = self.config(defaults, level);
+        self.divide_limits(&mut config.limits);
         if set != self.home && TopologyRule::HomeSetDeletesQueue.holds_at(level) {
             (config.expires, config.auto_delete) = (None, false);
         }
@@ -401,6 +402,8 @@ impl QueueRecord {
             fair: self.requests_fair_queuing(),
             stream: self.stream_rules(),
             pause: self.pause,
+            limits: self.delivery_limits(),
+            keys: self.key_mode(),
         }
     }
 

@@ -20,6 +20,7 @@ pub(crate) enum QueueFeature {
     MessageGroups,
     FairQueuing,
     Tracing,
+    MessageKeys,
 }
 
 /// The queues by ID.
@@ -43,7 +44,7 @@ pub struct QueueTable {
 
 /// The queues that have each [`QueueFeature`].
 #[derive(Debug, Default)]
-struct FeatureIndex([HashSet<QueueId>; 4]);
+struct FeatureIndex([HashSet<QueueId>; 5]);
 
 impl FeatureIndex {
     fn update(&mut self, queue: &QueueRecord) {
@@ -52,6 +53,7 @@ impl FeatureIndex {
             (QueueFeature::MessageGroups, queue.has_groups()),
             (QueueFeature::FairQueuing, queue.requests_fair_queuing()),
             (QueueFeature::Tracing, queue.is_traced()),
+            (QueueFeature::MessageKeys, queue.key_mode().is_some()),
         ] {
             let queues = &mut self.0[feature as usize];
             if is_used {

@@ -6,6 +6,7 @@
 //!
 //! The caller checks permissions and `internal`, and handles unroutable messages.
 
+pub(crate) mod deduplication;
 pub(crate) mod federation;
 mod headers;
 mod router;
@@ -22,6 +23,7 @@ use crate::{Exchange, ExchangeKind, HopLimit};
 use leveret_amqp::{FieldTable, RawProperties};
 use leveret_base::{HashMap, QueueId, SetId};
 
+pub use deduplication::cache_ttl;
 pub use router::{Router, SlicedRoute};
 pub use topic::KeyPattern;
 
@@ -64,6 +66,8 @@ pub struct RouteResult {
     pub counts_hops: bool,
     /// Whether the route reaches a delayed exchange with a holding queue, so that [`Router::route_delayed`] has another result.
     pub reaches_delayed: bool,
+    /// Whether the route reaches a deduplicating exchange, so that [`Router::exchange_caches`] may have a result.
+    pub reaches_cache: bool,
 }
 
 /// The destination of a binding, as stored in an index.
@@ -122,7 +126,9 @@ impl BindingIndex {
     pub(crate) fn new(exchange: &Exchange) -> Self {
         match exchange.routes_as() {
             ExchangeKind::Direct => Self::Direct(HashMap::default()),
-            ExchangeKind::Fanout | ExchangeKind::RecentHistory => Self::Fanout(Targets::default()),
+            ExchangeKind::Fanout | ExchangeKind::RecentHistory | ExchangeKind::Deduplication => {
+                Self::Fanout(Targets::default())
+            }
             ExchangeKind::Topic => Self::Topic(Trie::default()),
             ExchangeKind::Headers => Self::Headers(HeaderBindings::default()),
             ExchangeKind::ConsistentHash => {

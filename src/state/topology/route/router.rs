@@ -1,6 +1,6 @@
 //! The traversal of a vhost's exchanges, at once or in slices.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::spread::{HashSource, hash};
@@ -15,6 +15,7 @@ use crate::{
 use leveret_amqp::{AMQPValue, RawProperties, native};
 use leveret_amqp10_codec::filter::JmsHeaders;
 use leveret_base::{BrokerError, ClusterLevel, QueueId};
+use leveret_queue::set::ExchangeCache;
 
 /// The routing of one message in several slices.
 ///
@@ -41,6 +42,8 @@ struct RouteProgress {
     paused: Option<topic::PausedMatch>,
     /// Whether the current exchange has found a destination.
     found: bool,
+    /// If set, the traversal ends at deduplicating exchanges, and lists them here.
+    caches: Option<Vec<(Arc<str>, ExchangeCache)>>,
 }
 
 impl RouteProgress {
@@ -238,6 +241,62 @@ impl<'t> Router<'t> {
         .then_some(targets)
     }
 
+    /// Returns the queues that a message reaches only through deduplicating exchanges, each with the cache of the first of those.
+    /// A queue is left out if that takes too many steps to prove.
+    #[must_use]
+    pub fn exchange_caches(
+        &self,
+        input: &RouteInput<'_>,
+        is_delayed: bool,
+    ) -> BTreeMap<QueueId, ExchangeCache> {
+        let targets = |input: &RouteInput<'_>, progress: &mut RouteProgress, left| {
+            let mut out = Vec::new();
+            self.traverse(
+                input,
+                is_delayed,
+                None,
+                &mut out,
+                progress,
+                StepBudget {
+                    left,
+                    may_overdraw: false,
+                },
+            )
+            .ok()
+            .map(|_| out)
+        };
+        let (mut progress, mut found) = (
+            RouteProgress {
+                caches: Some(Vec::new()),
+                ..RouteProgress::default()
+            },
+            BTreeMap::new(),
+        );
+        let Some((unfiltered, caches)) =
+            targets(input, &mut progress, STEPS_MAX).zip(progress.caches)
+        else {
+            return found;
+        };
+        for (name, cache) in caches.iter().rev() {
+            let behind = targets(
+                &RouteInput {
+                    exchange: name.as_bytes(),
+                    ..*input
+                },
+                &mut RouteProgress::default(),
+                STEPS_MAX / caches.len(),
+            );
+            found.extend(
+                behind
+                    .iter()
+                    .flatten()
+                    .filter(|to| unfiltered.binary_search(to).is_err())
+                    .map(|to| (to.queue, *cache)),
+            );
+        }
+        found
+    }
+
     /// Begins to route a message in slices, by the current bindings of its vhost.
     #[must_use]
     pub fn begin_sliced_route(&self, vhost: &str) -> SlicedRoute {
@@ -310,6 +369,7 @@ impl<'t> Router<'t> {
             histories: 0,
             counts_hops: false,
             reaches_delayed: false,
+            reaches_cache: false,
         };
         if input.exchange.is_empty() {
             out.extend(queues_named(vhost, input.keys));
@@ -351,6 +411,19 @@ impl<'t> Router<'t> {
                 BindingIndex::Direct(keys) => {
                     for targets in input.keys.iter().filter_map(|key| keys.get(*key)) {
                         walk.add_targets(targets);
+                    }
+                }
+                BindingIndex::Fanout(targets) if state.record().deduplicates() => {
+                    result.reaches_cache = true;
+                    walk.progress.found = !targets.is_empty();
+                    match &mut walk.progress.caches {
+                        Some(caches) => caches.extend(
+                            state
+                                .record()
+                                .cache()
+                                .map(|cache| (Arc::clone(&state.record().name), cache)),
+                        ),
+                        None => walk.add_targets(targets),
                     }
                 }
                 BindingIndex::Fanout(targets) => {

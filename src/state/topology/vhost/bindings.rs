@@ -113,6 +113,7 @@ fn check_binding(kind: ExchangeKind, bind: &Bind) -> Result<(), BrokerError> {
         }
         ExchangeKind::Direct
         | ExchangeKind::Fanout
+        | ExchangeKind::Deduplication
         | ExchangeKind::ModulusHash
         | ExchangeKind::Random
         | ExchangeKind::RecentHistory

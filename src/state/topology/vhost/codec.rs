@@ -125,6 +125,9 @@ fn put_exchange(out: &mut Vec<u8>, exchange: &Exchange) {
     put_option(out, exchange.alternate.as_deref());
     out.put_varint(exchange.node.0);
     out.put_varint(exchange.incarnation);
+    if exchange.deduplicates() {
+        out.put_varint(exchange.cache_id);
+    }
 }
 
 fn get_exchange(reader: &mut Reader<'_>, vhost: Arc<str>) -> Result<Exchange, CodecError> {
@@ -141,7 +144,11 @@ fn get_exchange(reader: &mut Reader<'_>, vhost: Arc<str>) -> Result<Exchange, Co
         effective: None,
         node: NodeId(reader.varint()?),
         incarnation: reader.varint()?,
+        cache_id: 0,
     };
+    if exchange.deduplicates() {
+        exchange.cache_id = reader.varint()?;
+    }
     exchange.traced = traced(&exchange.arguments, None);
     Ok(exchange)
 }

@@ -41,6 +41,8 @@ pub enum ExchangeKind {
     FederationUpstream,
     /// `x-jms-topic`: every binding whose JMS selector is true for the message's headers.
     JmsTopic,
+    /// `x-message-deduplication`: a fanout whose queues drop the messages with a known `x-deduplication-header`.
+    Deduplication,
 }
 
 impl ExchangeKind {
@@ -55,6 +57,7 @@ impl ExchangeKind {
             Self::ConsistentHash => "x-consistent-hash",
             Self::ModulusHash => "x-modulus-hash",
             Self::Random => "x-random",
+            Self::Deduplication => "x-message-deduplication",
             Self::JmsTopic => "x-jms-topic",
             Self::LocalRandom => "x-local-random",
             Self::Delayed => "x-delayed-message",
@@ -73,6 +76,7 @@ impl ExchangeKind {
             "x-recent-history" => Some(Self::RecentHistory),
             "x-federation-upstream" => Some(Self::FederationUpstream),
             "x-jms-topic" => Some(Self::JmsTopic),
+            "x-message-deduplication" => Some(Self::Deduplication),
             "direct" => Some(Self::Direct),
             "fanout" => Some(Self::Fanout),
             "topic" => Some(Self::Topic),
@@ -109,6 +113,8 @@ pub struct Exchange {
     pub node: NodeId,
     /// That node's incarnation.
     pub incarnation: u64,
+    /// The ID of its cache, if it deduplicates messages.
+    pub cache_id: u64,
 }
 
 impl Exchange {

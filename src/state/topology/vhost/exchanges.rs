@@ -54,6 +54,7 @@ impl Vhost {
                 effective: None,
                 node: NodeId(0),
                 incarnation: 0,
+                cache_id: 0,
             };
             vhost.exchanges.insert(record);
         }
@@ -85,9 +86,10 @@ impl Vhost {
         &mut self,
         declare: DeclareExchange,
         level: ClusterLevel,
+        new_id: impl FnOnce() -> u64,
     ) -> Result<(), BrokerError> {
         let kind = known_kind(&declare.kind, level)?;
-        check_kind(kind, &declare.arguments)?;
+        check_kind(kind, &declare.arguments, level)?;
         let effective = self
             .policies
             .effective(level, PolicySubject::Exchange, &declare.name);
@@ -105,8 +107,12 @@ impl Vhost {
             effective: None,
             node: declare.node,
             incarnation: declare.incarnation,
+            cache_id: 0,
         };
         record.set_effective(effective);
+        if record.deduplicates() {
+            record.cache_id = new_id();
+        }
         self.exchanges.insert(record);
         Ok(())
     }
@@ -150,6 +156,7 @@ pub(crate) fn known_kind(kind: &str, level: ClusterLevel) -> Result<ExchangeKind
     ExchangeKind::from_name(kind)
         .filter(|kind| match kind {
             ExchangeKind::FederationUpstream => TopologyRule::FederationExchanges.holds_at(level),
+            ExchangeKind::Deduplication => TopologyRule::LimitsAndKeys.holds_at(level),
             ExchangeKind::JmsTopic => TopologyRule::JmsExchanges.holds_at(level),
             _ => true,
         })
@@ -157,9 +164,14 @@ pub(crate) fn known_kind(kind: &str, level: ClusterLevel) -> Result<ExchangeKind
 }
 
 /// Checks the arguments that an exchange type requires.
-fn check_kind(kind: ExchangeKind, arguments: &FieldTable) -> Result<(), BrokerError> {
+fn check_kind(
+    kind: ExchangeKind,
+    arguments: &FieldTable,
+    level: ClusterLevel,
+) -> Result<(), BrokerError> {
     match kind {
         ExchangeKind::ConsistentHash => HashSource::from_arguments(arguments).map(|_| ()),
+        ExchangeKind::Deduplication => crate::route::deduplication::check_arguments(arguments),
         ExchangeKind::RecentHistory => {
             let length = lookup(arguments, HISTORY_LENGTH);
             let bad = length.is_some_and(|length| integer(length).is_none_or(|length| length < 1));
@@ -177,8 +189,10 @@ fn check_kind(kind: ExchangeKind, arguments: &FieldTable) -> Result<(), BrokerEr
             ))),
             None => Err(precondition(format!("Argument {MAX_HOPS} missing"))),
         },
-        ExchangeKind::Delayed => match delayed_kind(arguments) {
-            Some(underlying) => check_kind(underlying, arguments),
+        ExchangeKind::Delayed => match delayed_kind(arguments)
+            .filter(|kind| known_kind(kind.name(), level).is_ok())
+        {
+            Some(underlying) => check_kind(underlying, arguments, level),
             None => Err(precondition(
                 "Invalid argument, 'x-delayed-type' must be an existing exchange type".to_owned(),
             )),

@@ -15,7 +15,7 @@ fn removing_a_queue_removes_its_name_and_its_auto_delete_exchange() {
     let record = queues.get(id).unwrap();
     let mut source = exchange("x", ExchangeKind::Direct.name(), none());
     source.auto_delete = true;
-    vhost.add_exchange(source, LEVEL).unwrap();
+    vhost.add_exchange(source, LEVEL, || 0).unwrap();
     let bind = || binding("x", to_queue("q"), "key", none());
     assert!(vhost.bind(bind(), queues).is_err());
 

@@ -1,5 +1,6 @@
 //! A connection's publishes and transactions: returns, confirms and commits. [`crate::publish::message`] routes and appends the messages.
 
+mod key_changes;
 mod receipts;
 mod transactions;
 
@@ -19,6 +20,7 @@ use crate::observe::meters::MessageCounter;
 use crate::observe::tally::Tally;
 use crate::publish::confirms::{ConfirmOutcome, PublishResult};
 use crate::publish::message::MessageRef;
+use crate::publish::message_keys::KEYS_EXCHANGE;
 use crate::publish::publisher::ConfirmTicket;
 use crate::publish::routes::Route;
 use crate::work::{ClientIo, Posted};
@@ -89,6 +91,13 @@ impl ChannelPublisher {
             .map(|number| ConfirmTicket::new(channel, number));
         if publish.exchange == RECEIPTS_EXCHANGE.as_bytes() {
             return receipts::publish(io, publish, ticket);
+        }
+        if publish.exchange == KEYS_EXCHANGE.as_bytes() {
+            return if lease == LeaseStatus::Held {
+                key_changes::publish(io, publish, ticket)
+            } else {
+                Ok(Some(PublishWait::Lease))
+            };
         }
         let Some(route) = io
             .context

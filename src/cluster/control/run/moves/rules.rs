@@ -4,7 +4,7 @@
 
 use super::MoveError;
 use leveret_base::ClusterLevel;
-use leveret_queue::set::QueueConfig;
+use leveret_queue::set::{KeyMode, QueueConfig};
 use leveret_topology::FailoverMode::{self, Available, Ordered, Wait};
 use leveret_topology::{QueueKind, QueueRecord};
 
@@ -51,7 +51,7 @@ fn may_deduplicate_by_group(record: &QueueRecord) -> bool {
             || scope.is_some_and(|scope| scope.as_bytes() == b"messageGroup"))
 }
 
-const FEATURES: [FeatureRule; 10] = [
+const FEATURES: [FeatureRule; 12] = [
     FeatureRule {
         name: "a shard of MQTT",
         is_used: |record, _| record.is_mqtt_shard(),
@@ -73,6 +73,18 @@ const FEATURES: [FeatureRule; 10] = [
     FeatureRule {
         name: "rewind",
         is_used: |_, config| config.retain.is_some(),
+        allows: ONE_SET,
+        below_level_7: None,
+    },
+    FeatureRule {
+        name: "delivery limits",
+        is_used: |_, config| config.limits.is_set(),
+        allows: ONE_SET,
+        below_level_7: None,
+    },
+    FeatureRule {
+        name: "message keys",
+        is_used: |_, config| config.keys.is_some_and(|mode| mode != KeyMode::KeepAll),
         allows: ONE_SET,
         below_level_7: None,
     },

@@ -6,7 +6,7 @@
 //!
 //! A group without a lane takes over the shortest one, and waits behind the messages that are still there. That lane is empty unless more
 //! than [`LANES_MAX`] groups have messages waiting. A group with a large backlog therefore keeps its lane and delays no other group,
-//! however many groups there are. A message that has joined a lane no longer records its group, and returns to that lane if it is requeued.
+//! however many groups there are. A requeued message returns to its lane.
 //!
 //! A lane keeps fewer than `3 * LANE_PAGE_RUNS` runs in memory. Choosing a lane costs O(lanes), and a queue has none until its first
 //! message that is scheduled fairly.
@@ -17,6 +17,7 @@ use super::Backlog;
 use super::level::PriorityLevel;
 use crate::set::command::{Enqueue, QueueConfig};
 use crate::set::lease::Piece;
+use crate::set::legacy::{OldRule, Rules};
 use crate::set::pages::RUNS_MAX;
 use crate::set::queue::QueueContext;
 use crate::set::stored::{In, Out, Stored, fields};
@@ -111,21 +112,25 @@ impl Backlog {
 
     /// Whether the run must join a lane when it becomes visible.
     pub(in crate::set) fn needs_lane(&self, piece: &Piece) -> bool {
-        piece.run.group > 0 && self.groups.is_none()
+        piece.run.group > 0 && !piece.keeps_level && !self.has_groups()
     }
 
     /// Moves a run that becomes visible for the first time to the lane of its group.
-    pub(in crate::set) fn assign_lane(&mut self, piece: &mut Piece) {
+    pub(in crate::set) fn assign_lane(&mut self, piece: &mut Piece, rules: Rules) {
         if !self.needs_lane(piece) {
+            piece.keeps_level = false;
             return;
         }
-        let group = std::mem::take(&mut piece.run.group);
+        let (group, is_sorted) = (piece.run.group, self.is_sorted());
+        if rules.include(OldRule::OnlyFifoQueuesKeepGroups) {
+            piece.run.group = 0;
+        }
         let lanes = self.lanes.get_or_insert_default();
         let own = lanes.groups.iter().position(|owner| *owner == group);
-        let backlog = |lane| {
-            self.levels
-                .get(FIRST_LANE + lane)
-                .map_or(0, PriorityLevel::backlog)
+        let backlog = |lane: usize| {
+            self.levels.get(FIRST_LANE + lane).map_or(0, |level| {
+                level.backlog() + u64::from(is_sorted) * level.sorted_len()
+            })
         };
         let lane = own.unwrap_or_else(|| lanes.take_over(group, backlog));
         piece.level = (FIRST_LANE + lane) as u8;
@@ -167,7 +172,37 @@ impl Backlog {
         next.map(|at| at as u8).or(highest)
     }
 
-    /// Takes up to `max` messages for delivery from [`Self::next_level`], but only one if another lane is waiting for its turn.
+    /// The next run to deliver, with its level.
+    #[inline]
+    pub(in crate::set) fn next_head(
+        &mut self,
+        config: &QueueConfig,
+        context: &mut QueueContext,
+    ) -> Option<(u8, Piece)> {
+        let first = self.next_level(config)?;
+        if let Some(head) = self.head(first, context) {
+            return Some((first, head));
+        }
+        // All groups of that level are locked.
+        let (default, end) = (usize::from(config.level_of(None)), self.levels.len());
+        let turns = self
+            .lanes
+            .as_ref()
+            .map(|lanes| self.turns_after(lanes.last_turn, config));
+        let higher = default + 1..if turns.is_some() { FIRST_LANE } else { end };
+        higher
+            .rev()
+            .chain(turns.into_iter().flatten())
+            .chain((0..=default).rev())
+            .find_map(|at| {
+                self.levels
+                    .get(at)
+                    .filter(|level| at != usize::from(first) && !level.is_empty())?;
+                Some((at as u8, self.head(at as u8, context)?))
+            })
+    }
+
+    /// Takes up to `max` messages for delivery from [`Self::next_head`], but only one if another lane is waiting for its turn.
     pub(in crate::set) fn take_next(
         &mut self,
         level: u8,
@@ -181,7 +216,12 @@ impl Backlog {
                 max = 1;
             }
         }
-        self.take(level, max, context)
+        let head = self.head(level, context)?;
+        let allowed = self
+            .groups
+            .as_ref()
+            .map_or(max, |groups| groups.allowance(head.run.group, context.now));
+        Some(self.take_head(head, max.min(allowed), context))
     }
 
     /// The level from which a full queue drops messages, and how many it may drop before it chooses again. Among lanes that is the longest,
@@ -198,7 +238,10 @@ impl Backlog {
                     .levels
                     .get(at)
                     .filter(|level| !level.has_no_regular())?;
-                Some((at, level.ready.live_messages()))
+                Some((
+                    at,
+                    level.ready.live_messages() + u64::from(self.is_sorted()) * level.sorted_len(),
+                ))
             })
         };
         let Some((longest, length)) = lengths().min_by_key(|(_, length)| Reverse(*length)) else {

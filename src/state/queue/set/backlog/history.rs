@@ -141,9 +141,8 @@ impl History {
         let run = Run {
             first: span.run.first.plus((replay.next - span.offset) as u32),
             count: (end - replay.next) as u32,
-            size: span.run.size,
             expires_at: NEVER,
-            group: 0,
+            ..span.run
         };
         Some(Piece {
             // The real delivery count is no longer known.

@@ -2,6 +2,7 @@
 
 use super::history::History;
 use super::ready::ReadyIndex;
+use super::skipped::SkippedRuns;
 use crate::set::lease::Piece;
 use crate::set::page_access::PageContext;
 use crate::set::sorted::SortedRuns;
@@ -12,6 +13,8 @@ pub(in crate::set) struct PriorityLevel {
     pub returned: SortedRuns,
     pub ready: ReadyIndex,
     pub history: Option<Box<History>>,
+    /// Only in a [sorted](super::publish_order) backlog.
+    pub skipped: Option<Box<SkippedRuns>>,
 }
 
 impl PriorityLevel {
@@ -21,7 +24,21 @@ impl PriorityLevel {
 
     /// Whether the level is empty, apart from messages restored by a rewind.
     pub(in crate::set) fn has_no_regular(&self) -> bool {
-        self.returned.is_empty() && self.ready.is_empty()
+        self.sorted_len() == 0 && self.ready.is_empty()
+    }
+
+    /// Returns the returned and the skipped runs.
+    pub(in crate::set) fn sorted(&self) -> impl Iterator<Item = &SortedRuns> + Clone {
+        std::iter::once(&self.returned).chain(self.skipped.as_ref().map(|skipped| &skipped.runs))
+    }
+
+    /// Returns the number of their messages.
+    pub(in crate::set) fn sorted_len(&self) -> u64 {
+        self.returned.messages()
+            + self
+                .skipped
+                .as_ref()
+                .map_or(0, |skipped| skipped.runs.messages())
     }
 
     /// The number of messages that a new message would wait behind, apart from returned ones.
@@ -58,6 +75,10 @@ impl PriorityLevel {
         if let Some((_, piece)) = self.returned.first() {
             return Some(piece);
         }
+        self.undelivered_head(level, store)
+    }
+
+    pub(super) fn undelivered_head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
         let history_offset = self
             .history
             .as_ref()
@@ -88,6 +109,10 @@ impl PriorityLevel {
         if !self.returned.is_empty() {
             return self.returned.advance(count, store);
         }
+        self.advance_undelivered(count);
+    }
+
+    pub(super) fn advance_undelivered(&mut self, count: u32) {
         self.ready.advance(count);
         if let Some(history) = &mut self.history {
             history.first_undelivered += u64::from(count);

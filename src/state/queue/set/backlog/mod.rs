@@ -9,10 +9,12 @@ pub(super) mod groups;
 pub(super) mod history;
 pub(super) mod level;
 mod packed_runs;
+mod publish_order;
 pub(super) mod ready;
 mod rescue;
 mod rewind;
 mod sections;
+mod skipped;
 #[cfg(test)]
 mod test;
 
@@ -23,7 +25,6 @@ use super::sorted::{AT_ONCE, SortedRuns};
 use fair::Lanes;
 use groups::MessageGroups;
 use level::PriorityLevel;
-use leveret_base::Position;
 
 /// The ready messages of one queue. Those of a stream are only counted here.
 #[derive(Default)]
@@ -36,7 +37,7 @@ pub(super) struct Backlog {
     replay_bytes: u64,
     /// The highest offset used by a discarded history.
     last_history_offset: u64,
-    /// The state of the message groups, if the queue has them.
+    /// Set if the backlog is [sorted](publish_order).
     groups: Option<Box<MessageGroups>>,
     /// The state of fair queuing, from the first message that uses it.
     lanes: Option<Box<Lanes>>,
@@ -44,10 +45,9 @@ pub(super) struct Backlog {
 
 impl Backlog {
     pub fn new(config: &QueueConfig) -> Self {
-        Self {
-            groups: config.groups.then(Box::default),
-            ..Self::default()
-        }
+        let mut backlog = Self::default();
+        backlog.configure_groups(config, leveret_base::Millis(0));
+        backlog
     }
 
     pub fn len(&self) -> u64 {
@@ -92,7 +92,11 @@ impl Backlog {
                 .returned
                 .first()
                 .map(|(_, piece)| piece.run.first.index());
-            returned.into_iter().chain(level.ready.oldest())
+            let skipped = level.skipped.as_ref().and_then(|skipped| skipped.oldest());
+            returned
+                .into_iter()
+                .chain(level.ready.oldest())
+                .chain(skipped.map(|piece| piece.run.first.index()))
         });
         levels.min()
     }
@@ -135,9 +139,9 @@ impl Backlog {
 
     /// Appends a new run to its priority level.
     pub fn push(&mut self, piece: Piece, context: &mut QueueContext) {
+        let is_sorted = self.stays_sorted();
         self.count_in(&piece, context);
-        if !self.try_extend_ready(&piece.run) {
-            self.insert_waiting(piece, context.store.get_mut());
+        if is_sorted && self.insert_out_of_order(piece, context) {
             return;
         }
         let (page_runs, store) = (self.page_runs(piece.level), context.store.get_mut());
@@ -148,33 +152,43 @@ impl Backlog {
 
     /// Puts a previously delivered run back at its original position.
     pub fn put_back(&mut self, piece: Piece, context: &mut QueueContext) {
+        let is_sorted = self.stays_sorted();
         self.count_in(&piece, context);
-        let store = context.store.get_mut();
-        if !self.insert_waiting(piece, store) {
+        if is_sorted {
+            self.insert_sorted(piece, context);
+        } else {
             self.level(piece.level)
                 .returned
-                .insert_joined(AT_ONCE, piece, store);
+                .insert_joined(AT_ONCE, piece, context.store.get_mut());
         }
     }
 
     /// Takes up to `max` messages from the head of `level`.
     pub fn take(&mut self, level: u8, max: u64, context: &mut QueueContext) -> Option<Piece> {
-        if self.groups.is_some() {
-            let piece = self.head(level, context.store.get_mut())?;
-            return Some(self.take_piece(piece, max, context));
-        }
-        let slot = self.levels.get_mut(usize::from(level))?;
-        let mut piece = slot.head(level, context.store.get_mut())?;
+        let head = self.head(level, context)?;
+        Some(self.take_head(head, max, context))
+    }
+
+    fn take_head(&mut self, mut piece: Piece, max: u64, context: &mut QueueContext) -> Piece {
+        let (slot, store) = (
+            &mut self.levels[usize::from(piece.level)],
+            context.store.get_mut(),
+        );
         piece.run.count = u64::from(piece.run.count).min(max) as u32;
         let count = u64::from(piece.run.count);
-        if slot.advance(&piece, context.store.get_mut()) {
+        let is_replayed = if self.groups.is_some() {
+            slot.remove_head(&piece, store)
+        } else {
+            slot.advance(&piece, store)
+        };
+        if is_replayed {
             context.live.add(piece.run.first, count);
             self.replay_count -= count;
             self.replay_bytes -= piece.run.bytes();
         }
         slot.trim(context.store.get_mut());
         self.count_out(&piece, context);
-        Some(piece)
+        piece
     }
 
     /// Like [`Self::take`], but ignores messages restored by a rewind.
@@ -186,31 +200,13 @@ impl Backlog {
     ) -> Option<Piece> {
         if self.groups.is_some() {
             let piece = self.regular_head(level, context.store.get_mut())?;
-            return Some(self.take_piece(piece, max, context));
+            return Some(self.take_head(piece, max, context));
         }
         let slot = self.levels.get_mut(usize::from(level))?;
         let mut piece = slot.regular_head(level, context.store.get_mut())?;
         piece.run.count = u64::from(piece.run.count).min(max) as u32;
         slot.advance_regular(piece.run.count, context.store.get_mut());
         slot.trim(context.store.get_mut());
-        self.count_out(&piece, context);
-        Some(piece)
-    }
-
-    /// Removes one message that was put back.
-    pub fn remove_returned(
-        &mut self,
-        position: Position,
-        context: &mut QueueContext,
-    ) -> Option<Piece> {
-        let piece = self.levels.iter_mut().find_map(|level| {
-            level
-                .returned
-                .remove(AT_ONCE, position, context.store.get_mut())
-        });
-        self.follow_paging();
-        let piece = piece?;
-        self.on_returned_removed(&piece);
         self.count_out(&piece, context);
         Some(piece)
     }
@@ -237,10 +233,11 @@ impl Backlog {
     /// Removes all messages. Returns those that had been put back, which the caller must release.
     pub fn purge(&mut self, context: &mut QueueContext) -> Vec<SortedRuns> {
         self.cancel_replay(context);
-        self.clear_waiting();
+
         let mut returned = Vec::new();
         for level in &mut self.levels {
             returned.push(std::mem::take(&mut level.returned));
+            returned.extend(level.skipped.take().map(|skipped| skipped.runs));
             let live = &mut context.live;
             let pages = level.ready.drain(context.store.get_mut(), |run| {
                 live.remove(run.first, u64::from(run.count))

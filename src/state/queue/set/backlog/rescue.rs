@@ -40,11 +40,15 @@ impl Backlog {
         let store = context.store.get_mut();
         for level in &mut self.levels {
             level.returned.give_up_pages(lost, store);
+            level
+                .skipped
+                .iter_mut()
+                .for_each(|skipped| skipped.give_up_pages(lost, store));
             level.ready.give_up_pages(lost, store);
             level.trim(store);
             level
-                .returned
-                .visit(store, |_, _| true, |piece| add(&piece.run));
+                .sorted()
+                .for_each(|runs| runs.visit(store, |_, _| true, |piece| add(&piece.run)));
             level.ready.visit(0, u64::MAX, store, &mut add);
         }
         context.totals.ready -= std::mem::replace(&mut self.count, count) - count;

@@ -24,6 +24,7 @@ impl Backlog {
         piece.history_offset = history.retained.next_offset();
         let run = Run {
             expires_at: context.now,
+            key: 0,
             ..piece.run
         };
         history.retained.push(run, context.store.get_mut());

@@ -75,14 +75,24 @@ impl Backlog {
         self.levels
             .iter()
             .for_each(|level| level.returned.put_later(out));
-        self.put_group_locks(out);
     }
 
     pub(in crate::set) fn get_paged_returned(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
         self.levels
             .iter_mut()
-            .try_for_each(|level| level.returned.get_later(from))?;
-        self.get_group_locks(from)
+            .try_for_each(|level| level.returned.get_later(from))
+    }
+
+    pub(in crate::set) fn put_sorted(&self, out: &mut Out) {
+        self.groups.put(out);
+        self.levels.iter().for_each(|level| level.skipped.put(out));
+    }
+
+    pub(in crate::set) fn get_sorted(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+        self.groups = Stored::get(from)?;
+        self.levels
+            .iter_mut()
+            .try_for_each(|level| Stored::get(from).map(|skipped| level.skipped = skipped))
     }
 
     pub(in crate::set) fn put_lanes(&self, out: &mut Out) {

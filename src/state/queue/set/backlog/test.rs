@@ -4,6 +4,7 @@ use super::*;
 use crate::set::pages::{NEVER, Run};
 use crate::set::test::script::plain;
 use crate::set::{MemoryPages, SetMachine};
+use leveret_base::Position;
 
 fn context() -> QueueContext {
     SetMachine::new(Box::new(MemoryPages::default())).context
@@ -23,10 +24,11 @@ fn push(
         size: 10,
         expires_at: NEVER,
         group,
+        key: 0,
     };
     let mut piece = Piece::new(run, level);
     context.live.add(run.first, count.into());
-    backlog.assign_lane(&mut piece);
+    backlog.assign_lane(&mut piece, context.rules);
     backlog.push(piece, context);
 }
 
@@ -95,7 +97,7 @@ fn locked_group_is_skipped_until_it_is_unlocked() {
     let leased = take_one(&mut backlog, &config, &mut context).unwrap();
     backlog.lock_group(&leased);
     assert_eq!(entries(&mut backlog, &config, &mut context), [2]);
-    assert!(backlog.is_blocked(context.store.get_mut()));
+    assert!(backlog.head(0, &mut context).is_none());
     backlog.unlock_group(&leased);
     assert_eq!(entries(&mut backlog, &config, &mut context), [1]);
 }

@@ -57,6 +57,10 @@ pub struct QueueConfig {
     pub stream: Option<StreamRules>,
     /// Whether an operator has paused deliveries (from [`ClusterLevel::SIXTH`] on).
     pub pause: crate::set::PauseState,
+    /// `x-max-in-flight`, `x-max-delivery-rate` and their forms for groups (from [`ClusterLevel::SEVENTH`] on).
+    pub limits: crate::set::DeliveryLimits,
+    /// `x-message-keys` (from [`ClusterLevel::SEVENTH`] on). Only later messages have their keys.
+    pub keys: Option<crate::set::KeyMode>,
 }
 
 /// How long a queue retains messages, counted from when they became visible.
@@ -168,7 +172,12 @@ impl QueueConfig {
     /// that is so rare that only priorities below the default are excluded.
     pub(in crate::set) fn allows_reserving(&self, level: u8) -> bool {
         let ordinary = self.default_priority > 0 && level >= self.default_priority;
-        !self.groups && (self.max_priority.is_none() || ordinary)
+        !self.decides_each_delivery() && (self.max_priority.is_none() || ordinary)
+    }
+
+    /// Whether no node may send a message before its lease is committed.
+    pub(in crate::set) fn decides_each_delivery(&self) -> bool {
+        self.groups || self.limits.is_set() || self.keys.is_some()
     }
 }
 

@@ -2,19 +2,26 @@
 //!
 //! - [`window`] remembers the application's keys for a time, in queues with `x-deduplication`.
 //! - [`sequences`] remembers the transport's recent numbers, for every queue.
+//! - [`caches`] remembers the keys of deduplicating exchanges.
 //! - A stream remembers only the last number of each of its named publishers, because clients can ask for it ([`super::tracking`]).
 
+mod caches;
 mod sequences;
 mod window;
 
+pub(super) use caches::ExchangeCaches;
+pub use caches::{CachedKey, ExchangeCache};
 pub(super) use sequences::ForwardedMessages;
 pub(super) use window::{DeduplicationWindow, PublishOutcome};
 pub use window::{ExportedKeys, KeyCursor, WindowEntry};
 
-use super::command::{DeduplicationKey, Enqueue, PublishIdentity, Source};
+use super::command::{Enqueue, PublishIdentity, Source};
 use super::effect::{Effect, Effects, Reply};
 use super::machine::SetMachine;
 use leveret_base::{QueueId, SourceSequence};
+
+/// The most expired keys that one publish drops, so that the first after a long pause does not hold up the broker set.
+pub(super) const EXPIRED_KEYS_MAX: usize = 64;
 
 impl SetMachine {
     /// Enqueues one message, unless its queue has already stored it.
@@ -31,16 +38,31 @@ impl SetMachine {
         {
             return;
         }
-        let before = effects.len();
-        match identity.key {
-            Some(key) => self.enqueue_with_key(source, run, key, effects),
-            None => self.enqueue(source, 0, run, effects),
-        }
-        let is_refusal = |effect: &Effect| matches!(effect, Effect::Refused(..));
-        if let Some(sequence) = identity.sequence
-            && !effects[before..].iter().any(is_refusal)
+        let (before, now) = (effects.len(), self.context.now);
+        let mut queue = self.queues.get_mut(&run.queue);
+        if queue
+            .as_mut()
+            .zip(identity.cached)
+            .is_some_and(|(queue, key)| queue.count_cached(key, now))
         {
-            self.remember(run.queue, sequence);
+            return;
+        }
+        if !queue.zip(identity.key).is_some_and(|(queue, key)| {
+            queue.record_key(source, run, key, &mut self.context, effects)
+        }) {
+            self.enqueue(source, 0, (run, identity.message_key), effects);
+        }
+        let is_refused = effects[before..]
+            .iter()
+            .any(|effect| matches!(effect, Effect::Refused(..)));
+        let Some(queue) = self.queues.get_mut(&run.queue).filter(|_| !is_refused) else {
+            return;
+        };
+        if let Some(sequence) = identity.sequence {
+            queue.remember(sequence, &mut self.forwarded, now);
+        }
+        if let Some(key) = identity.cached {
+            queue.cache(key, now);
         }
     }
 
@@ -50,30 +72,6 @@ impl SetMachine {
             return self.forwarded.contains(sequence, id);
         };
         queue.count_duplicate(sequence, &self.forwarded, self.context.now)
-    }
-
-    fn remember(&mut self, id: QueueId, sequence: SourceSequence) {
-        let now = self.context.now;
-        if let Some(queue) = self.queues.get_mut(&id) {
-            queue.remember(sequence, &mut self.forwarded, now);
-        }
-    }
-
-    /// Enqueues one message, unless the queue's deduplication window contains its key.
-    fn enqueue_with_key(
-        &mut self,
-        source: Source,
-        run: Enqueue,
-        key: DeduplicationKey,
-        effects: &mut Effects,
-    ) {
-        let queue = self.queues.get_mut(&run.queue);
-        if let Some(queue) = queue
-            && queue.record_key(source, run, key, &mut self.context, effects)
-        {
-            return;
-        }
-        self.enqueue(source, 0, run, effects);
     }
 
     pub(super) fn export_forwarded(&self, queue: QueueId) -> Reply {

@@ -282,14 +282,21 @@ impl DeduplicationWindow {
     fn insert(&mut self, name: u128, since: Millis, last: u64) {
         if let Some((_, (before, _))) = self.keys.find(name) {
             self.ages.remove((before, name));
-        } else if let Some((_, oldest)) = self
-            .oldest()
-            .filter(|_| self.keys.len() >= limits::DEDUPLICATION_KEYS_MAX)
-        {
-            self.forget(oldest);
+        } else if self.len() >= limits::DEDUPLICATION_KEYS_MAX {
+            self.forget_oldest();
         }
         self.keys.insert((name, (since, last)));
         self.ages.insert((since, name));
+    }
+
+    pub fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    pub fn forget_oldest(&mut self) {
+        if let Some((_, oldest)) = self.oldest() {
+            self.forget(oldest);
+        }
     }
 
     fn forget(&mut self, name: u128) {

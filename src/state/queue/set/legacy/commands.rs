@@ -121,6 +121,14 @@ fn remove_later_options(command: &mut Command, level: ClusterLevel) {
         identity
             .sequence
             .take_if(|_| identity.key.is_some() || level < ClusterLevel::SIXTH);
+        identity.cached = None;
+    }
+    if let Command::Create { config, .. }
+    | Command::Declare { config, .. }
+    | Command::Configure { config, .. } = command
+        && level < ClusterLevel::SEVENTH
+    {
+        (config.limits, config.keys) = Default::default();
     }
     if level >= ClusterLevel::SIXTH {
         return;

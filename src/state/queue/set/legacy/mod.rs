@@ -60,6 +60,10 @@ pub(super) enum OldRule {
     StreamsCountOnlyBodies,
     /// A declaration creates a queue again although its deletion is about to reach the topology.
     DeclarationRevivesDeletedQueue,
+    /// The messages behind [`leveret_base::limits::GROUP_BLOCKED_MAX`] skipped ones wait, whatever their group.
+    SkippedMessagesAreLimited,
+    /// A visible message has a group only in a queue with `x-message-groups`.
+    OnlyFifoQueuesKeepGroups,
 }
 
 impl OldRule {
@@ -86,6 +90,8 @@ impl OldRule {
             | Self::PurgeReadsAllPages
             | Self::PurgeKeepsDeduplicationKeys
             | Self::StepsAreUnlimited
+            | Self::SkippedMessagesAreLimited
+            | Self::OnlyFifoQueuesKeepGroups
             | Self::StreamsCountOnlyBodies
             | Self::DeclarationRevivesDeletedQueue => ClusterLevel::SEVENTH,
         }
@@ -128,6 +134,9 @@ impl SetMachine {
             // Replicas restored from an earlier snapshot do not know any of this.
             self.forget_expiry_times();
             self.deleted.clear();
+            self.queues
+                .values_mut()
+                .for_each(|queue| queue.restart_skipping(&mut self.context));
             // A pool's delivery numbers now start above those of its queue's holders.
             for (id, holder) in self
                 .context

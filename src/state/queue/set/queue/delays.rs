@@ -2,6 +2,7 @@
 
 use crate::set::lease::Piece;
 use crate::set::page_access::PageContext;
+use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use crate::set::rescue::LostPages;
 use crate::set::sorted::SortedRuns;
 use crate::set::stored::{In, Out, Stored, fields};
@@ -17,6 +18,47 @@ pub(in crate::set) struct Delays {
 }
 
 fields!(Delays { runs, count, bytes });
+
+impl Queue {
+    pub fn delay(&mut self, piece: Piece, due: Millis, context: &mut QueueContext) {
+        self.tracked.mark_waiting(&piece, due);
+        self.count_retry(&piece, true);
+        self.update_key(&piece, due, context.store.get_mut());
+        self.delayed.insert(due, piece, context.store.get_mut());
+        self.arm(QueueTimer::Delayed, due, context);
+    }
+
+    /// Takes one message from the delayed ones.
+    pub(super) fn take_delayed(
+        &mut self,
+        due: Millis,
+        at: Position,
+        context: &mut QueueContext,
+    ) -> Option<Piece> {
+        self.delayed
+            .remove(due, at, context.store.get_mut())
+            .inspect(|piece| self.count_retry(piece, false))
+    }
+
+    /// Makes up to `budget` delayed runs visible that were due at or before `at`.
+    pub fn release_due(&mut self, at: Millis, budget: &mut usize, context: &mut QueueContext) {
+        while let Some((due, mut piece)) = self.delayed.runs().first() {
+            if due > at || *budget == 0 {
+                return self.arm(QueueTimer::Delayed, due, context);
+            }
+            *budget -= 1;
+            self.delayed.pop_first(context.store.get_mut());
+            self.count_retry(&piece, false);
+            // A rescheduled message may already be in the history.
+            if piece.acquired == 0 && piece.history_offset == 0 {
+                self.assign_place(&mut piece, context);
+                self.push(piece, context);
+            } else {
+                self.put_back(piece, context);
+            }
+        }
+    }
+}
 
 impl Delays {
     pub fn runs(&self) -> &SortedRuns {
@@ -91,6 +133,7 @@ mod test {
             size: 10,
             expires_at: NEVER,
             group: 0,
+            key: 0,
         };
         let mut access = PageAccess::new(Box::new(MemoryPages::default()));
         let store = access.get_mut();

@@ -30,14 +30,16 @@ impl Queue {
     }
 
     pub fn next_consumer(&mut self, context: &mut QueueContext) -> Option<(ConsumerId, u64, bool)> {
-        if self.withholds_deliveries(context) {
+        let allowed = self.allowance(context);
+        if allowed == 0 || self.withholds_deliveries(context) {
             return None;
         }
-        self.subscribers.next_with_capacity(
+        let (id, capacity, alone) = self.subscribers.next_with_capacity(
             &self.config,
             |one| !self.pools.serve(one.pipe),
             context,
-        )
+        )?;
+        Some((id, capacity.min(allowed), alone))
     }
 
     /// Limits how many of `capacity` messages a consumer gets at once: only one if the queue has groups and the consumer acknowledges.
@@ -57,16 +59,18 @@ impl Queue {
         effects: &mut Effects,
     ) -> Option<Piece> {
         while let Some((id, capacity, alone)) = self.next_consumer(context) {
-            if self.backlog.is_group_locked(piece.run.group) || self.withholds(&piece) {
+            let allowed = self.backlog.group_allowance(piece.run.group, context.now);
+            if allowed == 0 || self.withholds(&piece) {
                 break;
             }
             let max = if alone {
-                self.batch_limit(id, capacity, context)
+                self.batch_limit(id, capacity.min(allowed), context)
             } else {
                 1
             };
             let all = max >= u64::from(piece.run.count);
             let part = if all { piece } else { piece.split(max as u32) };
+            self.take_tokens(&part, context);
             self.deliver(id, part, None, context, effects);
             if !alone {
                 self.subscribers.rotate(context.priority_of(id));
@@ -95,6 +99,7 @@ impl Queue {
             self.dispatch_stream(context, effects);
             return;
         }
+        self.backlog.refill_buckets(context.now);
         while !self.backlog.is_empty() {
             let Some((id, capacity, alone)) = self.next_consumer(context) else {
                 break;
@@ -110,6 +115,7 @@ impl Queue {
             let Some(piece) = self.backlog.take_next(level, max, &self.config, context) else {
                 break;
             };
+            self.take_tokens(&piece, context);
             self.deliver(id, piece, None, context, effects);
             if !alone {
                 self.subscribers.rotate(context.priority_of(id));
@@ -130,6 +136,10 @@ impl Queue {
         self.dispatch_to_readers(context, effects);
         if !self.waiting_nodes.is_empty() && self.deliverable(context) > 0 {
             self.waiting_nodes.notify(self.id, effects);
+        }
+        if self.backlog.is_sorted() || self.limiter.is_some() {
+            self.arm_limits_timer(context);
+            self.clear_keys_if_empty(context);
         }
     }
 
@@ -213,7 +223,7 @@ impl Queue {
             if self.backlog.levels()[level].is_empty() {
                 continue;
             }
-            let head = self.backlog.head(level as u8, context.store.get_mut());
+            let head = self.backlog.head(level as u8, context);
             if let Some(piece) = head {
                 let at = piece.run.expires_at;
                 self.arm(QueueTimer::MessageExpiry, at, context);
@@ -291,7 +301,7 @@ impl Queue {
         }
         let read_only = consumer.read_only;
         match consumer.no_ack {
-            true => self.tracked.forget(&piece),
+            true => self.forget(&piece, context.store.get_mut()),
             false => self.tracked.invalidate_receipts(&piece),
         }
         let deadline = match (self.config.stream.is_some() || read_only, consumer.no_ack) {
@@ -352,10 +362,12 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) -> Option<Delivery> {
-        let piece = match self.next_priority(context, effects) {
-            Some(level) => self.backlog.take_next(level, 1, &self.config, context)?,
-            None => return None,
-        };
+        if self.allowance(context) == 0 {
+            return None;
+        }
+        let level = self.next_priority(context, effects)?;
+        let piece = self.backlog.take_next(level, 1, &self.config, context)?;
+        self.take_tokens(&piece, context);
         if let Some(holder) = context.consumers.get_mut(&id) {
             holder.no_ack = no_ack;
             if no_ack && keeps_unsent && holder.queue == self.id {

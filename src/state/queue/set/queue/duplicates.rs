@@ -1,15 +1,14 @@
 //! A queue's side of [deduplication](crate::set::deduplication).
 
 use crate::set::command::{DeduplicationKey, Enqueue, Source};
-use crate::set::deduplication::{ExportedKeys, ForwardedMessages, KeyCursor, PublishOutcome};
+use crate::set::deduplication::{
+    CachedKey, EXPIRED_KEYS_MAX, ExportedKeys, ForwardedMessages, KeyCursor, PublishOutcome,
+};
 use crate::set::effect::{Effect, Effects};
 use crate::set::legacy::OldRule;
 use crate::set::queue::{Queue, QueueContext};
 use crate::set::tracking::{StreamTracking, is_stream_publisher};
 use leveret_base::{Millis, SourceSequence};
-
-/// The most expired keys that one publish drops, so that the first after a long pause does not hold up the broker set.
-const EXPIRED_KEYS_MAX: usize = 64;
 
 impl Queue {
     /// Returns a stream's stored offsets, publishers and groups, and creates that state if it is missing.
@@ -44,6 +43,22 @@ impl Queue {
         } else {
             forwarded.insert(sequence, self.id, now);
         }
+    }
+
+    /// Returns whether an exchange has routed this key to the queue before, and if so counts the duplicate.
+    pub fn count_cached(&mut self, key: CachedKey, now: Millis) -> bool {
+        let is_duplicate = self
+            .exchange_caches
+            .as_mut()
+            .is_some_and(|caches| caches.contains(key, now));
+        self.counters.duplicates += u64::from(is_duplicate);
+        is_duplicate
+    }
+
+    pub fn cache(&mut self, key: CachedKey, now: Millis) {
+        self.exchange_caches
+            .get_or_insert_default()
+            .insert(key, now);
     }
 
     pub(super) fn export_keys(&self, from: KeyCursor, now: Millis) -> ExportedKeys {

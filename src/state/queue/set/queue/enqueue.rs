@@ -2,13 +2,13 @@
 //!
 //! A refused message has no effect other than the refusal and its dead letter. Dropping from a full queue is in deliver.rs.
 
-use crate::set::Source;
 use crate::set::command::{Enqueue, Overflow};
 use crate::set::effect::{DeathReason, Effect, Effects, Refusal};
 use crate::set::lease::Piece;
 use crate::set::legacy::OldRule;
 use crate::set::pages::{NEVER, Run};
 use crate::set::queue::{Queue, QueueContext};
+use crate::set::{MessageKey, Source};
 use leveret_base::Millis;
 
 impl Queue {
@@ -17,7 +17,7 @@ impl Queue {
         &mut self,
         source: Source,
         skip: u32,
-        run: Enqueue,
+        (run, key): (Enqueue, Option<MessageKey>),
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
@@ -33,15 +33,27 @@ impl Queue {
         let delay = run.delay.filter(|delay| delay.0 > 0);
         let visible_at = context.now.plus(delay.unwrap_or_default());
         let level = self.config.level_of(run.priority);
-        let keeps_group = self.backlog.has_groups() || self.config.schedules_fairly(&run);
+        let uses_group = self.backlog.has_groups() || self.config.schedules_fairly(&run);
+        // A policy may limit the groups of the messages that are already in the queue.
+        let keeps_group = uses_group
+            || !(self.is_stream() || context.rules.include(OldRule::OnlyFifoQueuesKeepGroups));
         let fresh = Run {
             first: run.first.plus(skip),
             count: run.count - skip,
             size: run.size,
             expires_at: ttl.map_or(NEVER, |ttl| visible_at.plus(ttl)),
             group: if keeps_group { run.group } else { 0 },
+            key: key.map_or(0, |key| key.start),
         };
-        let mut piece = Piece::new(fresh, level);
+        let mut piece = Piece {
+            keeps_level: fresh.group > 0 && !uses_group,
+            ..Piece::new(fresh, level)
+        };
+        if let Some(key) = key {
+            self.keys
+                .get_or_insert_default()
+                .insert(key, &piece, context.store.get_mut());
+        }
         let mut source = Source {
             seq: source.seq + u64::from(skip),
             ..source
@@ -143,8 +155,7 @@ fn admit(
         queue.delay(piece, due, context);
         return;
     }
-    queue.backlog.assign_lane(&mut piece);
-    queue.retain_run(&mut piece, context);
+    queue.assign_place(&mut piece, context);
     let rest = if queue.backlog.is_empty() && !queue.is_stream() {
         queue.deliver_directly(piece, context, effects)
     } else {
@@ -183,5 +194,7 @@ fn refuse(
     if queue.config.overflow == Overflow::RejectPublishDlx && queue.config.dead_letters {
         context.live.add(piece.run.first, u64::from(count));
         queue.dead_letter(piece, DeathReason::MaxLen, context, effects);
+    } else {
+        queue.forget(&piece, context.store.get_mut());
     }
 }

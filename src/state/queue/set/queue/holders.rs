@@ -59,7 +59,7 @@ impl Queue {
     /// Removes a run whose lease has ended with an acknowledgement.
     pub fn acknowledge(&mut self, piece: &Piece, context: &mut QueueContext) {
         let count = u64::from(piece.run.count);
-        self.tracked.forget(piece);
+        self.forget(piece, context.store.get_mut());
         context
             .annotations
             .remove(self.id, piece.run.first, piece.run.count);
@@ -70,7 +70,7 @@ impl Queue {
 
     /// Removes a run whose lease a purge has ended.
     pub fn discard(&mut self, piece: &Piece, context: &mut QueueContext) {
-        self.tracked.forget(piece);
+        self.forget(piece, context.store.get_mut());
         context.release_entries(piece);
     }
 

@@ -78,11 +78,7 @@ impl Queue {
     /// Returns the level and the run to deliver next, ignoring expiry.
     #[inline]
     pub(super) fn released_head(&mut self, context: &mut QueueContext) -> Option<(u8, Piece)> {
-        let (level, store) = (
-            self.backlog.next_level(&self.config)?,
-            context.store.get_mut(),
-        );
-        let head = self.backlog.head(level, store)?;
+        let (level, head) = self.backlog.next_head(&self.config, context)?;
         if !self.withholds(&head) || self.is_wholly_held() {
             return Some((level, head));
         }
@@ -96,7 +92,7 @@ impl Queue {
             Some((
                 level,
                 self.backlog
-                    .head(level, store)
+                    .head(level, context)
                     .filter(|head| !self.withholds(head))?,
             ))
         })
@@ -240,7 +236,7 @@ impl Queue {
         is_leaving: impl Fn(u32) -> bool,
         context: &mut QueueContext,
     ) -> Option<Vec<u32>> {
-        let mut groups = self.backlog.groups_before(end, context.store.get_mut())?;
+        let mut groups = self.backlog.groups_before(end, context)?;
         let holders = self
             .holders
             .iter()

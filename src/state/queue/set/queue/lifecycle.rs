@@ -70,7 +70,11 @@ impl Queue {
         if limits(&config) != limits(&self.config) {
             self.rescued_size = (0, 0);
         }
-        self.config = config;
+        let old = std::mem::replace(&mut self.config, config);
+        self.change_limits(old.limits, context);
+        if self.config.keys.is_none() {
+            self.clear_keys(context.store.get_mut());
+        }
         if self.config.retain.is_none() {
             self.discard_history(context);
         }
@@ -140,6 +144,7 @@ impl Queue {
     pub fn close(&mut self, context: &mut QueueContext, effects: &mut Effects) -> u64 {
         let pooled = self.discard_pools(context, effects);
         self.tracked = TrackedMessages::default();
+        self.clear_keys(context.store.get_mut());
         let count = pooled + self.purge(context);
         self.discard_history(context);
         self.purge_delayed(context);

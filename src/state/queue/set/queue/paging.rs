@@ -1,19 +1,19 @@
 //! The indexes of a queue that can move to pages, for the [budget](crate::set::index_budget).
 
+use crate::set::Effects;
 use crate::set::page_access::PageContext;
 use crate::set::pages::PageRef;
 use crate::set::queue::{Queue, QueueContext};
 use crate::set::rescue::{LostPages, QueueLoss};
-use crate::set::sorted::DueKey;
-use crate::set::{Effects, IndexBudget};
+use crate::set::sorted::{DueKey, SortedRuns};
 
 /// An index of a queue, or a region of one. Those of the backlog have the index of their priority level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::set) enum QueueIndex {
     Ready(u8),
     Returned(u8, Option<DueKey>),
-    /// The first region of the returned messages, in a queue that also indexes them by group.
-    Grouped,
+    Skipped(u8, Option<DueKey>),
+    Keys,
     Retained(u8),
     Delayed(Option<DueKey>),
     Stream,
@@ -22,18 +22,18 @@ pub(in crate::set) enum QueueIndex {
 
 impl Queue {
     /// Passes each index to `each`, with the number of its runs that are in memory and not about to be consumed.
-    pub fn memory_use(&self, budget: IndexBudget, mut each: impl FnMut(QueueIndex, usize)) {
+    pub fn memory_use(&self, mut each: impl FnMut(QueueIndex, usize)) {
         for (at, level) in (0..=u8::MAX).zip(self.backlog.levels()) {
             each(QueueIndex::Ready(at), level.ready.tail.len());
             for (region, runs) in level.returned.memory_use() {
-                if region.is_none() && self.backlog.has_groups() {
-                    each(
-                        QueueIndex::Grouped,
-                        runs.saturating_sub(budget.kept_grouped_runs),
-                    );
-                } else {
-                    each(QueueIndex::Returned(at, region), runs);
-                }
+                each(QueueIndex::Returned(at, region), runs);
+            }
+            for (region, runs) in level
+                .skipped
+                .iter()
+                .flat_map(|skipped| skipped.runs.memory_use())
+            {
+                each(QueueIndex::Skipped(at, region), runs);
             }
             if let Some(history) = &level.history {
                 each(QueueIndex::Retained(at), history.retained.tail().len());
@@ -44,6 +44,9 @@ impl Queue {
         }
         for (region, runs) in self.dead_letters.runs().memory_use() {
             each(QueueIndex::DeadLetters(region), runs);
+        }
+        if let Some(keys) = &self.keys {
+            each(QueueIndex::Keys, keys.changes_in_memory());
         }
         if let Some(stream) = &self.stream {
             each(QueueIndex::Stream, stream.tail().len());
@@ -57,14 +60,14 @@ impl Queue {
             QueueIndex::Returned(at, region) => {
                 self.backlog.level_mut(at)?.returned.page_out(region, store)
             }
-            QueueIndex::Grouped => {
-                let kept = store.pages.budget().kept_grouped_runs;
-                self.backlog
-                    .level_mut(0)?
-                    .returned
-                    .page_out_front(kept, store);
-                self.backlog.follow_paging();
-            }
+            QueueIndex::Skipped(at, region) => self
+                .backlog
+                .level_mut(at)?
+                .skipped
+                .as_mut()?
+                .runs
+                .page_out(region, store),
+            QueueIndex::Keys => self.keys.as_mut()?.page_out(store),
             QueueIndex::Retained(at) => self
                 .backlog
                 .level_mut(at)?
@@ -98,17 +101,9 @@ impl Queue {
             self.backlog
                 .give_up_pages(lost, of_stream.unwrap_or_default(), context);
             messages += self.delayed.give_up_pages(lost, context.store.get_mut());
-            if let Some(last) = self.backlog.last_grouped() {
-                let mut delayed = Vec::new();
-                self.delayed.runs().visit(
-                    context.store.get_mut(),
-                    |_, _| true,
-                    |piece| delayed.push(piece),
-                );
-                self.backlog
-                    .rebuild_groups(last, &self.locking_runs(delayed, context));
-            }
+            self.recount_leases(context);
         }
+        self.keys.take_if(|_| self.is_rescued);
         QueueLoss {
             messages: messages + ready - self.backlog.len(),
             retained: retained - self.backlog.retained_count(),
@@ -131,6 +126,16 @@ impl Queue {
         self.dispatch(context, effects);
     }
 
+    /// Returns the delayed, returned and skipped runs.
+    pub fn sorted_runs(&self) -> impl Iterator<Item = &SortedRuns> {
+        std::iter::once(self.delayed.runs()).chain(
+            self.backlog
+                .levels()
+                .iter()
+                .flat_map(|level| level.sorted()),
+        )
+    }
+
     pub fn all_pages(&self) -> impl Iterator<Item = PageRef> + '_ {
         self.pages()
             .chain(self.dead_letters.runs().pages().copied())
@@ -139,14 +144,14 @@ impl Queue {
     /// Returns the queue's pages, except those of its dead letters.
     pub fn pages(&self) -> impl Iterator<Item = PageRef> + '_ {
         let levels = self.backlog.levels().iter();
-        let of_levels = levels
-            .clone()
-            .flat_map(|level| level.ready.middle.iter().chain(level.returned.pages()));
+        let of_levels = levels.clone().flat_map(|level| &level.ready.middle);
         let retained = levels.filter_map(|level| Some(&level.history.as_ref()?.retained));
         let of_streams = retained
             .chain(self.stream())
             .flat_map(|stream| stream.pages());
-        let others = of_levels.chain(self.delayed.runs().pages());
+        let others = of_levels
+            .chain(self.sorted_runs().flat_map(SortedRuns::pages))
+            .chain(self.keys.iter().flat_map(|keys| keys.pages()));
         others.copied().chain(of_streams.map(|page| page.page()))
     }
 }

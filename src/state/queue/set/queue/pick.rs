@@ -148,9 +148,8 @@ impl Search<'_> {
                     let run = Run {
                         first,
                         count: 1,
-                        size: span.run.size,
                         expires_at: NEVER,
-                        group: 0,
+                        ..span.run
                     };
                     let piece = Piece {
                         acquired: 1,
@@ -184,7 +183,9 @@ impl Queue {
         };
         for (at, level) in self.backlog.levels().iter().enumerate().rev() {
             let at = at as u8;
-            search.sorted(&level.returned, |_| Location::Returned);
+            level
+                .sorted()
+                .for_each(|runs| search.sorted(runs, |_| Location::Returned));
             if let Some(history) = &level.history {
                 search.replay(at, history);
             }
@@ -196,8 +197,8 @@ impl Queue {
         }
         search.sorted(self.delayed.runs(), Location::Delayed);
         let mut found = search.found;
-        if self.backlog.has_groups() {
-            // A queue with groups is in publish order, with the delayed messages last.
+        if self.backlog.is_sorted() {
+            // A sorted backlog is in publish order, with the delayed messages last.
             found.sort_by_key(|(piece, location)| match location {
                 Location::Delayed(_) => Position(u64::MAX),
                 _ => piece.run.first,
@@ -211,13 +212,15 @@ impl Queue {
         let position = piece.run.first;
         match location {
             Location::Delayed(due) => {
-                self.delayed.remove(due, position, context.store.get_mut());
-                if piece.acquired > 0 {
-                    self.backlog.unlock_group(piece);
-                }
+                self.take_delayed(due, position, context);
+                self.update_key(piece, Millis(0), context.store.get_mut());
                 self.tracked.mark_picked(position, due);
             }
-            Location::Returned => _ = self.backlog.remove_returned(position, context),
+            Location::Returned => {
+                _ = self
+                    .backlog
+                    .remove_sorted((piece.level, piece.run.group), position, context)
+            }
             Location::Replay => self.backlog.remove_replayed(piece, context),
             Location::Undelivered => self.backlog.remove_undelivered(piece, context),
         }

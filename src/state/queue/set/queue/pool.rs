@@ -136,7 +136,7 @@ impl Queue {
         while !self.backlog.is_empty()
             && let Some((at, max)) = self.pool_to_fill(context)
             && let Some(level) = self.next_priority(context, effects)
-            && let Some(head) = self.backlog.head(level, context.store.get_mut())
+            && let Some(head) = self.backlog.head(level, context)
         {
             if !self.may_pool(level, &head, context) {
                 return self.recall_pools(|_| true, context, effects);

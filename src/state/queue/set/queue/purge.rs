@@ -16,16 +16,15 @@ impl Queue {
         for returned in self.backlog.purge(context) {
             self.release(&returned, context);
         }
+        self.purge_keys(context);
         count
     }
 
-    /// Removes all delayed messages, including those that wait for a retry.
+    /// Removes all delayed messages, including those that wait for a retry, and the keys of all messages.
     pub fn purge_delayed(&mut self, context: &mut QueueContext) {
         let delayed = std::mem::take(&mut self.delayed);
-        if let Some(last) = self.backlog.last_grouped() {
-            self.backlog
-                .rebuild_groups(last, &self.locking_runs([], context));
-        }
+        self.recount_leases(context);
+        self.clear_keys(context.store.get_mut());
         self.release(delayed.runs(), context);
         self.timers
             .disarm(&mut context.timers, self.id, QueueTimer::Delayed);
@@ -49,6 +48,9 @@ impl QueueContext {
     pub(in crate::set) fn release_runs(&mut self, runs: &SortedRuns) {
         runs.in_memory()
             .for_each(|(_, piece)| self.release_entries(&piece));
+        // A purged page releases all the messages that it lists.
+        runs.taken()
+            .for_each(|run| self.live.add(run.first, run.count.into()));
         self.purged_pages.extend(runs.pages());
     }
 }

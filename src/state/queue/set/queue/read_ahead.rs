@@ -55,6 +55,7 @@ impl Queue {
         while !self.backlog.is_empty()
             && self.recalls.awaited().is_none()
             && !self.is_paused_or_held()
+            && self.limiter.is_none()
             && let Some(id) = self.sole_consumer()
             && let capacity = context
                 .consumers

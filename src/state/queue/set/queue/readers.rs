@@ -194,6 +194,7 @@ impl Queue {
             size: span.run.size,
             expires_at: NEVER,
             group: 0,
+            key: 0,
         };
         Some((offset, Piece::new(run, level)))
     }

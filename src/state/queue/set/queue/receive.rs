@@ -48,11 +48,16 @@ impl Queue {
             .get(&holder)
             .map_or(0, Consumer::available_credit);
         let count_max = options.count.min(limits::RECEIVE_BATCH_MAX);
-        let (mut remaining, mut bytes) = (u64::from(count_max).min(credit), options.bytes);
+        let (mut remaining, mut bytes) = (
+            u64::from(count_max)
+                .min(credit)
+                .min(self.allowance(context)),
+            options.bytes,
+        );
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
         // This also runs after the last message, so that expired messages behind it do not count as ready.
         while let Some(level) = self.next_priority(context, effects) {
-            let Some(head) = self.backlog.head(level, context.store.get_mut()) else {
+            let Some(head) = self.backlog.head(level, context) else {
                 break;
             };
             let limit = self.config.receive_limit;
@@ -79,6 +84,7 @@ impl Queue {
                 break;
             };
             self.backlog.set_receiving_group(Some(piece.run.group));
+            self.take_tokens(&piece, context);
             remaining -= u64::from(piece.run.count);
             bytes = bytes.saturating_sub(piece.run.bytes());
             if piece.receives == 0 {
@@ -101,13 +107,10 @@ impl Queue {
     pub fn delete_waiting(&mut self, position: Position, due: Millis, context: &mut QueueContext) {
         let piece = match due {
             Millis(0) => self.backlog.remove_returned(position, context),
-            due => self
-                .delayed
-                .remove(due, position, context.store.get_mut())
-                .inspect(|piece| self.backlog.unlock_group(piece)),
+            due => self.take_delayed(due, position, context),
         };
         let Some(piece) = piece else { return };
-        self.tracked.forget(&piece);
+        self.forget(&piece, context.store.get_mut());
         context.totals.acked += 1;
         self.counters.acked += 1;
         context.live.remove(position, 1);

@@ -62,8 +62,7 @@ impl Queue {
         if !rules.include(OldRule::OnePoolForPlainQueues) {
             self.pools.messages().for_each(&mut add);
         }
-        let returned = self.backlog.levels().iter().map(|level| &level.returned);
-        for runs in std::iter::once(self.delayed.runs()).chain(returned) {
+        for runs in self.sorted_runs() {
             runs.visit(
                 store,
                 |region, _| region.pages_retained_runs(),

@@ -34,8 +34,12 @@ pub(in crate::set) enum QueueSection {
     Pool,
     PoolTerms,
     StreamTracking,
-    /// The paged delayed and returned messages, and the locks of message groups.
+    /// The paged delayed and returned messages.
     SortedPages,
+    SortedBacklog,
+    DeliveryLimits,
+    MessageKeys,
+    ExchangeCaches,
     Abandoned,
     Overhead,
     Moved,
@@ -114,11 +118,14 @@ impl Queue {
             QueueSection::Rescued => self.is_rescued || self.has_raised_limits(),
             QueueSection::StreamTracking => self.tracking.is_some(),
             QueueSection::Mqtt => self.mqtt.is_some(),
+            QueueSection::SortedBacklog => self.backlog.is_sorted(),
+            QueueSection::DeliveryLimits => {
+                self.limiter.is_some() || self.timers.due(QueueTimer::Limits).is_some()
+            }
+            QueueSection::MessageKeys => config.keys.is_some(),
+            QueueSection::ExchangeCaches => self.exchange_caches.is_some(),
             QueueSection::SortedPages => {
-                let returned = self.backlog.levels().iter().map(|level| &level.returned);
-                returned
-                    .chain([self.delayed.runs()])
-                    .any(|runs| runs.pages().next().is_some())
+                self.sorted_runs().any(|runs| runs.pages().next().is_some())
             }
         }
     }
@@ -166,6 +173,17 @@ impl Queue {
             QueueSection::Rescued => (self.is_rescued, self.rescued_size).put(out),
             QueueSection::StreamTracking => self.tracking.put(out),
             QueueSection::Mqtt => self.mqtt.put(out),
+            QueueSection::SortedBacklog => self.backlog.put_sorted(out),
+            QueueSection::DeliveryLimits => {
+                self.config.limits.put(out);
+                self.limiter.put(out);
+                self.timers.due(QueueTimer::Limits).put(out);
+            }
+            QueueSection::MessageKeys => {
+                self.config.keys.put(out);
+                self.keys.put(out);
+            }
+            QueueSection::ExchangeCaches => self.exchange_caches.put(out),
             QueueSection::SortedPages => {
                 self.delayed.runs().put_later(out);
                 self.backlog.put_paged_returned(out);
@@ -184,7 +202,7 @@ impl Queue {
                 self.config_mut().retain = Stored::get(from)?;
                 self.config_mut().deduplication = Stored::get(from)?;
                 let (retention, deduplication) = self.backlog.get_histories_around(from)?;
-                self.timers.restore_retention(retention);
+                self.timers.restore(QueueTimer::Retention, retention);
                 self.deduplication = Some(deduplication);
             }
             QueueSection::Readers => self.readers = Stored::get(from)?,
@@ -197,7 +215,8 @@ impl Queue {
             QueueSection::Groups => {
                 self.config_mut().groups = true;
                 let delayed = self.delayed.runs().in_memory().map(|(_, piece)| piece);
-                let locking = self.locking_runs(delayed, context);
+                let mut locking = self.leased_runs(context);
+                locking.extend(delayed.filter(|piece| piece.acquired > 0));
                 self.backlog.rebuild_groups(Stored::get(from)?, &locking);
             }
             QueueSection::Originals => self
@@ -230,6 +249,13 @@ impl Queue {
             QueueSection::Rescued => (self.is_rescued, self.rescued_size) = Stored::get(from)?,
             QueueSection::StreamTracking => self.tracking = Stored::get(from)?,
             QueueSection::Mqtt => self.mqtt = Stored::get(from)?,
+            QueueSection::SortedBacklog => self.backlog.get_sorted(from)?,
+            QueueSection::DeliveryLimits => {
+                (self.config_mut().limits, self.limiter) = Stored::get(from)?;
+                self.timers.restore(QueueTimer::Limits, Stored::get(from)?);
+            }
+            QueueSection::MessageKeys => (self.config_mut().keys, self.keys) = Stored::get(from)?,
+            QueueSection::ExchangeCaches => self.exchange_caches = Stored::get(from)?,
             QueueSection::SortedPages => {
                 self.delayed.runs_mut().get_later(from)?;
                 self.backlog.get_paged_returned(from)?;
@@ -242,12 +268,7 @@ impl Queue {
         Arc::make_mut(&mut self.config)
     }
 
-    /// Returns the runs that lock their groups: the leased ones, and those of `delayed` that wait for a retry.
-    pub(super) fn locking_runs(
-        &self,
-        delayed: impl IntoIterator<Item = Piece>,
-        context: &QueueContext,
-    ) -> Vec<Piece> {
+    pub(super) fn leased_runs(&self, context: &QueueContext) -> Vec<Piece> {
         let holders = self
             .holders
             .iter()
@@ -256,10 +277,7 @@ impl Queue {
             .filter(|one| !one.read_only)
             .flat_map(|one| one.leases.all());
         let leases = leases.filter(|(_, lease)| lease.queue == self.id);
-        let leased = leases.map(|(_, lease)| lease.piece);
-        leased
-            .chain(delayed.into_iter().filter(|piece| piece.acquired > 0))
-            .collect()
+        leases.map(|(_, lease)| lease.piece).collect()
     }
 
     /// Saves memory by sharing the other queue's configuration, if that is equal.

@@ -98,6 +98,7 @@ impl Queue {
                 size: span.run.size,
                 expires_at: NEVER,
                 group: 0,
+                key: 0,
             };
             let piece = Piece::new(run, 0);
             consumer.cursor = Some(at + u64::from(count));

@@ -21,10 +21,13 @@ pub(in crate::set) enum QueueTimer {
     QueueExpiry,
     /// The oldest retained message is removed.
     Retention,
+    /// A rate allows another delivery, or more messages may be skipped.
+    Limits,
 }
 
 impl QueueTimer {
-    const ALL: [Self; 4] = [
+    const ALL: [Self; 5] = [
+        Self::Limits,
         Self::MessageExpiry,
         Self::Delayed,
         Self::QueueExpiry,
@@ -34,6 +37,7 @@ impl QueueTimer {
     fn of(self, queue: QueueId) -> Timer {
         match self {
             Self::MessageExpiry => Timer::MessageExpiry(queue),
+            Self::Limits => Timer::Limits(queue),
             Self::Delayed => Timer::Delayed(queue),
             Self::QueueExpiry => Timer::QueueExpiry(queue),
             Self::Retention => Timer::Retention(queue),
@@ -43,13 +47,14 @@ impl QueueTimer {
 
 type Deadlines = BTreeSet<(Millis, Timer)>;
 
-/// The time of each armed timer. A snapshot stores that of the retention in a later section.
+/// The time of each armed timer. A snapshot stores the last two in later sections.
 #[derive(Clone, Copy, Default)]
 pub(in crate::set) struct QueueTimers {
     message_expiry: Option<Millis>,
     delayed: Option<Millis>,
     queue_expiry: Option<Millis>,
     retention: Option<Millis>,
+    limits: Option<Millis>,
 }
 
 fields!(
@@ -57,13 +62,14 @@ fields!(
         message_expiry,
         delayed,
         queue_expiry
-    } + { retention }
+    } + { retention, limits }
 );
 
 impl QueueTimers {
     fn slot(&mut self, timer: QueueTimer) -> &mut Option<Millis> {
         match timer {
             QueueTimer::MessageExpiry => &mut self.message_expiry,
+            QueueTimer::Limits => &mut self.limits,
             QueueTimer::Delayed => &mut self.delayed,
             QueueTimer::QueueExpiry => &mut self.queue_expiry,
             QueueTimer::Retention => &mut self.retention,
@@ -96,8 +102,8 @@ impl QueueTimers {
         *self.slot(timer) = None;
     }
 
-    pub fn restore_retention(&mut self, at: Option<Millis>) {
-        self.retention = at;
+    pub fn restore(&mut self, timer: QueueTimer, at: Option<Millis>) {
+        *self.slot(timer) = at;
     }
 
     /// Returns the queue's entries in the list of deadlines.

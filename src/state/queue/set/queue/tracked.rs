@@ -124,6 +124,7 @@ mod test {
                 size: 1,
                 expires_at: NEVER,
                 group: 0,
+                key: 0,
             },
             0,
         );

@@ -61,6 +61,7 @@ mod test {
             size: 10,
             expires_at: NEVER,
             group: 0,
+            key: 0,
         };
         let (mut piece, mut totals) = (Piece::new(run, 0), SetTotals::default());
         let [mut one, mut other] = [Unsettled::default(), Unsettled::default()];

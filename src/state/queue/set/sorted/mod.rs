@@ -5,7 +5,8 @@
 //! that begins with the region's key, and holds in memory the runs that were inserted since that page was written. An insertion therefore
 //! needs no I/O, however its keys are distributed.
 //!
-//! Only the [budget](super::index_budget) writes pages. A page returns to memory when it reaches the front, or loses a message.
+//! Only the [budget](super::index_budget) writes pages. A page returns to memory when it reaches the front, or loses its
+//! first run. Any other run is *taken* from its page, which is rewritten only when the budget needs that.
 
 #[cfg(test)]
 mod test;
@@ -16,7 +17,7 @@ use std::iter;
 use super::lease::Piece;
 use super::packed_map::{Keyed, PackedMap};
 use super::page_access::PageContext;
-use super::pages::PageRef;
+use super::pages::{PageRef, Run};
 use super::rescue::LostPages;
 use super::stored::{In, Out, PutLen, Stored, fields};
 use leveret_base::coding::Truncated;
@@ -24,6 +25,9 @@ use leveret_base::{Millis, Position};
 
 /// The due time of a returned message.
 pub(super) const AT_ONCE: Millis = Millis(0);
+
+/// A taken run needs the memory of this many encoded ones.
+const TAKEN_RUN_WEIGHT: usize = 3;
 
 pub(super) type DueKey = (Millis, Position);
 pub(super) type DuePiece = (Millis, Piece);
@@ -43,12 +47,15 @@ pub(super) struct SortedRegion {
     /// Whether a run in the page has a history offset.
     pages_retained_runs: bool,
     in_memory: PackedMap<DuePiece>,
+    /// The runs that the page lists, although it no longer holds them.
+    taken: BTreeMap<DueKey, Run>,
 }
 
 fields!(SortedRegion {
     page,
     pages_retained_runs,
-    in_memory
+    in_memory,
+    taken
 });
 
 impl SortedRegion {
@@ -79,11 +86,11 @@ impl SortedRegion {
         let paged = self
             .page
             .filter(|_| reads_page)
-            .map(|page| store.read_with(page.id, get_details));
-        let mut paged = paged
-            .unwrap_or_default()
-            .into_iter()
-            .skip_while(move |run| run.key() < start)
+            .map(|page| store.read_sorted(page.id))
+            .unwrap_or_default();
+        let mut paged = (paged.partition_point(|run| run.key() < start)..paged.len())
+            .map(move |at| paged[at])
+            .filter(|run| !self.taken.contains_key(&run.key()))
             .peekable();
         let mut in_memory = self.in_memory.iter_from(start).peekable();
         iter::from_fn(move || match (paged.peek(), in_memory.peek()) {
@@ -99,7 +106,18 @@ impl SortedRegion {
             .in_memory
             .iter()
             .map(|(_, piece)| u64::from(piece.run.count));
-        in_memory.chain(self.page.map(|page| page.messages)).sum()
+        in_memory.sum::<u64>() + self.paged_size().0
+    }
+
+    /// Returns the number and the size of the messages that its page holds.
+    fn paged_size(&self) -> (u64, u64) {
+        let listed = self.page.map_or((0, 0), |page| (page.messages, page.bytes));
+        self.taken.values().fold(listed, |(count, bytes), run| {
+            (
+                count.saturating_sub(run.count.into()),
+                bytes.saturating_sub(run.bytes()),
+            )
+        })
     }
 
     /// Writes runs to a page.
@@ -110,7 +128,7 @@ impl SortedRegion {
         Self {
             page: Some(store.write(&bare, &details)),
             pages_retained_runs: runs.iter().any(|(_, piece)| piece.history_offset > 0),
-            in_memory: PackedMap::default(),
+            ..Self::default()
         }
     }
 }
@@ -120,12 +138,12 @@ fn put_details((due, piece): &DuePiece, out: &mut Out) {
     piece.put_state(out);
 }
 
-fn get_details(run: super::pages::Run, from: In<'_, '_>) -> Result<DuePiece, Truncated> {
+pub(super) fn get_details(run: Run, from: In<'_, '_>) -> Result<DuePiece, Truncated> {
     Ok((Millis::get(from)?, Piece::get_state(run, from)?))
 }
 
 /// Decodes what follows the runs of any page, and encodes it again.
-pub(super) fn copy_details(runs: &[super::pages::Run], from: In<'_, '_>) -> Result<Out, Truncated> {
+pub(super) fn copy_details(runs: &[Run], from: In<'_, '_>) -> Result<Out, Truncated> {
     let mut out = Out::new();
     if !from.is_empty() {
         for run in runs {
@@ -140,6 +158,7 @@ pub(super) fn copy_details(runs: &[super::pages::Run], from: In<'_, '_>) -> Resu
 pub(super) struct SortedRuns {
     front: SortedRegion,
     later: BTreeMap<DueKey, SortedRegion>,
+    messages: u64,
 }
 
 impl SortedRuns {
@@ -148,7 +167,41 @@ impl SortedRuns {
         let mut all = Self::default();
         runs.into_iter()
             .for_each(|run| all.front.in_memory.insert(run));
+        all.count_messages();
         all
+    }
+
+    fn count_messages(&mut self) {
+        self.messages = self
+            .regions()
+            .map(SortedRegion::messages)
+            .fold(0, u64::saturating_add);
+    }
+
+    pub fn messages(&self) -> u64 {
+        self.messages
+    }
+
+    /// Returns the runs that its pages list without holding them.
+    pub fn taken(&self) -> impl Iterator<Item = &Run> {
+        self.later.values().flat_map(|region| region.taken.values())
+    }
+
+    /// Returns the first run from `key` on that has the same due time.
+    pub fn next_from(&self, key: DueKey, store: &mut PageContext) -> Option<Piece> {
+        let covering = self
+            .later
+            .range(..key)
+            .next_back()
+            .map_or(&self.front, |(_, region)| region);
+        let later = self
+            .later
+            .range(key..=(key.0, Position(u64::MAX)))
+            .map(|(_, region)| region);
+        let (due, piece) = iter::once(covering)
+            .chain(later)
+            .find_map(|region| region.runs_from(key, store, true).next())?;
+        (due == key.0).then_some(piece)
     }
 
     /// Returns the runs of the first region.
@@ -207,18 +260,6 @@ impl SortedRuns {
         }
     }
 
-    /// Returns the key at which the first region ends, unless it is the only one.
-    pub fn front_end(&self) -> Option<DueKey> {
-        self.later.keys().next().copied()
-    }
-
-    /// Joins the second region to the first.
-    pub fn extend_front(&mut self, store: &mut PageContext) {
-        if let Some(key) = self.front_end() {
-            self.load(key, store);
-        }
-    }
-
     /// Returns the runs in memory of the region that covers `key`.
     fn memory_at(&mut self, key: DueKey) -> &mut PackedMap<DuePiece> {
         let later = self.later.range_mut(..=key).next_back();
@@ -229,12 +270,14 @@ impl SortedRuns {
 
     pub fn insert(&mut self, due: Millis, piece: Piece, store: &mut PageContext) {
         store.growth += 1;
+        self.messages += u64::from(piece.run.count);
         self.memory_at((due, piece.run.first)).insert((due, piece));
     }
 
     /// Like [`Self::insert`], but joins the run with its neighbours in memory if they continue each other.
     pub fn insert_joined(&mut self, due: Millis, mut piece: Piece, store: &mut PageContext) {
         store.growth += 1;
+        self.messages += u64::from(piece.run.count);
         let runs = self.memory_at((due, piece.run.first));
         let end = (due, piece.run.first.plus(piece.run.count));
         let mut neighbour = runs.at_or_before(end);
@@ -260,6 +303,7 @@ impl SortedRuns {
             return;
         };
         self.front.in_memory.remove((due, piece.run.first));
+        self.messages -= u64::from(count.min(piece.run.count));
         if piece.run.count > count {
             piece.split(count);
             self.front.in_memory.insert((due, piece));
@@ -269,31 +313,51 @@ impl SortedRuns {
 
     /// Removes the message at position `at` that is due at `due`.
     pub fn remove(&mut self, due: Millis, at: Position, store: &mut PageContext) -> Option<Piece> {
-        let key = (due, at);
+        self.remove_run((due, at), 1, store)
+    }
+
+    /// Removes up to `count` messages of one run, from `key` on.
+    pub fn remove_run(
+        &mut self,
+        key @ (due, at): DueKey,
+        count: u32,
+        store: &mut PageContext,
+    ) -> Option<Piece> {
         let holds =
             |(when, piece): &DuePiece| *when == due && at < piece.run.first.plus(piece.run.count);
         let mut found = self.memory_at(key).at_or_before(key).filter(holds);
         if found.is_none() {
-            let (&region, later) = self.later.range(..=key).next_back()?;
-            later
-                .page
-                .filter(|page| page.overlaps(at.index(), at.index()))?;
-            self.load(region, store);
-            found = self.memory_at(key).at_or_before(key).filter(holds);
+            let (&start, region) = self.later.range_mut(..=key).next_back()?;
+            let page = store.read_sorted(
+                region
+                    .page
+                    .filter(|page| page.overlaps(at.index(), at.index()))?
+                    .id,
+            );
+            let run = page[..page.partition_point(|run| run.key() <= key)].last();
+            let run = *run.filter(|run| holds(run) && !region.taken.contains_key(&run.key()))?;
+            if run.key() == start {
+                self.load(start, store);
+            } else {
+                region.taken.insert(run.key(), run.1.run);
+                store.growth += 1;
+            }
+            found = Some(run);
         }
         let (runs, (_, mut rest)) = (self.memory_at(key), found?);
         runs.remove((due, rest.run.first));
         if at > rest.run.first {
             runs.insert((due, rest.split((at.0 - rest.run.first.0) as u32)));
         }
-        let one = if rest.run.count > 1 {
-            rest.split(1)
+        let one = if rest.run.count > count {
+            rest.split(count)
         } else {
             rest
         };
         if rest != one {
             runs.insert((due, rest));
         }
+        self.messages -= u64::from(one.run.count);
         self.refill(store);
         Some(one)
     }
@@ -312,13 +376,16 @@ impl SortedRuns {
             find(self)
         })?;
         self.memory_at(key).remove((due, piece.run.first));
+        self.messages -= u64::from(piece.run.count);
         self.refill(store);
         Some(piece)
     }
 
     fn refill(&mut self, store: &mut PageContext) {
-        while self.is_empty() && !self.later.is_empty() {
-            self.extend_front(store);
+        while self.is_empty()
+            && let Some((&key, _)) = self.later.first_key_value()
+        {
+            self.load(key, store);
         }
         store.approach(
             self.pages().next().map(|page| page.id),
@@ -345,10 +412,12 @@ impl SortedRuns {
 
     /// Returns the number of runs in memory for each region. The first region has no key.
     pub fn memory_use(&self) -> impl Iterator<Item = (Option<DueKey>, usize)> + '_ {
-        let later = self
-            .later
-            .iter()
-            .map(|(key, region)| (Some(*key), region.in_memory.len()));
+        let later = self.later.iter().map(|(key, region)| {
+            (
+                Some(*key),
+                region.in_memory.len() + TAKEN_RUN_WEIGHT * region.taken.len(),
+            )
+        });
         iter::once((None, self.front.in_memory.len())).chain(later)
     }
 
@@ -359,14 +428,14 @@ impl SortedRuns {
                 let runs = self.take_region(key, store);
                 self.write_pages(&runs, store);
             }
-            None => self.page_out_front(store.pages.budget().kept_runs, store),
+            None => self.page_out_front(store),
         }
     }
 
-    /// Moves as many runs of the first region to pages as one entry may page, except the first `kept`.
-    pub fn page_out_front(&mut self, kept: usize, store: &mut PageContext) {
+    /// Moves as many runs of the first region to pages as one entry may page, except the first few.
+    fn page_out_front(&mut self, store: &mut PageContext) {
         let (budget, front) = (store.pages.budget(), &mut self.front.in_memory);
-        let count = front.len().saturating_sub(kept);
+        let count = front.len().saturating_sub(budget.kept_runs);
         let runs = front.take_last(count.min(budget.page_runs * budget.pages_per_entry as usize));
         self.write_pages(&runs, store);
     }
@@ -385,12 +454,18 @@ impl SortedRuns {
     pub fn give_up_pages(&mut self, lost: &LostPages, store: &mut PageContext) -> (u64, u64) {
         let (mut keys, mut count, mut bytes) = (Vec::new(), 0, 0);
         for (key, region) in &mut self.later {
-            if let Some(page) = region.page.take_if(|page| lost.contains(&page.id)) {
-                (count, bytes) = (count + page.messages, bytes + page.bytes);
+            let size = region.paged_size();
+            if region
+                .page
+                .take_if(|page| lost.contains(&page.id))
+                .is_some()
+            {
+                (count, bytes) = (count + size.0, bytes + size.1);
                 keys.push(*key);
             }
         }
         keys.into_iter().for_each(|key| self.load(key, store));
+        self.count_messages();
         (count, bytes)
     }
 
@@ -414,6 +489,7 @@ impl SortedRuns {
             }
             all.front.in_memory.insert((due, piece));
         }
+        all.count_messages();
         Ok(all)
     }
 
@@ -423,6 +499,7 @@ impl SortedRuns {
 
     pub fn get_later(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
         self.later = Stored::get(from)?;
+        self.count_messages();
         Ok(())
     }
 }

@@ -14,6 +14,7 @@ fn piece(index: u64, slot: u32, count: u32) -> Piece {
         size: 100,
         expires_at: NEVER,
         group: 0,
+        key: 0,
     };
     Piece::new(run, 0)
 }

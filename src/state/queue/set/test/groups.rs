@@ -268,3 +268,56 @@ fn groups_need_their_feature_level() {
     );
     assert!(!set.machine.queue_config(Q).unwrap().groups, "{at}");
 }
+
+#[test]
+fn a_long_backlog_of_a_limited_group_is_skipped_in_steps() {
+    let group = DeliveryLimit {
+        in_flight: Some(1),
+        rate: None,
+    };
+    let config = QueueConfig {
+        limits: DeliveryLimits {
+            group,
+            ..DeliveryLimits::default()
+        },
+        ..plain()
+    };
+    let mut set = TestSet::newest(config, &super::paged::TinyPages::settling_in_steps());
+    publish(&mut set, &[1; 40]);
+    let other = publish(&mut set, &[2]);
+    assert_eq!(receive(&mut set, 2).0.len(), 1);
+    (0..20).for_each(|_| drop(set.tick(1)));
+    assert_eq!(receive(&mut set, 2).0, [other]);
+    assert_eq!(
+        set.machine.queue_stats(Q).unwrap().reached_limit,
+        Some(ReachedLimit::Group)
+    );
+}
+
+#[test]
+fn an_idle_queue_with_a_rate_needs_no_entry() {
+    let queue = DeliveryLimit {
+        in_flight: None,
+        rate: Some(DeliveryRate {
+            count: 1,
+            period: Millis(30),
+            burst: 1,
+        }),
+    };
+    let config = QueueConfig {
+        limits: DeliveryLimits {
+            queue,
+            ..DeliveryLimits::default()
+        },
+        ..plain()
+    };
+    let mut set = TestSet::newest(config, &super::paged::TinyPages::default());
+    set.publish(3);
+    assert_eq!(set.machine.next_deadline(), None);
+    set.consume_as(1, 10, |consumer| consumer.no_ack = true);
+    for _ in 0..2 {
+        assert_eq!(set.machine.next_deadline(), Some(Millis(set.now + 30)));
+        set.tick(30);
+    }
+    assert_eq!(set.machine.next_deadline(), None);
+}

@@ -448,6 +448,7 @@ fn queue_without_deduplication_checks_the_sequence_of_a_publish_with_a_key() {
                 source: 2,
                 number: 3,
             }),
+            ..PublishIdentity::default()
         };
         for index in [100, 101] {
             let run = Enqueue {

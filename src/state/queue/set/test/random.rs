@@ -27,6 +27,36 @@ fn timeout_action(choice: u8) -> TimeoutAction {
 }
 
 pub(super) fn config() -> impl Strategy<Value = QueueConfig> {
+    prop_oneof![2 => config_without_limits(), 1 => config_with_limits()].boxed()
+}
+
+pub(super) fn config_with_limits() -> impl Strategy<Value = QueueConfig> {
+    let limit = || {
+        let rate = (1..4u32, 1..60u64, 1..4u32).prop_map(|(count, period, burst)| DeliveryRate {
+            count,
+            period: Millis(period),
+            burst,
+        });
+        (
+            prop::option::weighted(0.4, 1..4u32),
+            prop::option::weighted(0.3, rate),
+        )
+            .prop_map(|(in_flight, rate)| DeliveryLimit { in_flight, rate })
+    };
+    let keys = prop::option::weighted(
+        0.7,
+        prop::sample::select(&[KeyMode::KeepFirst, KeyMode::KeepLatest, KeyMode::KeepAll][..]),
+    );
+    (config_without_limits(), limit(), limit(), keys)
+        .prop_map(|(config, queue, group, keys)| QueueConfig {
+            limits: DeliveryLimits { queue, group },
+            keys,
+            ..config
+        })
+        .boxed()
+}
+
+fn config_without_limits() -> impl Strategy<Value = QueueConfig> {
     let limits = (
         prop::option::of(0..12u64),
         prop::option::of(0..200u64),
@@ -97,6 +127,8 @@ pub(super) fn config() -> impl Strategy<Value = QueueConfig> {
             }),
             deduplication: s.3.2.map(Millis),
             groups: s.2 == 1,
+            limits: DeliveryLimits::default(),
+            keys: None,
             fair,
             delayed_retry: t.3.then_some(DelayedRetry {
                 failed: true,
@@ -269,6 +301,8 @@ fn expand(effects: &[Effect]) -> Vec<String> {
             }
         } else if let Effect::Reply(source, reply) = effect {
             out.push((0, format!("{source:?} {:?}", split_runs(reply.clone()))));
+        } else if let Effect::Cancelled(id) = effect {
+            out.push((id.0, format!("{effect:?}")));
         } else {
             let dead = matches!(effect, Effect::DeadLetter(_));
             out.push((if dead { u64::MAX } else { 0 }, format!("{effect:?}")));

@@ -9,10 +9,13 @@ use leveret_base::*;
 
 mod commands;
 mod dispatch;
+mod enqueue;
 mod fair;
 mod groups;
 mod holders;
 mod holds;
+mod keys;
+mod limiter;
 mod observed;
 mod pair;
 mod part;
@@ -20,6 +23,7 @@ mod pool;
 mod purge;
 mod queue;
 mod read_ahead;
+mod strategies;
 mod tracking;
 pub(super) mod transfers;
 
@@ -31,6 +35,11 @@ pub(super) use pair::{claim_one, received};
 struct Message {
     position: Position,
     group: u32,
+    /// Whether it joins a lane when it becomes visible.
+    is_fair: bool,
+    key: Option<MessageKey>,
+    /// Whether the history has had it.
+    is_retained: bool,
     size: u32,
     expires: Option<u64>,
     level: u8,
@@ -111,6 +120,9 @@ struct ModelQueue {
     /// The group of the last message taken by the current receive.
     receiving_group: Option<u32>,
     lanes: fair::ModelLanes,
+    limiter: limiter::ModelLimiter,
+    /// The cache, expiry and name of each key of an exchange.
+    cached: BTreeSet<(u64, u64, u128)>,
     pools: Vec<pool::ModelPool>,
     waiting_get: Option<(ConsumerId, NodeId, u64)>,
     gets_shared_until: u64,
@@ -235,7 +247,7 @@ impl ReferenceModel {
     }
 
     fn begin(&mut self, now: u64) {
-        self.now = self.now.max(now);
+        self.refill(now.saturating_sub(self.now));
         while let Some((at, kind, id)) = self.next_event() {
             if at > self.now {
                 break;
@@ -260,9 +272,9 @@ impl ReferenceModel {
                     q.delayed.sort_by_key(|(due, m)| (*due, m.position));
                     let count = q.delayed.iter().filter(|(due, _)| *due <= at).count();
                     for (_, mut message) in q.delayed.drain(..count).collect::<Vec<_>>() {
-                        if message.acquired == 0 {
-                            q.assign_lane(&mut message);
-                            q.retain_message(&message, self.now);
+                        if message.acquired == 0 && !message.is_retained {
+                            q.assign_lane(&mut message, self.seventh);
+                            q.retain_message(&mut message, self.now);
                         }
                         q.make_visible(message, self.now);
                     }
@@ -425,82 +437,6 @@ impl ReferenceModel {
         q.make_visible(message, now);
     }
 
-    fn enqueue(&mut self, source: Source, run: Enqueue) {
-        for slot in 0..run.count {
-            let sealed = self.queues.get(&run.queue).is_some_and(|q| q.sealed);
-            let Some(q) = self.queues.get_mut(&run.queue).filter(|_| !sealed) else {
-                let may_exist = !self.deleted.contains(&run.queue);
-                if sealed || self.moved.contains(&run.queue) || may_exist {
-                    let seq = source.seq + u64::from(slot);
-                    self.seen
-                        .refused
-                        .push((Source { seq, ..source }, Refusal::Misrouted));
-                }
-                continue;
-            };
-            let ttl = q.config.message_ttl.into_iter().chain(run.ttl).min();
-            let ttl = ttl.filter(|_| !q.is_stream());
-            let delay = run.delay.map_or(0, |d| d.0);
-            let level = run.priority.unwrap_or(q.config.default_priority);
-            let mut message = Message {
-                position: run.first.plus(slot),
-                group: q.stored_group(&run, self.sixth),
-                size: run.size,
-                expires: ttl.map(|ttl| self.now + delay + ttl.0),
-                level: level.min(q.config.max_priority.unwrap_or(0)),
-                acquired: 0,
-                failed: 0,
-                delivered: false,
-                offset: 0,
-                since: 0,
-                replayed: false,
-                receives: 0,
-                received: 0,
-                tracked: None,
-                due: None,
-                purged: false,
-                annotations: Annotations::new(),
-            };
-            let refuses = q.refuses_when_full();
-            if refuses && q.refuses(run.size) {
-                let dlx = q.config.overflow == Overflow::RejectPublishDlx;
-                let seq = source.seq + u64::from(slot);
-                self.seen
-                    .refused
-                    .push((Source { seq, ..source }, Refusal::Full(run.queue)));
-                if dlx {
-                    self.dead_letter(run.queue, message, DeathReason::MaxLen);
-                }
-                continue;
-            }
-            let alone = q.ready.is_empty();
-            if delay == 0 {
-                q.assign_lane(&mut message);
-                q.retain_message(&message, self.now);
-            }
-            if delay > 0 {
-                q.delayed.push((self.now + delay, message));
-            } else if alone
-                && !q.is_stream()
-                && let Some(id) = self.next_consumer(run.queue)
-                && !self.is_locked(run.queue, message.group)
-                && !self.queues[&run.queue].withholds(&message)
-            {
-                self.deliver(run.queue, id, message);
-            } else if alone && ttl == Some(Millis(0)) {
-                self.dead_letter(run.queue, message, DeathReason::Expired);
-            } else {
-                let now = self.now;
-                self.queues
-                    .get_mut(&run.queue)
-                    .unwrap()
-                    .make_visible(message, now);
-            }
-            self.dispatch(run.queue);
-        }
-        self.check_pools_after_publish(run.queue, run.priority);
-    }
-
     fn delete(&mut self, queue: QueueId) -> u64 {
         let pooled = self.purge_pools(queue, true);
         self.deleted.extend([queue]);
@@ -555,6 +491,7 @@ impl ReferenceModel {
                 active: q.active,
                 retained: q.retained.len() as u64,
                 replayed: q.replayed_positions().len() as u64,
+                reached_limit: None,
             };
             (*id, stats)
         };
@@ -570,8 +507,11 @@ fn retention_delay(rewind: u64) -> u64 {
 /// Removes the settings that need a higher feature level.
 fn supported_config(
     mut config: QueueConfig,
-    [second, fourth, fifth, sixth]: [bool; 4],
+    [second, fourth, fifth, sixth, seventh]: [bool; 5],
 ) -> QueueConfig {
+    if !seventh || config.stream.is_some() {
+        (config.limits, config.keys) = Default::default();
+    }
     config.pause.0 *= u64::from(sixth);
     if !second {
         (config.retain, config.deduplication) = (None, None);

@@ -10,8 +10,8 @@ use super::relocation::{Relocation, SlotLayout};
 use crate::set::machine::SetMachine;
 use crate::set::pages::{self, PageRef, RUNS_MAX, Run};
 use crate::set::queue::QueueContext;
-use crate::set::sorted;
 use crate::set::stored::{Decoder, In, Out, Stored, fields};
+use crate::set::{keys, sorted};
 use leveret_base::coding::Truncated;
 use leveret_base::{QueueId, SetId};
 
@@ -120,6 +120,9 @@ impl Arrival {
             .collect::<Result<_, _>>()?;
         let mut from = Decoder::new(details);
         from.relocation = Some(&self.relocation);
+        if runs.is_empty() {
+            return keys::copy_key_page(&mut from, context.store.get_mut());
+        }
         let details = &sorted::copy_details(&runs, &mut from)?;
         runs.iter()
             .for_each(|run| context.live.add(run.first, run.count.into()));

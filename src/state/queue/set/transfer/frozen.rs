@@ -74,7 +74,17 @@ impl FrozenQueue {
             .queues
             .values()
             .flat_map(|queue| queue.backlog().levels());
-        levels.flat_map(|level| level.ready.paged_tombstones())
+        let sorted = self
+            .state
+            .queues
+            .values()
+            .flat_map(|queue| queue.sorted_runs());
+        let taken = sorted
+            .flat_map(|runs| runs.taken())
+            .flat_map(|run| (0..run.count).map(|slot| run.first.plus(slot)));
+        levels
+            .flat_map(|level| level.ready.paged_tombstones())
+            .chain(taken)
     }
 
     /// Returns the channels of its consumers, each with its pipe.

@@ -111,7 +111,7 @@ impl SetMachine {
         let mut starts: Vec<u64> = pages
             .iter()
             .map(|page| page.index_min)
-            .filter(|start| *start > first)
+            .filter(|start| (first + 1..=self.index).contains(start))
             .collect();
         starts.sort_unstable();
         let mut last = starts
@@ -133,6 +133,11 @@ impl SetMachine {
             .map(|at| PositionRun::single(*at))
             .chain(live.iter().map(|live| live.run))
             .collect();
+        let taken = queue
+            .sorted_runs()
+            .flat_map(|runs| runs.taken())
+            .filter(|run| range.contains(&run.first));
+        slots.extend(taken.map(|&Run { first, count, .. }| PositionRun { first, count }));
         slots.sort_by_key(|run| run.first);
         let layout = lay_out(&slots, &mut last);
         live.retain(|live| live.run.first.index() <= last);
@@ -158,6 +163,7 @@ impl SetMachine {
             size,
             expires_at: NEVER,
             group: 0,
+            key: 0,
         };
         let step = TransferStep {
             queue: id,

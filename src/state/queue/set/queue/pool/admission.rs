@@ -29,7 +29,7 @@ impl Queue {
         context: &QueueContext,
     ) -> Option<PoolConditions> {
         if self.is_stream()
-            || self.config.groups
+            || self.config.decides_each_delivery()
             || [self.config.max_length, self.config.max_length_bytes]
                 .into_iter()
                 .flatten()

@@ -75,7 +75,10 @@ impl ReferenceModel {
                 count,
                 no_ack,
             } => return self.claim(source.pipe, queue, consumer, (no, count), no_ack),
-            Command::Enqueue(run) => return self.enqueue(source, run),
+            Command::Enqueue(run) => return self.enqueue(source, run, None),
+            Command::ChangeByKey(queue, key, change) => {
+                self.change_by_key(source, queue, key, change)
+            }
             Command::Settle {
                 consumer,
                 first,
@@ -259,7 +262,13 @@ impl ReferenceModel {
                 self.deleted.remove(&queue);
                 self.moved.remove(&queue);
                 self.queues.entry(queue).or_insert_with(|| {
-                    let levels = [self.second, self.fourth, self.fifth, self.sixth];
+                    let levels = [
+                        self.second,
+                        self.fourth,
+                        self.fifth,
+                        self.sixth,
+                        self.seventh,
+                    ];
                     ModelQueue {
                         never_used,
                         dead: self.orphaned.remove(&queue).unwrap_or_default(),
@@ -278,8 +287,14 @@ impl ReferenceModel {
                 Some(q) => {
                     let stream_rules = q.is_stream().then(|| config.stream.unwrap_or_default());
                     let (groups, pause) = (q.config.groups, q.config.pause);
-                    let levels = [self.second, self.fourth, self.fifth, self.sixth];
-                    q.config = supported_config(*config, levels);
+                    let levels = [
+                        self.second,
+                        self.fourth,
+                        self.fifth,
+                        self.sixth,
+                        self.seventh,
+                    ];
+                    let old = std::mem::replace(&mut q.config, supported_config(*config, levels));
                     (q.config.stream, q.config.groups) = (stream_rules, groups);
                     q.config.pause = q.config.pause.max(pause);
                     if groups {
@@ -295,6 +310,8 @@ impl ReferenceModel {
                     }
                     q.schedule_retention(self.now);
                     q.last_used = self.now;
+                    q.change_limits(old.limits);
+                    self.forget_unused_keys(queue);
                     self.dispatch(queue);
                     Reply::Done
                 }

@@ -50,6 +50,7 @@ impl ReferenceModel {
     /// The next consumer: the first of the highest priority that has capacity. Consumers without capacity leave the rotation.
     pub(super) fn next_consumer(&mut self, queue: QueueId) -> Option<ConsumerId> {
         if self.is_paused(queue)
+            || self.is_limited(queue, None)
             || self.queues[&queue].is_wholly_held()
             || self.awaited_recall(queue).is_some()
         {
@@ -266,6 +267,7 @@ impl ReferenceModel {
     ) -> Delivery {
         let consumer = self.consumers.get_mut(&id).unwrap();
         message.delivered = true;
+        message.key.take_if(|_| consumer.config.no_ack);
         message.tracked = message
             .tracked
             .filter(|_| !consumer.config.no_ack)

@@ -43,11 +43,11 @@ impl ModelQueue {
         run.group * u32::from(self.config.groups || fair)
     }
 
-    pub(super) fn assign_lane(&mut self, message: &mut Message) {
-        if message.group == 0 || self.config.groups {
+    pub(super) fn assign_lane(&mut self, message: &mut Message, seventh: bool) {
+        if !std::mem::take(&mut message.is_fair) || self.config.groups {
             return;
         }
-        let waits = |m: &&Message| !m.delivered || m.replayed;
+        let waits = |m: &&Message| !m.delivered || m.replayed || self.limiter.is_sorted;
         let backlog = |lane: &u8| {
             self.ready
                 .iter()
@@ -64,30 +64,33 @@ impl ModelQueue {
         if own.is_none() {
             self.lanes.last_assigned = message.level;
         }
-        self.lanes
-            .groups
-            .insert(message.level, std::mem::take(&mut message.group));
+        self.lanes.groups.insert(message.level, message.group);
+        message.group *= u32::from(seventh);
     }
 
     /// The index of the next message to deliver.
-    pub(super) fn top(&self) -> Option<usize> {
+    pub(super) fn top(&self, heads: impl Iterator<Item = usize>) -> Option<usize> {
         let had_turn = |m: &Message| m.level < FIRST_LANE || m.level <= self.lanes.last_turn;
-        let next = self
-            .ready
-            .iter()
-            .min_by_key(|m| (Reverse(self.priority(m)), had_turn(m), m.level));
-        self.head_of(next?.level)
+        heads.min_by_key(|at| {
+            let m = &self.ready[*at];
+            (Reverse(self.priority(m)), had_turn(m), m.level)
+        })
     }
 
     /// The index of the message that a full queue drops.
     pub(super) fn top_regular(&self) -> Option<usize> {
         let own = || self.ready.iter().filter(|m| !m.replayed);
-        let length = |level| own().filter(|m| !m.delivered && m.level == level).count();
+        let length = |level| {
+            own()
+                .filter(|m| (!m.delivered || self.limiter.is_sorted) && m.level == level)
+                .count()
+        };
         let next =
             own().min_by_key(|m| (Reverse(self.priority(m)), Reverse(length(m.level)), m.level))?;
-        self.ready
-            .iter()
-            .position(|m| !m.replayed && m.level == next.level)
+        self.first_of(
+            (0..self.ready.len())
+                .filter(|at| !self.ready[*at].replayed && self.ready[*at].level == next.level),
+        )
     }
 }
 
@@ -99,6 +102,7 @@ impl ReferenceModel {
         if q.priority(&message) == q.default_level() {
             q.lanes.last_turn = message.level;
         }
+        q.take_tokens(message.group);
         message
     }
 }

@@ -11,7 +11,8 @@ impl ReferenceModel {
         let locked = leases.any(|lease| lease.message.group == group)
             || retries.any(|(_, message)| message.group == group);
         group > 0
-            && (locked
+            && ((locked && self.queues[&queue].config.groups)
+                || self.is_limited(queue, Some(group))
                 || self.queues[&queue]
                     .holds
                     .awaited
@@ -24,10 +25,18 @@ impl ReferenceModel {
     pub(super) fn next(&self, queue: QueueId) -> Option<usize> {
         let q = &self.queues[&queue];
         if !q.config.groups {
-            return q.top();
+            let levels: BTreeSet<u8> = q.ready.iter().map(|m| m.level).collect();
+            return q.top(
+                levels
+                    .into_iter()
+                    .filter_map(|level| self.oldest(queue, level)),
+            );
         }
         let more = |open| q.ready.iter().position(|m| m.group == open);
-        let more = q.receiving_group.filter(|open| *open > 0).and_then(more);
+        let more = q
+            .receiving_group
+            .filter(|open| *open > 0 && !self.is_limited(queue, Some(*open)))
+            .and_then(more);
         let mut ready = q.ready.iter();
         more.or_else(|| ready.position(|m| !self.is_locked(queue, m.group)))
     }
@@ -37,13 +46,22 @@ impl ReferenceModel {
         match self.queues[&queue].config.groups {
             true if level > 0 => None,
             true => self.next(queue),
-            false => self.queues[&queue].head_of(level),
+            false => {
+                let q = &self.queues[&queue];
+                let own = (0..q.ready.len()).filter(|at| q.ready[*at].level == level);
+                let replayed = own.clone().find(|at| q.ready[*at].replayed);
+                q.first_of(own.filter(|at| {
+                    (!q.ready[*at].replayed || Some(*at) == replayed)
+                        && !self.is_locked(queue, q.ready[*at].group)
+                }))
+            }
         }
     }
 
     /// The number of ready messages, or 0 if none can be delivered.
     pub(super) fn deliverable(&self, queue: QueueId) -> u64 {
         if self.is_paused(queue)
+            || self.is_limited(queue, None)
             || self.queues[&queue].is_wholly_held()
             || self.awaits_release(queue)
         {

@@ -299,6 +299,9 @@ impl ReferenceModel {
         {
             return Reply::Late;
         }
+        if self.is_limited(queue, None) {
+            return Reply::GotNothing;
+        }
         let Some(index) = self.next_unexpired(queue) else {
             return Reply::GotNothing;
         };
@@ -308,6 +311,7 @@ impl ReferenceModel {
         if no_ack && self.seventh && getter.queue == queue {
             getter.in_flight.push(Message {
                 delivered: true,
+                key: None,
                 tracked: None,
                 ..message
             });
@@ -345,7 +349,7 @@ impl ReferenceModel {
         {
             let q = &self.queues[&queue];
             let (next, limit) = (&q.ready[index], q.config.receive_limit);
-            let more = runs.len() < options.count as usize;
+            let more = runs.len() < options.count as usize && !self.is_limited(queue, None);
             if more && limit.is_some_and(|limit| next.receives >= limit) {
                 let message = self.take(queue, index);
                 self.dead_letter(queue, message, DeathReason::DeliveryLimit);
@@ -399,7 +403,7 @@ impl ReferenceModel {
         };
         q.delayed.sort_by_key(|(due, m)| (*due, m.position));
         let mut levels = q.ready.clone();
-        levels.sort_by_key(|m| Reverse(m.level));
+        levels.sort_by_key(|m| (q.limiter.is_sorted.then_some(m.position), Reverse(m.level)));
         let delayed = q.delayed.iter().map(|(due, m)| Message {
             due: Some(*due),
             ..m.clone()

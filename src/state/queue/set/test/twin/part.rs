@@ -91,17 +91,31 @@ impl ReferenceModel {
         if number.is_some_and(|number| self.forwarded.contains(&number)) {
             return;
         }
-        let refused = self.seen.refused.len();
-        match identity.key {
-            Some(key) => self.enqueue_deduplicated(source, run, key),
-            None => self.enqueue(source, run),
+        let (refused, now, cached) = (
+            self.seen.refused.len(),
+            self.now,
+            identity.cached.filter(|_| self.seventh),
+        );
+        if self
+            .queues
+            .get_mut(&run.queue)
+            .zip(cached)
+            .is_some_and(|(q, key)| q.is_cached(key, now))
+        {
+            return;
         }
-        if self.seen.refused.len() == refused && self.queues.contains_key(&run.queue) {
+        if identity.key.is_none_or(|key| self.is_new(run, key)) {
+            self.enqueue_keyed(source, run, identity.message_key);
+        }
+        if self.seen.refused.len() == refused
+            && let Some(q) = self.queues.get_mut(&run.queue)
+        {
+            cached.into_iter().for_each(|key| q.cache(key, now));
             self.forwarded.extend(number);
         }
     }
 
-    fn enqueue_deduplicated(&mut self, source: Source, run: Enqueue, key: DeduplicationKey) {
+    fn is_new(&mut self, run: Enqueue, key: DeduplicationKey) -> bool {
         let (now, sixth) = (self.now, self.sixth);
         if let Some(q) = self.queues.get_mut(&run.queue).filter(|q| !q.sealed)
             && let Some(window) = q.config.deduplication
@@ -112,7 +126,7 @@ impl ReferenceModel {
             let stored =
                 |known: &ModelKey| number <= known.last && !known.missing.contains(&number);
             if known.as_ref().is_some_and(stored) {
-                return;
+                return false;
             }
             let limited = q.refuses_when_full();
             let refused = sixth && limited && q.refuses(run.size);
@@ -131,7 +145,7 @@ impl ReferenceModel {
                     .insert(key.name, ModelKey { at, last, missing });
             }
         }
-        self.enqueue(source, run);
+        true
     }
 
     /// The window without its gaps, which the tests of the deduplication module cover.

@@ -100,7 +100,7 @@ impl ReferenceModel {
             .map(|c| c.config.priority)
             .collect();
         if q.is_stream()
-            || config.groups
+            || config.decides_each_delivery()
             || q.pool_limits().contains(&0)
             || stopped
             || priorities.len() > 1

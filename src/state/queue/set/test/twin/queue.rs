@@ -19,6 +19,8 @@ impl ModelQueue {
 
     pub(super) fn new(config: QueueConfig, now: u64) -> Self {
         Self {
+            limiter: limiter::ModelLimiter::new(&config),
+            cached: BTreeSet::new(),
             config,
             ready: Vec::new(),
             delayed: Vec::new(),
@@ -55,11 +57,13 @@ impl ModelQueue {
     }
 
     /// Retains a message that becomes visible for the first time.
-    pub(super) fn retain_message(&mut self, message: &Message, now: u64) {
+    pub(super) fn retain_message(&mut self, message: &mut Message, now: u64) {
         if let Some(retain) = self.config.retain.filter(|_| !self.is_stream()) {
             let since = now;
+            message.is_retained = true;
             self.retained.push(Message {
                 since,
+                key: None,
                 ..message.clone()
             });
             self.retention_check_at
@@ -216,10 +220,6 @@ impl ModelQueue {
         }
     }
 
-    pub(super) fn head_of(&self, level: u8) -> Option<usize> {
-        self.ready.iter().position(|m| m.level == level)
-    }
-
     /// Inserts a returned message at its original position, or appends a new one. In a stream, every message is appended and gets an
     /// offset.
     pub(super) fn make_visible(&mut self, mut message: Message, now: u64) {
@@ -228,6 +228,7 @@ impl ModelQueue {
             self.next_offset += 1;
             return self.ready.push(message);
         }
+        self.limiter.is_sorted &= !self.ready.is_empty() || limiter::needs_sorting(&self.config);
         if self.config.groups {
             let at = self
                 .ready

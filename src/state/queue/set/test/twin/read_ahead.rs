@@ -100,9 +100,9 @@ impl ReferenceModel {
     /// The consumer that may be leased messages ahead now.
     fn read_ahead_consumer(&self, queue: QueueId) -> Option<ConsumerId> {
         let q = &self.queues[&queue];
-        let only = self
-            .sole_consumer(queue)
-            .filter(|_| !self.is_paused(queue) && !q.held && q.contended.is_none());
+        let only = self.sole_consumer(queue).filter(|_| {
+            !self.is_paused(queue) && !q.held && !q.config.limits.is_set() && q.contended.is_none()
+        });
         only.filter(|id| self.read_ahead_capacity(*id) > 0)
     }
 
@@ -120,7 +120,7 @@ impl ReferenceModel {
             && let Some(index) = self.next_unexpired(queue)
         {
             let q = &self.queues[&queue];
-            if q.may_be_outranked(q.ready[index].level) || q.config.groups {
+            if q.may_be_outranked(q.ready[index].level) || q.config.decides_each_delivery() {
                 return;
             }
             let message = self.take_next(queue, index);

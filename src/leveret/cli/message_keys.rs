@@ -1,0 +1,52 @@
+//! `leveret cancel` and `leveret reschedule`: change a waiting message by its key.
+
+use clap::Args;
+use leveret::config::Config;
+use serde_json::json;
+
+use super::ctl::client::api_path;
+use super::message::{api_request, success_body};
+
+/// The arguments that select a message.
+#[derive(Debug, Args)]
+pub struct KeyArgs {
+    /// Queue name
+    queue: String,
+    /// The message's x-message-key header
+    key: String,
+    /// Virtual host
+    #[arg(short = 'p', long, default_value = "/")]
+    vhost: String,
+}
+
+/// Reschedules the message, or without a delay cancels it. Returns the output.
+///
+/// # Errors
+/// The queue does not exist or has no keys, or it is too late.
+pub fn change_by_key(
+    config: &Config,
+    args: &KeyArgs,
+    delay_ms: Option<u64>,
+) -> Result<String, String> {
+    let KeyArgs { queue, key, vhost } = args;
+    let (action, done) =
+        delay_ms.map_or(("cancel", "cancelled"), |_| ("reschedule", "rescheduled"));
+    let reply = api_request(
+        config,
+        "POST",
+        &api_path(&["queues", vhost, queue, action]),
+        &json!({"key": key, "delay": delay_ms}),
+    )?;
+    if reply.status == 404 {
+        return Err(format!("no queue '{queue}' in vhost '{vhost}'"));
+    }
+    let count = &success_body(reply)?["messages"];
+    Ok(format!(
+        "{done} {count} {}\n",
+        if count == 1 { "message" } else { "messages" }
+    ))
+}
+
+pub(super) fn parse_delay(text: &str) -> Result<u64, &'static str> {
+    leveret_base::text::parse_duration_ms(text).ok_or("expected a duration such as 0s, 90s or 2h")
+}

@@ -1,0 +1,92 @@
+//! Messages by key (feature level 7). A queue keeps the first or the latest message with each key, and a client can cancel or
+//! reschedule a waiting message by its key.
+//!
+//! A message has its key until it leaves the queue. The queue's side is in `queue::keyed`.
+
+mod filter;
+mod table;
+
+pub(super) use table::{KeyRecord, KeyTable, copy_key_page};
+
+use super::command::Source;
+use super::effect::{Effect, Effects, Refusal, Reply};
+use super::machine::SetMachine;
+use super::stored::{In, Out, Stored, fields, variants};
+use leveret_base::coding::Truncated;
+use leveret_base::{Millis, QueueId};
+
+/// What a queue does with a message whose key it already has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyMode {
+    /// It drops the new message.
+    KeepFirst,
+    /// It removes the waiting messages with that key.
+    KeepLatest,
+    /// It keeps both.
+    KeepAll,
+}
+
+/// 96 bits of the digest of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MessageKey {
+    /// The part that the message's run holds. It is never 0.
+    pub(super) start: u32,
+    pub(super) rest: u64,
+    /// Whether its message may replace others. One that returns from a dead-letter queue may be older than they are.
+    pub may_replace: bool,
+}
+
+impl MessageKey {
+    /// Creates the key with this digest.
+    #[must_use]
+    pub fn new(digest: u128) -> Self {
+        Self {
+            start: ((digest >> 64) as u32).max(1),
+            rest: digest as u64,
+            may_replace: true,
+        }
+    }
+
+    /// Returns the number that selects its partition.
+    #[must_use]
+    pub fn selector(self) -> u64 {
+        self.rest
+    }
+}
+
+/// A change of the waiting messages with a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyChange {
+    /// Removes them.
+    Cancel,
+    /// Makes them visible after this delay.
+    Reschedule(Millis),
+}
+
+variants!(KeyMode { 0 => KeepFirst, 1 => KeepLatest, 2 => KeepAll });
+variants!(KeyChange { 0 => Cancel, 1 => Reschedule(delay) });
+fields!(MessageKey {
+    start,
+    rest,
+    may_replace
+});
+
+impl SetMachine {
+    pub(super) fn change_by_key(
+        &mut self,
+        source: Source,
+        id: QueueId,
+        key: MessageKey,
+        change: KeyChange,
+        effects: &mut Effects,
+    ) -> Reply {
+        let reply = self.queues.get_mut(&id).map_or(Reply::NoQueue, |queue| {
+            queue.change_by_key(key, change, &mut self.context, effects)
+        });
+        if !matches!(reply, Reply::Count(1..)) {
+            // An AMQP client publishes its request, and gets a nack if every partition reports this.
+            effects.push(Effect::Refused(source, Refusal::Deleted));
+        }
+        reply
+    }
+}

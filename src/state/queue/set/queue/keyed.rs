@@ -1,0 +1,162 @@
+//! A queue's side of [messages by key](crate::set::keys).
+
+use crate::set::command::{Enqueue, Source};
+use crate::set::effect::{Effects, Reply};
+use crate::set::keys::{KeyChange, KeyMode, KeyRecord, MessageKey};
+use crate::set::lease::Piece;
+use crate::set::page_access::PageContext;
+use crate::set::pages::NEVER;
+use crate::set::queue::{Queue, QueueContext};
+use leveret_base::Millis;
+
+impl Queue {
+    /// Adds one message with a key, unless the queue keeps an earlier one instead.
+    pub fn enqueue_keyed(
+        &mut self,
+        source: Source,
+        (run, key): (Enqueue, MessageKey),
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        // The replay after a rescue delivers nothing, so it would find messages that had left the queue.
+        let mode = self.config.keys.filter(|_| !self.is_rescued);
+        let is_alive = |record: &KeyRecord, now| record.expires_at.is_none_or(|at| at > now);
+        match mode {
+            Some(KeyMode::KeepFirst)
+                if self
+                    .records_of(key, context)
+                    .iter()
+                    .any(|record| is_alive(record, context.now)) =>
+            {
+                return self.counters.duplicates += 1;
+            }
+            Some(KeyMode::KeepLatest) if key.may_replace => {
+                self.remove_replaced(key, run.size, context)
+            }
+            _ => {}
+        }
+        self.enqueue(source, 0, (run, mode.and(Some(key))), context, effects);
+    }
+
+    /// Removes the waiting messages with a key, unless the queue would refuse their successor all the same.
+    fn remove_replaced(&mut self, key: MessageKey, size: u32, context: &mut QueueContext) {
+        let records = self.records_of(key, context);
+        let waiting = self.take_waiting(&records, context);
+        let is_refused = self.refuses(size, context);
+        for (piece, due) in waiting {
+            match due {
+                Some(due) if is_refused => self.delay(piece, due, context),
+                None if is_refused => self.put_back(piece, context),
+                _ => {
+                    self.counters.duplicates += 1;
+                    self.discard(&piece, context);
+                }
+            }
+        }
+    }
+
+    /// See [`Command::ChangeByKey`](crate::set::Command::ChangeByKey).
+    pub fn change_by_key(
+        &mut self,
+        key: MessageKey,
+        change: KeyChange,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) -> Reply {
+        let records = self.records_of(key, context);
+        let waiting = self.take_waiting(&records, context);
+        let reply = if waiting.is_empty() && !records.is_empty() {
+            Reply::InUse
+        } else {
+            Reply::Count(waiting.len() as u64)
+        };
+        for (mut piece, old_due) in waiting {
+            let KeyChange::Reschedule(delay) = change else {
+                self.discard(&piece, context);
+                continue;
+            };
+            let due = context.now.plus(delay.max(Millis(1)));
+            if piece.run.expires_at != NEVER {
+                // A TTL does not run during a delay.
+                piece.run.expires_at =
+                    due.plus(piece.run.expires_at.since(old_due.unwrap_or(context.now)));
+            }
+            piece.keeps_level |= old_due.is_none();
+            self.delay(piece, due, context);
+        }
+        self.dispatch(context, effects);
+        reply
+    }
+
+    fn records_of(&mut self, key: MessageKey, context: &mut QueueContext) -> Vec<KeyRecord> {
+        self.keys
+            .as_mut()
+            .map_or_else(Vec::new, |keys| keys.find(key, context.store.get_mut()))
+    }
+
+    /// Takes the messages that are not leased out of their indexes. A delayed one comes with its due time.
+    fn take_waiting(
+        &mut self,
+        records: &[KeyRecord],
+        context: &mut QueueContext,
+    ) -> Vec<(Piece, Option<Millis>)> {
+        let take =
+            |record: &KeyRecord| match self.take_delayed(record.due, record.position, context) {
+                Some(piece) => Some((piece, Some(record.due))),
+                None => Some((
+                    self.backlog.remove_sorted(
+                        (record.level, record.group),
+                        record.position,
+                        context,
+                    )?,
+                    None,
+                )),
+            };
+        records.iter().filter_map(take).collect()
+    }
+
+    /// Records the new place of a message that may have a key.
+    #[inline]
+    pub(super) fn update_key(&mut self, piece: &Piece, due: Millis, store: &mut PageContext) {
+        if let Some(keys) = self.keys.as_mut().filter(|_| piece.run.key != 0) {
+            keys.update(piece, due, store);
+        }
+    }
+
+    /// Forgets the receipts and the key of messages that leave the queue.
+    #[inline]
+    pub(super) fn forget(&mut self, piece: &Piece, store: &mut PageContext) {
+        self.tracked.forget(piece);
+        if let Some(keys) = self.keys.as_mut().filter(|_| piece.run.key != 0) {
+            keys.remove((piece.run.key, piece.run.first), store);
+        }
+    }
+
+    pub(super) fn clear_keys(&mut self, store: &mut PageContext) {
+        self.keys
+            .take()
+            .iter()
+            .flat_map(|keys| keys.pages())
+            .for_each(|page| store.discard(page.id));
+    }
+
+    /// Frees the pages of the keys when the last message has left.
+    pub(super) fn clear_keys_if_empty(&mut self, context: &mut QueueContext) {
+        if self.backlog.len() + self.unsettled.count() + self.delayed.count() == 0 {
+            self.clear_keys(context.store.get_mut());
+        }
+    }
+
+    /// Forgets the keys of the ready messages, which have been purged.
+    pub(super) fn purge_keys(&mut self, context: &mut QueueContext) {
+        self.clear_keys_if_empty(context);
+        if let Some(mut keys) = self.keys.take() {
+            keys.purge(
+                self.leased_runs(context),
+                context.now,
+                context.store.get_mut(),
+            );
+            self.keys = Some(keys);
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Message keys and the caches of exchanges in the reference model. Each message carries its key, and there is no index.
+
+use super::*;
+
+impl Message {
+    fn has_key(&self, key: MessageKey) -> bool {
+        self.key
+            .is_some_and(|own| (own.start, own.rest) == (key.start, key.rest))
+    }
+}
+
+impl ModelQueue {
+    /// Removes the waiting messages with a key, and returns each with its due time.
+    fn take_keyed(&mut self, key: MessageKey, now: u64) -> Vec<(u64, Message)> {
+        let ready = self
+            .ready
+            .extract_if(.., |m| m.has_key(key))
+            .map(|m| (now, m));
+        ready
+            .chain(self.delayed.extract_if(.., |(_, m)| m.has_key(key)))
+            .collect()
+    }
+
+    pub(super) fn is_cached(&mut self, key: CachedKey, now: u64) -> bool {
+        self.cached.retain(|(_, expiry, _)| *expiry > now);
+        self.cached
+            .iter()
+            .any(|(id, _, name)| (*id, *name) == (key.cache.id, key.name))
+    }
+
+    pub(super) fn cache(&mut self, CachedKey { name, cache }: CachedKey, now: u64) {
+        let own = Vec::from_iter(
+            self.cached
+                .iter()
+                .filter(|(id, ..)| *id == cache.id)
+                .copied(),
+        );
+        if own.len() >= cache.size as usize {
+            self.cached.remove(&own[0]);
+        }
+        self.cached.insert((cache.id, now + cache.ttl.0, name));
+    }
+}
+
+impl ReferenceModel {
+    fn messages_of(&mut self, queue: QueueId) -> impl Iterator<Item = &mut Message> {
+        let q = self.queues.get_mut(&queue).unwrap();
+        let leased = self
+            .leases
+            .iter_mut()
+            .filter(move |lease| lease.queue == queue)
+            .map(|lease| &mut lease.message);
+        leased
+            .chain(&mut q.ready)
+            .chain(q.delayed.iter_mut().map(|(_, m)| m))
+    }
+
+    pub(super) fn forget_unused_keys(&mut self, queue: QueueId) {
+        if self.queues[&queue].config.keys.is_none() {
+            self.messages_of(queue).for_each(|m| m.key = None);
+        }
+    }
+
+    pub(super) fn enqueue_keyed(&mut self, source: Source, run: Enqueue, key: Option<MessageKey>) {
+        let (now, mode) = (
+            self.now,
+            self.queues
+                .get(&run.queue)
+                .filter(|q| !q.sealed)
+                .and_then(|q| q.config.keys),
+        );
+        match mode.zip(key) {
+            Some((KeyMode::KeepFirst, key))
+                if self
+                    .messages_of(run.queue)
+                    .any(|m| m.has_key(key) && m.expires.is_none_or(|at| at > now)) =>
+            {
+                return;
+            }
+            Some((KeyMode::KeepLatest, key)) if key.may_replace => {
+                let q = self.queues.get_mut(&run.queue).unwrap();
+                let before = (q.ready.clone(), q.delayed.clone());
+                q.take_keyed(key, now);
+                if q.refuses_when_full() && q.refuses(run.size) {
+                    (q.ready, q.delayed) = before;
+                }
+            }
+            _ => {}
+        }
+        self.enqueue(source, run, mode.and(key));
+    }
+
+    pub(super) fn change_by_key(
+        &mut self,
+        source: Source,
+        queue: QueueId,
+        key: MessageKey,
+        change: KeyChange,
+    ) -> Reply {
+        let taken = self
+            .queues
+            .get_mut(&queue)
+            .map(|q| q.take_keyed(key, self.now));
+        let reply = match &taken {
+            None => Reply::NoQueue,
+            Some(taken) if taken.is_empty() && self.messages_of(queue).any(|m| m.has_key(key)) => {
+                Reply::InUse
+            }
+            Some(taken) => Reply::Count(taken.len() as u64),
+        };
+        self.seen.refused.extend(
+            taken
+                .as_ref()
+                .is_none_or(Vec::is_empty)
+                .then_some((source, Refusal::Deleted)),
+        );
+        if let (KeyChange::Reschedule(delay), Some(q)) = (change, self.queues.get_mut(&queue)) {
+            let due = self.now + delay.0.max(1);
+            q.delayed
+                .extend(taken.into_iter().flatten().map(|(old, m)| {
+                    (
+                        due,
+                        Message {
+                            expires: m.expires.map(|at| due + at.saturating_sub(old)),
+                            ..m
+                        },
+                    )
+                }));
+        }
+        self.dispatch(queue);
+        reply
+    }
+}
