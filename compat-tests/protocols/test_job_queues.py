@@ -74,8 +74,9 @@ def test_a_policy_limits_the_groups_of_an_existing_backlog_and_changes_at_once(n
 
 
 def test_a_rate_allows_its_burst_and_an_operator_can_only_lower_it(node):
-    jobs = Jobs(node, {"x-max-delivery-rate": "1/h", "x-delivery-burst": 2})
-    jobs.policy({"max-delivery-rate": 1000}, "operator-policies")
+    jobs = Jobs(node, {"x-max-delivery-rate": 500})
+    jobs.policy({"max-delivery-rate": "1/h", "delivery-burst": 2})
+    jobs.policy({"max-delivery-rate": 1000, "delivery-burst": 1000}, "operator-policies")
     for body in "abc":
         jobs.publish(body)
     assert jobs.take() == ["a", "b"]
@@ -129,6 +130,15 @@ def test_a_message_is_cancelled_and_rescheduled_until_it_is_too_late(node):
     assert [node.request("POST", f"queues/%2F/{jobs.name}/cancel", body={"key": key})[0] for key in "bcd"] == [410, 409, 200]
     with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="has no message keys"):
         Jobs(node).change("cancel", "a")
+
+
+def test_a_dead_letter_is_no_duplicate_in_an_exchange_or_a_queue(node):
+    target = Jobs(node, {"x-message-keys": "keep-first"})
+    exchange = target.exchange(CACHE)
+    target.publish("a", exchange, deduplication_header="key")
+    assert target.take() == ["a"]
+    Jobs(node, {"x-message-ttl": 0, "x-dead-letter-exchange": exchange}).publish("b", deduplication_header="key")
+    assert wait_for(target.take, "the dead letter") == ["b"]
 
 
 def test_a_delayed_exchange_deduplicates_and_its_messages_have_keys(node):

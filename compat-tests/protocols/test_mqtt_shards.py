@@ -107,3 +107,19 @@ def test_a_rolling_upgrade_keeps_sessions_wills_and_retained_messages(tmp_path, 
         device.close()
         client = last.resume(topic)
         assert client.connack.session_present and payloads([client.receive(), client.receive()]) == ["gone"] * 2
+
+
+@pytest.mark.long
+def test_the_queues_of_sessions_that_a_recovery_has_lost_expire(tmp_path):
+    with cluster(tmp_path, 3, {"mqtt.max_session_expiry_interval_seconds": 1}) as nodes, Clients(nodes[0]) as site:
+        site.connect().disconnect()
+        lost, imported = (f"queues/%2F/mqtt-subscription-{name}qos1" for name in ("lost", "imported"))
+        nodes[0].api("PUT", lost, {"durable": True})
+        nodes[0].api("PUT", imported, {"durable": True, "arguments": {"x-expires": 3_600_000}})
+        nodes[1].stop()
+        nodes[2].stop()
+        for number in "0123":
+            command = ("cluster", "recover", number, "--confirm", "--lost", "2,3")
+            wait_for(lambda command=command: "needs no recovery" in nodes[0].cli(*command)[1], "the recovery")
+        wait_for(lambda: nodes[0].request("GET", lost)[0] == 404, "the queue to expire")
+        assert nodes[0].request("GET", imported)[0] == 200

@@ -80,6 +80,7 @@ pub use observe::stream_errors::StreamErrorCounters;
 pub use publish::admission::MessageOrigin;
 pub use publish::events::publish_events;
 pub use publish::message::Publication;
+pub use publish::message_keys::message_key;
 pub use publish::publish_options::fifo;
 pub use publish::publish_run::AppendToRun;
 pub use rules::death::death_reason;

@@ -94,7 +94,10 @@ impl<'a> Forwarding<'a> {
                 AMQPValue::FieldArray(FieldArray::from(entries)),
             ));
         }
-        if definition.count_header {
+        // The count keeps a replayed message from replacing a newer one with its key.
+        if definition.count_header
+            || (definition.rewind_to.is_some() && leveret_core::message_key(&properties).is_some())
+        {
             let before = properties.header(header::COUNT.as_bytes());
             let count = before
                 .as_ref()

@@ -223,7 +223,12 @@ pub async fn read_local_part(
     let record = cluster
         .topology()
         .read(|topology| topology.queue_by_id(queue).cloned());
-    let in_order = record.is_some_and(|record| cluster.config_of(&record).max_priority.is_none());
+    let in_order = record.is_some_and(|record| {
+        let config = cluster.config_of(&record);
+        config.max_priority.is_none()
+            && config.keys.is_none()
+            && !(config.groups || config.fair || config.limits.group.is_set())
+    });
     let (Ok(selection), Ok(format)) = (parse_query(query, in_order), parse_format(query)) else {
         return Value::Null;
     };

@@ -18,7 +18,7 @@ use crate::legacy::{TopologyRule, policy_key_level};
 use crate::policy::keys::{
     CLASSIC, MergeRule, QUORUM, STREAM, format_erlang_term, is_valid_value, key_row,
 };
-use crate::queue::delivery_limits::{lower_rate, rate_of_burst};
+use crate::queue::delivery_limits::{lower_rate, merge_bursts};
 use crate::queue::record::{QueueKind, QueueRecord};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::ClusterLevel;
@@ -298,20 +298,16 @@ fn merge_policies((user, operator): &PolicyPair) -> Option<Arc<EffectivePolicy>>
         .as_ref()
         .map(|policy| policy.definition.clone())
         .unwrap_or_default();
-    if let Some(operator) = operator {
-        // An operator's rate comes with the operator's burst.
-        let mut kept = definition.inner().clone();
-        kept.retain(|key, _| {
-            rate_of_burst(key.as_str()).is_none_or(|rate| !operator.definition.contains_key(&rate))
-        });
-        definition = kept.into();
-    }
+
     for (key, operator_value) in operator.iter().flat_map(|policy| &policy.definition) {
         let merged = match definition.inner().get(key.as_str()) {
             Some(user_value) => merge(key.as_str(), user_value, operator_value),
             None => operator_value.clone(),
         };
         definition.insert(key.clone(), merged);
+    }
+    if let (Some(user), Some(operator)) = (user, operator) {
+        merge_bursts([&user.definition, &operator.definition], &mut definition);
     }
     Some(Arc::new(EffectivePolicy {
         policy: name(user),

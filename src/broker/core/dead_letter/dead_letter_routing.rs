@@ -9,7 +9,7 @@ use leveret_base::{Clock, QueueId, SetId, WallClock};
 use leveret_cluster::ReadError;
 use leveret_queue::batch;
 use leveret_queue::batch::{Message, PublishOptions};
-use leveret_queue::set::DeadLetter;
+use leveret_queue::set::{DeadLetter, KeyRole};
 use leveret_topology::route::RouteInput;
 use leveret_topology::{QueueRecord, TraceMode};
 
@@ -266,14 +266,14 @@ impl LetterRouter<'_> {
                 fair,
                 ..PublishOptions::default()
             };
-            keys.add_to(&mut options.identity, properties);
+            keys.add_to(&mut options.identity, properties, KeyRole::Returning);
             choose_partitions(
                 self.node,
                 topology,
                 &mut targets,
                 (
                     partition_selector(&options.identity).unwrap_or(letter.id),
-                    group,
+                    &options,
                 ),
             );
             Some((found, group_by_set(&targets), traces, (options, keys)))

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use leveret_amqp::RawProperties;
 use leveret_base::{QueueId, SetId};
 use leveret_queue::batch::{Message, PublishOptions};
-use leveret_queue::set::{DeadLetter, Overflow};
+use leveret_queue::set::{DeadLetter, KeyRole, Overflow};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{QueueRecord, Topology, TraceMode};
 
@@ -186,9 +186,9 @@ fn find_route(
         topology.router().group_usage(&targets),
     );
     let keys = KeyUsage::of(topology, &input, &targets);
-    keys.add_to(&mut options.identity, &properties);
+    keys.add_to(&mut options.identity, &properties, KeyRole::Delayed);
     let selector = partition_selector(&options.identity).unwrap_or(letter.id);
-    choose_partitions(node, topology, &mut targets, (selector, options.group));
+    choose_partitions(node, topology, &mut targets, (selector, &options));
     let (alone, together): (Vec<_>, Vec<_>) = targets.iter().copied().partition(may_refuse);
     let mut publishes = group_by_set(&together);
     publishes.extend(alone.iter().map(|to| (to.set, vec![to.queue])));

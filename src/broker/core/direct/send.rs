@@ -12,7 +12,7 @@ use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, ChannelId, ErrorCode, SetId};
 use leveret_client::{LinkOptions, SourceSequence};
 use leveret_cluster::{Event, LeaseStatus};
-use leveret_queue::set::OriginalPublish;
+use leveret_queue::set::{KeyRole, OriginalPublish};
 
 use crate::direct::{DirectClient, PublishFailure};
 use crate::node::Broker;
@@ -315,6 +315,9 @@ impl DirectClient {
         let mut context = ClientContext::new(self.0.clone(), None);
         context.tally.set_vhost(node.meters.vhost(&self.0.vhost));
         context.publisher.start_at_random_partition();
+        if origin == MessageOrigin::Moved {
+            context.key_role = KeyRole::Returning;
+        }
         let mut pending = PendingPublishes {
             context,
             deadline: Instant::now() + wait,

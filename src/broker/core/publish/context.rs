@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use leveret_cluster::Mailbox;
+use leveret_queue::set::KeyRole;
 
 use crate::node::access::clients::Endpoints;
 use crate::node::caller::Caller;
@@ -27,6 +28,7 @@ pub(crate) struct ClientContext {
     pub routes: RouteCache,
     /// Whether the client has published. If so, a full outbox applies back-pressure to it.
     pub has_published: bool,
+    pub key_role: KeyRole,
     pub pushed: UnflushedSets,
     pub firehose: FirehoseState,
     pub trace_events: ConnectionTrace,
@@ -44,6 +46,7 @@ impl ClientContext {
             mailbox,
             routes: RouteCache::default(),
             has_published: false,
+            key_role: KeyRole::Published,
             pushed: UnflushedSets::default(),
             firehose: FirehoseState::default(),
             trace_events: ConnectionTrace::default(),

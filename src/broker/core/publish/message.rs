@@ -179,12 +179,13 @@ impl ClientContext {
                 self.caller.node.level()
             });
         }
-        route.keys.add_to(&mut options.identity, message.properties);
+        route
+            .keys
+            .add_to(&mut options.identity, message.properties, self.key_role);
         let rotation = self.publisher.next_selector(!route.partitioned.is_empty());
         // An identity always selects the same partition, which is the only one that knows it.
         let rotation = partition_selector(&options.identity).unwrap_or(rotation);
-        let mut targets =
-            select_partitions(&route.sets, &route.partitioned, (rotation, options.group));
+        let mut targets = select_partitions(&route.sets, &route.partitioned, (rotation, &options));
         let uses_queue_delays =
             options.delay.is_none() && !is_direct && route.limits.delays(message.properties);
         if uses_queue_delays {

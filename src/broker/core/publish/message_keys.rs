@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::QueueId;
-use leveret_queue::set::{CachedKey, ExchangeCache, MessageKey, PublishIdentity};
+use leveret_queue::set::{CachedKey, ExchangeCache, KeyRole, MessageKey, PublishIdentity};
 use leveret_topology::Topology;
 use leveret_topology::route::{QueueTarget, RouteInput, cache_ttl};
 
@@ -42,15 +42,12 @@ fn header_digest(properties: &RawProperties, header: &[u8]) -> Option<u128> {
     })
 }
 
-pub(crate) fn message_key(properties: &RawProperties) -> Option<MessageKey> {
-    let mut key = MessageKey::new(
-        header_digest(properties, b"x-message-key")
-            .or_else(|| header_digest(properties, PLUGIN_HEADER))?,
-    );
-    key.may_replace = properties
-        .iter_headers()
-        .all(|(name, _)| name != b"x-death");
-    Some(key)
+/// Returns the key in a message's headers.
+#[must_use]
+pub fn message_key(properties: &RawProperties) -> Option<MessageKey> {
+    header_digest(properties, b"x-message-key")
+        .or_else(|| header_digest(properties, PLUGIN_HEADER))
+        .map(MessageKey::new)
 }
 
 impl KeyUsage {
@@ -68,11 +65,36 @@ impl KeyUsage {
 
     /// Adds a message's keys. [`Self::select_cache`] must follow.
     #[inline]
-    pub fn add_to(&self, identity: &mut PublishIdentity, properties: &RawProperties) {
+    pub fn add_to(
+        &self,
+        identity: &mut PublishIdentity,
+        properties: &RawProperties,
+        role: KeyRole,
+    ) {
+        if !self.has_keyed_queue && self.caches.is_empty() {
+            return;
+        }
+        let has_returned = properties
+            .iter_headers()
+            .any(|(name, _)| name == b"x-death" || name == crate::MOVED_COUNT.as_bytes());
+        let role = if has_returned {
+            KeyRole::Returning
+        } else {
+            role
+        };
         if self.has_keyed_queue {
             identity.message_key = message_key(properties);
+            identity
+                .message_key
+                .iter_mut()
+                .for_each(|key| key.role = role);
         }
-        if let Some(&cache) = self.caches.values().next() {
+        if let Some(&cache) = self
+            .caches
+            .values()
+            .next()
+            .filter(|_| role != KeyRole::Returning)
+        {
             identity.cached =
                 header_digest(properties, PLUGIN_HEADER).map(|name| CachedKey { name, cache });
         }

@@ -25,7 +25,7 @@ pub(crate) fn choose_partitions(
     node: &Broker,
     topology: &Topology,
     targets: &mut Vec<QueueTarget>,
-    selector: (u64, u32),
+    selector: (u64, &PublishOptions),
 ) {
     let mut partitioned = extract_partitioned(topology, targets);
     avoid_full_sets(node, targets, &mut partitioned);
@@ -117,9 +117,8 @@ impl ClientContext {
         parts: &MessageParts<'_, impl AsRef<[u8]>>,
     ) {
         let (node, selector) = (&self.caller.node, self.publisher.next_selector(true));
-        node.topology().read(|topology| {
-            choose_partitions(node, topology, &mut targets, (selector, options.group))
-        });
+        node.topology()
+            .read(|topology| choose_partitions(node, topology, &mut targets, (selector, &options)));
         for (set, queues) in group_by_set(&targets) {
             self.store(set, &queues, options, parts, None);
         }

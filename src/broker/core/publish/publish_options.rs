@@ -267,7 +267,6 @@ pub(crate) fn partition_selector(identity: &PublishIdentity) -> Option<u64> {
         |sequence: SourceSequence| (sequence.number >> 6).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     let of_key = identity.key.map(|key| key.name as u64);
     of_key
-        .or(identity.message_key.map(|key| key.selector()))
         .or(identity.cached.map(|key| key.name as u64))
         .or_else(|| identity.sequence.map(of_sequence))
 }

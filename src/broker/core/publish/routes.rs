@@ -10,6 +10,7 @@ use bytes::Bytes;
 use leveret_amqp::RawProperties;
 use leveret_amqp::native::mqtt_topic;
 use leveret_base::{BrokerError, HashMap, QueueId, SetId};
+use leveret_queue::batch::PublishOptions;
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{
     GroupUsage, Permission, Principal, RECEIVED_FROM, Resource, Topology, TraceMode,
@@ -31,6 +32,8 @@ pub(crate) struct SpreadTarget {
     sets: Vec<SetId>,
     /// The keys of the partitions in `sets`, if each message group belongs to one of them.
     group_keys: Option<Vec<SetId>>,
+    /// Whether a message's key selects the partition.
+    is_keyed: bool,
 }
 
 /// The destination of a publish: its queues, grouped by broker set.
@@ -264,15 +267,21 @@ const PUBLISHES_PER_PARTITION: u64 = 64;
 pub(crate) fn select_partitions<'a>(
     sets: &'a [(SetId, Vec<QueueId>)],
     partitioned: &[SpreadTarget],
-    (count, group): (u64, u32),
+    (count, options): (u64, &PublishOptions),
 ) -> Cow<'a, [(SetId, Vec<QueueId>)]> {
     let mut all = Cow::Borrowed(sets);
     for SpreadTarget {
         queue,
         sets,
         group_keys,
+        is_keyed,
     } in partitioned
     {
+        let (group, key) = (
+            options.group,
+            options.identity.message_key.filter(|_| *is_keyed),
+        );
+        let count = key.map_or(count, |key| key.selector());
         let selected = match group_keys.as_ref().filter(|_| group > 0) {
             Some(keys) => {
                 let key = leveret_queue::set::partition_of_group(group, keys);
@@ -308,6 +317,7 @@ pub(crate) fn extract_partitioned(
             SpreadTarget {
                 queue: target.queue,
                 sets: parts.to_vec(),
+                is_keyed: topology.router().uses_message_keys(&[*target]),
                 group_keys: topology
                     .queue_by_id(target.queue)
                     .filter(|_| topology.router().group_usage(&[*target]).ordered)

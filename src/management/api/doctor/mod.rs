@@ -416,10 +416,13 @@ fn growing_queues(api: &Api, threshold: Duration) -> Vec<GrowingQueue> {
                 (record.kind != QueueKind::Stream).then(|| (record.title(), record.is_paused()))
             })?;
             let stats = handle.with(|replica| replica.machine().queue_stats(queue));
-            // A backlog is the purpose of a delivery limit.
-            let stats = stats
-                .flatten()
-                .filter(|stats| paused || stats.reached_limit.is_none())?;
+            // A backlog is the purpose of a delivery limit. Without consumers, the limit of one group does not explain it.
+            let stats = stats.flatten().filter(|stats| {
+                paused
+                    || stats.reached_limit.is_none_or(|limit| {
+                        limit == leveret_core::ReachedLimit::Group && stats.consumers == 0
+                    })
+            })?;
             Some(GrowingQueue {
                 title,
                 from: growth.from,

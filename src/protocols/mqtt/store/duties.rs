@@ -73,7 +73,10 @@ impl MqttServer {
             })
             .await?;
         let expiry = session_expiry(self.settings.session_expiry_max_s);
-        for some in Vec::from_iter(client_ids).chunks(SESSIONS_PER_ADOPTION) {
+        for some in Vec::from_iter(client_ids)
+            .chunks(SESSIONS_PER_ADOPTION)
+            .filter(|_| lost_nodes > 0)
+        {
             self.change_shard(shard, MqttAction::Adopt(some.to_vec(), expiry))
                 .await?;
         }

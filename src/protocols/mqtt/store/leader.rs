@@ -83,8 +83,9 @@ impl ShardLeader<'_> {
     fn start_work(&mut self, set: SetId, shard: QueueId) -> Option<Duration> {
         let (server, work) = (self.server, self.work.entry(shard).or_default());
         let lost_nodes = server.broker.cluster.excluded_nodes().len() as u64;
+        // A restored cluster has forgotten its lost nodes.
         if lost_nodes
-            > server
+            != server
                 .broker
                 .read_own_shard(set, shard, |state| state.adopted_after)
                 .unwrap_or(0)

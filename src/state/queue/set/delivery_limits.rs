@@ -172,6 +172,12 @@ impl GroupBuckets {
         limits::RATE_LIMITED_GROUPS_MAX.saturating_sub(self.buckets.len() as u64)
     }
 
+    pub fn any_is_empty(&self, rate: DeliveryRate) -> bool {
+        self.buckets
+            .values()
+            .any(|(bucket, event)| bucket.time_of(1, rate) == *event)
+    }
+
     pub fn next_event(&self) -> Option<Millis> {
         self.events.first().map(|(at, _)| *at)
     }

@@ -112,6 +112,8 @@ impl SetMachine {
             return;
         }
         let (growth, first_id) = (std::mem::take(&mut store.growth), store.next_id);
+        self.trim_exchange_caches(2 * budget.check_every as usize);
+        let store = self.context.store.get_mut();
         let (mut used, mut candidates) = (0, Vec::new());
         let mut add = |id, index, runs| {
             let (run_bytes, runs_min) = budget.cost_of(index);

@@ -130,7 +130,7 @@ impl SetMachine {
             let mut locking = leased.clone();
             locking.extend(
                 self.pieces(queue.delayed().runs())
-                    .filter(|piece| piece.acquired > 0 && queue.config().orders_groups()),
+                    .filter(|piece| piece.acquired > 0 && queue.config().delay_locks_group(piece)),
             );
             queue.backlog().check_groups(&locking);
             let unsettled = leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();

@@ -23,6 +23,8 @@ pub(super) struct Piece {
     pub level: u8,
     /// Whether it joins no lane when it becomes visible, although it has a group.
     pub keeps_level: bool,
+    /// Whether a client or an operator has chosen its last due time, so that it is no retry.
+    pub is_postponed: bool,
     /// Offset of the first message in its priority level's history ([`super::backlog::history`]), or 0 if it is not retained.
     pub history_offset: u64,
     /// Number of HTTP receives. `received` is the time of the first.
@@ -47,6 +49,7 @@ impl Piece {
             failed: 0,
             level,
             keeps_level: false,
+            is_postponed: false,
             history_offset: 0,
             receives: 0,
             received: Millis(0),

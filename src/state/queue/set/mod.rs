@@ -71,7 +71,7 @@ pub use effect::{
 };
 pub use held::HeldMessages;
 pub use index_budget::IndexBudget;
-pub use keys::{KeyChange, KeyMode, MessageKey};
+pub use keys::{KeyChange, KeyMode, KeyRole, MessageKey};
 pub use live::LiveMap;
 pub use live_positions::LiveSearchError;
 pub use machine::{Applied, SetMachine, SnapshotError};

@@ -352,14 +352,15 @@ impl Queue {
     ) {
         for level in (0..self.backlog.levels().len()).rev() {
             while *budget > 0 {
-                let head = self.backlog.head(level as u8, context);
-                if head.is_none_or(|piece| piece.run.expires_at > at) {
+                let head = self
+                    .backlog
+                    .expiring_head(level as u8, &self.config, context);
+                let Some(head) = head.filter(|piece| piece.run.expires_at <= at) else {
                     break;
-                }
+                };
                 *budget -= 1;
-                if let Some(piece) = self.backlog.take(level as u8, u64::MAX, context) {
-                    self.dead_letter(piece, DeathReason::Expired, context, effects);
-                }
+                let piece = self.backlog.take_head(head, u64::MAX, context);
+                self.dead_letter(piece, DeathReason::Expired, context, effects);
             }
         }
     }
@@ -491,7 +492,17 @@ impl Queue {
         if let Some(due) = self.tracked.take_picked(piece.run.first)
             && due > context.now
         {
-            self.delay(piece, due, context);
+            let is_postponed = !context
+                .rules
+                .include(super::legacy::OldRule::NoDeliveryLimits);
+            self.delay(
+                Piece {
+                    is_postponed,
+                    ..piece
+                },
+                due,
+                context,
+            );
             return;
         }
         let retry = self
@@ -505,7 +516,14 @@ impl Queue {
                 .saturating_mul(u64::from(piece.failed.max(1)))
                 .min(retry.max.0);
             if span > 0 {
-                self.delay(piece, context.now.plus(Millis(span)), context);
+                self.delay(
+                    Piece {
+                        is_postponed: false,
+                        ..piece
+                    },
+                    context.now.plus(Millis(span)),
+                    context,
+                );
                 return;
             }
         }

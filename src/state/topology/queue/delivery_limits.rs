@@ -99,12 +99,26 @@ pub(crate) fn lower_rate<'a>(one: &'a AMQPValue, other: &'a AMQPValue) -> &'a AM
     }
 }
 
-/// Returns the policy key of the rate that a burst belongs to.
-pub(crate) fn rate_of_burst(key: &str) -> Option<String> {
-    Some(format!(
-        "max-delivery-rate{}",
-        key.strip_prefix("delivery-burst")?
-    ))
+/// Returns the lowest burst of some rates. A rate without a burst has the default one, which another must not raise.
+fn lowest_burst(rates: [Option<&AMQPValue>; 2], bursts: [Option<&AMQPValue>; 2]) -> Option<u32> {
+    rates
+        .into_iter()
+        .zip(bursts)
+        .filter_map(|(rate, burst)| burst.and_then(count_of).or(Some(rate_of(rate?)?.burst)))
+        .min()
+}
+
+/// Corrects the bursts in the `merged` definition of two policies.
+pub(crate) fn merge_bursts(policies: [&FieldTable; 2], merged: &mut FieldTable) {
+    for keys @ [_, key] in [
+        ["max-delivery-rate", "delivery-burst"],
+        ["max-delivery-rate-per-group", "delivery-burst-per-group"],
+    ] {
+        let [rates, bursts] = keys.map(|key| policies.map(|policy| lookup(policy, key)));
+        if let Some(burst) = lowest_burst(rates, bursts).filter(|_| merged.contains_key(key)) {
+            merged.insert(key.into(), AMQPValue::LongLongInt(burst.into()));
+        }
+    }
 }
 
 fn key_mode_of(value: &AMQPValue) -> Option<KeyMode> {
@@ -130,12 +144,7 @@ impl QueueRecord {
     fn delivery_limit_of(&self, names: [&str; 3]) -> DeliveryLimit {
         let [in_flight, rates, bursts] =
             names.map(|name| [lookup(&self.arguments, name), self.policy(&name[2..])]);
-        // A rate without a burst has the default one, which the other source must not raise.
-        let burst = rates
-            .into_iter()
-            .zip(bursts)
-            .filter_map(|(rate, burst)| burst.and_then(count_of).or(Some(rate_of(rate?)?.burst)))
-            .min();
+        let burst = lowest_burst(rates, bursts);
         let rate = rates
             .into_iter()
             .flatten()

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use leveret_base::{BrokerError, ChannelId, ErrorCode, QueueId};
 use leveret_client::{ChannelAnswer, Frontend, OutgoingMessage, PublishRequest};
 use leveret_cluster::{Event, LeaseStatus};
-use leveret_queue::set::Command;
+use leveret_queue::set::{Command, KeyRole};
 
 use crate::node::Broker;
 use crate::node::receipt::RECEIPTS_EXCHANGE;
@@ -136,6 +136,9 @@ impl ChannelPublisher {
         mut ticket: Option<ConfirmTicket>,
     ) {
         let message = MessageRef::from(publish);
+        if self.is_link {
+            io.context.key_role = KeyRole::Forwarded;
+        }
         let plan = io.context.plan(&message, route);
         let is_settled_by_others = self.is_link && !route.unroutable;
         let is_refused = !route.limits.is_complete() && !is_settled_by_others;

@@ -122,7 +122,7 @@ impl Backlog {
             return;
         }
         let (group, is_sorted) = (piece.run.group, self.is_sorted());
-        if rules.include(OldRule::OnlyFifoQueuesKeepGroups) {
+        if rules.include(OldRule::NoDeliveryLimits) {
             piece.run.group = 0;
         }
         let lanes = self.lanes.get_or_insert_default();
@@ -183,7 +183,7 @@ impl Backlog {
         if let Some(head) = self.head(first, context) {
             return Some((first, head));
         }
-        // All groups of that level are locked.
+        // All groups of that level are locked, unless the search is unfinished.
         let (default, end) = (usize::from(config.level_of(None)), self.levels.len());
         let turns = self
             .lanes
@@ -195,9 +195,9 @@ impl Backlog {
             .chain(turns.into_iter().flatten())
             .chain((0..=default).rev())
             .find_map(|at| {
-                self.levels
-                    .get(at)
-                    .filter(|level| at != usize::from(first) && !level.is_empty())?;
+                self.levels.get(at).filter(|level| {
+                    at != usize::from(first) && !level.is_empty() && !self.is_skipping(context)
+                })?;
                 Some((at as u8, self.head(at as u8, context)?))
             })
     }

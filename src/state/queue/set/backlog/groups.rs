@@ -26,7 +26,7 @@ pub(super) struct MessageGroups {
     is_fifo: bool,
     /// Whether the configuration no longer needs this state, which then ends with the present backlog.
     pub is_ending: bool,
-    limit: DeliveryLimit,
+    pub limit: DeliveryLimit,
     /// The number of each group's leased messages, if that matters.
     leased: BTreeMap<u32, u64>,
     buckets: GroupBuckets,
@@ -82,9 +82,9 @@ impl QueueConfig {
         self
     }
 
-    /// Returns whether a message that waits for a retry locks its group.
-    pub(in crate::set) fn orders_groups(&self) -> bool {
-        self.groups || self.limits.group.keeps_order()
+    /// Returns whether a delayed message that has been delivered before locks its group.
+    pub(in crate::set) fn delay_locks_group(&self, piece: &Piece) -> bool {
+        self.groups || (self.limits.group.keeps_order() && !piece.is_postponed)
     }
 }
 
@@ -197,8 +197,16 @@ impl Backlog {
     pub(in crate::set) fn has_limited_group(&self) -> bool {
         let mut skipped = self.levels.iter().flat_map(|level| &level.skipped);
         self.groups.as_ref().is_some_and(|groups| {
-            groups.limit.is_set()
-                && (groups.buckets.room() == 0 || skipped.any(|skipped| skipped.has_locked_group()))
+            let is_waiting =
+                self.replay_count > 0 || skipped.any(|skipped| skipped.has_locked_group());
+            let is_full = |max: u32| groups.leased.values().any(|leased| *leased >= max.into());
+            groups.buckets.room() == 0
+                || is_waiting
+                    && (groups.limit.in_flight.is_some_and(is_full)
+                        || groups
+                            .limit
+                            .rate
+                            .is_some_and(|rate| groups.buckets.any_is_empty(rate)))
         })
     }
 

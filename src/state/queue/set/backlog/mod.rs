@@ -169,7 +169,7 @@ impl Backlog {
         Some(self.take_head(head, max, context))
     }
 
-    fn take_head(&mut self, mut piece: Piece, max: u64, context: &mut QueueContext) -> Piece {
+    pub fn take_head(&mut self, mut piece: Piece, max: u64, context: &mut QueueContext) -> Piece {
         let (slot, store) = (
             &mut self.levels[usize::from(piece.level)],
             context.store.get_mut(),

@@ -3,6 +3,7 @@
 //!
 //! A level's returned messages and its ready index are merged by position. A run whose group is locked moves from there to the
 //! [skipped](super::skipped) ones. Messages that a rewind has restored are never skipped, so they wait for the first of them.
+//! With a limit of 1 for each group, so do all later messages.
 //!
 //! A new run joins the returned messages if it would be out of order in the ready index, or if it has a key. It can be removed from there
 //! without a tombstone.
@@ -10,6 +11,7 @@
 use super::Backlog;
 use super::groups::MessageGroups;
 use super::level::PriorityLevel;
+use crate::set::command::QueueConfig;
 use crate::set::lease::Piece;
 use crate::set::legacy::OldRule;
 use crate::set::page_access::PageContext;
@@ -62,7 +64,7 @@ impl MessageGroups {
                 .history
                 .as_ref()
                 .and_then(|history| history.next_replayed_run(at, store))
-                .filter(accepts);
+                .filter(|piece| accepts(piece) || self.limit.keeps_order());
             let ready = level
                 .undelivered_head(at, store)
                 .filter(|piece| !is_old || accepts(piece) || level.sorted_len() < skipped_max);
@@ -74,6 +76,9 @@ impl MessageGroups {
             ])?;
             if accepts(&next) {
                 return Some(next);
+            }
+            if Some(next) == replayed {
+                return None;
             }
             if is_old {
                 next.run.count = 1;
@@ -196,6 +201,24 @@ impl Backlog {
             level.returned.first().map(|(_, piece)| piece),
             level.skipped.as_ref().and_then(|skipped| skipped.oldest()),
         ])
+    }
+
+    /// The next run of a priority level that can expire. A group may be at its limit for long, so the oldest run counts too.
+    #[inline]
+    pub(in crate::set) fn expiring_head(
+        &mut self,
+        at: u8,
+        config: &QueueConfig,
+        context: &mut QueueContext,
+    ) -> Option<Piece> {
+        let head = self.head(at, context);
+        if !config.limits.group.is_set() {
+            return head;
+        }
+        self.regular_head(at, context.store.get_mut())
+            .into_iter()
+            .chain(head)
+            .min_by_key(|piece| piece.run.expires_at)
     }
 
     /// Whether the search for a deliverable message may have to continue in a later entry.

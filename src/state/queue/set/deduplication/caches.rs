@@ -7,12 +7,15 @@ use std::collections::BTreeMap;
 
 use super::{DeduplicationWindow, EXPIRED_KEYS_MAX, PublishOutcome};
 use crate::set::command::DeduplicationKey;
+use crate::set::machine::SetMachine;
 use crate::set::stored::{In, Out, Stored, fields};
+use leveret_base::Millis;
 use leveret_base::coding::Truncated;
-use leveret_base::{Millis, limits};
 
+/// The most keys in all caches of a broker set.
+const SET_KEYS_MAX: usize = 1_000_000 + CACHE_WEIGHT;
 /// An empty cache takes the memory of this many keys.
-const CACHE_WEIGHT: u64 = 16;
+const CACHE_WEIGHT: usize = 16;
 
 /// The settings of an exchange's cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,19 +40,11 @@ pub struct CachedKey {
 #[derive(Default)]
 pub(in crate::set) struct ExchangeCaches {
     by_id: BTreeMap<u64, DeduplicationWindow>,
-    /// The number of all keys, plus [`CACHE_WEIGHT`] for each cache.
-    weight: u64,
-    /// The cache that lost the last key because all of them were full together.
-    last_trimmed: u64,
 }
 
 fields!(ExchangeCache { id, size, ttl });
 fields!(CachedKey { name, cache });
-fields!(ExchangeCaches {
-    by_id,
-    weight,
-    last_trimmed
-});
+fields!(ExchangeCaches { by_id });
 
 impl CachedKey {
     fn in_window(self) -> DeduplicationKey {
@@ -62,48 +57,48 @@ impl CachedKey {
 }
 
 impl ExchangeCaches {
-    fn change<T>(&mut self, id: u64, change: impl FnOnce(&mut DeduplicationWindow) -> T) -> T {
-        let weight = |window: &DeduplicationWindow| {
-            window.len() as u64 + CACHE_WEIGHT * u64::from(window.len() > 0)
-        };
-        let window = self.by_id.entry(id).or_default();
-        self.weight -= weight(window);
-        let result = change(window);
-        self.weight += weight(window);
-        if window.len() == 0 {
-            self.by_id.remove(&id);
-        }
-        result
-    }
-
     pub fn contains(&mut self, key: CachedKey, now: Millis) -> bool {
-        self.change(key.cache.id, |window| {
+        self.by_id.get_mut(&key.cache.id).is_some_and(|window| {
             window.expire(key.name, EXPIRED_KEYS_MAX, Millis(0), now);
             window.is_duplicate(key.in_window())
         })
     }
 
     pub fn insert(&mut self, key: CachedKey, now: Millis) {
-        self.change(key.cache.id, |window| {
-            if window.len() >= key.cache.size as usize {
-                window.forget_oldest();
-            }
-            window.record(
-                key.in_window(),
-                PublishOutcome::Stored,
-                now.plus(key.cache.ttl),
-            );
-        });
-        while self.weight > limits::DEDUPLICATION_KEYS_MAX as u64 + CACHE_WEIGHT {
-            // A cache of at least the average size loses a key. Otherwise that of a deleted exchange would keep its room for ever.
-            let average =
-                (self.weight / self.by_id.len().max(1) as u64).saturating_sub(CACHE_WEIGHT);
-            let mut caches = self.by_id.range(self.last_trimmed..).chain(&self.by_id);
-            let Some((&id, _)) = caches.find(|(_, window)| window.len() as u64 >= average) else {
-                return;
-            };
-            self.last_trimmed = id;
-            self.change(id, DeduplicationWindow::forget_oldest);
+        let window = self.by_id.entry(key.cache.id).or_default();
+        if window.len() >= key.cache.size as usize {
+            window.forget_oldest();
+        }
+        window.record(
+            key.in_window(),
+            PublishOutcome::Stored,
+            now.plus(key.cache.ttl),
+        );
+    }
+}
+
+impl SetMachine {
+    /// Drops up to `expired_max` expired keys. If the rest exceed the limit, it cuts the largest caches to the same size.
+    pub(in crate::set) fn trim_exchange_caches(&mut self, mut expired_max: usize) {
+        let mut windows = Vec::new();
+        for caches in self
+            .queues
+            .values_mut()
+            .filter_map(|queue| queue.exchange_caches_mut())
+        {
+            caches.by_id.retain(|_, window| {
+                let before = window.len();
+                window.expire(0, expired_max, Millis(0), self.context.now);
+                expired_max = expired_max.saturating_sub(before - window.len());
+                window.len() > 0
+            });
+            windows.extend(caches.by_id.values_mut());
+        }
+        windows.sort_by_key(|window| window.len());
+        let mut room = SET_KEYS_MAX.saturating_sub(CACHE_WEIGHT * windows.len());
+        for (remaining, window) in (1..=windows.len()).rev().zip(windows) {
+            (room / remaining..window.len()).for_each(|_| window.forget_oldest());
+            room -= window.len();
         }
     }
 }

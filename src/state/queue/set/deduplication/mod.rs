@@ -63,6 +63,7 @@ impl SetMachine {
         }
         if let Some(key) = identity.cached {
             queue.cache(key, now);
+            self.context.store.get_mut().growth += 1;
         }
     }
 

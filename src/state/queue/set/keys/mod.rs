@@ -26,14 +26,28 @@ pub enum KeyMode {
     KeepAll,
 }
 
+/// The way in which a message with a key reaches its queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum KeyRole {
+    /// A client has published it.
+    #[default]
+    Published,
+    /// A link forwards it. A leased message does not make it a duplicate, because that may be its own original.
+    Forwarded,
+    /// It has waited in a delayed exchange. It replaces no message, because it may be the older one.
+    Delayed,
+    /// It is a dead letter, or an operator has moved or replayed it. It replaces no message, and is no duplicate.
+    Returning,
+}
+
 /// 96 bits of the digest of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageKey {
     /// The part that the message's run holds. It is never 0.
     pub(super) start: u32,
     pub(super) rest: u64,
-    /// Whether its message may replace others. One that returns from a dead-letter queue may be older than they are.
-    pub may_replace: bool,
+    /// How its message meets others with the same key.
+    pub role: KeyRole,
 }
 
 impl MessageKey {
@@ -43,7 +57,7 @@ impl MessageKey {
         Self {
             start: ((digest >> 64) as u32).max(1),
             rest: digest as u64,
-            may_replace: true,
+            role: KeyRole::Published,
         }
     }
 
@@ -64,12 +78,9 @@ pub enum KeyChange {
 }
 
 variants!(KeyMode { 0 => KeepFirst, 1 => KeepLatest, 2 => KeepAll });
+variants!(KeyRole { 0 => Published, 1 => Forwarded, 2 => Delayed, 3 => Returning });
 variants!(KeyChange { 0 => Cancel, 1 => Reschedule(delay) });
-fields!(MessageKey {
-    start,
-    rest,
-    may_replace
-});
+fields!(MessageKey { start, rest, role });
 
 impl SetMachine {
     pub(super) fn change_by_key(

@@ -62,8 +62,8 @@ pub(super) enum OldRule {
     DeclarationRevivesDeletedQueue,
     /// The messages behind [`leveret_base::limits::GROUP_BLOCKED_MAX`] skipped ones wait, whatever their group.
     SkippedMessagesAreLimited,
-    /// A visible message has a group only in a queue with `x-message-groups`.
-    OnlyFifoQueuesKeepGroups,
+    /// A visible message has a group only in a queue with `x-message-groups`, and no delayed message is marked as postponed.
+    NoDeliveryLimits,
 }
 
 impl OldRule {
@@ -91,7 +91,7 @@ impl OldRule {
             | Self::PurgeKeepsDeduplicationKeys
             | Self::StepsAreUnlimited
             | Self::SkippedMessagesAreLimited
-            | Self::OnlyFifoQueuesKeepGroups
+            | Self::NoDeliveryLimits
             | Self::StreamsCountOnlyBodies
             | Self::DeclarationRevivesDeletedQueue => ClusterLevel::SEVENTH,
         }

@@ -223,7 +223,9 @@ impl Queue {
             if self.backlog.levels()[level].is_empty() {
                 continue;
             }
-            let head = self.backlog.head(level as u8, context);
+            let head = self
+                .backlog
+                .expiring_head(level as u8, &self.config, context);
             if let Some(piece) = head {
                 let at = piece.run.expires_at;
                 self.arm(QueueTimer::MessageExpiry, at, context);

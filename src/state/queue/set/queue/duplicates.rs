@@ -2,7 +2,8 @@
 
 use crate::set::command::{DeduplicationKey, Enqueue, Source};
 use crate::set::deduplication::{
-    CachedKey, EXPIRED_KEYS_MAX, ExportedKeys, ForwardedMessages, KeyCursor, PublishOutcome,
+    CachedKey, EXPIRED_KEYS_MAX, ExchangeCaches, ExportedKeys, ForwardedMessages, KeyCursor,
+    PublishOutcome,
 };
 use crate::set::effect::{Effect, Effects};
 use crate::set::legacy::OldRule;
@@ -53,6 +54,10 @@ impl Queue {
             .is_some_and(|caches| caches.contains(key, now));
         self.counters.duplicates += u64::from(is_duplicate);
         is_duplicate
+    }
+
+    pub fn exchange_caches_mut(&mut self) -> Option<&mut ExchangeCaches> {
+        self.exchange_caches.as_deref_mut()
     }
 
     pub fn cache(&mut self, key: CachedKey, now: Millis) {

@@ -35,8 +35,8 @@ impl Queue {
         let level = self.config.level_of(run.priority);
         let uses_group = self.backlog.has_groups() || self.config.schedules_fairly(&run);
         // A policy may limit the groups of the messages that are already in the queue.
-        let keeps_group = uses_group
-            || !(self.is_stream() || context.rules.include(OldRule::OnlyFifoQueuesKeepGroups));
+        let keeps_group =
+            uses_group || !(self.is_stream() || context.rules.include(OldRule::NoDeliveryLimits));
         let fresh = Run {
             first: run.first.plus(skip),
             count: run.count - skip,

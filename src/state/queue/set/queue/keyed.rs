@@ -1,8 +1,8 @@
 //! A queue's side of [messages by key](crate::set::keys).
 
 use crate::set::command::{Enqueue, Source};
-use crate::set::effect::{Effects, Reply};
-use crate::set::keys::{KeyChange, KeyMode, KeyRecord, MessageKey};
+use crate::set::effect::{DeathReason, Effects, Reply};
+use crate::set::keys::{KeyChange, KeyMode, KeyRecord, KeyRole, MessageKey};
 use crate::set::lease::Piece;
 use crate::set::page_access::PageContext;
 use crate::set::pages::NEVER;
@@ -20,17 +20,12 @@ impl Queue {
     ) {
         // The replay after a rescue delivers nothing, so it would find messages that had left the queue.
         let mode = self.config.keys.filter(|_| !self.is_rescued);
-        let is_alive = |record: &KeyRecord, now| record.expires_at.is_none_or(|at| at > now);
-        match mode {
-            Some(KeyMode::KeepFirst)
-                if self
-                    .records_of(key, context)
-                    .iter()
-                    .any(|record| is_alive(record, context.now)) =>
-            {
+        match (mode, key.role) {
+            (_, KeyRole::Returning) => {}
+            (Some(KeyMode::KeepFirst), _) if self.has_first(key, context) => {
                 return self.counters.duplicates += 1;
             }
-            Some(KeyMode::KeepLatest) if key.may_replace => {
+            (Some(KeyMode::KeepLatest), KeyRole::Published | KeyRole::Forwarded) => {
                 self.remove_replaced(key, run.size, context)
             }
             _ => {}
@@ -38,21 +33,51 @@ impl Queue {
         self.enqueue(source, 0, (run, mode.and(Some(key))), context, effects);
     }
 
+    /// Returns whether the queue has a message with this key that is leased, or can still be delivered.
+    fn has_first(&mut self, key: MessageKey, context: &mut QueueContext) -> bool {
+        let (records, now, counts_leased) = (
+            self.records_of(key, context),
+            context.now,
+            key.role != KeyRole::Forwarded,
+        );
+        if counts_leased
+            && records
+                .iter()
+                .any(|record| record.expires_at.is_none_or(|at| at > now))
+        {
+            return true;
+        }
+        let waiting = self.take_waiting(&records, context);
+        let has_first = (counts_leased && waiting.len() < records.len())
+            || waiting.iter().any(|(piece, _)| piece.run.expires_at > now);
+        self.restore_waiting(waiting, context);
+        has_first
+    }
+
+    fn restore_waiting(
+        &mut self,
+        waiting: Vec<(Piece, Option<Millis>)>,
+        context: &mut QueueContext,
+    ) {
+        for (piece, due) in waiting {
+            match due {
+                Some(due) => self.delay(piece, due, context),
+                None => self.put_back(piece, context),
+            }
+        }
+    }
+
     /// Removes the waiting messages with a key, unless the queue would refuse their successor all the same.
     fn remove_replaced(&mut self, key: MessageKey, size: u32, context: &mut QueueContext) {
         let records = self.records_of(key, context);
         let waiting = self.take_waiting(&records, context);
-        let is_refused = self.refuses(size, context);
-        for (piece, due) in waiting {
-            match due {
-                Some(due) if is_refused => self.delay(piece, due, context),
-                None if is_refused => self.put_back(piece, context),
-                _ => {
-                    self.counters.duplicates += 1;
-                    self.discard(&piece, context);
-                }
-            }
+        if self.refuses(size, context) {
+            return self.restore_waiting(waiting, context);
         }
+        self.counters.duplicates += waiting.len() as u64;
+        waiting
+            .iter()
+            .for_each(|(piece, _)| self.discard(piece, context));
     }
 
     /// See [`Command::ChangeByKey`](crate::set::Command::ChangeByKey).
@@ -64,8 +89,14 @@ impl Queue {
         effects: &mut Effects,
     ) -> Reply {
         let records = self.records_of(key, context);
-        let waiting = self.take_waiting(&records, context);
-        let reply = if waiting.is_empty() && !records.is_empty() {
+        let (mut waiting, now) = (self.take_waiting(&records, context), context.now);
+        let is_leased = waiting.len() < records.len();
+        for (piece, _) in waiting.extract_if(.., |(piece, _)| {
+            change != KeyChange::Cancel && piece.run.expires_at <= now
+        }) {
+            self.dead_letter(piece, DeathReason::Expired, context, effects);
+        }
+        let reply = if waiting.is_empty() && is_leased {
             Reply::InUse
         } else {
             Reply::Count(waiting.len() as u64)
@@ -82,6 +113,7 @@ impl Queue {
                     due.plus(piece.run.expires_at.since(old_due.unwrap_or(context.now)));
             }
             piece.keeps_level |= old_due.is_none();
+            piece.is_postponed = true;
             self.delay(piece, due, context);
         }
         self.dispatch(context, effects);

@@ -54,7 +54,7 @@ impl Queue {
         if let Some(limiter) = self
             .limiter
             .as_mut()
-            .filter(|_| self.config.limits.queue.keeps_order())
+            .filter(|_| self.config.limits.queue.keeps_order() && !piece.is_postponed)
         {
             limiter.retries = if begins {
                 limiter.retries + count
@@ -63,7 +63,7 @@ impl Queue {
             };
         }
         match begins {
-            _ if !self.config.orders_groups() => {}
+            _ if !self.config.delay_locks_group(piece) => {}
             true => self.backlog.lock_group(piece),
             false => self.backlog.unlock_group(piece),
         }
@@ -78,7 +78,10 @@ impl Queue {
         self.limiter
             .iter_mut()
             .for_each(|limiter| limiter.retries = 0);
-        if self.config.orders_groups() || self.config.limits.queue.keeps_order() {
+        if self.config.groups
+            || self.config.limits.group.keeps_order()
+            || self.config.limits.queue.keeps_order()
+        {
             let delayed = std::mem::take(&mut self.delayed);
             delayed.runs().visit(
                 context.store.get_mut(),

@@ -40,6 +40,7 @@ struct Message {
     key: Option<MessageKey>,
     /// Whether the history has had it.
     is_retained: bool,
+    is_postponed: bool,
     size: u32,
     expires: Option<u64>,
     level: u8,
@@ -297,7 +298,7 @@ impl ReferenceModel {
                 }
                 2 => {
                     for level in (0..=255).rev() {
-                        while let Some(index) = self.oldest(queue, level)
+                        while let Some(index) = self.expiring(queue, level)
                             && self.queues[&queue].ready[index]
                                 .expires
                                 .is_some_and(|e| e <= at)
@@ -364,7 +365,7 @@ impl ReferenceModel {
                 events.push((oldest.since + age + slack, 2, id.0));
             }
             for level in 0..=255 {
-                if let Some(index) = self.oldest(*id, level) {
+                if let Some(index) = self.expiring(*id, level) {
                     events.extend(q.ready[index].expires.map(|at| (at, 2, id.0)));
                 }
             }
@@ -421,6 +422,7 @@ impl ReferenceModel {
         if (every || failed) && q.config.delivery_limit.is_some_and(|limit| count > limit) {
             return self.dead_letter(lease.queue, message, DeathReason::DeliveryLimit);
         }
+        message.is_postponed = message.due.is_some_and(|due| due > now);
         if let Some(due) = message.due.take()
             && due > now
         {

@@ -30,6 +30,7 @@ impl ReferenceModel {
                 is_fair: q.stored_group(&run, self.sixth) > 0,
                 key,
                 is_retained: false,
+                is_postponed: false,
                 size: run.size,
                 expires: ttl.map(|ttl| self.now + delay + ttl.0),
                 level: level.min(q.config.max_priority.unwrap_or(0)),

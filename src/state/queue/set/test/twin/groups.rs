@@ -42,6 +42,18 @@ impl ReferenceModel {
     }
 
     /// The message of a priority level that can expire next.
+    pub(super) fn expiring(&self, queue: QueueId, level: u8) -> Option<usize> {
+        let q = &self.queues[&queue];
+        let regular = (0..q.ready.len()).filter(|at| {
+            q.config.limits.group.is_set() && q.ready[*at].level == level && !q.ready[*at].replayed
+        });
+        q.first_of(regular)
+            .into_iter()
+            .chain(self.oldest(queue, level))
+            .min_by_key(|at| q.ready[*at].expires.unwrap_or(u64::MAX))
+    }
+
+    /// The next deliverable message of a priority level.
     pub(super) fn oldest(&self, queue: QueueId, level: u8) -> Option<usize> {
         match self.queues[&queue].config.groups {
             true if level > 0 => None,
@@ -52,8 +64,10 @@ impl ReferenceModel {
                 let replayed = own.clone().find(|at| q.ready[*at].replayed);
                 q.first_of(own.filter(|at| {
                     (!q.ready[*at].replayed || Some(*at) == replayed)
-                        && !self.is_locked(queue, q.ready[*at].group)
+                        && (!self.is_locked(queue, q.ready[*at].group)
+                            || Some(*at) == replayed && q.config.limits.group.keeps_order())
                 }))
+                .filter(|at| !self.is_locked(queue, q.ready[*at].group))
             }
         }
     }

@@ -55,6 +55,21 @@ impl ReferenceModel {
             .chain(q.delayed.iter_mut().map(|(_, m)| m))
     }
 
+    fn has_first(&self, queue: QueueId, key: MessageKey) -> bool {
+        let q = &self.queues[&queue];
+        let waiting = q
+            .ready
+            .iter()
+            .chain(q.delayed.iter().map(|(_, m)| m))
+            .filter(|m| m.expires.is_none_or(|at| at > self.now));
+        let leased = self
+            .leases_of(queue)
+            .filter(|_| key.role != KeyRole::Forwarded);
+        waiting
+            .chain(leased.map(|lease| &lease.message))
+            .any(|m| m.has_key(key))
+    }
+
     pub(super) fn forget_unused_keys(&mut self, queue: QueueId) {
         if self.queues[&queue].config.keys.is_none() {
             self.messages_of(queue).for_each(|m| m.key = None);
@@ -71,13 +86,13 @@ impl ReferenceModel {
         );
         match mode.zip(key) {
             Some((KeyMode::KeepFirst, key))
-                if self
-                    .messages_of(run.queue)
-                    .any(|m| m.has_key(key) && m.expires.is_none_or(|at| at > now)) =>
+                if key.role != KeyRole::Returning && self.has_first(run.queue, key) =>
             {
                 return;
             }
-            Some((KeyMode::KeepLatest, key)) if key.may_replace => {
+            Some((KeyMode::KeepLatest, key))
+                if matches!(key.role, KeyRole::Published | KeyRole::Forwarded) =>
+            {
                 let q = self.queues.get_mut(&run.queue).unwrap();
                 let before = (q.ready.clone(), q.delayed.clone());
                 q.take_keyed(key, now);
@@ -97,10 +112,18 @@ impl ReferenceModel {
         key: MessageKey,
         change: KeyChange,
     ) -> Reply {
-        let taken = self
+        let mut taken = self
             .queues
             .get_mut(&queue)
             .map(|q| q.take_keyed(key, self.now));
+        let now = self.now;
+        for (_, message) in taken.iter_mut().flat_map(|taken| {
+            taken.extract_if(.., |(_, m)| {
+                change != KeyChange::Cancel && m.expires.is_some_and(|at| at <= now)
+            })
+        }) {
+            self.dead_letter(queue, message, DeathReason::Expired);
+        }
         let reply = match &taken {
             None => Reply::NoQueue,
             Some(taken) if taken.is_empty() && self.messages_of(queue).any(|m| m.has_key(key)) => {
@@ -121,6 +144,7 @@ impl ReferenceModel {
                     (
                         due,
                         Message {
+                            is_postponed: true,
                             expires: m.expires.map(|at| due + at.saturating_sub(old)),
                             ..m
                         },

@@ -68,7 +68,9 @@ impl ReferenceModel {
         let q = &self.queues[&queue];
         let limit = limit_of(q.config.limits, group);
         let retries = q.delayed.iter().map(|(_, m)| m).filter(|m| {
-            m.acquired > 0 && (limit.in_flight == Some(1) || group.is_some() && q.config.groups)
+            m.acquired > 0
+                && (limit.in_flight == Some(1) && !m.is_postponed
+                    || group.is_some() && q.config.groups)
         });
         let leased = self
             .leases_of(queue)

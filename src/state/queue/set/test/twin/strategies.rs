@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::super::random::{command, config, config_with_limits, outcome};
 use super::*;
 use crate::set::IfMissing::{Create, CreateUnlessDeleted, OnlyReport};
+use crate::set::KeyRole::{Delayed, Forwarded, Published, Returning};
 
 fn rewind() -> impl Strategy<Value = Rewind> {
     prop_oneof![
@@ -129,10 +130,18 @@ pub(super) fn job_step() -> impl Strategy<Value = Command> {
     let queue = QueueId(1);
     // Some keys have the same start.
     let key = || {
-        (0..14u128, prop::bool::weighted(0.9)).prop_map(|(name, may_replace)| MessageKey {
-            may_replace,
-            ..MessageKey::new((name / 2) << 64 | name)
-        })
+        (
+            0..14u128,
+            prop::sample::select(
+                &[
+                    Published, Published, Published, Forwarded, Delayed, Returning,
+                ][..],
+            ),
+        )
+            .prop_map(|(name, role)| MessageKey {
+                role,
+                ..MessageKey::new((name / 2) << 64 | name)
+            })
     };
     let cached = (0..4u128, 1..4u32, 1..99u64).prop_map(|(name, size, ttl)| CachedKey {
         name,
