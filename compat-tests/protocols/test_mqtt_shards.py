@@ -118,8 +118,10 @@ def test_the_queues_of_sessions_that_a_recovery_has_lost_expire(tmp_path):
         nodes[0].api("PUT", imported, {"durable": True, "arguments": {"x-expires": 3_600_000}})
         nodes[1].stop()
         nodes[2].stop()
-        for number in "0123":
-            command = ("cluster", "recover", number, "--confirm", "--lost", "2,3")
-            wait_for(lambda command=command: "needs no recovery" in nodes[0].cli(*command)[1], "the recovery")
-        wait_for(lambda: nodes[0].request("GET", lost)[0] == 404, "the queue to expire")
+
+        def recover():
+            outputs = (nodes[0].cli("cluster", "recover", number, "--confirm", "--lost", "2,3")[1] for number in "0123")
+            return all("needs no recovery" in output for output in outputs)
+
+        wait_for(lambda: recover() and nodes[0].request("GET", lost)[0] == 404, "the queue to expire")
         assert nodes[0].request("GET", imported)[0] == 200

@@ -230,10 +230,16 @@ fn check_empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String
             .map(|queue| queue.name.clone());
         (sets.map(|set| set.id).collect::<Vec<_>>(), drains)
     });
+    // These queues have no workers once the load has ended.
+    let unserved = cluster.topology().read(|topology| {
+        crate::jobs::QUEUES.map(|name| topology.queue("/", name).map(|queue| queue.id))
+    });
     for (set, handle) in cluster.sets().filter(|(set, _)| members.contains(set)) {
         let left = handle.with(|replica| {
             let machine = replica.machine();
-            let mut queues = machine.queues();
+            let mut queues = machine
+                .queues()
+                .filter(|(queue, _)| !unserved.contains(&Some(*queue)));
             let (queue, left) = queues.find(|(_, counts)| {
                 counts.ready + counts.unsettled + counts.delayed + counts.dead_letters > 0
             })?;

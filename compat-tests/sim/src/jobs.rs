@@ -127,8 +127,11 @@ async fn work(world: World, seen: SharedDeliveries, start: Duration) -> Option<(
             seen.count += 1;
             seen.held
                 .extend((!seen.acknowledged.contains(&body)).then(|| body.clone()));
-            let elapsed = (world.now() - start).as_secs() as u32 + 2;
-            if seen.held.len() > IN_FLIGHT as usize || seen.count > RATE * elapsed {
+            // The clocks of both broker sets may be a tenth fast, and a leader that restarts adopts its wall clock.
+            let elapsed = (world.now() - start + world.now() / 5).as_secs() as u32 + 2;
+            let too_fast =
+                seen.count > RATE * elapsed && !world.with(|state| state.history.clocks_jumped);
+            if seen.held.len() > IN_FLIGHT as usize || too_fast {
                 world.violation(format!(
                     "exceeded limit: {} has {:?} in flight, after {} deliveries in {elapsed} s",
                     QUEUES[queue], seen.held, seen.count

@@ -51,7 +51,9 @@ async fn measure_changes(world: &World) -> Option<(Duration, [u64; 2])> {
     take_traffic();
     let began = world.now();
     for key in 0..CHANGES {
-        client.set_binding(QUEUE, &key.to_string(), true).await?;
+        client
+            .set_binding((QUEUE, "amq.direct"), &key.to_string(), true)
+            .await?;
     }
     let traffic = take_traffic().map(|total| total / u64::from(CHANGES));
     Some(((world.now() - began) / CHANGES, traffic))

@@ -176,7 +176,7 @@ impl Balancer {
         let rules = QueueRules::of(
             record,
             &record.config(&self.cluster.options().queue_defaults, topology.level()),
-            topology.level(),
+            topology,
         );
         let active: Vec<SetId> = record.active_sets().collect();
         let min_parts = QueueRecord::requested_parts(&record.arguments);

@@ -279,9 +279,10 @@ function queuePage(page) {
     const canConsume = !stream && page.may('read', vhost, name);
     const canDelete = page.may('configure', vhost, name);
     const pause = pauseControls(page, queue);
+    const badges = [badge(queue.type), stateOf(queue.state), limitBadge(queue)];
     return [
       h('p', { class: 'crumbs' }, link('#/queues', 'Queues and Streams'), page.vhosts.length > 1 && ` › ${vhost}`),
-      h('div', { class: 'title' }, h('h1', name), badge(queue.type), stateOf(queue.state), limitBadge(queue), pause.button, chart.selector()),
+      h('div', { class: 'title' }, h('h1', name), ...badges, pause.button, chart.selector()),
       queueTabs(page, queue),
       pause.notice,
       partialNotice(queue),

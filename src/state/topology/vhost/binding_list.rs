@@ -1,8 +1,10 @@
 //! The listings of bindings, with the names of their queues.
 
+use std::collections::BTreeSet;
+
 use crate::graph::ExchangeState;
 use crate::route::Target;
-use crate::{Bind, BindingRef, Destination, QueueTable, Resource, VhostTable};
+use crate::{Bind, BindingRef, Destination, QueueRecord, QueueTable, Resource, VhostTable};
 use leveret_amqp::FieldTable;
 use leveret_base::QueueId;
 
@@ -104,6 +106,30 @@ impl<'a> BindingList<'a> {
         incoming
             .chain(self.with_source(vhost_name, name).filter(|_| !to_queue))
             .collect()
+    }
+
+    /// Returns whether bindings lead from a deduplicating exchange to the queue.
+    #[must_use]
+    pub fn deduplicates_for(self, queue: &QueueRecord) -> bool {
+        let Some(vhost) = self.vhosts.get(&queue.vhost) else {
+            return false;
+        };
+        let (exchanges, mut seen, mut pending) = (
+            vhost.exchanges(),
+            BTreeSet::new(),
+            vec![Target::Queue(queue.id)],
+        );
+        while let Some(target) = pending.pop() {
+            pending.extend(
+                exchanges
+                    .sources_of(&target)
+                    .filter(|source| seen.insert(*source))
+                    .map(|source| Target::Exchange(source.into())),
+            );
+        }
+        seen.into_iter()
+            .filter_map(|source| exchanges.get(source))
+            .any(|source| source.record().deduplicates())
     }
 
     /// Returns the keys and arguments of the bindings from an exchange to a queue. It does not visit the exchange's other bindings.

@@ -226,7 +226,7 @@ impl Mover {
 
     pub(super) fn failover_mode(&self, topology: &Topology, record: &QueueRecord) -> FailoverMode {
         let config = record.config(&self.cluster.options().queue_defaults, topology.level());
-        QueueRules::of(record, &config, topology.level()).failover
+        QueueRules::of(record, &config, topology).failover
     }
 
     /// Returns the sets that can take new partitions, the best first.

@@ -356,7 +356,10 @@ impl Mover {
         stored: StoredMessages,
     ) -> Result<(), MoveError> {
         let config = self.cluster.config_of(record);
-        let rules = QueueRules::of(record, &config, self.level());
+        let rules = self
+            .cluster
+            .topology()
+            .read(|topology| QueueRules::of(record, &config, topology));
         let active: Vec<SetId> = record.active_sets().collect();
         let without = |all: &[SetId], others: &[SetId]| {
             Vec::from_iter(all.iter().copied().filter(|set| !others.contains(set)))
@@ -508,7 +511,12 @@ impl Mover {
         {
             let part = part.ok_or(MoveError::Deleted)?;
             let stored = part.undelivered + part.leased + part.delayed + part.retained;
-            match QueueRules::of(record, &config, self.level()).one_backlog {
+            match self
+                .cluster
+                .topology()
+                .read(|topology| QueueRules::of(record, &config, topology))
+                .one_backlog
+            {
                 Some(feature) if stored > 0 => return Err(MoveError::NotEmpty(feature)),
                 _ if config.single_active && part.delayed > 0 => {
                     return Err(MoveError::Delayed("a single active consumer"));

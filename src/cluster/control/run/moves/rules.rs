@@ -6,7 +6,7 @@ use super::MoveError;
 use leveret_base::ClusterLevel;
 use leveret_queue::set::{KeyMode, QueueConfig};
 use leveret_topology::FailoverMode::{self, Available, Ordered, Wait};
-use leveret_topology::{QueueKind, QueueRecord};
+use leveret_topology::{QueueKind, QueueRecord, Topology};
 
 /// Whether a queue can leave a broker set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ struct Allowance(Movable, Spreading, FailoverMode);
 struct FeatureRule {
     /// It follows "it has".
     name: &'static str,
-    is_used: fn(&QueueRecord, &QueueConfig) -> bool,
+    is_used: fn(&QueueRecord, &QueueConfig, &Topology) -> bool,
     allows: Allowance,
     below_level_7: Option<Allowance>,
 }
@@ -51,46 +51,52 @@ fn may_deduplicate_by_group(record: &QueueRecord) -> bool {
             || scope.is_some_and(|scope| scope.as_bytes() == b"messageGroup"))
 }
 
-const FEATURES: [FeatureRule; 12] = [
+const FEATURES: [FeatureRule; 13] = [
     FeatureRule {
         name: "a shard of MQTT",
-        is_used: |record, _| record.is_mqtt_shard(),
+        is_used: |record, _, _| record.is_mqtt_shard(),
         allows: ONE_SET,
         below_level_7: None,
     },
     FeatureRule {
         name: "stream offsets",
-        is_used: |record, _| record.kind == QueueKind::Stream,
+        is_used: |record, _, _| record.kind == QueueKind::Stream,
         allows: ONE_SET,
         below_level_7: None,
     },
     FeatureRule {
         name: "message groups",
-        is_used: |record, _| record.has_groups(),
+        is_used: |record, _, _| record.has_groups(),
         allows: Allowance(Movable::Always, Spreading::Allowed, Wait),
         below_level_7: Some(ONE_SET),
     },
     FeatureRule {
         name: "rewind",
-        is_used: |_, config| config.retain.is_some(),
+        is_used: |_, config, _| config.retain.is_some(),
         allows: ONE_SET,
         below_level_7: None,
     },
     FeatureRule {
         name: "delivery limits",
-        is_used: |_, config| config.limits.is_set(),
+        is_used: |_, config, _| config.limits.is_set(),
         allows: ONE_SET,
         below_level_7: None,
     },
     FeatureRule {
         name: "message keys",
-        is_used: |_, config| config.keys.is_some_and(|mode| mode != KeyMode::KeepAll),
+        is_used: |_, config, _| config.keys.is_some_and(|mode| mode != KeyMode::KeepAll),
+        allows: ONE_SET,
+        below_level_7: None,
+    },
+    FeatureRule {
+        name: "a deduplicating exchange",
+        is_used: |record, _, topology| topology.bindings().deduplicates_for(record),
         allows: ONE_SET,
         below_level_7: None,
     },
     FeatureRule {
         name: "deduplication within message groups",
-        is_used: |record, config| {
+        is_used: |record, config, _| {
             config.deduplication.is_some() && may_deduplicate_by_group(record)
         },
         allows: Allowance(Movable::Always, Spreading::OnRequest, Wait),
@@ -98,7 +104,7 @@ const FEATURES: [FeatureRule; 12] = [
     },
     FeatureRule {
         name: "deduplication",
-        is_used: |record, config| {
+        is_used: |record, config, _| {
             config.deduplication.is_some() && !may_deduplicate_by_group(record)
         },
         allows: Allowance(Movable::Always, Spreading::Refused, Wait),
@@ -106,13 +112,13 @@ const FEATURES: [FeatureRule; 12] = [
     },
     FeatureRule {
         name: "a single active consumer",
-        is_used: |_, config| config.single_active,
+        is_used: |_, config, _| config.single_active,
         allows: Allowance(Movable::Always, Spreading::Refused, Ordered),
         below_level_7: None,
     },
     FeatureRule {
         name: "priorities",
-        is_used: |record, config| {
+        is_used: |record, config, _| {
             record.kind == QueueKind::Classic && config.max_priority.is_some()
         },
         allows: Allowance(Movable::WhenEmpty, Spreading::Refused, Available),
@@ -120,13 +126,13 @@ const FEATURES: [FeatureRule; 12] = [
     },
     FeatureRule {
         name: "a length limit",
-        is_used: |_, config| config.has_length_limit(),
+        is_used: |_, config, _| config.has_length_limit(),
         allows: Allowance(Movable::Always, Spreading::OnRequest, Available),
         below_level_7: Some(ONE_BACKLOG),
     },
     FeatureRule {
         name: "auto-delete or an expiry",
-        is_used: |_, config| config.deletes_itself(),
+        is_used: |_, config, _| config.deletes_itself(),
         allows: Allowance(Movable::Always, Spreading::Allowed, Available),
         below_level_7: Some(Allowance(Movable::Always, Spreading::Allowed, Wait)),
     },
@@ -151,11 +157,11 @@ pub(in crate::run) struct QueueRules {
 }
 
 impl QueueRules {
-    pub fn of(record: &QueueRecord, config: &QueueConfig, level: ClusterLevel) -> Self {
-        let is_seventh = level >= ClusterLevel::SEVENTH;
+    pub fn of(record: &QueueRecord, config: &QueueConfig, topology: &Topology) -> Self {
+        let is_seventh = topology.level() >= ClusterLevel::SEVENTH;
         let used = FEATURES
             .iter()
-            .filter(|feature| (feature.is_used)(record, config));
+            .filter(|feature| (feature.is_used)(record, config, topology));
         let used = used.map(|feature| {
             (
                 feature.name,

@@ -101,7 +101,7 @@ impl Cluster {
     #[must_use]
     pub fn queue_scheduling(&self, topology: &Topology, record: &QueueRecord) -> QueueScheduling {
         let config = record.config(&self.options.queue_defaults, topology.level());
-        let rules = QueueRules::of(record, &config, topology.level());
+        let rules = QueueRules::of(record, &config, topology);
         QueueScheduling {
             spread_limit: rules.spread_limit(),
             failover: rules.failover,

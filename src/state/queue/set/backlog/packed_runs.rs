@@ -128,7 +128,8 @@ mod test {
                     2 => prop_assert_eq!(packed.take_front(2), deque.drain(..deque.len().min(2)).collect::<Vec<_>>()),
                     3 => packed.back_mut().into_iter().chain(deque.back_mut()).for_each(|run| run.count += 1),
                     _ => {
-                        let run = Run { key: 0, first: Position::new(index, 1), count: 1, size, expires_at: Millis(expiry), group: size % 2 };
+                        let first = Position::new(index, 1);
+                        let run = Run { key: 0, first, count: 1, size, expires_at: Millis(expiry), group: size % 2 };
                         packed.push_back(run);
                         deque.push_back(run);
                     }

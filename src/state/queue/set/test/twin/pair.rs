@@ -109,7 +109,13 @@ impl Pair {
             // Messages that were delayed earlier have no specified place in the publish order.
             (config.limits.group, config.keys) = Default::default();
         }
-        let rewinds_sorted = matches!(command, Command::Rewind { queue, .. } if self.model.queues.get(&queue).is_some_and(|q| q.limiter.is_sorted));
+        let is_sorted = |queue| {
+            self.model
+                .queues
+                .get(&queue)
+                .is_some_and(|q| q.limiter.is_sorted)
+        };
+        let rewinds_sorted = matches!(command, Command::Rewind { queue, .. } if is_sorted(queue));
         let source = self.source(node);
         let count = match &command {
             Command::Enqueue(run) => u64::from(run.count),
