@@ -324,12 +324,12 @@ pub fn exchange_types() -> Value {
         ("x-delayed-message", "Delayed Message Exchange."),
         ("x-jms-topic", "JMS selector exchange"),
         (
-            "x-message-deduplication",
-            "Fanout exchange that drops duplicates",
-        ),
-        (
             "x-local-random",
             "Picks one random local binding (queue) to route via (to).",
+        ),
+        (
+            "x-message-deduplication",
+            "Fanout exchange that drops duplicates",
         ),
         ("x-modulus-hash", "Modulus Hashing Exchange"),
         (
