@@ -30,7 +30,7 @@ const RATE: u32 = 2;
 const TIMEOUT: Duration = Duration::from_secs(4);
 const DELAY_MS: u32 = 86_400_000;
 
-/// What the workers have seen of one queue, or of one group. A requeued message precedes new ones, so it may count as held.
+/// The deliveries of one queue or group. A requeued message precedes new ones, so it may count as held.
 #[derive(Default)]
 struct Deliveries {
     count: u32,

@@ -15,7 +15,7 @@ use super::stored::{In, Out, Stored, fields, variants};
 use leveret_base::coding::Truncated;
 use leveret_base::{Millis, QueueId};
 
-/// What a queue does with a message whose key it already has.
+/// The rule for a new message whose key is already in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyMode {
     /// It drops the new message.
