@@ -87,12 +87,13 @@ pub(crate) fn new_delay(properties: &RawProperties, now: Millis) -> Result<Milli
             matches!(value, AMQPValue::Timestamp(_)) || parse_unsigned(&value).is_some()
         })
     };
-    let text =
-        format!("rescheduling needs x-deliver-at, or x-delay from 0 to {MESSAGE_DELAY_MS_MAX} ms");
+    let text = || {
+        format!("rescheduling needs x-deliver-at, or x-delay from 0 to {MESSAGE_DELAY_MS_MAX} ms")
+    };
     after
         .max(until)
-        .or((is_valid("x-delay") || is_valid("x-deliver-at")).then_some(Millis(0)))
-        .ok_or_else(|| BrokerError::new(ErrorCode::PreconditionFailed, text))
+        .or_else(|| (is_valid("x-delay") || is_valid("x-deliver-at")).then_some(Millis(0)))
+        .ok_or_else(|| BrokerError::new(ErrorCode::PreconditionFailed, text()))
 }
 
 /// Returns the options of a publish, and the properties to store.

@@ -7,6 +7,7 @@ use leveret_amqp::value::{long_string, table};
 use leveret_base::BrokerError;
 use leveret_client::{BindingRequest, ChannelRequest, ConsumeRequest, QueueDeclaration};
 use leveret_core::{BindingChange, SEQUENCE_HEADER_ARGUMENT};
+use leveret_topology::mqtt_client_id_argument;
 use leveret_transport::SessionRequest;
 
 use super::deliver::SEQUENCE_HEADER;
@@ -100,7 +101,11 @@ impl MqttSession {
                 long_string(if is_quorum { "quorum" } else { "classic" }),
             )]
             .into_iter()
-            .chain(limit),
+            .chain(limit)
+            .chain(
+                mqtt_client_id_argument(&self.client_id)
+                    .filter(|_| matches!(queue, SessionQueue::Own(_))),
+            ),
         );
         let exists = matches!(queue, SessionQueue::Own(index) if self.has_queue[index]);
         let declaration = QueueDeclaration {

@@ -25,6 +25,9 @@ use self::retained::RetainedMessages;
 pub use self::shards::MqttShards;
 pub(crate) use self::shards::SHARD_PREFIX;
 use self::shared::SharedSubscriptions;
+use crate::QueueRecord;
+use leveret_amqp::AMQPValue;
+use leveret_amqp::value::{as_text, long_string};
 use leveret_base::{Millis, PipeId, QueueId, SessionId, SetId};
 use leveret_queue::set::mqtt::{MqttMessage, MqttSessionRecord, MqttWill, RetainedLimits};
 
@@ -109,6 +112,7 @@ fn queue_name(prefix: &str, name: &str, suffix: &str) -> String {
 
 const SESSION_QUEUE_PREFIX: &str = "mqtt-subscription-";
 const SHARED_QUEUE_PREFIX: &str = "mqtt-shared-";
+const CLIENT_ID_ARGUMENT: &str = "x-mqtt-client-id";
 
 /// Returns whether the queue with this name is deleted when its sessions end.
 pub(crate) fn ends_with_sessions(queue: &str) -> bool {
@@ -127,12 +131,25 @@ pub fn mqtt_queue_names(client_id: &str) -> [String; 2] {
     ["qos0", "qos1"].map(|suffix| queue_name(SESSION_QUEUE_PREFIX, client_id, suffix))
 }
 
-/// Returns the client ID in the name of a session's queue, unless that name may have been shortened.
-fn client_id_of(queue: &str) -> Option<&str> {
-    let rest = queue
-        .strip_prefix(SESSION_QUEUE_PREFIX)
-        .filter(|_| queue.len() <= QUEUE_NAME_BYTES_MAX - char::MAX.len_utf8())?;
-    rest.strip_suffix("qos0")
+/// Returns the argument that a session's queues need if their names cannot hold the whole client ID.
+#[must_use]
+pub fn mqtt_client_id_argument(client_id: &str) -> Option<(&'static str, AMQPValue)> {
+    let is_shortened =
+        SESSION_QUEUE_PREFIX.len() + client_id.len() + "qos0".len() > QUEUE_NAME_BYTES_MAX;
+    is_shortened.then(|| (CLIENT_ID_ARGUMENT, long_string(client_id)))
+}
+
+/// Returns the ID of the client to whose session a queue belongs.
+fn client_id_of(queue: &QueueRecord) -> Option<&str> {
+    let rest = queue.name.strip_prefix(SESSION_QUEUE_PREFIX)?;
+    let stated = queue
+        .arguments
+        .inner()
+        .get(CLIENT_ID_ARGUMENT)
+        .and_then(as_text);
+    stated
+        .filter(|client_id| mqtt_queue_names(client_id).contains(&queue.name))
+        .or_else(|| rest.strip_suffix("qos0"))
         .or_else(|| rest.strip_suffix("qos1"))
 }
 

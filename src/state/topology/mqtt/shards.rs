@@ -3,8 +3,9 @@
 //! Their vhost does not list their names, so no client can address them.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use super::{MqttCommand, MqttSessionKey, MqttState, mqtt_queue_names};
+use super::{MqttCommand, MqttSessionKey, MqttState, mqtt_client_id_argument, mqtt_queue_names};
 use crate::legacy::TopologyRule;
 use crate::{DeclareQueue, QueueRecord, Removed, Topology, TopologyReply, precondition};
 use leveret_amqp::value::{long_string, table};
@@ -147,8 +148,7 @@ impl Topology {
         let queues = self
             .queues()
             .filter(|queue| !queue.arguments.contains_key("x-expires"));
-        let own =
-            queues.filter_map(|queue| Some((&*queue.vhost, super::client_id_of(&queue.name)?)));
+        let own = queues.filter_map(|queue| Some((&*queue.vhost, super::client_id_of(queue)?)));
         let shared = self
             .mqtt
             .shared
@@ -200,6 +200,7 @@ impl Topology {
                     .filter(|shards| shards.first == first)
                 {
                     shards.is_open = true;
+                    self.add_client_id_arguments();
                     self.mqtt.remove_level_6_state(&vhost);
                 }
             }
@@ -231,6 +232,22 @@ impl Topology {
         }
         self.version.bump();
         Ok(ended)
+    }
+
+    /// Adds [`mqtt_client_id_argument`] to the queues of the sessions of feature level 6.
+    fn add_client_id_arguments(&mut self) {
+        for (vhost, client_id) in self.mqtt.sessions.keys() {
+            let Some((key, value)) = mqtt_client_id_argument(client_id) else {
+                continue;
+            };
+            for name in mqtt_queue_names(client_id) {
+                if let Some(id) = self.queue(vhost, &name).map(|queue| queue.id) {
+                    self.queues.change(id, |queue| {
+                        Arc::make_mut(&mut queue.arguments).insert(key.into(), value.clone());
+                    });
+                }
+            }
+        }
     }
 
     /// Removes a vhost's other shards, after its deletion has removed one. If that deletion was interrupted, the vhost gets new ones.

@@ -423,3 +423,24 @@ fn delayed_end_of_a_session_spares_the_next_one() {
     );
     assert!(!replica.0.has_mqtt_definitions(&key));
 }
+
+#[test]
+fn a_queue_with_a_shortened_name_leads_to_its_client_id() {
+    let mut replica = Replica::new();
+    let client_ids = [233, 234, 1000].map(|length| "c".repeat(length));
+    for client_id in &client_ids {
+        replica.declare(&mqtt_queue_names(client_id)[1]);
+        replica
+            .change(1, client_id, 1, connect(false, 100, None))
+            .unwrap();
+    }
+    replica.0.level = ClusterLevel::SEVENTH;
+    let shard = replica.0.queues.next_id();
+    replica
+        .mqtt(2, MqttCommand::CreateShards("/".into(), vec![SetId(1)]))
+        .unwrap();
+    replica
+        .mqtt(3, MqttCommand::OpenShards("/".into(), shard))
+        .unwrap();
+    assert_eq!(replica.0.mqtt_client_ids(shard), client_ids.into());
+}

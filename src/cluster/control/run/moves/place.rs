@@ -502,6 +502,10 @@ impl Mover {
     /// Fails if leaving the messages of the active partitions behind would break one of the queue's guarantees.
     pub(super) async fn check_backlog(&self, record: &QueueRecord) -> Result<(), MoveError> {
         let config = self.cluster.config_of(record);
+        let rules = self
+            .cluster
+            .topology()
+            .read(|topology| QueueRules::of(record, &config, topology));
         for part in try_join_all(
             record
                 .active_sets()
@@ -511,12 +515,7 @@ impl Mover {
         {
             let part = part.ok_or(MoveError::Deleted)?;
             let stored = part.undelivered + part.leased + part.delayed + part.retained;
-            match self
-                .cluster
-                .topology()
-                .read(|topology| QueueRules::of(record, &config, topology))
-                .one_backlog
-            {
+            match rules.one_backlog {
                 Some(feature) if stored > 0 => return Err(MoveError::NotEmpty(feature)),
                 _ if config.single_active && part.delayed > 0 => {
                     return Err(MoveError::Delayed("a single active consumer"));
