@@ -94,7 +94,7 @@ impl LetterRouter<'_> {
         {
             Ok(payload) => payload,
             // No copy of the message exists any more.
-            Err(ReadError::Gone) => return Prepared::Discard,
+            Err(ReadError::Gone | ReadError::Discarded) => return Prepared::Discard,
             Err(error) if error.may_pass() => return self.unreadable(set, record, &error),
             Err(error) => return self.damaged(set, record, &error),
         };

@@ -61,7 +61,7 @@ impl SetMachine {
                 ready: queue.backlog().len() + queue.pooled(),
             };
         }
-        if queue.backlog().is_skipping(&mut self.context) {
+        if queue.backlog().is_skipping(&mut self.context) || queue.awaits_fetch(&mut self.context) {
             return Reply::Late;
         }
         self.context.totals.got_nothing += 1;

@@ -22,12 +22,19 @@ impl LocalConsumer {
         let set = self.leases.set();
         if let (Flow::Cursor(cursor), Some(offset)) = (&mut self.flow, delivery.offset) {
             tracing::debug!(%set, offset, %error, "messages of a stream cannot be read now");
-            cursor.reread(offset);
+            cursor.reread(if matches!(error, ReadError::Discarded) {
+                offset + u64::from(delivery.count)
+            } else {
+                offset
+            });
             return self.restart_cursor(&mut io.work);
         }
         if matches!(error, ReadError::Gone) && set.is_local() {
             // Their lease has ended while they waited, and their queue no longer has them.
             return self.pass_over(io, &delivery);
+        }
+        if matches!(error, ReadError::Tiered) {
+            return self.retry_read(io, delivery);
         }
         tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
         io.node.stats.unreadable.inc_by(u64::from(delivery.count));
@@ -36,11 +43,16 @@ impl LocalConsumer {
         } else if error.may_pass()
             && (self.settings.config.no_ack || self.settings.is_settled_on_send)
         {
-            self.held.insert(0, (delivery, None));
-            self.announcements.retry_later(io, delivery.consumer);
+            self.retry_read(io, delivery);
         } else {
             self.skip_unreadable(io, delivery);
         }
+    }
+
+    /// Holds this delivery and the later ones, and reads it again after a pause.
+    fn retry_read(&mut self, io: &mut ClientIo, delivery: Delivery) {
+        self.held.insert(0, (delivery, None));
+        self.announcements.retry_later(io, delivery.consumer);
     }
 
     /// Continues after messages that cannot be read. Their lease may have no deadline, so it is given back after a while. They are then
