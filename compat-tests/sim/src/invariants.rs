@@ -316,6 +316,7 @@ pub fn cleaned(world: &World) -> Result<(), String> {
             block_files += log.block_files().len() as u64;
         }
     }
-    world.with(|state| state.counts.block_files += block_files); world.with(|state| state.counts.objects = crate::bucket::object_count());
+    world.with(|state| state.counts.block_files += block_files);
+    world.with(|state| state.counts.objects = crate::bucket::object_count());
     Ok(())
 }

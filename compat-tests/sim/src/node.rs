@@ -427,7 +427,9 @@ async fn enter_cluster(
             leases: DISCONNECTED_TIMEOUT,
             replicas: world.plan.replace_after,
         },
-        profile: world.plan.profile(at), bucket: world.plan.is_tiered.then(crate::bucket::open), tier: crate::bucket::options(),
+        profile: world.plan.profile(at),
+        bucket: world.plan.is_tiered.then(crate::bucket::open),
+        tier: crate::bucket::options(),
         balance: world.plan.balance,
         upgrades: UpgradeOptions {
             supported: knows,

@@ -126,7 +126,8 @@ pub struct Counts {
     /// Messages that a backup had to contain.
     pub restored: u64,
     /// Block files at the end of a run.
-    pub block_files: u64, pub objects: u64,
+    pub block_files: u64,
+    pub objects: u64,
     pub moves: u64,
     /// Messages that were delivered again after a rewind.
     pub rewound: u64,
