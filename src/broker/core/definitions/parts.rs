@@ -74,6 +74,17 @@ impl Caller {
             false => Vec::new(),
         };
         if replies.len() == record.parts.len() {
+            // Without a lease, this node may not know yet that the queue has moved.
+            if replies.iter().all(|reply| *reply == Reply::NoQueue) {
+                self.node.cluster.topology_barrier().await?;
+                if let Some(moved) = self
+                    .node
+                    .record_of(record.id)
+                    .filter(|now| !now.sets().eq(record.sets()))
+                {
+                    return Box::pin(self.request_every_part(&moved, command)).await;
+                }
+            }
             return Ok(replies);
         }
         let (title, cause) = (record.title(), self.node.stall_cause());

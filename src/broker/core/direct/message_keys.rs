@@ -57,6 +57,15 @@ impl DirectClient {
             change,
         );
         let replies = self.0.request_every_part(&record, &command).await?;
+        if replies.iter().all(|reply| *reply == Reply::NoQueue) {
+            return Err(BrokerError::new(
+                ErrorCode::ResourceError,
+                format!(
+                    "{} is being moved or deleted; retry the request",
+                    record.title()
+                ),
+            ));
+        }
         Ok(
             match replies
                 .iter()
