@@ -112,7 +112,7 @@ fn queue_name(prefix: &str, name: &str, suffix: &str) -> String {
 
 const SESSION_QUEUE_PREFIX: &str = "mqtt-subscription-";
 const SHARED_QUEUE_PREFIX: &str = "mqtt-shared-";
-const CLIENT_ID_ARGUMENT: &str = "x-mqtt-client-id";
+pub(crate) const CLIENT_ID_ARGUMENT: &str = "x-mqtt-client-id";
 
 /// Returns whether the queue with this name is deleted when its sessions end.
 pub(crate) fn ends_with_sessions(queue: &str) -> bool {
@@ -131,17 +131,24 @@ pub fn mqtt_queue_names(client_id: &str) -> [String; 2] {
     ["qos0", "qos1"].map(|suffix| queue_name(SESSION_QUEUE_PREFIX, client_id, suffix))
 }
 
-/// Returns the argument that a session's queues need if their names cannot hold the whole client ID.
+/// A shortened name ends at a character boundary, so it may be a few bytes below the limit.
+fn may_be_shortened(client_id: &str) -> bool {
+    SESSION_QUEUE_PREFIX.len() + client_id.len() + "qos0".len()
+        > QUEUE_NAME_BYTES_MAX - char::MAX.len_utf8()
+}
+
+/// Returns the argument that a session's queues need if their names may not hold the whole client ID.
 #[must_use]
 pub fn mqtt_client_id_argument(client_id: &str) -> Option<(&'static str, AMQPValue)> {
-    let is_shortened =
-        SESSION_QUEUE_PREFIX.len() + client_id.len() + "qos0".len() > QUEUE_NAME_BYTES_MAX;
-    is_shortened.then(|| (CLIENT_ID_ARGUMENT, long_string(client_id)))
+    may_be_shortened(client_id).then(|| (CLIENT_ID_ARGUMENT, long_string(client_id)))
 }
 
 /// Returns the ID of the client to whose session a queue belongs.
 fn client_id_of(queue: &QueueRecord) -> Option<&str> {
     let rest = queue.name.strip_prefix(SESSION_QUEUE_PREFIX)?;
+    let named = rest
+        .strip_suffix("qos0")
+        .or_else(|| rest.strip_suffix("qos1"));
     let stated = queue
         .arguments
         .inner()
@@ -149,8 +156,7 @@ fn client_id_of(queue: &QueueRecord) -> Option<&str> {
         .and_then(as_text);
     stated
         .filter(|client_id| mqtt_queue_names(client_id).contains(&queue.name))
-        .or_else(|| rest.strip_suffix("qos0"))
-        .or_else(|| rest.strip_suffix("qos1"))
+        .or(named.filter(|client_id| !may_be_shortened(client_id)))
 }
 
 /// Returns the name of the queue for `$share/GROUP/FILTER`, given `GROUP/FILTER`.

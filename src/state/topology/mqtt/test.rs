@@ -427,7 +427,8 @@ fn delayed_end_of_a_session_spares_the_next_one() {
 #[test]
 fn a_queue_with_a_shortened_name_leads_to_its_client_id() {
     let mut replica = Replica::new();
-    let client_ids = [233, 234, 1000].map(|length| "c".repeat(length));
+    replica.declare(&mqtt_queue_names(&"unknown".repeat(50))[1]);
+    let client_ids = [229, 230, 234, 1000].map(|length| "c".repeat(length));
     for client_id in &client_ids {
         replica.declare(&mqtt_queue_names(client_id)[1]);
         replica

@@ -233,7 +233,7 @@ static BY_NAME: LazyLock<Vec<KnownArgument>> = LazyLock::new(|| {
 });
 
 pub(crate) fn is_known(name: &str) -> bool {
-    TABLE.iter().any(|(known, ..)| *known == name)
+    name == crate::mqtt::CLIENT_ID_ARGUMENT || TABLE.iter().any(|(known, ..)| *known == name)
 }
 
 fn bit(kind: QueueKind) -> u8 {
