@@ -30,6 +30,8 @@ const DEMAND_BYTES: u64 = 256 * 1024;
 const BLOCKS_AHEAD_MAX: usize = 96;
 /// Its callers wait for this long after its start. It then goes on without them, so that their retries find the blocks.
 const DEMAND_TIMEOUT: Duration = Duration::from_secs(2);
+/// While an earlier read is overdue, they wait only long enough for the cache.
+const CACHE_TIMEOUT: Duration = Duration::from_millis(100);
 const PENDING_MAX: usize = 256;
 
 type ReadResult = Result<Vec<StoredRun>, TierError>;
@@ -332,9 +334,15 @@ impl ObjectReader {
                     "too many reads are waiting for the bucket",
                 ));
             }
+            let now = Instant::now();
+            let timeout = if pending.values().any(|(deadline, _)| *deadline <= now) {
+                CACHE_TIMEOUT
+            } else {
+                DEMAND_TIMEOUT
+            };
             pending
                 .entry(key)
-                .or_insert_with(|| (Instant::now() + DEMAND_TIMEOUT, receiver.shared()))
+                .or_insert_with(|| (now + timeout, receiver.shared()))
                 .clone()
         };
         if !sender.is_closed() {

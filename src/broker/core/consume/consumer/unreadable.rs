@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
+use leveret_base::Millis;
 use leveret_cluster::ReadError;
-use leveret_queue::set::Delivery;
+use leveret_queue::set::{Command, Delivery, Outcome};
 
 use super::{Flow, LocalConsumer};
 use crate::work::{ClientIo, ConsumerResult, Posted};
 
 /// The time after which messages that could not be read are requeued.
 const UNREADABLE_LEASE: Duration = Duration::from_secs(60);
+/// The shortest lease of a message that waits for the bucket. It outlasts an attempt to read it.
+const TIERED_LEASE_MIN: Millis = Millis(15_000);
 
 impl LocalConsumer {
     /// Handles a delivery whose messages could not be read.
@@ -34,6 +37,7 @@ impl LocalConsumer {
             return self.pass_over(io, &delivery);
         }
         if matches!(error, ReadError::Tiered) {
+            self.extend_unsent(io, &delivery);
             return self.retry_read(io, delivery);
         }
         tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
@@ -47,6 +51,36 @@ impl LocalConsumer {
         } else {
             self.skip_unreadable(io, delivery);
         }
+    }
+
+    /// Restarts the leases from this delivery on, because the client is not the cause of the delay.
+    fn extend_unsent(&self, io: &mut ClientIo, delivery: &Delivery) {
+        let Some(record) = io
+            .node
+            .record_of(self.leases.queue())
+            .filter(|_| !self.settings.config.no_ack && delivery.offset.is_none())
+        else {
+            return;
+        };
+        let visibility = self
+            .settings
+            .config
+            .visibility
+            .unwrap_or(io.node.queue_config(&record).visibility)
+            .max(TIERED_LEASE_MIN);
+        let (first, last) = (
+            delivery.first_no,
+            delivery.last_no().max(self.first_unseen(&io.work) - 1),
+        );
+        io.context.push(
+            self.leases.set(),
+            &Command::Settle {
+                consumer: delivery.consumer,
+                first,
+                last,
+                outcome: Outcome::Extend { visibility },
+            },
+        );
     }
 
     /// Holds this delivery and the later ones, and reads it again after a pause.

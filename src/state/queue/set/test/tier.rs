@@ -55,6 +55,7 @@ fn a_tiered_message_is_leased_only_from_its_window_and_is_not_overtaken() {
     assert_eq!(get(&mut set), Reply::Late);
     assert_eq!(delivered(&[set.consume(1, 9), set.publish(1)].concat()), []);
     assert_eq!(act(&mut set, TierAction::Fetched(Q, Vec::new())), 0);
+    assert_eq!(get(&mut set), Reply::GotNothing);
     for (bytes, expected) in [(0, 2), (1 << 20, 4)] {
         let portion = set.machine.next_portion(Q, bytes).unwrap();
         assert_eq!(act(&mut set, TierAction::Fetched(Q, portion)), expected);

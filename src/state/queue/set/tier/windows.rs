@@ -28,6 +28,8 @@ struct FetchWindow {
     portions: VecDeque<Vec<PositionRun>>,
     /// Whether the queue has begun the newest portion.
     has_asked: bool,
+    /// Whether the leader has answered a waiting queue with nothing since then.
+    has_failed: bool,
 }
 
 impl FetchWindow {
@@ -50,7 +52,8 @@ pub struct FetchWindows {
 
 fields!(FetchWindow {
     portions,
-    has_asked
+    has_asked,
+    has_failed
 });
 fields!(FetchWindows { open, requests });
 
@@ -76,8 +79,19 @@ impl FetchWindows {
             .is_some_and(|(_, is_waiting)| *is_waiting)
     }
 
+    pub(in crate::set) fn has_failed(&self, queue: QueueId) -> bool {
+        self.open
+            .get(&queue)
+            .is_some_and(|window| window.has_failed)
+    }
+
     pub(super) fn add(&mut self, queue: QueueId, runs: &[PositionRun]) {
-        self.requests.remove(&queue);
+        let was_waiting = self
+            .requests
+            .remove(&queue)
+            .is_some_and(|(_, is_waiting)| is_waiting);
+        let window = self.open.entry(queue).or_default();
+        window.has_failed = was_waiting && runs.is_empty();
         if runs.is_empty() {
             return;
         }
@@ -85,7 +99,6 @@ impl FetchWindows {
             count: parts.iter().map(|part| part.count).sum(),
             ..parts[0]
         };
-        let window = self.open.entry(queue).or_default();
         window.portions.truncate(Self::PORTIONS - 1);
         window.portions.push_front(
             runs.chunk_by(|one, next| one.end() == next.first)
