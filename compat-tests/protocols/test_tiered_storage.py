@@ -150,6 +150,7 @@ def test_an_outage_costs_time_and_nothing_else(node, s3):
         ]
         wait_for(lambda: node.api("GET", "queues/%2F/cold")["limited_by"] == "tiered-storage", "the queue to report the wait")
         wait_for(lambda: "leveret.tier.endpoint" in node.cli("doctor")[1], "a finding")
+        assert node.cli("peek", "cold")[0] != 0
         for s3.proxy.fault in ["truncate", "hang"]:
             channel.basic_publish("", "hot", b"hot")
             channel.connection.sleep(3)
@@ -210,7 +211,7 @@ def test_a_backup_and_a_recall_need_no_bucket_afterwards(node, s3, tmp_path):
     with Leveret(restored.directory, SMALL_FILES | s3.settings("another")).start() as restored:
         wait_for(lambda: total(restored, "tiered_bytes") == total(node, "tiered_bytes"), "the upload of the restored objects")
         assert_whole(restored, "plain")
-    wait_for((node.directory / "data/bucket").exists, "the node to record its bucket")
+    wait_for((node.directory / "data/sets/0/bucket").exists, "the node to record its bucket")
     node.stop()
     configuration, without = node.config.read_text(), Leveret(node.directory, SMALL_FILES)
     status, output = without.run(without.serve_command())
@@ -228,18 +229,29 @@ def test_a_copy_of_the_data_directory_deletes_nothing(node, s3, prefix, tmp_path
     fill([node], {"plain": None})
     node.stop()
     copy = Leveret(tmp_path / "copy", SMALL_FILES | s3.settings(prefix))
-    shutil.copytree(node.directory / "data", copy.directory / "data", ignore=shutil.ignore_patterns("*.sock"))
+    snapshot = Leveret(tmp_path / "snapshot", SMALL_FILES | s3.settings(prefix))
+    for one in (copy, snapshot):
+        shutil.copytree(node.directory / "data", one.directory / "data", ignore=shutil.ignore_patterns("*.sock"))
     with copy.start():
         copy.api("DELETE", "queues/%2F/plain")
         wait_for(lambda: "the data directory is a copy" in copy.cli("doctor")[1], "the copy to notice")
     # The snapshot of a volume cannot be told from its original, so only the tokens reveal it.
-    (copy.directory / "data/bucket-owner").unlink()
+    (snapshot.directory / "data/sets/0/bucket-owner").unlink()
     node.start()
-    with copy.start():
-        for one in (node, copy):
+    with snapshot.start():
+        for one in (node, snapshot):
             wait_for(lambda one=one: "another cluster uses" in one.cli("doctor")[1], "the conflict")
     wait_for(lambda: node.cli("tier", "claim") and "another cluster" not in succeeds(node, "tier", "status"), "the end of the conflict")
     assert_whole(node, "plain")
+
+
+def test_a_leader_does_not_adopt_a_server_that_lacks_its_objects(node, s3, prefix):
+    fill([node], {"plain": None})
+    node.stop()
+    wait_for(lambda: not [s3.request("DELETE", key) for key in s3.keys(prefix, "")], "an empty bucket")
+    node.start()
+    wait_for(lambda: "lacks the objects" in node.cli("tier", "status")[1], "the leader to notice")
+    assert not s3.keys(prefix, "")
 
 
 @pytest.mark.parametrize(("key", "value"), [("endpoint", None), ("bucket", "none"), ("access_key_id", "x"), ("secret_access_key", "x")])

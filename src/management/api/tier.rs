@@ -89,7 +89,10 @@ pub async fn start_check(context: &Context) -> HandlerResult {
 }
 
 pub async fn claim(context: &Context) -> HandlerResult {
-    ask_nodes(context, TierRequest::Claim).await?;
+    // During the first round, a leader may still hear from a member that it is a copy.
+    for _ in 0..2 {
+        ask_nodes(context, TierRequest::Claim).await?;
+    }
     if let Some(node) = context.unreachable_nodes.lock().iter().next() {
         return Err(ApiError::unavailable(&format!(
             "{node} has not responded; repeat the request when it is back"

@@ -101,7 +101,7 @@ pub enum PeerRequest {
     },
     /// See `run::moves::transfer`.
     Transfer(TransferRequest),
-    /// Asks a member to read a set's directory in the bucket. The response is `Sets`, which is empty if the set has no directory.
+    /// Asks a member to read a set's token from the bucket. The response is `Text`, or `Acknowledged` if the set has no directory there.
     ReadBucket(SetId),
     /// From the coordinator of a queue move: catch up with the topology, then with this broker set. The response is `Acknowledged`.
     Flush {

@@ -6,7 +6,7 @@ use super::super::Api;
 use super::FINDINGS_PER_KIND_MAX;
 use super::findings::{Finding, FindingKind, Severity};
 
-const EFFECT: &str = "No message is lost meanwhile, but disks may fill up and tiered messages may have to wait. Details: leveret tier status";
+const EFFECT: &str = "No message is lost meanwhile, but disks may fill up and tiered messages may wait. Details: leveret tier status";
 
 /// Returns the findings for this node and the broker sets that it leads.
 pub fn tier_findings(api: &Api) -> Vec<Finding> {

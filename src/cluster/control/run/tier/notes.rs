@@ -10,8 +10,13 @@ use leveret_log::{Disk, LogError, read_note, remove_note, write_note};
 
 /// Names the bucket while a replica here has objects in it.
 const LOCATION: &str = "bucket";
-/// Holds the inode and the creation time of the directory `sets`, which a copy does not keep.
+/// Holds the inode and the creation time of its directory, which a copy does not keep.
 const IDENTITY: &str = "bucket-owner";
+
+/// The files are beside the topology's log, so they go when the node leaves its cluster.
+fn directory(options: &ClusterOptions) -> std::path::PathBuf {
+    options.set_dir(SetId::TOPOLOGY)
+}
 
 fn disk(options: &ClusterOptions) -> Arc<dyn Disk> {
     (options.group)(SetId::TOPOLOGY, options.set_dir(SetId::TOPOLOGY)).disk
@@ -19,7 +24,7 @@ fn disk(options: &ClusterOptions) -> Arc<dyn Disk> {
 
 pub(super) fn needed_location(options: &ClusterOptions) -> Option<String> {
     String::from_utf8(
-        read_note(&*disk(options), &options.data_dir, LOCATION)
+        read_note(&*disk(options), &directory(options), LOCATION)
             .ok()??
             .into(),
     )
@@ -33,11 +38,11 @@ pub(super) fn record_location(
     match location {
         Some(location) => write_note(
             &*disk(options),
-            &options.data_dir,
+            &directory(options),
             LOCATION,
             location.as_bytes(),
         ),
-        None => remove_note(&*disk(options), &options.data_dir, LOCATION),
+        None => remove_note(&*disk(options), &directory(options), LOCATION),
     }
 }
 
@@ -50,7 +55,7 @@ pub(in crate::run) fn check_location(options: &ClusterOptions) -> Result<(), Sta
 }
 
 fn identity(options: &ClusterOptions) -> String {
-    std::fs::metadata(options.data_dir.join("sets")).map_or(String::new(), |sets| {
+    std::fs::metadata(directory(options)).map_or(String::new(), |sets| {
         let created = sets
             .created()
             .ok()
@@ -62,7 +67,7 @@ fn identity(options: &ClusterOptions) -> String {
 pub(super) fn record_identity(options: &ClusterOptions) -> Result<(), LogError> {
     write_note(
         &*disk(options),
-        &options.data_dir,
+        &directory(options),
         IDENTITY,
         identity(options).as_bytes(),
     )
@@ -70,7 +75,7 @@ pub(super) fn record_identity(options: &ClusterOptions) -> Result<(), LogError> 
 
 /// Returns whether the data directory may be a copy of the one that first used the bucket.
 pub(super) fn is_copy(options: &ClusterOptions) -> bool {
-    match read_note(&*disk(options), &options.data_dir, IDENTITY) {
+    match read_note(&*disk(options), &directory(options), IDENTITY) {
         Ok(Some(recorded)) => recorded != identity(options),
         Ok(None) => record_identity(options).is_err(),
         Err(_) => true,

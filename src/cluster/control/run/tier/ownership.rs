@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::leader::{TierJob, TierLeader};
 use super::rewrite::IDS_PER_ACTION_MAX;
@@ -22,6 +22,9 @@ use leveret_replication::tier::TierError;
 
 const OWNER: &str = "owner";
 const CONFLICT: &str = "conflict";
+const IS_COPY: &str = "the data directory is a copy";
+const OTHER_SERVER: &str =
+    "its bucket lacks the objects of the broker set; check leveret.tier.endpoint on all nodes";
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns `None` if the object does not exist.
@@ -40,12 +43,9 @@ fn conflict(cause: &str) -> TierError {
 
 impl TierLeader {
     pub(super) async fn keep_ownership(&self) {
-        let mut renewed_at = Instant::now();
         loop {
-            let may_write = self.note(
-                TierJob::Ownership,
-                self.check_ownership(&mut renewed_at).await,
-            ) == Some(true);
+            let may_write =
+                self.note(TierJob::Ownership, self.check_ownership().await) == Some(true);
             self.may_write.store(may_write, Relaxed);
             sleep(if may_write {
                 PROBE_INTERVAL.min(self.options().round())
@@ -94,12 +94,22 @@ impl TierLeader {
     }
 
     /// Returns whether the set may write to the bucket.
-    async fn check_ownership(&self, renewed_at: &mut Instant) -> Result<bool, TierError> {
+    async fn check_ownership(&self) -> Result<bool, TierError> {
         let Some(bucket) = self.cluster.tier().bucket() else {
             return Ok(false);
         };
-        if self.cluster.tier().is_copy.load(Relaxed) {
-            return Err(conflict("the data directory is a copy"));
+        let members = self.cluster.ask_members_to_read(self.set).await;
+        let was_copy = self.read(|machine| machine.tier().is_copy)?;
+        if was_copy
+            || members
+                .iter()
+                .any(|(_, response)| *response == Some(PeerResponse::Refused(IS_COPY.to_owned())))
+        {
+            // The flag outlasts the replacement of the copied members.
+            if !was_copy {
+                self.commit(TierAction::SetCopy(true)).await?;
+            }
+            return Err(conflict(IS_COPY));
         }
         if !self.choose_home(bucket).await? {
             return Ok(false);
@@ -122,13 +132,24 @@ impl TierLeader {
                 "another cluster uses the broker set's directory in the bucket",
             ));
         }
-        if found.is_none() || renewed_at.elapsed() >= self.options().round() {
-            let next: u64 = rand::random();
-            self.commit(TierAction::Renew(found, next)).await?;
-            bucket
-                .put(&home.key(OWNER), next.to_string().into())
-                .await?;
-            *renewed_at = Instant::now();
+        let Some(token) = found else {
+            let has_objects = self.read(|machine| machine.tier().in_bucket().next().is_some())?;
+            if has_objects && bucket.list(&home.directory).await?.is_empty() {
+                return Err(TierError::Failed(format!(
+                    "{}: {OTHER_SERVER}",
+                    self.cluster.options().name
+                )));
+            }
+            return self.renew(None).await.map(|()| false);
+        };
+        let may_write = self.check_members(members, token)?;
+        if u128::from(
+            self.now()?
+                .since(self.read(|machine| machine.tier().renewed_at)?)
+                .0,
+        ) >= self.options().round().as_millis()
+        {
+            self.renew(found).await?;
         }
         let released: Vec<_> = self.read(|machine| {
             machine
@@ -137,37 +158,54 @@ impl TierLeader {
                 .take(IDS_PER_ACTION_MAX)
                 .collect()
         })?;
-        if found.is_some() && !released.is_empty() && !self.reader.tier.is_backing_up() {
+        if !released.is_empty() && !self.reader.tier.is_backing_up() {
             bucket
                 .delete(&Vec::from_iter(released.iter().map(|id| home.key(id))))
                 .await?;
             self.commit(TierAction::Forget(released)).await?;
         }
-        self.check_members().await
+        Ok(may_write)
+    }
+
+    async fn renew(&self, found: Option<u64>) -> Result<(), TierError> {
+        let ((home, bucket), next) = (self.home()?, rand::random::<u64>());
+        self.commit(TierAction::Renew(found, next)).await?;
+        Ok(bucket
+            .put(&home.key(OWNER), next.to_string().into())
+            .await?)
     }
 
     /// Returns whether the members can read the bucket, which any of them may have to. Once the set has objects, a member that does not
     /// respond stops nothing, because the disks of the others would fill up.
-    async fn check_members(&self) -> Result<bool, TierError> {
+    fn check_members(
+        &self,
+        members: Vec<(NodeId, Option<PeerResponse>)>,
+        token: u64,
+    ) -> Result<bool, TierError> {
         let (is_used, mut all_can_read) = (
             self.read(|machine| machine.tier().in_bucket().next().is_some())?,
             true,
         );
-        for (node, response) in self.cluster.ask_members_to_read(self.set).await {
-            match response {
-                Some(PeerResponse::Refused(reason)) => {
-                    return Err(TierError::Failed(format!(
-                        "{} cannot read the bucket: {reason}",
-                        self.cluster.name_of(node)
-                    )));
+        for (node, response) in members {
+            let reason = match response {
+                Some(PeerResponse::Text(found)) if found == token.to_string() => continue,
+                Some(PeerResponse::Text(_)) => OTHER_SERVER.to_owned(),
+                Some(PeerResponse::Refused(reason)) => reason,
+                _ => {
+                    all_can_read = false;
+                    continue;
                 }
-                response => all_can_read &= response == Some(PeerResponse::Sets(vec![self.set])),
-            }
+            };
+            return Err(TierError::Failed(format!(
+                "{}: {reason}",
+                self.cluster.name_of(node)
+            )));
         }
         Ok(all_can_read || is_used || self.may_write.load(Relaxed))
     }
 
     pub(super) async fn clear_conflict(&self) -> Result<(), TierError> {
+        self.commit(TierAction::SetCopy(false)).await?;
         let Ok((home, bucket)) = self.home() else {
             return Ok(());
         };
@@ -179,21 +217,20 @@ impl TierLeader {
 impl Cluster {
     /// Handles [`PeerRequest::ReadBucket`].
     pub(in crate::run) async fn read_bucket(&self, set: SetId) -> PeerResponse {
+        if self.tier().is_copy.load(Relaxed) {
+            return PeerResponse::Refused(IS_COPY.to_owned());
+        }
         let home = self.options().hub.hosted(set).and_then(|hosted| {
             hosted
                 .handle?
                 .with(|replica| replica.machine().tier().home().cloned())?
         });
         let Some(home) = home else {
-            return PeerResponse::Sets(Vec::new());
+            return PeerResponse::Acknowledged;
         };
         match async { read_token(self.tier().node.bucket_of(&home)?, &home.key(OWNER)).await }.await
         {
-            Ok(Some(_)) => PeerResponse::Sets(vec![set]),
-            Ok(None) => PeerResponse::Refused(
-                "its bucket lacks the broker set's directory; check leveret.tier.endpoint"
-                    .to_owned(),
-            ),
+            Ok(token) => PeerResponse::Text(token.unwrap_or(0).to_string()),
             Err(error) => PeerResponse::Refused(error.to_string()),
         }
     }
@@ -229,6 +266,6 @@ impl Cluster {
                 .ask_members_to_read(set)
                 .await
                 .iter()
-                .all(|(_, response)| *response == Some(PeerResponse::Sets(Vec::new())))
+                .all(|(_, response)| *response == Some(PeerResponse::Acknowledged))
     }
 }

@@ -1,6 +1,6 @@
 //! Frees space in the bucket once in each round, and finds the objects that it lacks or should not have.
 //!
-//! An object is rewritten if less than a quarter of it is live. One whose messages are being consumed is left alone.
+//! An object is rewritten if less than a quarter of it is live. One that has just lost a quarter of its messages is left to its consumers.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -15,6 +15,8 @@ use leveret_replication::tier::{TierError, on_blocking_thread};
 
 /// The messages of several sparse objects share a new one, up to this size.
 const MERGED_BYTES: u64 = 12 << 20;
+/// A term's first pass comes after a round divided by this, because terms may be shorter than rounds.
+const FIRST_PASS_SHARE: u32 = 60;
 pub(super) const IDS_PER_ACTION_MAX: usize = 1000;
 
 /// The live count of each object that has lost messages, and whether it has been found dense enough with that count.
@@ -29,7 +31,10 @@ struct Replacement {
 
 impl TierLeader {
     pub(super) async fn rewrite_objects(&self) {
-        let (mut counts, mut due) = (ObjectCounts::new(), Instant::now() + self.options().round());
+        let (mut counts, mut due) = (
+            ObjectCounts::new(),
+            Instant::now() + self.options().round() / FIRST_PASS_SHARE,
+        );
         loop {
             sleep(CHECK_INTERVAL).await;
             let is_requested = self.is_check_due.load(Relaxed);
@@ -99,10 +104,13 @@ impl TierLeader {
             let Some(count) = self.read(|machine| machine.reduced_count(id))? else {
                 continue;
             };
-            match counts.get(&id).filter(|(before, _)| *before == count) {
+            match counts
+                .get(&id)
+                .filter(|(before, _)| 4 * count >= 3 * *before)
+            {
                 _ if count == 0 => replacement.old.push(id),
                 None => _ = counts.insert(id, (count, false)),
-                Some((_, true)) => {}
+                Some((before, true)) if *before == count => {}
                 Some(_) => match self.add_if_sparse(id, &mut replacement).await {
                     Err(TierError::Corrupt(_)) => {}
                     is_dense => _ = counts.insert(id, (count, is_dense?)),

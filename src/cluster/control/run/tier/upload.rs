@@ -1,5 +1,6 @@
 //! Writes objects: uploads the leader's block files, moves objects between the bucket and the log, and copies those of an arriving queue.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -197,12 +198,12 @@ impl TierLeader {
 
 impl TierService {
     /// Makes a transfer's step refer to a copy of its object in the directory of `set`, so that each set deletes only its own objects.
-    /// `last_copy` has the original and the copy of the previous step.
+    /// `copies` has those of the earlier steps, by their originals.
     pub(in crate::run) async fn copy_object(
         &self,
         set: SetId,
         reference: &mut ObjectReference,
-        last_copy: &mut Option<(ObjectId, ObjectId)>,
+        copies: &mut BTreeMap<ObjectId, ObjectId>,
     ) -> Result<(), TierError> {
         let original = reference.object;
         if original.place == ObjectPlace::Discarded {
@@ -217,7 +218,7 @@ impl TierService {
             .cloned();
         let leader =
             leader.ok_or_else(|| TierError::failed("the target cannot write to the bucket"))?;
-        if let Some((_, copy)) = last_copy.filter(|(id, _)| *id == original.id)
+        if let Some(&copy) = copies.get(&original.id)
             && let Some(copy) = leader.read(|machine| machine.tier().object(copy))?
         {
             reference.object = copy;
@@ -235,7 +236,7 @@ impl TierService {
                 &leader.home()?.0.key(reference.object.id),
             )
             .await?;
-        *last_copy = Some((original.id, reference.object.id));
+        copies.insert(original.id, reference.object.id);
         leader.verify(reference.object).await
     }
 }

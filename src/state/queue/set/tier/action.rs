@@ -36,6 +36,8 @@ pub enum TierAction {
     Fetched(QueueId, Vec<PositionRun>),
     /// Closes the windows of these queues.
     Close(Vec<QueueId>),
+    /// Sets [`TierState::is_copy`].
+    SetCopy(bool),
 }
 
 variants!(TierAction {
@@ -49,6 +51,7 @@ variants!(TierAction {
     7 => Forget(ids),
     8 => Fetched(queue, runs),
     9 => Close(queues),
+    10 => SetCopy(is_copy),
 });
 
 impl TierAction {
@@ -68,7 +71,7 @@ impl TierState {
         if self.in_bucket().next().is_none() {
             // The uploads in progress go to the old directory.
             self.round += Self::UPLOAD_ROUNDS;
-            self.home = home;
+            (self.home, self.is_copy) = (home, false);
             self.tokens.clear();
             self.released.clear();
         }
@@ -191,7 +194,11 @@ impl SetMachine {
         let (tier, index) = (&mut self.context.tier, self.index);
         match action {
             TierAction::SetHome(home) => tier.set_home(home),
-            TierAction::Renew(found, next) => tier.renew(found, next),
+            TierAction::Renew(found, next) => {
+                tier.renew(found, next);
+                tier.renewed_at = self.context.now;
+            }
+            TierAction::SetCopy(is_copy) => tier.is_copy = is_copy,
             TierAction::Add(object, first, last) => {
                 if tier.accepts(object) && last < index && tier.chunks(first, last).next().is_none()
                 {

@@ -18,7 +18,7 @@ use super::live_positions::merge;
 use super::stored::{In, Out, Stored, fields};
 use super::{LiveSearchError, SetMachine};
 use leveret_base::coding::Truncated;
-use leveret_base::{LiveRun, Position, PositionRun};
+use leveret_base::{LiveRun, Millis, Position, PositionRun};
 
 pub use action::TierAction;
 pub(super) use object::TieredRange;
@@ -53,6 +53,10 @@ pub struct TierState {
     round: u64,
     /// The tokens that this set's leaders may have written to the bucket, newest first.
     tokens: VecDeque<u64>,
+    /// The time of the newest token.
+    pub renewed_at: Millis,
+    /// Whether a member has found its data directory to be a copy, and no operator has claimed the objects since.
+    pub is_copy: bool,
     objects: BTreeMap<ObjectId, UsedObject>,
     /// By their first entries.
     ranges: BTreeMap<u64, TieredRange>,
@@ -68,6 +72,8 @@ fields!(TierState {
     home,
     round,
     tokens,
+    renewed_at,
+    is_copy,
     objects,
     ranges,
     in_log,

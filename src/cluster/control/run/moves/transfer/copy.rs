@@ -1,6 +1,6 @@
 //! The target's leader copies a queue step by step, and then makes the handover. Each set takes one queue at a time, the smallest first.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -74,8 +74,8 @@ struct QueueCopy<'a> {
     new_bytes: u64,
     reported_at: Instant,
     failures: u32,
-    /// The last object that the bucket has copied, and its copy.
-    last_copy: Option<(ObjectId, ObjectId)>,
+    /// The bucket's copy of each object so far.
+    copies: BTreeMap<ObjectId, ObjectId>,
 }
 
 impl<'a> QueueCopy<'a> {
@@ -88,7 +88,7 @@ impl<'a> QueueCopy<'a> {
             reported_at: Instant::now(),
             new_bytes: 0,
             failures: 0,
-            last_copy: None,
+            copies: BTreeMap::new(),
         }
     }
 
@@ -219,7 +219,7 @@ impl<'a> QueueCopy<'a> {
             let copy = mover
                 .cluster
                 .tier()
-                .copy_object(to, reference, &mut self.last_copy);
+                .copy_object(to, reference, &mut self.copies);
             copy.await
                 .map_err(|error| MoveError::Bucket(error.to_string()))?;
             report.entry = batch::reference_entry(&step).ok_or(MoveError::Unreadable(from))?;
