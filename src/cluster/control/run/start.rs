@@ -62,7 +62,7 @@ async fn start_groups(
     supervisor: &Supervisor,
 ) -> Result<(Arc<Cluster>, mpsc::Receiver<SetEffect>), StartError> {
     let pipe = options.pipe;
-    crate::run::tier::check_location(&options)?;
+
     for node in &options.membership.formation.nodes {
         options.links.set_address(node.id, &node.address);
     }
@@ -75,6 +75,8 @@ async fn start_groups(
     let run = Arc::clone(&neighbours).run(supervisor.clone());
     supervisor.spawn("neighbours", run);
     let topology_group = start_topology(&options, &topology, &topology_outbox, supervisor).await?;
+    // This comes after the topology's start, because only a set's first options say that its replica is outdated.
+    crate::run::tier::check_location(&options)?;
     let replica = TopologyParts {
         shared: topology,
         outbox: topology_outbox,
