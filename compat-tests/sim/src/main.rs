@@ -19,7 +19,6 @@
 mod amqp;
 mod amqp10;
 mod backup;
-mod bucket;
 mod clients;
 mod consumer;
 mod disk;

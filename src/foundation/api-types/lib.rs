@@ -16,4 +16,3 @@ pub mod sets;
 pub mod shovels;
 #[cfg(test)]
 mod test;
-pub mod tier;

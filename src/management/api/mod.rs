@@ -74,7 +74,6 @@ mod samples;
 mod sets;
 mod shovels;
 mod streams;
-mod tier;
 mod time_parser;
 mod timeline;
 mod topics;

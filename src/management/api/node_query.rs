@@ -98,9 +98,6 @@ pub enum NodeQuery {
     Alarms,
     Sets,
     Replicas,
-    Tier {
-        request: super::tier::TierRequest,
-    },
     Configuration,
     Events,
     Log(LogQuery),

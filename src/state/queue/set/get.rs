@@ -61,10 +61,7 @@ impl SetMachine {
                 ready: queue.backlog().len() + queue.pooled(),
             };
         }
-        if queue.backlog().is_skipping(&mut self.context)
-            || (queue.awaits_fetch(&mut self.context)
-                && !self.context.tier.windows.has_failed(queue_id))
-        {
+        if queue.backlog().is_skipping(&mut self.context) {
             return Reply::Late;
         }
         self.context.totals.got_nothing += 1;

@@ -48,7 +48,6 @@ mod stream;
 mod stream_view;
 #[cfg(test)]
 mod test;
-pub mod tier;
 mod totals;
 mod tracking;
 mod transfer;

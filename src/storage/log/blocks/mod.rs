@@ -12,7 +12,6 @@
 
 mod cache;
 mod format;
-mod index;
 mod reader;
 #[cfg(test)]
 mod test;
@@ -30,7 +29,6 @@ use parking_lot::Mutex;
 use self::cache::{BlockCache, SEQUENTIAL_READERS_MAX};
 pub use self::format::{BLOCK_BYTES, BlockFileBuilder, IndexedRun, StoredRun};
 use self::format::{BlockFileHeader, check_file};
-pub use self::index::BlockIndex;
 pub use self::reader::BlockReader;
 use self::reader::collect_payloads;
 use super::directory::ignore_missing;
@@ -60,8 +58,7 @@ impl BlockFileInfo {
     }
 
     /// Verifies every checksum of a file's bytes, and describes it.
-    #[must_use]
-    pub fn of_verified(file: &[u8]) -> Option<Self> {
+    pub(super) fn of_verified(file: &[u8]) -> Option<Self> {
         Some(Self::new(check_file(file).ok()?, file))
     }
 

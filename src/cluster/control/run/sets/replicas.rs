@@ -85,9 +85,6 @@ async fn start_set(
     .map_err(|error| StartError::Pages { set, error })?;
     let pages = SetPages::new(pages);
     let ring = Arc::new(EventRing::new(cluster.pipe.node));
-    let tier = Arc::new(leveret_replication::tier::SetTier::new(Arc::clone(
-        &cluster.tier.node,
-    )));
     let replica = SetReplica::new(
         SetMachine::new(Box::new(pages.clone())),
         Arc::clone(&outbox),
@@ -95,8 +92,7 @@ async fn start_set(
         cluster.effects.clone(),
         Arc::clone(&ring),
     )
-    .with_pages(pages.clone())
-    .with_tier(Arc::clone(&tier));
+    .with_pages(pages.clone());
     let replica = match muted {
         true => replica.muted(),
         false => replica,
@@ -113,7 +109,6 @@ async fn start_set(
         outbox: Arc::clone(&outbox),
         messages: Arc::new(leveret_replication::message_reader::MessageReader::new(
             group.log().clone(),
-            Some(tier),
         )),
         group: group.clone(),
         replica,

@@ -21,7 +21,6 @@ mod received;
 mod rescued;
 pub(super) mod script;
 mod streams;
-mod tier;
 mod tracking;
 mod twin;
 mod unfinished;
