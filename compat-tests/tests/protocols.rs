@@ -1,5 +1,6 @@
 //! AMQP 1.0, MQTT, STOMP and the stream protocol. The tests are in pytest, in `compat-tests/protocols`, and start their own brokers.
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use compat_tests::suite::{
@@ -8,6 +9,7 @@ use compat_tests::suite::{
 use compat_tests::{TestNode, binary};
 
 const SUITE: &str = "protocols";
+const S3_TOOLS: &str = "protocols/s3";
 const MQTT_CLIENTS: &str = "protocols/mqtt_clients";
 
 #[test]
@@ -33,10 +35,12 @@ fn run_long_tests(keywords: &str) {
     let repository = install_dir(SUITE).join("maven");
     let inherited = std::env::var("MAVEN_OPTS").unwrap_or_default();
     let maven = format!("{inherited} -Dmaven.repo.local={}", repository.display());
+    let s3_server = s3_server().display().to_string();
     let environment = [
         ("LEVERET_BIN", binary().to_str().expect("a UTF-8 path")),
         ("PYTEST_ADDOPTS", &options),
         ("MAVEN_OPTS", &maven),
+        ("S3_SERVER", &s3_server),
         // Optimising the C libraries of the clients takes much longer than their scenarios.
         ("CFLAGS", "-O0 -g0"),
     ];
@@ -46,7 +50,27 @@ fn run_long_tests(keywords: &str) {
 #[test]
 #[ignore = "slow: kills nodes many times, and waits for timeouts"]
 fn long_protocol_tests_pass() {
-    run_long_tests("not _clients.py");
+    run_long_tests("not _clients.py and not tiered_storage");
+}
+
+fn s3_server() -> PathBuf {
+    install_dir(S3_TOOLS).join("tools/bin/minio")
+}
+
+#[test]
+#[ignore = "slow: installs MinIO, and waits for uploads and deletions"]
+fn tiered_storage_tests_pass() {
+    if !require_tool(SUITE, &["micromamba", "--version"]) {
+        return;
+    }
+    let mut install = Command::new("micromamba");
+    let arguments =
+        "create --quiet --yes --override-channels --channel conda-forge --file tools.txt --prefix";
+    install
+        .args(arguments.split(' '))
+        .arg(install_dir(S3_TOOLS).join("tools"));
+    install_once(S3_TOOLS, &["tools.txt"], &s3_server(), &mut [install]);
+    run_long_tests("tiered_storage");
 }
 
 #[test]

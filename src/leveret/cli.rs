@@ -20,6 +20,7 @@ mod rescue;
 pub mod server;
 mod settle;
 mod test_login;
+mod tier;
 mod trace;
 
 use std::cell::RefCell;
@@ -48,6 +49,7 @@ pub use redrive::{RedriveArgs, redrive};
 pub use rescue::rescue;
 pub use settle::{SettleArgs, settle};
 pub use test_login::{TestLoginArgs, test_login};
+pub use tier::{TierCommand, tier};
 pub use trace::{TraceArgs, trace};
 
 /// A replicated message broker that RabbitMQ clients use unchanged.
@@ -150,6 +152,9 @@ pub enum Command {
     Pause(PauseArgs),
     /// Restart the deliveries of a paused queue
     Resume(PauseArgs),
+    /// Inspect and manage the messages in an S3 bucket
+    #[command(subcommand)]
+    Tier(TierCommand),
     /// Remove a waiting or delayed message by its key (requires x-message-keys)
     Cancel(KeyArgs),
     /// Give a waiting or delayed message a new delay, by its key (requires x-message-keys)
@@ -405,6 +410,12 @@ fn file_errors(config: &Config, warnings: &mut String) -> Vec<String> {
     if let Some(Err(error)) = config.otlp.as_ref().map(|to| to.check_files()) {
         all.push(format!("leveret.otlp.ssl: {error}"));
     }
+    all.extend(
+        config
+            .bucket
+            .as_ref()
+            .and_then(|bucket| tier::probe_bucket(bucket).err()),
+    );
     let auth = &config.auth;
     let clients = [
         ("amqp_client.ssl_options", &config.link_tls),

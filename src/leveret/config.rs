@@ -10,6 +10,7 @@
 //! A loaded [`Config`] contains only values within the ranges documented on its fields. This module applies nothing: it opens no socket and
 //! creates no directory.
 
+mod bucket;
 pub mod classic;
 mod classic_auth;
 mod classic_names;
@@ -227,6 +228,10 @@ pub struct Config {
     pub cluster: cluster::ClusterConfig,
     /// Load-based scheduling and failover. Default on.
     pub balance: BalanceOptions,
+    /// The bucket for tiered storage. Default none.
+    pub bucket: Option<leveret_bucket::BucketSettings>,
+    /// The other settings of tiered storage.
+    pub tier: leveret_cluster::TierOptions,
     /// Least severe line logged. Default info.
     pub log_level: LogLevel,
     /// Log levels per category (`connection`, `channel`, `queue`…). Default none.
@@ -403,6 +408,8 @@ impl Default for Config {
             tags: [Vec::new(), Vec::new()],
             cluster: cluster::ClusterConfig::default(),
             balance: BalanceOptions::default(),
+            bucket: None,
+            tier: leveret_cluster::TierOptions::default(),
             log_level: LogLevel::Info,
             log_categories: Vec::new(),
             log_format: LogFormat::Plain,

@@ -88,6 +88,9 @@ fn main() -> ExitCode {
             },
             Err(error) => fail(&error),
         },
+        Some(Command::Tier(command)) => {
+            run_with_config(&cli.options, |loaded| cli::tier(&loaded.config, &command))
+        }
         Some(Command::Pause(args)) => run_with_config(&cli.options, |loaded| {
             cli::set_paused(&loaded.config, &args, true)
         }),

@@ -317,5 +317,6 @@ pub fn cleaned(world: &World) -> Result<(), String> {
         }
     }
     world.with(|state| state.counts.block_files += block_files);
+    world.with(|state| state.counts.objects = crate::bucket::object_count());
     Ok(())
 }

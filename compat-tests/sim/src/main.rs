@@ -19,6 +19,7 @@
 mod amqp;
 mod amqp10;
 mod backup;
+mod bucket;
 mod clients;
 mod consumer;
 mod disk;

@@ -428,6 +428,8 @@ async fn enter_cluster(
             replicas: world.plan.replace_after,
         },
         profile: world.plan.profile(at),
+        bucket: world.plan.is_tiered.then(crate::bucket::open),
+        tier: crate::bucket::options(),
         balance: world.plan.balance,
         upgrades: UpgradeOptions {
             supported: knows,

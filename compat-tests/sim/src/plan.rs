@@ -66,6 +66,7 @@ pub struct Outage {
 
 #[derive(Debug)]
 pub struct Plan {
+    pub is_tiered: bool,
     pub scenario: Scenario,
     /// Number of nodes that form the cluster.
     pub founders: usize,
@@ -134,6 +135,7 @@ impl Plan {
         let failover_after =
             Duration::from_secs(rng.random_range(if scheduled { 3 } else { 1 }..5));
         Self {
+            is_tiered: seed.is_multiple_of(5),
             scenario,
             founders,
             max_nodes,

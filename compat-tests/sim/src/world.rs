@@ -127,6 +127,7 @@ pub struct Counts {
     pub restored: u64,
     /// Block files at the end of a run.
     pub block_files: u64,
+    pub objects: u64,
     pub moves: u64,
     /// Messages that were delivered again after a rewind.
     pub rewound: u64,

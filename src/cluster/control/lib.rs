@@ -42,6 +42,7 @@ pub use run::sets::stats::{NodeResponse, StatsService};
 pub use run::sets::topology_lease::{LeaseStatus, TopologyLease};
 pub use run::sets::{Cluster, ClusterOptions, StartError};
 pub use run::start::start;
+pub use run::tier::{TierOptions, TierService};
 
 /// A replica's Raft group and its metrics, re-exported for the layers that report them.
 pub use leveret_raft::{Group, GroupMetrics};

@@ -33,7 +33,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use super::codec;
 use super::receiving::stage_snapshot;
 use super::rescue::single_member;
-use super::shipping::{ShippingProgress, SnapshotPin, frames_with_state};
+use super::shipping::{BackupState, ShippingProgress, SnapshotPin, frames_with_state};
 use super::snapshot::{DurableSnapshot, blocking, decode, encode};
 use super::store::encode_vote;
 use super::types::{LogId, SnapshotMeta, StoredMembers, Vote};
@@ -167,7 +167,7 @@ struct LeaderBackup {
 
 struct Captured {
     snapshot: DurableSnapshot,
-    state: Vec<u8>,
+    state: BackupState,
     last: LogId,
     vote: Vote,
     /// The value of [`Log::installs`] at the capture.
@@ -238,7 +238,7 @@ impl LeaderBackup {
         let vote = (*shared.vote.lock()).ok_or("the replica has never voted")?;
         let installs = shared.log.installs();
         let mut machine = shared.machine.lock();
-        let state = machine.snapshot();
+        let state = machine.backup(last.index);
         snapshot.pages = machine.page_ids().into();
         drop(machine);
         self.pin = Some(SnapshotPin::new(shared, last.index));
@@ -278,13 +278,11 @@ impl LeaderBackup {
         let Some(captured) = self.captured else {
             return single(Err("the set's state was not captured".to_owned()));
         };
-        let (shared, pin) = (Arc::clone(self.group.shared()), self.pin);
-        let state = Some(encode(&captured.snapshot.meta, &captured.state));
-        let progress = Arc::<ShippingProgress>::default();
+        let (shared, state) = (Arc::clone(self.group.shared()), Some(captured.state));
+        let progress = Arc::new(ShippingProgress::pinned(self.pin));
         let frames = frames_with_state(&shared, captured.snapshot, state, captured.vote, &progress);
         let installs = captured.installs;
         let failure = stream::once(async move {
-            drop(pin);
             // A pin does not keep a former leader from installing its successor's snapshot, which removes entries.
             let replaced = shared.log.installs() != installs;
             let replaced =

@@ -243,7 +243,7 @@ impl Cleaner {
 
     /// Returns whether the disk has room for moving a segment to blocks, which frees no space until its last step.
     fn has_room(&self) -> bool {
-        !self.host.log().is_disk_short()
+        self.host.wants_block_files() || !self.host.log().is_disk_short()
     }
 
     fn conditions(&self, newest: &NewestSnapshot, now: Instant) -> Conditions {
@@ -252,7 +252,13 @@ impl Cleaner {
         Conditions {
             now,
             is_disk_short: self.is_disk_short,
-            move_after: may_move.then_some(self.move_after),
+            move_after: may_move.then(|| {
+                if self.host.wants_block_files() {
+                    Duration::ZERO
+                } else {
+                    self.move_after
+                }
+            }),
             merged_max: (file_bytes_max(log) / 8, FILE_COUNT_MAX),
         }
     }

@@ -60,6 +60,11 @@ pub(super) fn purge_mark_meta(id: &LogId) -> Bytes {
     encode_header(KIND_BLANK, id.leader_id.term)
 }
 
+/// Encodes the record header of an entry with a payload.
+pub(super) fn payload_meta(term: u64) -> Bytes {
+    encode_header(KIND_NORMAL, term)
+}
+
 fn encode_header(kind: u8, term: u64) -> Bytes {
     let mut encode_header = Vec::with_capacity(10);
     encode_header.put_slice(&[VERSION, kind]);

@@ -301,6 +301,18 @@ impl Group {
         *self.inner.shared.measured_files.lock()
     }
 
+    /// Has old segments moved to block files without delay, and also on a nearly full disk, because an upload will free their space.
+    pub fn want_block_files(&self, is_wanted: bool) {
+        let shared = &self.inner.shared;
+        if !shared
+            .wants_block_files
+            .swap(is_wanted, std::sync::atomic::Ordering::Relaxed)
+            && is_wanted
+        {
+            shared.snapshot_due.notify_one();
+        }
+    }
+
     /// Returns the latest checksums of the state. Every replica of the set must have the same value at the same index.
     #[must_use]
     pub fn state_checksums(&self) -> Vec<crate::StateChecksum> {

@@ -62,7 +62,7 @@ pub use direct_write::record_activity;
 pub use error::{ProposeError, RaftError};
 pub use group::{Group, GroupMetrics, Leadership, Tenure};
 pub use liveness::{ExtractSlots, Liveness, SnapshotReader};
-pub use machine::{Machine, MachineError, PageStore, SnapshotPages};
+pub use machine::{BackupAppendix, Machine, MachineError, PageStore, SnapshotPages};
 pub use members::{LastContact, Members};
 pub use node_heartbeats::NodeHeartbeats;
 pub use options::{ACKNOWLEDGED_UNKNOWN, GroupOptions, OnFatal};

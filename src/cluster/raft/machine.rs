@@ -72,6 +72,10 @@ pub trait PageStore: Send + Sync {
     fn discard_staged(&self);
 }
 
+/// The payloads of entries that a backup appends to the log, because their content is not on this node's disk. Each step blocks.
+pub type BackupAppendix =
+    Box<dyn ExactSizeIterator<Item = Result<Bytes, MachineError>> + Send + Sync>;
+
 /// A broker set's replicated state machine, as the Raft layer sees it.
 pub trait Machine: Send + 'static {
     /// Applies a committed entry and runs its effects. `payload` is the buffer in the log's tail cache: a slice of it is free to clone, but
@@ -85,6 +89,11 @@ pub trait Machine: Send + 'static {
 
     /// The whole state as bytes, as of the last applied entry. The apply path waits for it, so it must be quick.
     fn snapshot(&mut self) -> Vec<u8>;
+
+    /// Like [`Self::snapshot`], for a backup of the log up to entry `last`. The state may refer to the entries of the appendix.
+    fn backup(&mut self, _last: u64) -> (Vec<u8>, BackupAppendix) {
+        (self.snapshot(), Box::new(std::iter::empty()))
+    }
 
     /// Returns the time of the last applied entry, by which the replicas agree on when to take a checksum of their state.
     fn clock(&self) -> Millis {

@@ -67,6 +67,8 @@ pub(super) struct GroupShared {
     pub(super) pins: Mutex<Vec<PinnedSnapshot>>,
     pub(super) room: FollowerRoom,
     pub(super) measured_files: Mutex<MeasuredFiles>,
+    /// See [`Group::want_block_files`](crate::Group::want_block_files).
+    pub(super) wants_block_files: std::sync::atomic::AtomicBool,
     pub(super) checksums: Mutex<RecentChecksums>,
     /// Payload bytes applied since the newest snapshot: what a restart replays.
     pub(super) replay_bytes: AtomicU64,
@@ -151,6 +153,7 @@ impl GroupShared {
             publishing: tokio::sync::Mutex::default(),
             pins: Mutex::default(),
             measured_files: Mutex::default(),
+            wants_block_files: false.into(),
             checksums: Mutex::default(),
             replay_bytes: AtomicU64::new(0),
             snapshot_due: Notify::new(),

@@ -27,13 +27,16 @@ use super::snapshot::DurableSnapshot;
 use super::transfer::{PART_BYTES, SnapshotPacker, SnapshotPart};
 use super::types::Vote;
 use super::{BoxStream, PeerFrame};
-use leveret_log::{BlockFileInfo, LogError};
+use leveret_log::{BlockFileInfo, LogError, Record};
 
 /// Frames that wait for the transport.
 const FRAMES_AHEAD: usize = if cfg!(feature = "sim") { 1 << 16 } else { 2 };
 
 /// The rate at which a replica is copied to a peer, so that the copy leaves disk and network to the clients. Backups have no limit.
 const PEER_BYTES_PER_SECOND: u64 = 100 << 20;
+
+/// The result of [`Machine::backup`](super::Machine::backup).
+pub(super) type BackupState = (Vec<u8>, super::BackupAppendix);
 
 /// Spaces out the frames of one snapshot.
 struct Pacer {
@@ -98,12 +101,19 @@ pub(super) struct ShippingProgress {
 }
 
 impl ShippingProgress {
+    pub(super) fn pinned(pin: Option<SnapshotPin>) -> Self {
+        Self {
+            pin: Mutex::new(pin),
+            ..Self::default()
+        }
+    }
+
     /// Frames the transport took so far.
     pub(super) fn taken(&self) -> u64 {
         self.taken.load(Ordering::Relaxed)
     }
 
-    /// Releases the files of a snapshot that its receiver has refused.
+    /// Releases the files of the snapshot.
     pub(super) fn unpin(&self) {
         self.pin.lock().take();
     }
@@ -130,7 +140,7 @@ pub(super) fn frames(
 pub(super) fn frames_with_state(
     shared: &Arc<GroupShared>,
     durable: DurableSnapshot,
-    state: Option<Bytes>,
+    state: Option<BackupState>,
     vote: Vote,
     progress: &Arc<ShippingProgress>,
 ) -> BoxStream<PeerFrame> {
@@ -169,7 +179,7 @@ enum FrameSource<F> {
 fn produce(
     shared: &Arc<GroupShared>,
     durable: &DurableSnapshot,
-    state: Option<Bytes>,
+    state: Option<BackupState>,
     vote: Vote,
     out: mpsc::Sender<PeerFrame>,
     progress: &ShippingProgress,
@@ -194,7 +204,7 @@ fn produce(
             next: Instant::now(),
         }),
     };
-    match shipment.run(vote, state) {
+    match shipment.run(vote, state, progress) {
         Ok(()) | Err(ShipError::ReceiverClosed) => {}
         Err(error) => *progress.failure.lock() = Some(error.to_string()),
     }
@@ -235,7 +245,12 @@ struct Shipment<'a> {
 }
 
 impl Shipment<'_> {
-    fn run(mut self, vote: Vote, state: Option<Bytes>) -> Result<(), ShipError> {
+    fn run(
+        mut self,
+        vote: Vote,
+        state: Option<BackupState>,
+        progress: &ShippingProgress,
+    ) -> Result<(), ShipError> {
         let current = self
             .shared
             .snapshot
@@ -248,9 +263,17 @@ impl Shipment<'_> {
         let (log, is_backup) = (&self.shared.log, state.is_some());
         // The quorum that committed the applied entries need not include this disk, so sync it first.
         log.sync_barrier()?;
-        let meta = self.durable.meta.clone();
+        let mut meta = self.durable.meta.clone();
+        let (state, appendix) = state.unzip();
+        if let (Some(id), Some(appendix)) = (&mut meta.last_log_id, &appendix) {
+            id.index += appendix.len() as u64;
+        }
+        let term = meta.last_log_id.map_or(0, |id| id.leader_id.term);
+        let state = state.map_or_else(
+            || log.read_snapshot(self.durable.name()),
+            |state| Ok(super::snapshot::encode(&meta, &state)),
+        )?;
         self.put(&SnapshotPart::Head { vote, meta })?;
-        let state = state.map_or_else(|| log.read_snapshot(self.durable.name()), Ok)?;
         self.put(&SnapshotPart::State(state.clone()))?;
         let store = self.shared.machine.lock().page_store();
         if let Some(store) = store {
@@ -276,6 +299,17 @@ impl Shipment<'_> {
             self.send_block_file(file, snapshot.as_mut())?;
         }
         self.send_log(snapshot.as_mut())?;
+        if let Some(appendix) = appendix {
+            // The appendix may be far larger than the disk, which would fill up meanwhile.
+            progress.unpin();
+            for (payload, index) in appendix.zip(last + 1..) {
+                self.put(&SnapshotPart::Record(Record {
+                    index,
+                    meta: super::codec::payload_meta(term),
+                    payload: payload?,
+                }))?;
+            }
+        }
         for frame in std::mem::take(&mut self.packer).end() {
             send(&self.out, frame)?;
         }

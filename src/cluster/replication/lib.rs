@@ -26,6 +26,7 @@ pub mod rescue;
 pub mod ring;
 pub mod set_handle;
 pub mod table;
+pub mod tier;
 pub mod topology_replica;
 pub mod vault;
 pub mod waits;

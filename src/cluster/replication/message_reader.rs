@@ -5,10 +5,12 @@
 //! otherwise fetches exactly the wanted messages.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 use bytes::Bytes;
 
+use crate::tier::SetTier;
 use leveret_base::PositionRun;
 use leveret_log::{Log, LogError};
 use leveret_queue::batch;
@@ -22,6 +24,8 @@ const BATCH_BYTES: usize = 256 * 1024;
 /// The reader of one replica.
 pub struct MessageReader {
     log: Log,
+    /// A local set has none.
+    pub(crate) tier: Option<Arc<SetTier>>,
     /// Reading ahead needs a balance that is not negative, and costs its bytes. A message that it has provided earns twice its size, and
     /// one that is read exactly earns a quarter. Reading ahead therefore costs at most twice the wanted bytes.
     balance: AtomicI64,
@@ -30,9 +34,9 @@ pub struct MessageReader {
 impl MessageReader {
     /// Creates the reader of a log.
     #[must_use]
-    pub fn new(log: Log) -> Self {
+    pub fn new(log: Log, tier: Option<Arc<SetTier>>) -> Self {
         let balance = AtomicI64::new(0);
-        Self { log, balance }
+        Self { log, tier, balance }
     }
 
     fn earn(&self, bytes: i64) {
@@ -52,6 +56,13 @@ impl MessageReader {
 
     /// Returns a payload that holds these messages, if one is in memory.
     pub(crate) fn cached(&self, run: PositionRun) -> Option<Bytes> {
+        self.cached_by_log(run)
+            .filter(has_messages)
+            .or_else(|| self.tier.as_ref()?.cached(run))
+    }
+
+    #[inline]
+    fn cached_by_log(&self, run: PositionRun) -> Option<Bytes> {
         let (log, index) = (&self.log, run.first.index());
         if let Some(record) = log.cached(index) {
             return Some(record.payload);
@@ -104,6 +115,7 @@ impl MessageReader {
             match self.read_from_log(group) {
                 // The cleaner has just moved the entry.
                 Err(_) if self.log.block_file_of(index).is_some() => {}
+                Ok(payload) if !has_messages(&payload) => return Err(LogError::Gone { index }),
                 read => return Ok((read?, group.len())),
             }
         }
@@ -143,6 +155,12 @@ impl MessageReader {
         );
         Ok(payload)
     }
+}
+
+/// Returns false for the step of a transfer that only refers to an object.
+#[inline]
+fn has_messages(payload: &Bytes) -> bool {
+    batch::message_count(payload) > 0
 }
 
 /// Estimates the size of these messages of a payload.

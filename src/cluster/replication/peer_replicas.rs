@@ -14,6 +14,9 @@ use super::topology_replica::SharedTopology;
 
 /// A replica that does not respond within this time is skipped, because a consumer is waiting for the message.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// One fetch gets at most this many further runs, and about this many bytes if they are as large as the first.
+const FETCHED_RUNS_MAX: usize = 16;
+const FETCHED_BYTES: usize = 1 << 20;
 
 /// A reader of messages from the replicas on other nodes.
 #[derive(Clone)]
@@ -55,7 +58,36 @@ impl PeerReplicas {
         self.topology.read(|topology| topology.level()) >= ClusterLevel::SEVENTH
     }
 
+    /// Like [`Self::messages`] for the first of `runs`. Also returns the payloads of some of the next ones.
+    ///
+    /// # Errors
+    /// As [`Self::messages`].
+    pub async fn messages_ahead(
+        &self,
+        set: SetId,
+        runs: &[PositionRun],
+        owner: Option<u64>,
+        leader: Option<NodeId>,
+    ) -> Result<Vec<Bytes>, ReadError> {
+        let Some((first, later)) = runs.split_first() else {
+            return Ok(Vec::new());
+        };
+        let first = self.messages(set, *first, owner, leader).await?;
+        let later = later
+            .iter()
+            .take(FETCHED_RUNS_MAX.min(FETCHED_BYTES / first.len().max(1)));
+        let later: Vec<_> = later
+            .map(|run| self.messages(set, *run, owner, leader))
+            .collect();
+        let later = futures_util::future::join_all(later)
+            .await
+            .into_iter()
+            .map_while(Result::ok);
+        Ok(std::iter::once(first).chain(later).collect())
+    }
+
     /// Fetches a payload that holds these messages from the first node with an intact copy. `owner` is the incarnation of a local set.
+    /// The `leader` is asked first, because only it reads tiered messages.
     ///
     /// # Errors
     /// [`ReadError::Gone`] if the owner of a local set no longer has them; [`ReadError::NoResponse`]; [`ReadError::NoReplica`].
@@ -64,13 +96,16 @@ impl PeerReplicas {
         set: SetId,
         run: PositionRun,
         owner: Option<u64>,
+        leader: Option<NodeId>,
     ) -> Result<Bytes, ReadError> {
         let (position, mut failure) = (run.first, ReadError::NoResponse);
         let wanted = Some(run).filter(|_| set.is_local() || self.serve_runs());
-        let members = self.topology.read(|topology| {
+        let mut members = self.topology.read(|topology| {
             let record = topology.members().set(set);
             record.map_or_else(Vec::new, |record| record.members.clone())
         });
+        members.sort_by_key(|node| Some(*node) != leader);
+        let mut is_tiered = false;
         for node in members
             .into_iter()
             .chain(set.local_node())
@@ -94,6 +129,13 @@ impl PeerReplicas {
                         Some(reason) if set.is_local() && reason == ReadError::Gone.to_string() => {
                             return Err(ReadError::Gone);
                         }
+                        Some(reason) if reason == ReadError::Discarded.to_string() => {
+                            return Err(ReadError::Discarded);
+                        }
+                        Some(reason) if reason == ReadError::Tiered.to_string() => {
+                            is_tiered = true;
+                            continue;
+                        }
                         Some(_) => failure = ReadError::NoReplica,
                         None => {}
                     }
@@ -101,6 +143,10 @@ impl PeerReplicas {
                 }
             }
         }
-        Err(failure)
+        Err(if is_tiered {
+            ReadError::Tiered
+        } else {
+            failure
+        })
     }
 }

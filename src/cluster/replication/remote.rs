@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
-use futures_util::future::join_all;
+
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -40,9 +40,6 @@ use super::set_handle::{ReadError, SetHandle};
 
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
-/// One fetch gets at most this many further runs, and about this many bytes if they are as large as the first.
-const FETCHED_RUNS_MAX: usize = 16;
-const FETCHED_BYTES: usize = 1 << 20;
 /// A fetch is repeated for this long while no node responds, because later deliveries would otherwise overtake its messages.
 const FETCH_RETRY_MAX: Duration = Duration::from_secs(60);
 
@@ -149,15 +146,11 @@ impl RemoteSet {
         self.fetched_bodies.lock().remove(&position)
     }
 
-    /// Fetches a payload for `first` from a member, and payloads for some of the `later` runs.
+    /// Like [`PeerReplicas::messages_ahead`], but waits a while for a member to respond.
     ///
     /// # Errors
-    /// No member has provided `first`.
-    pub async fn fetch_messages(
-        &self,
-        first: PositionRun,
-        later: &[PositionRun],
-    ) -> Result<Vec<Bytes>, ReadError> {
+    /// No member has provided the first run.
+    pub async fn fetch_messages(&self, runs: &[PositionRun]) -> Result<Vec<Bytes>, ReadError> {
         let owner = self
             .set()
             .is_local()
@@ -165,20 +158,17 @@ impl RemoteSet {
         let (begin, losses) = (Instant::now(), self.losses.load(Ordering::Acquire));
         let may_retry =
             || begin.elapsed() < FETCH_RETRY_MAX && self.losses.load(Ordering::Acquire) == losses;
-        let first = loop {
-            match self.peers.messages(self.set(), first, owner).await {
+        loop {
+            let leader = *self.leader.borrow();
+            match self
+                .peers
+                .messages_ahead(self.set(), runs, owner, leader)
+                .await
+            {
                 Err(ReadError::NoResponse) if may_retry() => tokio::time::sleep(RETRY_MAX).await,
-                fetched => break fetched?,
+                fetched => return fetched,
             }
-        };
-        let later = later
-            .iter()
-            .take(FETCHED_RUNS_MAX.min(FETCHED_BYTES / first.len().max(1)));
-        let later: Vec<_> = later
-            .map(|run| self.peers.messages(self.set(), *run, owner))
-            .collect();
-        let later = join_all(later).await.into_iter().map_while(Result::ok);
-        Ok(std::iter::once(first).chain(later).collect())
+        }
     }
 
     /// Stops watching a set that no longer exists, cancels its consumers, and fails all commands from now on.

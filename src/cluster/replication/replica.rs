@@ -34,6 +34,7 @@ use super::outbox::Outbox;
 use super::pages::SetPages;
 use super::registry::{Registry, node_of};
 use super::ring::{EventRing, PipeEvent};
+use super::tier::SetTier;
 
 /// The time at which the state machine needs a tick, if no other entry arrives first.
 #[derive(Debug)]
@@ -84,6 +85,7 @@ pub struct SetReplica {
     effects: Effects,
     last_mailbox: Option<(ConsumerId, Arc<Mailbox>)>,
     pages: Option<SetPages>,
+    tier: Option<Arc<SetTier>>,
     /// The local set's entries. A delivery carries its entry unless that is spilled, because it may be swept before it is read.
     entries: Option<Arc<LocalEntries>>,
     ring: Arc<EventRing>,
@@ -133,6 +135,7 @@ impl SetReplica {
             effects: Effects::new(),
             last_mailbox: None,
             pages: None,
+            tier: None,
             entries: None,
         }
     }
@@ -141,6 +144,13 @@ impl SetReplica {
     #[must_use]
     pub fn with_pages(mut self, pages: SetPages) -> Self {
         self.pages = Some(pages);
+        self
+    }
+
+    /// Connects it to tiered storage.
+    #[must_use]
+    pub fn with_tier(mut self, tier: Arc<SetTier>) -> Self {
+        self.tier = Some(tier);
         self
     }
 
@@ -287,12 +297,21 @@ impl SetReplica {
             let now = batch::stamp(payload).unwrap_or_default();
             self.machine.begin(Meta { index, now }, &mut self.effects);
             self.machine.apply_transfer_step(&step);
+        } else if let Some(action) = batch::tier_action(payload)? {
+            let now = batch::stamp(payload).unwrap_or_default();
+            self.machine.begin(Meta { index, now }, &mut self.effects);
+            self.machine.apply_tier_action(action, &mut self.effects);
         } else {
             self.apply_commands(index, payload)?;
         }
         self.run_effects(index);
         self.wake_last_consumer();
         self.ring.applied(index);
+        if self.machine.tier().windows.requests().next().is_some()
+            && let Some(tier) = &self.tier
+        {
+            tier.requested.notify_one();
+        }
         self.deadline.set(self.machine.next_deadline());
         Ok(())
     }
@@ -472,6 +491,20 @@ impl Machine for SetReplica {
         self.machine.snapshot()
     }
 
+    fn backup(&mut self, last: u64) -> (Vec<u8>, leveret_raft::BackupAppendix) {
+        match self
+            .tier
+            .as_ref()
+            .filter(|_| self.machine.tier().home().is_some())
+        {
+            Some(tier) => (
+                self.machine.snapshot_without_bucket(last),
+                tier.backup_appendix(self.machine.tier()),
+            ),
+            None => (self.machine.snapshot(), Box::new(std::iter::empty())),
+        }
+    }
+
     fn clock(&self) -> Millis {
         self.machine.clock()
     }
@@ -509,7 +542,7 @@ impl Machine for SetReplica {
     }
 
     fn live_count(&self, first: u64, last: u64) -> u64 {
-        self.machine.live().count(first, last)
+        self.machine.local_count(first, last)
     }
 
     fn snapshot_reader(&self) -> SnapshotReader {

@@ -19,9 +19,12 @@ use super::outbox::{AbandonOnDrop, Outbox, Pushed, SetUnavailable};
 use super::peer_replicas::PeerReplicas;
 use super::remote::RemoteSet;
 use super::replica::SetReplica;
+use super::tier::ObjectReader;
 
 /// The number of queues whose statistics are read under one hold of the state machine's lock.
 const STATS_CHUNK_SIZE: usize = 512;
+/// The most runs that one read from an object returns.
+const TIERED_RUNS_MAX: usize = 512;
 
 /// An error reading a message's bytes.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +41,12 @@ pub enum ReadError {
     /// No node with the entry could be reached.
     #[error("no node that holds the message has responded")]
     NoResponse,
+    /// The message is tiered, and has not been fetched.
+    #[error("the message has not been fetched from the bucket")]
+    Tiered,
+    /// An operator has given up the object with the message.
+    #[error("the message has been discarded")]
+    Discarded,
     /// The read task ended early because the node is stopping.
     #[error("the node is shutting down")]
     Stopping,
@@ -49,7 +58,11 @@ impl ReadError {
     pub fn may_pass(&self) -> bool {
         matches!(
             self,
-            Self::Log(LogError::Io { .. }) | Self::NoReplica | Self::NoResponse | Self::Stopping
+            Self::Log(LogError::Io { .. })
+                | Self::NoReplica
+                | Self::NoResponse
+                | Self::Tiered
+                | Self::Stopping
         )
     }
 }
@@ -333,11 +346,11 @@ impl SetHandle {
             }
             _ => {
                 let run = wanted.unwrap_or(PositionRun::single(Position::new(index, 0)));
-                let payload = self
-                    .read_applied(&[run])
-                    .await?
-                    .pop()
-                    .ok_or(ReadError::Gone)?;
+                let payloads = match self.read_applied(&[run]).await {
+                    Err(_) if self.is_tiered(run) => self.read_tiered(&[run]).await,
+                    read => read,
+                };
+                let payload = payloads?.pop().ok_or(ReadError::Gone)?;
                 let part = wanted
                     .and_then(|run| batch::extract(std::slice::from_ref(&payload), &[run.slots()]));
                 Ok(part.unwrap_or(payload))
@@ -401,7 +414,7 @@ impl SetHandle {
         match (serving, fetched.filter(|body| !body.is_empty())) {
             (Some(replica), _) => replica.load_from_replica(runs).await,
             (None, Some(body)) => Ok(vec![body]),
-            (None, None) => remote.fetch_messages(run, &runs[1..]).await,
+            (None, None) => remote.fetch_messages(runs).await,
         }
     }
 
@@ -424,6 +437,18 @@ impl SetHandle {
         else {
             return local_result;
         };
+        if self.is_tiered(run) {
+            if group.is_leader() {
+                return self.read_tiered(runs).await;
+            }
+            return match peers
+                .messages_ahead(outbox.set(), runs, None, group.leader())
+                .await
+            {
+                Err(error) if error.may_pass() => Err(ReadError::Tiered),
+                read => read,
+            };
+        }
         let is_damaged = matches!(error, ReadError::Log(LogError::Damaged { .. }));
         // A block file is rewritten without the sectors that cannot be read.
         let is_unreadable_block = matches!(error, ReadError::Log(LogError::Io { .. }))
@@ -432,7 +457,7 @@ impl SetHandle {
             group.report_damage(index);
         }
         // A committed message has the same bytes on every replica.
-        match peers.messages(outbox.set(), run, None).await.ok() {
+        match peers.messages(outbox.set(), run, None, None).await.ok() {
             Some(payload) => {
                 tracing::warn!(set = %outbox.set(), index, %error, "an entry was read from another replica");
                 Ok(vec![payload])
@@ -441,6 +466,57 @@ impl SetHandle {
             None if is_damaged && peers.has_others(outbox.set()) => Err(ReadError::NoReplica),
             None => local_result,
         }
+    }
+
+    /// Returns whether these messages are in an object, according to this node's replica.
+    pub(crate) fn is_tiered(&self, run: PositionRun) -> bool {
+        self.with(|replica| replica.machine().tier().object_of(run.first.index()))
+            .flatten()
+            .is_some()
+    }
+
+    /// Returns the reader of objects, if this is the handle of a replica.
+    #[must_use]
+    pub fn object_reader(&self) -> Option<ObjectReader> {
+        let Self::Replica {
+            messages, group, ..
+        } = self
+        else {
+            return None;
+        };
+        Some(ObjectReader {
+            tier: messages.tier.clone()?,
+            log: Arc::clone(messages),
+            group: group.clone(),
+        })
+    }
+
+    /// Reads the first of `runs` from its object, with some of the next ones, if this node leads the set.
+    async fn read_tiered(&self, runs: &[PositionRun]) -> Result<Vec<Bytes>, ReadError> {
+        let runs = &runs[..runs.len().min(TIERED_RUNS_MAX)];
+        let located = self
+            .with(|replica| replica.machine().tier().locate(runs))
+            .into_iter()
+            .flatten();
+        let read = located
+            .take(1)
+            .find(|read| read.runs[0].run == runs[0])
+            .ok_or(ReadError::Tiered)?;
+        if read.object.place == leveret_queue::set::tier::ObjectPlace::Discarded {
+            return Err(ReadError::Discarded);
+        }
+        let reader = self
+            .object_reader()
+            .filter(|reader| reader.group.is_leader())
+            .ok_or(ReadError::Tiered)?;
+        let stored = Box::pin(reader.read_on_demand(read))
+            .await
+            .map_err(|_| ReadError::Tiered)?;
+        Ok(stored
+            .into_iter()
+            .zip(runs)
+            .map_while(|(stored, run)| (stored.run == *run).then_some(stored.payload))
+            .collect())
     }
 
     /// Discards the body at `position` that arrived with a reply from a remote set.

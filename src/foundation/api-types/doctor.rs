@@ -91,6 +91,8 @@ pub enum FindingKind {
     Authentication,
     /// The replicas of a broker set or of the topology have different states.
     Divergence,
+    /// The bucket for tiered storage, or one of its objects, cannot be used.
+    Bucket,
     /// A kind that only a newer release knows.
     #[serde(other)]
     Other,
@@ -111,7 +113,7 @@ impl Severity {
 
 impl FindingKind {
     /// All kinds.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::Majority,
         Self::Node,
         Self::Disk,
@@ -129,6 +131,7 @@ impl FindingKind {
         Self::Setting,
         Self::Authentication,
         Self::Divergence,
+        Self::Bucket,
         Self::Other,
     ];
 
@@ -152,6 +155,7 @@ impl FindingKind {
             Self::Setting => "setting",
             Self::Authentication => "authentication",
             Self::Divergence => "divergence",
+            Self::Bucket => "bucket",
             Self::Other => "other",
         }
     }

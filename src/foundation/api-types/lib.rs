@@ -16,3 +16,4 @@ pub mod sets;
 pub mod shovels;
 #[cfg(test)]
 mod test;
+pub mod tier;

@@ -321,6 +321,18 @@ impl HttpClient {
         if let Some(login) = login {
             request.headers_mut().insert(header::AUTHORIZATION, login);
         }
+        self.exchange(request, bytes_max).await
+    }
+
+    /// Sends any request. The response has no body if that is incomplete or larger than `bytes_max`.
+    ///
+    /// # Errors
+    /// No response was received.
+    pub async fn exchange(
+        &self,
+        request: Request<Full<Bytes>>,
+        bytes_max: usize,
+    ) -> Result<Response<Option<Bytes>>, HttpClientError> {
         let exchange = async {
             let response = self
                 .pool

@@ -122,7 +122,8 @@ fn save(config: &Config, out: impl Write) -> Result<u64, String> {
         )),
         None if out.last == BACKUP_END => Ok(bytes),
         None => Err(format!(
-            "the backup failed after {bytes} bytes: the node's log gives the reason. Every broker set needs a leader and a quorum"
+            "the backup failed after {bytes} bytes: the node's log gives the reason. Every broker set needs a leader and a quorum, \
+             and `leveret tier check` must find no missing object"
         )),
     }
 }

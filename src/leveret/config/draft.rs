@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use super::bucket::BucketDraft;
 use super::keys::auth::AuthDraft;
 use super::keys::declarations::DeclarationsDraft;
 use super::keys::defaults::VhostDefaultsDraft;
@@ -41,6 +42,7 @@ pub struct ConfigDraft {
     pub(super) declarations: DeclarationsDraft,
     pub(super) log: logs::LogFileDraft,
     pub(super) otlp: OtlpDraft,
+    pub(super) bucket: BucketDraft,
     pub(super) auth: AuthDraft,
     /// The credential validator: backend name, minimum length and pattern.
     pub(super) validator: (String, u64, String),
@@ -140,6 +142,7 @@ impl ConfigDraft {
             declarations: DeclarationsDraft::default(),
             log: logs::LogFileDraft::default(),
             otlp: OtlpDraft::default(),
+            bucket: BucketDraft::default(),
             auth: AuthDraft::default(),
             validator: (String::new(), 1, String::new()),
             passphrase: Passphrase::new(""),
@@ -246,6 +249,7 @@ impl ConfigDraft {
         };
         self.auth.finish(&mut self.config.auth)?;
         self.config.otlp = self.otlp.finish()?;
+        self.config.bucket = self.bucket.finish(self.config.tier)?;
         self.declarations.finish(&mut self.config)?;
         self.config.log_file = self.log.finish();
         // Without a log file, always log to the console.

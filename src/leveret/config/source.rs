@@ -100,6 +100,7 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     assign(&mut draft, settings, &mut notes, &mut problems);
     let process = environment::apply(&mut draft, env, &mut notes, &mut problems);
     draft.otlp.apply_environment(env, &mut notes, &mut problems);
+    draft.bucket.apply_environment(env);
     for (name, expected) in draft.declarations.apply_environment(env) {
         let place = ConfigLocation {
             source: "environment".into(),

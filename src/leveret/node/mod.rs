@@ -13,6 +13,7 @@ mod dead_letter_test;
 mod deadline_test;
 mod definitions;
 mod discovery;
+mod enter;
 #[cfg(test)]
 mod high_ids_test;
 pub mod identity;
@@ -38,16 +39,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::Config;
-use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, PeerTls};
+use leveret_cluster::peer::{PeerLinks, PeerSecurity, PeerTls};
 use leveret_cluster::{
-    self as cluster, Cluster, ClusterOptions, FormationError, JoinRequest, KnownToPeers,
-    LeaveReason, MembershipStatus, StartError, UpgradeOptions,
+    self as cluster, Cluster, FormationError, JoinRequest, LeaveReason, MembershipStatus,
+    StartError,
 };
 use leveret_core::{self as broker, Broker, NodeOptions, Stats, alarm};
 use leveret_management::MetricsState;
 use leveret_management::api::{self, Api};
 use leveret_management::control::{ControlSocket, SOCKET};
-use leveret_net::socket::SocketOptions;
 use leveret_net::tls::TlsError;
 use leveret_pubsub::push::{self, TrustedRoots};
 use leveret_runtime::Supervisor;
@@ -59,10 +59,10 @@ use leveret_trace::{self as trace};
 pub use about::about;
 use definitions::{HttpObjects, configure_default_vhost, import_definitions, start_event_exchange};
 use identity::{DataDirectory, IdentityError, StoredIdentity};
-use listeners::{BoundListeners, HttpServices, TlsServers, bind};
+use listeners::{BoundListeners, HttpServices, TlsServers};
 use options::{names, push_options, trace_options};
 use protocols::{BoundPlugin, ProtocolServers};
-use store::{group_options, reserve_bytes, seed};
+use store::reserve_bytes;
 
 /// Time that each phase of a shutdown may take, such as closing the connections.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
@@ -71,6 +71,9 @@ const PEERS_STOP_LIMIT: Duration = Duration::from_secs(2);
 /// The reason why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
+    /// The settings of tiered storage cannot be used.
+    #[error(transparent)]
+    Bucket(#[from] leveret_bucket::BucketError),
     /// The data directory cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -178,7 +181,8 @@ impl Running {
         let inter_node_tls = peer_tls(&config.cluster.tls)?;
         let security = PeerSecurity::new(&config.cluster.secret, inter_node_tls)
             .with_previous_secret(&config.cluster.former_secret);
-        let options = enter_cluster(&config, &mut identity, &security, &core, &peers).await?;
+        let options =
+            enter::enter_cluster(&config, &mut identity, &security, &core, &peers).await?;
         let id = options.membership.formation.cluster;
         let names = names(&config, format!("rabbitmq-cluster-id-{id:016x}"));
         let (cluster, effects) = leveret_cluster::start(options, &core).await?;
@@ -350,6 +354,11 @@ impl Running {
         }
         self.node.set_access(config.access());
         self.amqp.reload(config.amqp_settings());
+        if let Some((bucket, settings)) = self.cluster.tier().bucket().zip(config.bucket.as_ref())
+            && let Err(error) = bucket.set_credentials(settings.credentials.clone(), &self.core)
+        {
+            tracing::error!(%error, "could not reload the bucket's credentials; keeping the previous ones");
+        }
         self.limit(config.watermarks());
         if let Err(error) = self.apply_plugins(config) {
             tracing::error!(%error, "could not start a plugin");
@@ -500,82 +509,6 @@ fn unaffiliated_links(config: &Config) -> Result<PeerLinks, String> {
 fn io_error(dir: &Path, error: io::Error) -> NodeError {
     let path = dir.to_owned();
     IdentityError::Io { path, error }.into()
-}
-
-/// Starts the inter-node listener, and joins or forms a cluster. Without peers, the node forms a cluster alone.
-async fn enter_cluster(
-    config: &Config,
-    identity: &mut StoredIdentity,
-    security: &PeerSecurity,
-    core: &Supervisor,
-    peer_tasks: &Supervisor,
-) -> Result<ClusterOptions, NodeError> {
-    let own = Arc::new(OwnIdentity::default());
-    let hub = Arc::new(PeerHub::default());
-    let links = PeerLinks::new(Arc::clone(&own), security.clone());
-    if let Some(membership) = &identity.membership {
-        own.set(membership, identity.incarnation);
-    }
-    if let Some(address) = config.cluster.listener {
-        let socket = bind(address, &SocketOptions::default())?;
-        tracing::info!(%address, "started the listener for peers");
-        let (hub, own) = (Arc::clone(&hub), Arc::clone(&own));
-        let security = security.clone();
-        let served = peer::serve(socket, hub, own, security, peer_tasks.clone());
-        peer_tasks.spawn("peers", async move {
-            if let Err(error) = served.await {
-                tracing::error!(%error, "the inter-node listener failed");
-            }
-        });
-    }
-    let candidate = discovery::candidate(&config.node_name, &config.cluster, identity.token);
-    let membership = match identity.membership.clone() {
-        Some(membership) => {
-            if let Some(reason) = &config.cluster.discovery_error {
-                tracing::warn!(
-                    "peer discovery is off, and the node stays in the cluster of its data directory: {reason}"
-                );
-            }
-            membership
-        }
-        None => {
-            discovery::find_cluster(&config.cluster, candidate.clone(), &links, &hub, core).await?
-        }
-    };
-    let mut known = KnownToPeers::default();
-    if identity.membership.is_some() {
-        known = cluster::known_to_peers(&links, &membership).await;
-        if identity.overtake(known.incarnation)? {
-            tracing::warn!(
-                "the data directory is an older copy; fetching the missing data from peers"
-            );
-            known
-                .mark_all_stale(&config.data_dir)
-                .map_err(|error| io_error(&config.data_dir, error))?;
-        }
-    }
-    own.set(&membership, identity.incarnation);
-    let pipe = identity.join(membership.clone())?;
-    JoinRequest::complete(&config.data_dir).map_err(|error| io_error(&config.data_dir, error))?;
-    let node = pipe.node;
-    tracing::info!(%node, cluster = format_args!("{:016x}", membership.formation.cluster), "member of a cluster");
-    Ok(ClusterOptions {
-        data_dir: config.data_dir.clone(),
-        pipe,
-        name: candidate.name,
-        address: candidate.address,
-        token: candidate.token,
-        membership,
-        links,
-        hub,
-        group: group_options(config, node, known, identity.data_dir().reserve()),
-        seed: seed(config),
-        queue_defaults: config.queue_defaults,
-        timeouts: config.patience,
-        profile: config.cluster.profile(&config.tags[1]),
-        balance: config.balance,
-        upgrades: UpgradeOptions::default(),
-    })
 }
 
 /// Reads the inter-node TLS files, if they are configured.

@@ -56,6 +56,11 @@ pub fn group_options(
 ) -> SetOptions {
     let disk = ReservedDisk(Arc::clone(reserve));
     let (segment, snapshot) = (config.segment_bytes, config.snapshot_every_bytes);
+    // Entries that are kept for lagging members cannot be uploaded, and a disk with small segments may be small.
+    let kept_max = config
+        .bucket
+        .as_ref()
+        .map_or(u64::MAX, |_| segment.saturating_mul(4));
     let heartbeat = Duration::from_millis(config.cluster.heartbeat_ms);
     // It applies only to the replicas that exist at startup, so each entry is used once.
     let known = Mutex::new(known.held);
@@ -70,6 +75,7 @@ pub fn group_options(
             options.log.cache_bytes = TOPOLOGY_CACHE_BYTES;
         }
         options.snapshot_every_bytes = snapshot;
+        options.keep_log_bytes = options.keep_log_bytes.min(kept_max);
         options.cleaner_turns = cleaner_turns.clone();
         options.on_fatal = Arc::new(|set, reason| {
             // Everything acknowledged so far is on disk. Continuing could acknowledge data that is not.

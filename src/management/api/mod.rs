@@ -74,6 +74,7 @@ mod samples;
 mod sets;
 mod shovels;
 mod streams;
+mod tier;
 mod time_parser;
 mod timeline;
 mod topics;

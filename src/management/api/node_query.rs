@@ -98,6 +98,9 @@ pub enum NodeQuery {
     Alarms,
     Sets,
     Replicas,
+    Tier {
+        request: super::tier::TierRequest,
+    },
     Configuration,
     Events,
     Log(LogQuery),

@@ -207,6 +207,7 @@ async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
         NodeQuery::Attempts { reset } => overview::local_attempts(api, *reset),
         NodeQuery::Alarms => health::local_alarm_rows(api).into(),
         NodeQuery::Sets => health::running_sets(api).into(),
+        NodeQuery::Tier { request } => super::tier::handle_local(api, request).await,
         NodeQuery::Replicas => sets::local_replicas(api),
         NodeQuery::Configuration => configuration::local_configuration(api),
         NodeQuery::Events => events::local_events(api),

@@ -12,8 +12,8 @@ use super::{
     Context, HandlerResult, balance, bindings, configuration, connections, definitions, doctor,
     events, exchanges, federation, health, import, keys, limits, log, logins, message_actions,
     message_keys, messages, migration, mqtt, nodes, overview, peek, permissions, policies,
-    queue_pause, queue_settings, queues, quorum, receipts, sets, shovels, streams, topics, trace,
-    users, vhosts,
+    queue_pause, queue_settings, queues, quorum, receipts, sets, shovels, streams, tier, topics,
+    trace, users, vhosts,
 };
 
 /// The access that an endpoint requires.
@@ -262,6 +262,10 @@ const TABLE: &[ApiRoute] = table! {
     "leveret/doctor": GET Monitor doctor::get_report();
     "leveret/sets": GET Monitor sets::set_status();
     "leveret/balance": GET Monitor balance::get_report();
+    "leveret/tier": GET Monitor tier::get_report();
+    "leveret/tier/check" "the bucket": POST Admin "check" tier::start_check();
+    "leveret/tier/claim" "the bucket": POST Admin "claim" tier::claim();
+    "leveret/tier/objects/*" "object {3}": DELETE Admin "discard" tier::discard(key);
     "leveret/configuration": GET Admin configuration::get_configuration();
     "leveret/events": GET Monitor events::get_events();
     "leveret/log": GET Monitor log::get_log();

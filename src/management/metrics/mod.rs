@@ -19,6 +19,7 @@ mod raft;
 mod scheduling;
 mod streams;
 mod text;
+mod tier;
 mod timeouts;
 mod trace;
 
@@ -200,6 +201,7 @@ async fn aggregated(State(state): State<Arc<MetricsState>>) -> Response {
     health::write_metrics(&mut text, &state);
     scheduling::write_metrics(&mut text, &state);
     trace::write_metrics(&mut text, &state);
+    tier::write_metrics(&mut text, &state);
     node::shovels(&mut text, &state);
     federation::write_metrics(&mut text, &state);
     auth_backends::write_metrics(&mut text, &state);

@@ -43,7 +43,7 @@ mod writer;
 mod writer_thread;
 
 pub use blocks::{
-    BLOCK_BYTES, BlockFileBuilder, BlockFileInfo, BlockReader, IndexedRun, StoredRun,
+    BLOCK_BYTES, BlockFileBuilder, BlockFileInfo, BlockIndex, BlockReader, IndexedRun, StoredRun,
 };
 pub use compaction::ShrinkPayload;
 pub use discard::{erase, truncate_at_damage};

@@ -56,6 +56,8 @@ pub(crate) enum Prepared {
     NeedsProof,
     /// It cannot be read now.
     Unreadable,
+    /// Its broker set has not fetched it from the bucket yet.
+    Tiered(Box<leveret_cluster::SetHandle>),
     /// A migration makes the publishers of a target queue wait.
     Postponed,
     /// Its [`LetterRoute`] needs another slice.
@@ -94,7 +96,8 @@ impl LetterRouter<'_> {
         {
             Ok(payload) => payload,
             // No copy of the message exists any more.
-            Err(ReadError::Gone) => return Prepared::Discard,
+            Err(ReadError::Gone | ReadError::Discarded) => return Prepared::Discard,
+            Err(ReadError::Tiered) => return Prepared::Tiered(Box::new(handle.clone())),
             Err(error) if error.may_pass() => return self.unreadable(set, record, &error),
             Err(error) => return self.damaged(set, record, &error),
         };

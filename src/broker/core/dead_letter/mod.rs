@@ -13,6 +13,7 @@ pub(crate) mod delayed_routing;
 mod letter_route;
 mod publishing;
 mod target_check;
+mod tiered_letters;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -84,6 +85,7 @@ async fn handle_effects(node: Arc<Broker>, effects: mpsc::Receiver<SetEffect>) {
         paused: VecDeque::new(),
         unfinished: UnfinishedRoutes::new(),
         proof: TopologyProof::default(),
+        tiered: tiered_letters::TieredLetters::default(),
         version: 0,
         parts_version: 0,
         events: Vec::new(),
@@ -124,6 +126,7 @@ struct Worker {
     /// Those whose routing needs more slices. They count as in flight.
     unfinished: UnfinishedRoutes<(SetId, DeadLetter)>,
     proof: TopologyProof,
+    tiered: tiered_letters::TieredLetters,
     /// The topology's version when the last dead letter was routed.
     version: u64,
     /// The placement version with which dead letters are being routed.
@@ -166,6 +169,7 @@ impl Worker {
                 () = tokio::task::yield_now(), if has_work => {}
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => self.retry_due(),
                 waited = self.proof.renew(&self.node, in_progress), if self.proof.has_waiting() => self.resume_first(waited),
+                Some(fetched) = self.tiered.next() => self.resume_first(fetched),
                 () = self.node.cluster.topology().changed_since(self.version), if lease.allows_service() && !self.paused.is_empty() => {}
                 _ = cluster.topology_lease().wait_for(LeaseStatus::allows_service), if !lease.allows_service() => {}
             }
@@ -281,6 +285,9 @@ impl Worker {
     /// Publishes a dead letter to the target queues that have not accepted it yet.
     async fn send(&mut self, set: SetId, letter: DeadLetter, mut route: LetterRoute) {
         let key = (set, letter.queue, letter.id);
+        if self.tiered.join(key) {
+            return;
+        }
         let Some(source_use) = self.node.topology().try_use(letter.queue) else {
             return self.paused.push_back((set, letter));
         };
@@ -346,6 +353,9 @@ impl Worker {
                 return self
                     .unfinished
                     .push(&vhost, letter.queue, (set, letter), route);
+            }
+            Prepared::Tiered(handle) => {
+                return self.tiered.await_fetch(key, *handle, letter.position);
             }
             Prepared::Unreadable => {
                 return self

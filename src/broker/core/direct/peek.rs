@@ -209,6 +209,12 @@ impl PageReader<'_> {
         {
             Ok(payload) => payload,
             Err(ReadError::Stopping) => return Err(BrokerError::shutdown()),
+            Err(error @ ReadError::Tiered) => {
+                return Err(BrokerError::new(
+                    ErrorCode::ResourceError,
+                    error.to_string(),
+                ));
+            }
             Err(_) => return Ok(None),
         };
         let message = batch::message(&payload, seen.first.slot());

@@ -96,6 +96,7 @@ impl ControlPlane {
             // The hub passes these to `SetRecovery`.
             PeerRequest::Recover(_) => Ok(PeerResponse::Refused(UNSUPPORTED.to_owned())),
             PeerRequest::Place { .. } => Ok(self.mover.place_queue(request).await),
+            PeerRequest::ReadBucket(set) => Ok(self.cluster.read_bucket(set).await),
             PeerRequest::Transfer(request) => Ok(self.mover.handle_transfer_request(request).await),
             PeerRequest::Release { vhost, queue } => self.mover.unpin_queue(&vhost, &queue).await,
             PeerRequest::Load(report) => Ok(self.cluster.load().handle_load_report(*report)),

@@ -11,6 +11,7 @@
 //! | [`moves::Mover`] | Moves them |
 //! | [`level::FeatureLevels`] | Raises the feature level |
 //! | [`set_recovery::SetRecovery`] | Recovers a set that has permanently lost its quorum |
+//! | [`tier::TierService`] | Moves old messages to a bucket, and fetches them |
 //! | [`backup::BackupWriter`] | Writes a backup |
 //! | [`control::ControlPlane`] | Passes the requests of peers and operators to these |
 
@@ -35,4 +36,5 @@ pub(super) mod runners;
 pub(super) mod set_recovery;
 pub(super) mod sets;
 pub(super) mod start;
+pub(super) mod tier;
 pub(super) mod voter_changes;

@@ -65,6 +65,12 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// An error starting a node's sets.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
+    /// The node is not configured for the bucket that has its messages.
+    #[error(
+        "this node has messages in {0}; set leveret.tier.bucket and leveret.tier.prefix to match"
+    )]
+    WrongBucket(String),
+
     /// A replica could not start.
     #[error("set {set}: {error}")]
     Replica {
@@ -121,6 +127,10 @@ pub struct ClusterOptions {
     pub profile: leveret_topology::NodeProfile,
     /// Load-based scheduling and failover.
     pub balance: BalanceOptions,
+    /// The bucket for tiered storage.
+    pub bucket: Option<Arc<leveret_bucket::Bucket>>,
+    /// The other settings of tiered storage.
+    pub tier: crate::TierOptions,
     /// The supported feature level, and the delay before raising the cluster's.
     pub upgrades: UpgradeOptions,
 }
@@ -145,6 +155,7 @@ pub struct Cluster {
     lease: TopologyLease,
     load: LoadMonitor,
     stats_service: StatsService,
+    tier: crate::TierService,
     applied_policies: policies::AppliedPolicies,
     /// The nodes that the controller may replace. Empty unless this node leads the topology.
     lost_nodes: Mutex<BTreeSet<NodeId>>,
@@ -169,6 +180,7 @@ impl Cluster {
         let pipe = options.pipe;
         Self {
             pipe,
+            tier: crate::TierService::new(&options, &supervisor),
             supervisor,
             lifecycle: Lifecycle::default(),
             applied_policies: policies::AppliedPolicies::default(),
@@ -203,6 +215,12 @@ impl Cluster {
     #[inline]
     pub fn pipe(&self) -> PipeId {
         self.pipe
+    }
+
+    /// This node's side of tiered storage.
+    #[must_use]
+    pub fn tier(&self) -> &crate::TierService {
+        &self.tier
     }
 
     /// The registry of consumers, which also generates IDs.

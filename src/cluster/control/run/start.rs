@@ -62,6 +62,7 @@ async fn start_groups(
     supervisor: &Supervisor,
 ) -> Result<(Arc<Cluster>, mpsc::Receiver<SetEffect>), StartError> {
     let pipe = options.pipe;
+
     for node in &options.membership.formation.nodes {
         options.links.set_address(node.id, &node.address);
     }
@@ -74,6 +75,8 @@ async fn start_groups(
     let run = Arc::clone(&neighbours).run(supervisor.clone());
     supervisor.spawn("neighbours", run);
     let topology_group = start_topology(&options, &topology, &topology_outbox, supervisor).await?;
+    // This comes after the topology's start, because only a set's first options say that its replica is outdated.
+    crate::run::tier::check_location(&options)?;
     let replica = TopologyParts {
         shared: topology,
         outbox: topology_outbox,
@@ -137,6 +140,8 @@ async fn start_groups(
     supervisor.spawn_cancellable("queue repair", crate::run::queue_repair::run(shared()));
     supervisor.spawn_cancellable("deleted queues", crate::run::deleted_queues::run(shared()));
     supervisor.spawn_cancellable("expiry", crate::run::expiry::run(shared()));
+    supervisor.spawn_cancellable("tier leaders", crate::run::tier::run(shared()));
+    supervisor.spawn_cancellable("bucket probe", crate::run::tier::probe(shared()));
     supervisor.spawn_cancellable("policies", policies::run(shared()));
     supervisor.spawn_cancellable(
         "index budget",

@@ -43,6 +43,11 @@ pub(crate) trait CleanerHost: Send + Sync {
         0
     }
 
+    /// See [`Group::want_block_files`](crate::Group::want_block_files).
+    fn wants_block_files(&self) -> bool {
+        false
+    }
+
     /// Has the segment with this corrupt entry repaired, if that is possible.
     fn note_damage(&self, _index: u64) {}
 
@@ -100,6 +105,11 @@ impl CleanerHost for GroupShared {
 
     fn files_version(&self) -> u64 {
         self.log.installs() + self.room.given_up_for()
+    }
+
+    fn wants_block_files(&self) -> bool {
+        self.wants_block_files
+            .load(std::sync::atomic::Ordering::Relaxed)
     }
 
     fn note_damage(&self, index: u64) {

@@ -137,7 +137,7 @@ impl Spiller {
         let spill = self.spill.insert(spill);
         self.set
             .spilled
-            .get_or_init(|| Arc::new(MessageReader::new(spill.log().clone())));
+            .get_or_init(|| Arc::new(MessageReader::new(spill.log().clone(), None)));
         let live = Box::new(PresentState(Arc::clone(&self.set)));
         if let Some(last) = spill.write(entries, live).await? {
             let inner = &mut *self.set.inner.lock();

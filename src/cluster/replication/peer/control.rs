@@ -101,6 +101,8 @@ pub enum PeerRequest {
     },
     /// See `run::moves::transfer`.
     Transfer(TransferRequest),
+    /// Asks a member to read a set's token from the bucket. The response is `Text`, or `Acknowledged` if the set has no directory there.
+    ReadBucket(SetId),
     /// From the coordinator of a queue move: catch up with the topology, then with this broker set. The response is `Acknowledged`.
     Flush {
         /// The set that the queue leaves.
@@ -285,6 +287,10 @@ impl PeerRequest {
                 out.put_u8(44);
                 request.encode(&mut out);
             }
+            Self::ReadBucket(set) => {
+                out.put_u8(47);
+                out.put_u32_le(set.0);
+            }
             Self::Flush { set } => {
                 out.put_u8(40);
                 out.put_u32_le(set.0);
@@ -381,6 +387,7 @@ impl PeerRequest {
                 queue: reader.text()?,
             },
             41 => Self::AwaitPolicies,
+            47 => Self::ReadBucket(SetId(reader.u32()?)),
             44 => Self::Transfer(TransferRequest::decode(&mut reader)?),
             RecoveryRequest::TAG => Self::Recover(RecoveryRequest::decode(&mut reader)?),
             42 => Self::Lease(LeaseRequest::decode(&mut reader)?),

@@ -204,6 +204,8 @@ impl Watch {
         while let rest @ [run, ..] = &runs[parts.len()..] {
             let payloads = match self.handle.cached(*run) {
                 Some(payload) => Ok(vec![payload]),
+                // The watcher fetches these itself, so that its confirms do not wait for the bucket.
+                None if self.handle.is_tiered(*run) => Ok(vec![Bytes::new()]),
                 None => self.handle.load_many(rest).await,
             };
             let payloads = payloads.unwrap_or_else(|error| {

@@ -42,13 +42,13 @@ pub(crate) fn live_runs(
     first: u64,
     last: u64,
 ) -> Result<Vec<LiveRun>, MachineError> {
-    let live = machine.live_positions(first, last);
+    let live = machine.local_positions(first, last);
     live.map_err(|error| MachineError::new(error.to_string()))
 }
 
 impl Liveness for SnapshotState {
     fn live_count(&self, first: u64, last: u64) -> u64 {
-        self.0.live().count(first, last)
+        self.0.local_count(first, last)
     }
 
     fn live_runs(&self, first: u64, last: u64) -> Result<Vec<LiveRun>, MachineError> {

@@ -22,6 +22,7 @@ mod own;
 mod protocol_listeners;
 mod protocols;
 mod queues;
+mod tier;
 pub(super) mod users;
 
 use super::cluster;
@@ -141,7 +142,7 @@ const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_
 pub type Chapter = (&'static str, &'static [ConfigKey]);
 
 /// Every key by subject, in the order in which patterns are tried.
-pub static CHAPTERS: [Chapter; 49] = [
+pub static CHAPTERS: [Chapter; 50] = [
     ("AMQP listeners", network::KEYS),
     ("TLS for AMQP", network::AMQP_TLS),
     ("The trust store", certificates::TRUST_STORE),
@@ -204,6 +205,7 @@ pub static CHAPTERS: [Chapter; 49] = [
     ("Logging", logs::KEYS),
     ("Clustering", cluster::KEYS),
     ("Scheduling and failover", balance::KEYS),
+    ("Tiered storage", tier::KEYS),
     ("Definitions, storage and tracing", own::KEYS),
     ("Other RabbitMQ keys", accepted::KEYS),
 ];

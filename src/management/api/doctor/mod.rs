@@ -14,6 +14,7 @@ mod findings;
 mod links;
 mod placement;
 mod scheduling;
+mod tier;
 mod trends;
 
 use std::cmp::Reverse;
@@ -284,6 +285,7 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
         links::configuration_findings(api),
         links::backend_findings(api),
         access_keys::key_findings(api),
+        tier::tier_findings(api),
     ]
     .concat();
     json!({

@@ -261,7 +261,7 @@ pub(super) fn find_record(payload: &[u8], slot: u32) -> Option<usize> {
     };
     match magic {
         MAGIC_BATCH if slot < slots => word(slot as usize).map(|offset| offset as usize),
-        MAGIC_COMPACTED | MAGIC_TRANSFER => {
+        MAGIC_COMPACTED | MAGIC_TRANSFER | super::MAGIC_TIER => {
             // The slots are usually consecutive.
             let guess = slot.checked_sub(word(0)?)?;
             if guess < slots && word(guess as usize * 2)? == slot {

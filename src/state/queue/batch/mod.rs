@@ -4,7 +4,7 @@
 //!
 //! | Offset | Size | Field |
 //! | --- | --- | --- |
-//! | 0 | 1 | Magic: 0xB1 for a batch, 0xB2 for a compacted entry, 0xB3 for a step of a [`transfer`] |
+//! | 0 | 1 | Magic: 0xB1 for a batch, 0xB2 for a compacted entry, 0xB3 for a step of a [`transfer`], 0xB4 for the [`tier`] |
 //! | 1 | 1 | Version, 1 |
 //! | 2 | 2 | 1 if no client waits for the batch, otherwise 0. State machines ignore this |
 //! | 4 | 4 | Number of chunks (0 if compacted) |
@@ -42,6 +42,7 @@ mod outcome;
 mod part;
 mod pool;
 mod reader;
+mod tier;
 mod tracking;
 mod transfer;
 mod writer;
@@ -57,7 +58,10 @@ pub use part::{
     get_part_status, get_part_survey, get_window, put_part_status, put_part_survey, put_window,
 };
 pub use reader::{Batch, BatchError, BatchItem, Chunk, ChunkItems, PublishItem};
-pub use transfer::{FirstPlace, TransferEntry, first_place, published_at, transfer_step};
+pub use tier::{tier_action, tier_entry, tiered_messages};
+pub use transfer::{
+    FirstPlace, TransferEntry, first_place, published_at, reference_entry, transfer_step,
+};
 pub use writer::{
     BatchBuilder, PublishOptions, detach_payload, leader_entry, restamp, restamped, resumption,
     rewrite, set_epoch, withdraw,
@@ -66,6 +70,7 @@ pub use writer::{
 const MAGIC_BATCH: u8 = 0xB1;
 const MAGIC_COMPACTED: u8 = 0xB2;
 const MAGIC_TRANSFER: u8 = 0xB3;
+const MAGIC_TIER: u8 = 0xB4;
 const VERSION: u8 = 1;
 const HEADER_SIZE: usize = 32;
 const CHUNK_HEADER_SIZE: usize = 32;

@@ -54,13 +54,83 @@ pub fn published_at(payload: &[u8], slot: u32) -> Option<Millis> {
 /// [`Truncated`] if the step is invalid.
 #[inline]
 pub fn transfer_step(payload: &[u8]) -> Result<Option<TransferStep>, Truncated> {
-    let Some(header) = payload.strip_prefix(&[MAGIC_TRANSFER, VERSION, 0, 0]) else {
+    trailer(payload, MAGIC_TRANSFER)?
+        .map(TransferStep::decode)
+        .transpose()
+}
+
+/// Returns the entry for a step whose messages are in an object.
+#[must_use]
+pub fn reference_entry(step: &TransferStep) -> Option<Bytes> {
+    CompactedEntry::of_kind(MAGIC_TRANSFER).finish_with(&step.encode())
+}
+
+/// Returns the bytes after the records of an entry of this kind.
+#[inline]
+pub(super) fn trailer(payload: &[u8], magic: u8) -> Result<Option<&[u8]>, Truncated> {
+    let Some(header) = payload.strip_prefix(&[magic, VERSION, 0, 0]) else {
         return Ok(None);
     };
-    let step = payload
+    payload
         .get(Reader::new(header).u32()? as usize..)
-        .ok_or(Truncated)?;
-    TransferStep::decode(step).map(Some)
+        .ok_or(Truncated)
+        .map(Some)
+}
+
+impl CompactedEntry {
+    /// Begins an entry without a stamp.
+    pub(super) fn of_kind(magic: u8) -> Self {
+        let mut out = vec![magic, VERSION];
+        out.resize(HEADER_SIZE, 0);
+        Self {
+            out,
+            directory: Vec::new(),
+        }
+    }
+
+    /// Adds a record with these bytes after its CRC and its length.
+    pub(super) fn add_record(&mut self, slot: u32, parts: &[&[u8]]) -> Option<()> {
+        let (start, out) = (self.out.len(), &mut self.out);
+        self.directory.push((slot, u32::try_from(start).ok()?));
+        out.put_u32_le(0);
+        out.put_u32_le(u32::try_from(parts.iter().map(|part| part.len()).sum::<usize>()).ok()?);
+        parts.iter().for_each(|part| out.put_slice(part));
+        let crc = checksum(&out[start + 4..]);
+        out[start..start + 4].copy_from_slice(&crc.to_le_bytes());
+        Some(())
+    }
+
+    /// Adds a message of another broker set, with its [`FirstPlace`]. Returns `None` if it is missing or corrupt.
+    pub(super) fn add_moved(
+        &mut self,
+        slot: u32,
+        payload: &[u8],
+        set: SetId,
+        position: Position,
+    ) -> Option<()> {
+        let record = &verified_record(payload, find_record(payload, position.slot())?)?[8..];
+        let (flags, rest) = record.split_first()?;
+        if flags & HAS_MOVED != 0 {
+            return self.add_record(slot, &[record]);
+        }
+        self.add_record(
+            slot,
+            &[
+                &[flags | HAS_MOVED],
+                &stamp(payload)?.0.to_le_bytes(),
+                &set.0.to_le_bytes(),
+                &position.0.to_le_bytes(),
+                rest,
+            ],
+        )
+    }
+
+    pub(super) fn finish_with(mut self, trailer: &[u8]) -> Option<Bytes> {
+        let offset = u32::try_from(self.out.len()).ok()?;
+        self.out[4..8].copy_from_slice(&offset.to_le_bytes());
+        self.out.put_slice(trailer);
+        self.finish()
+    }
 }
 
 /// Builds the entry for a [`TransferPlan`].
@@ -68,12 +138,7 @@ pub struct TransferEntry(CompactedEntry);
 
 impl Default for TransferEntry {
     fn default() -> Self {
-        let mut out = vec![MAGIC_TRANSFER, VERSION];
-        out.resize(HEADER_SIZE, 0);
-        Self(CompactedEntry {
-            out,
-            directory: Vec::new(),
-        })
+        Self(CompactedEntry::of_kind(MAGIC_TRANSFER))
     }
 }
 
@@ -87,37 +152,17 @@ impl TransferEntry {
     /// Adds the plan's next run from a payload that holds it. Returns `None` if a message is missing or corrupt.
     #[must_use]
     pub fn add(&mut self, plan: &TransferPlan, run: PositionRun, payload: &[u8]) -> Option<()> {
-        let CompactedEntry { out, directory } = &mut self.0;
-        for position in (0..run.count).map(|count| run.first.plus(count)) {
-            let (record, start) = (
-                verified_record(payload, find_record(payload, position.slot())?)?,
-                out.len(),
-            );
-            directory.push((plan.slot_of(position), u32::try_from(start).ok()?));
-            let (flags, rest) = record[8..].split_first()?;
-            if flags & HAS_MOVED != 0 {
-                out.put_slice(record);
-                continue;
-            }
-            out.put_u32_le(0);
-            out.put_u32_le(u32::try_from(1 + FIRST_PLACE_SIZE + rest.len()).ok()?);
-            out.put_u8(flags | HAS_MOVED);
-            out.put_u64_le(stamp(payload)?.0);
-            out.put_u32_le(plan.source().0);
-            out.put_u64_le(position.0);
-            out.put_slice(rest);
-            let crc = checksum(&out[start + 4..]);
-            out[start..start + 4].copy_from_slice(&crc.to_le_bytes());
-        }
-        Some(())
+        (0..run.count)
+            .map(|count| run.first.plus(count))
+            .try_for_each(|position| {
+                self.0
+                    .add_moved(plan.slot_of(position), payload, plan.source(), position)
+            })
     }
 
     /// Returns the payload, which has no stamp yet.
     #[must_use]
-    pub fn finish(mut self, plan: &TransferPlan) -> Option<Bytes> {
-        let offset = u32::try_from(self.size()).ok()?;
-        self.0.out[4..8].copy_from_slice(&offset.to_le_bytes());
-        self.0.out.put_slice(&plan.step.encode());
-        self.0.finish()
+    pub fn finish(self, plan: &TransferPlan) -> Option<Bytes> {
+        self.0.finish_with(&plan.step.encode())
     }
 }

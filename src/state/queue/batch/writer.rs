@@ -287,8 +287,10 @@ pub fn restamped(payload: &[u8], stamp: Millis) -> Bytes {
 /// Writes the leader's timestamp into a payload that another node sealed, or that was queued. Returns false if it is not a batch.
 #[must_use]
 pub fn restamp(payload: &mut [u8], stamp: Millis) -> bool {
-    let is_batch = matches!(payload, [MAGIC_BATCH | super::MAGIC_TRANSFER, ..])
-        && payload.len() >= HEADER_SIZE;
+    let is_batch = matches!(
+        payload,
+        [MAGIC_BATCH | super::MAGIC_TRANSFER | super::MAGIC_TIER, ..]
+    ) && payload.len() >= HEADER_SIZE;
     if is_batch && let Some(field) = payload.get_mut(STAMP_AT..STAMP_AT + 8) {
         field.copy_from_slice(&stamp.0.to_le_bytes());
         return true;

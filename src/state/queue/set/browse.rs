@@ -17,7 +17,10 @@ use super::queue::Queue;
 use super::sorted::SortedRuns;
 use super::stream::StreamIndex;
 use super::{DeathReason, Rewind};
-use leveret_base::{ConsumerId, Millis, Position, QueueId};
+use leveret_base::{ConsumerId, Millis, Position, PositionRun, QueueId};
+
+/// Delayed messages that are due within this time are fetched from the bucket.
+const DUE_SOON: Millis = Millis(60_000);
 
 /// Selects the messages of a queue to browse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -277,6 +280,46 @@ impl SetMachine {
                 .map(|(_, lease)| lease.piece.run.first)
         });
         Ok([ready, leased.min()])
+    }
+
+    /// Returns the runs that each level of a queue delivers next, and those that are due soon, with their body sizes. They are at most
+    /// `messages` in all, and the last run of each list may be incomplete.
+    pub(super) fn upcoming(
+        &self,
+        queue: &Queue,
+        messages: u64,
+        store: &mut PageContext,
+    ) -> Vec<Vec<(PositionRun, u32)>> {
+        let levels = || {
+            queue
+                .backlog()
+                .levels()
+                .iter()
+                .filter(|level| !level.is_empty())
+        };
+        let new_page = || BrowsePage {
+            skip: 0,
+            remaining: messages.div_ceil(levels().count().max(1) as u64),
+            runs: Vec::new(),
+        };
+        let mut pages = Vec::from_iter(levels().rev().map(|level| {
+            let mut page = new_page();
+            page.level(0, level, store);
+            page
+        }));
+        let (mut delayed, soon) = (new_page(), self.context.now.plus(DUE_SOON));
+        delayed.sorted(queue.delayed().runs(), store, |due, piece| {
+            BrowsedRun::from_piece(piece, due)
+        });
+        delayed.runs.retain(|run| run.until <= Some(soon));
+        pages.extend((!delayed.runs.is_empty()).then_some(delayed));
+        let bare = |BrowsedRun {
+                        first, count, size, ..
+                    }| (PositionRun { first, count }, size);
+        pages
+            .into_iter()
+            .map(|page| page.runs.into_iter().map(bare).collect())
+            .collect()
     }
 
     fn browse_pages(

@@ -46,11 +46,13 @@ pub enum ReachedLimit {
     Rate,
     /// A limit of at least one group.
     Group,
+    /// The speed at which the leader fetches tiered messages.
+    Bucket,
 }
 
 impl ReachedLimit {
     /// Every limit.
-    pub const ALL: [Self; 3] = [Self::InFlight, Self::Rate, Self::Group];
+    pub const ALL: [Self; 4] = [Self::InFlight, Self::Rate, Self::Group, Self::Bucket];
 
     /// Returns its name in the management API.
     #[must_use]
@@ -59,6 +61,7 @@ impl ReachedLimit {
             Self::InFlight => "max-in-flight",
             Self::Rate => "max-delivery-rate",
             Self::Group => "group-limit",
+            Self::Bucket => "tiered-storage",
         }
     }
 }

@@ -61,7 +61,10 @@ impl SetMachine {
                 ready: queue.backlog().len() + queue.pooled(),
             };
         }
-        if queue.backlog().is_skipping(&mut self.context) {
+        if queue.backlog().is_skipping(&mut self.context)
+            || (queue.awaits_fetch(&mut self.context)
+                && !self.context.tier.windows.has_failed(queue_id))
+        {
             return Reply::Late;
         }
         self.context.totals.got_nothing += 1;

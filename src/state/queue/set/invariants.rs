@@ -328,7 +328,7 @@ impl SetMachine {
             let Some(queue) = queue.filter(|_| consumer.attached) else {
                 continue;
             };
-            if queue.config().pause.is_paused() {
+            if queue.config().pause.is_paused() || self.tier().windows.is_waiting(queue.id()) {
                 continue;
             }
             if consumer.read_only {

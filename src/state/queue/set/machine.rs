@@ -119,6 +119,7 @@ impl SetMachine {
                 consumers: BTreeMap::new(),
                 channels: BTreeMap::new(),
                 live: LiveMap::default(),
+                tier: super::tier::TierState::default(),
                 totals: SetTotals::default(),
                 timers: BTreeSet::new(),
                 store: PageAccess::new(pages),
@@ -372,10 +373,20 @@ impl SetMachine {
         digest.value()
     }
 
+    fn stats_of(&self, queue: &Queue) -> QueueStats {
+        let (stats, awaits_fetch) = (queue.stats(), self.tier().windows.is_waiting(queue.id()));
+        QueueStats {
+            reached_limit: awaits_fetch
+                .then_some(super::ReachedLimit::Bucket)
+                .or(stats.reached_limit),
+            ..stats
+        }
+    }
+
     /// Statistics of a queue. O(log queues).
     #[must_use]
     pub fn queue_stats(&self, queue: QueueId) -> Option<QueueStats> {
-        self.queues.get(&queue).map(|queue| queue.stats())
+        self.queues.get(&queue).map(|queue| self.stats_of(queue))
     }
 
     /// Statistics of the queues with IDs above `after`, in ID order, for callers that read them in batches.
@@ -385,7 +396,7 @@ impl SetMachine {
     ) -> impl Iterator<Item = (QueueId, QueueStats, QueueCounters)> + '_ {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let queues = self.queues.range((from, Bound::Unbounded));
-        queues.map(|(id, queue)| (*id, queue.stats(), queue.counters()))
+        queues.map(|(id, queue)| (*id, self.stats_of(queue), queue.counters()))
     }
 
     /// The log index of the ready message that has waited longest in a queue. `None` for a stream.
@@ -417,7 +428,9 @@ impl SetMachine {
 
     /// Every queue with its statistics, in ID order.
     pub fn queues(&self) -> impl Iterator<Item = (QueueId, QueueStats)> + '_ {
-        self.queues.iter().map(|(id, queue)| (*id, queue.stats()))
+        self.queues
+            .iter()
+            .map(|(id, queue)| (*id, self.stats_of(queue)))
     }
 
     /// The number of retained messages, and their body bytes. O(1).

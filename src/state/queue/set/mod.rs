@@ -48,6 +48,7 @@ mod stream;
 mod stream_view;
 #[cfg(test)]
 mod test;
+pub mod tier;
 mod totals;
 mod tracking;
 mod transfer;

@@ -50,7 +50,7 @@ use super::transfer::TransferHistory;
 use super::unfinished::UnfinishedSettlements;
 use super::{LiveMap, QueueCounters, QueueStats, SetTotals};
 use delays::Delays;
-use leveret_base::{ConsumerId, Millis, QueueId, SessionId, limits};
+use leveret_base::{ConsumerId, Millis, QueueId, SessionId};
 pub(super) use lifecycle::Abandonment;
 use overhead::RecentOverhead;
 use part::PartFlags;
@@ -73,6 +73,7 @@ pub(super) struct QueueContext {
     pub consumers: BTreeMap<ConsumerId, Consumer>,
     pub channels: BTreeMap<(SessionId, u16), ChannelLimit>,
     pub live: LiveMap,
+    pub tier: super::tier::TierState,
     pub totals: SetTotals,
     pub timers: BTreeSet<(Millis, Timer)>,
     pub store: PageAccess,
@@ -365,28 +366,6 @@ impl Queue {
         }
     }
 
-    /// Drops expired heads, and returns the priority level to deliver from. Returns `None` if all are empty, or if more has expired than
-    /// one step may drop.
-    pub(super) fn next_priority(
-        &mut self,
-        context: &mut QueueContext,
-        effects: &mut Effects,
-    ) -> Option<u8> {
-        let mut budget = limits::DEADLINES_PER_APPLY_MAX;
-        loop {
-            let (level, head) = self.released_head(context)?;
-            if head.run.expires_at > context.now {
-                return Some(level);
-            }
-            if budget == 0 {
-                return None;
-            }
-            budget -= 1;
-            let piece = self.backlog.take(level, u64::MAX, context)?;
-            self.dead_letter(piece, DeathReason::Expired, context, effects);
-        }
-    }
-
     /// Adds a run to the pending dead letters, or drops it if there is no dead-letter exchange. In a stream, only the lease ends.
     pub fn dead_letter(
         &mut self,
@@ -546,6 +525,7 @@ impl Queue {
             || self.allowance(context) == 0
             || self.is_stopped()
             || self.awaits_release(context)
+            || self.awaits_fetch(context)
         {
             return 0;
         }

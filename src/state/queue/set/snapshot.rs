@@ -371,6 +371,7 @@ impl SetMachine {
         self.put_queues(QueueSection::MessageKeys, out);
         self.put_queues(QueueSection::ExchangeCaches, out);
         self.transfers.put(out);
+        self.context.tier.put(out);
         self.put_queues(QueueSection::Moved, out);
         self.put_queues(QueueSection::Mqtt, out);
     }
@@ -397,6 +398,7 @@ impl SetMachine {
         self.get_queues(QueueSection::MessageKeys, from)?;
         self.get_queues(QueueSection::ExchangeCaches, from)?;
         self.transfers = Stored::get(from)?;
+        self.context.tier = Stored::get(from)?;
         self.get_queues(QueueSection::Moved, from)?;
         self.get_queues(QueueSection::Mqtt, from)
     }

@@ -12,6 +12,7 @@
 
 mod cache;
 mod format;
+mod index;
 mod reader;
 #[cfg(test)]
 mod test;
@@ -29,6 +30,7 @@ use parking_lot::Mutex;
 use self::cache::{BlockCache, SEQUENTIAL_READERS_MAX};
 pub use self::format::{BLOCK_BYTES, BlockFileBuilder, IndexedRun, StoredRun};
 use self::format::{BlockFileHeader, check_file};
+pub use self::index::BlockIndex;
 pub use self::reader::BlockReader;
 use self::reader::collect_payloads;
 use super::directory::ignore_missing;
@@ -58,7 +60,8 @@ impl BlockFileInfo {
     }
 
     /// Verifies every checksum of a file's bytes, and describes it.
-    pub(super) fn of_verified(file: &[u8]) -> Option<Self> {
+    #[must_use]
+    pub fn of_verified(file: &[u8]) -> Option<Self> {
         Some(Self::new(check_file(file).ok()?, file))
     }
 

@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
+use leveret_base::Millis;
 use leveret_cluster::ReadError;
-use leveret_queue::set::Delivery;
+use leveret_queue::set::{Command, Delivery, Outcome};
 
 use super::{Flow, LocalConsumer};
 use crate::work::{ClientIo, ConsumerResult, Posted};
 
 /// The time after which messages that could not be read are requeued.
 const UNREADABLE_LEASE: Duration = Duration::from_secs(60);
+/// The shortest lease of a message that waits for the bucket. It outlasts an attempt to read it.
+const TIERED_LEASE_MIN: Millis = Millis(15_000);
 
 impl LocalConsumer {
     /// Handles a delivery whose messages could not be read.
@@ -22,12 +25,20 @@ impl LocalConsumer {
         let set = self.leases.set();
         if let (Flow::Cursor(cursor), Some(offset)) = (&mut self.flow, delivery.offset) {
             tracing::debug!(%set, offset, %error, "messages of a stream cannot be read now");
-            cursor.reread(offset);
+            cursor.reread(if matches!(error, ReadError::Discarded) {
+                offset + u64::from(delivery.count)
+            } else {
+                offset
+            });
             return self.restart_cursor(&mut io.work);
         }
         if matches!(error, ReadError::Gone) && set.is_local() {
             // Their lease has ended while they waited, and their queue no longer has them.
             return self.pass_over(io, &delivery);
+        }
+        if matches!(error, ReadError::Tiered) {
+            self.extend_unsent(io, &delivery);
+            return self.retry_read(io, delivery);
         }
         tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
         io.node.stats.unreadable.inc_by(u64::from(delivery.count));
@@ -36,11 +47,46 @@ impl LocalConsumer {
         } else if error.may_pass()
             && (self.settings.config.no_ack || self.settings.is_settled_on_send)
         {
-            self.held.insert(0, (delivery, None));
-            self.announcements.retry_later(io, delivery.consumer);
+            self.retry_read(io, delivery);
         } else {
             self.skip_unreadable(io, delivery);
         }
+    }
+
+    /// Restarts the leases from this delivery on, because the client is not the cause of the delay.
+    fn extend_unsent(&self, io: &mut ClientIo, delivery: &Delivery) {
+        let Some(record) = io
+            .node
+            .record_of(self.leases.queue())
+            .filter(|_| !self.settings.config.no_ack && delivery.offset.is_none())
+        else {
+            return;
+        };
+        let visibility = self
+            .settings
+            .config
+            .visibility
+            .unwrap_or(io.node.queue_config(&record).visibility)
+            .max(TIERED_LEASE_MIN);
+        let (first, last) = (
+            delivery.first_no,
+            delivery.last_no().max(self.first_unseen(&io.work) - 1),
+        );
+        io.context.push(
+            self.leases.set(),
+            &Command::Settle {
+                consumer: delivery.consumer,
+                first,
+                last,
+                outcome: Outcome::Extend { visibility },
+            },
+        );
+    }
+
+    /// Holds this delivery and the later ones, and reads it again after a pause.
+    fn retry_read(&mut self, io: &mut ClientIo, delivery: Delivery) {
+        self.held.insert(0, (delivery, None));
+        self.announcements.retry_later(io, delivery.consumer);
     }
 
     /// Continues after messages that cannot be read. Their lease may have no deadline, so it is given back after a while. They are then

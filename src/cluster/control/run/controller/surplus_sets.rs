@@ -102,6 +102,10 @@ pub async fn run(controller: Arc<Controller>) {
         };
         let delay = cluster.options().timeouts.replicas;
         for request in plan(&sets, keep, &mut waiting, Instant::now(), delay) {
+            if request.step == RetirementStep::Remove && !cluster.has_left_bucket(request.set).await
+            {
+                continue;
+            }
             let command = TopologyCommand::Members(MembersCommand::RetireSet(request));
             // A removal fails if a queue was declared in the set just now.
             if !matches!(

@@ -85,6 +85,9 @@ async fn start_set(
     .map_err(|error| StartError::Pages { set, error })?;
     let pages = SetPages::new(pages);
     let ring = Arc::new(EventRing::new(cluster.pipe.node));
+    let tier = Arc::new(leveret_replication::tier::SetTier::new(Arc::clone(
+        &cluster.tier.node,
+    )));
     let replica = SetReplica::new(
         SetMachine::new(Box::new(pages.clone())),
         Arc::clone(&outbox),
@@ -92,7 +95,8 @@ async fn start_set(
         cluster.effects.clone(),
         Arc::clone(&ring),
     )
-    .with_pages(pages.clone());
+    .with_pages(pages.clone())
+    .with_tier(Arc::clone(&tier));
     let replica = match muted {
         true => replica.muted(),
         false => replica,
@@ -109,6 +113,7 @@ async fn start_set(
         outbox: Arc::clone(&outbox),
         messages: Arc::new(leveret_replication::message_reader::MessageReader::new(
             group.log().clone(),
+            Some(tier),
         )),
         group: group.clone(),
         replica,

@@ -8,7 +8,8 @@ use crate::set::effect::{DeathReason, Delivery, Effect, Effects};
 use crate::set::lease::{LeasedRun, Piece, Timer};
 use crate::set::pages::NEVER;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
-use leveret_base::{ConsumerId, Millis};
+use crate::set::tier::Admission;
+use leveret_base::{ConsumerId, Millis, limits};
 
 impl Queue {
     /// Whether the queue is paused or being rescued, or this partition waits for the messages in the queue's previous broker set.
@@ -40,6 +41,46 @@ impl Queue {
             context,
         )?;
         Some((id, capacity.min(allowed), alone))
+    }
+
+    /// Drops expired heads, and returns the priority level to deliver from. Returns `None` if all are empty, if the next message has not
+    /// been fetched from the bucket, or if more has expired than one step may drop.
+    pub(in crate::set) fn next_priority(
+        &mut self,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) -> Option<u8> {
+        let mut budget = limits::DEADLINES_PER_APPLY_MAX;
+        loop {
+            let (level, head) = self.released_head(context)?;
+            let has_expired = head.run.expires_at <= context.now;
+            if !has_expired {
+                match context.tier.admit(self.id, &head.run) {
+                    Admission::Lease => return Some(level),
+                    Admission::AwaitFetch => return None,
+                    Admission::Drop => self.arm(
+                        QueueTimer::MessageExpiry,
+                        context.now.plus(Millis(1)),
+                        context,
+                    ),
+                }
+            }
+            budget = budget.checked_sub(1)?;
+            let piece = self.backlog.take(level, u64::MAX, context)?;
+            if has_expired {
+                self.dead_letter(piece, DeathReason::Expired, context, effects);
+            } else {
+                self.discard(&piece, context);
+            }
+        }
+    }
+
+    /// Returns whether the leader must fetch the next message from the bucket, and asks it to.
+    pub fn awaits_fetch(&mut self, context: &mut QueueContext) -> bool {
+        !context.tier.is_empty()
+            && self.released_head(context).is_some_and(|(_, head)| {
+                context.tier.admit(self.id, &head.run) == Admission::AwaitFetch
+            })
     }
 
     /// Limits how many of `capacity` messages a consumer gets at once: only one if the queue has groups and the consumer acknowledges.

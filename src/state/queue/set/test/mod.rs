@@ -21,6 +21,7 @@ mod received;
 mod rescued;
 pub(super) mod script;
 mod streams;
+mod tier;
 mod tracking;
 mod twin;
 mod unfinished;

@@ -11,6 +11,7 @@ use crate::set::machine::SetMachine;
 use crate::set::pages::{self, PageRef, RUNS_MAX, Run};
 use crate::set::queue::QueueContext;
 use crate::set::stored::{Decoder, In, Out, Stored, fields};
+use crate::set::tier::ObjectReference;
 use crate::set::{keys, sorted};
 use leveret_base::coding::Truncated;
 use leveret_base::{QueueId, SetId};
@@ -49,6 +50,8 @@ pub struct TransferStep {
     pub(super) layout: Option<SlotLayout>,
     /// The messages, at their positions in the source.
     pub(super) runs: Vec<Run>,
+    /// The object that holds them, unless the entry does.
+    pub reference: Option<ObjectReference>,
     pub(super) pages: Vec<(u64, Bytes)>,
     /// A handover's ID, and the snapshot of the frozen queue.
     pub(super) state: Option<(u64, Bytes)>,
@@ -61,6 +64,7 @@ fields!(TransferStep {
     next_index,
     layout,
     runs,
+    reference,
     pages,
     state
 });
@@ -139,6 +143,11 @@ impl Arrival {
         self.relocation
             .entries
             .extend(step.layout.map(|layout| (layout, index)));
+        if let (Some(reference), Some(layout)) = (&step.reference, step.layout) {
+            context
+                .tier
+                .add_reference(index, reference, (step.source, layout));
+        }
         for runs in step.runs.chunks(RUNS_MAX) {
             self.copied.push(self.write_page(runs, &[], context)?);
         }
@@ -180,6 +189,10 @@ impl SetMachine {
             .copy_progress(queue)
             .map_or(after.next_index == 0, |progress| progress == after);
         if !is_next
+            || step
+                .reference
+                .as_ref()
+                .is_some_and(|reference| !self.tier().accepts_reference(reference))
             || !self.has_nothing_of(queue)
             || !self.supports_transfers()
             || self.page_error().is_some()

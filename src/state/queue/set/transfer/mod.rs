@@ -33,7 +33,7 @@ pub use arrival::{CopyProgress, TransferStep};
 pub use clock::ClockShift;
 pub use plan::TransferPlan;
 pub(super) use receipts::TransferHistory;
-pub(super) use relocation::Relocation;
+pub(super) use relocation::{Relocation, SlotLayout};
 
 /// The queues that are leaving or entering a broker set.
 #[derive(Default)]

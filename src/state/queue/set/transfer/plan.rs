@@ -31,6 +31,7 @@ impl TransferPlan {
         self.step
             .runs
             .iter()
+            .filter(|_| self.step.reference.is_none())
             .map(|&Run { first, count, .. }| PositionRun { first, count })
     }
 
@@ -122,6 +123,15 @@ impl SetMachine {
             .store
             .query(|store| owner.first_runs(queue, first, &mut last, store))?;
 
+        // A step either carries its messages, or refers to one tiered range.
+        let range_of = |live: &LiveRun| self.tier().movable_range(live.run.first.index());
+        if let Some(end) = live
+            .iter()
+            .position(|one| range_of(one) != range_of(&live[0]))
+        {
+            last = live[end].run.first.index() - 1;
+            live.truncate(end);
+        }
         // A removed message needs a slot for as long as it is part of a run.
         let range = Position::new(first, 0)..Position::new(last + 1, 0);
         let removed = queue
@@ -171,6 +181,9 @@ impl SetMachine {
             after,
             next_index: last + 1,
             layout,
+            reference: live
+                .first()
+                .and_then(|live| self.tier().reference_to(range_of(live)?)),
             runs: live.into_iter().map(bare).collect(),
             pages: self.context.store.query(read)??,
             state: frozen
@@ -185,7 +198,7 @@ impl SetMachine {
     }
 
     /// Returns a queue's messages in the entries from `first` to `last`, in position order. It lowers `last` if they are too many.
-    fn first_runs(
+    pub(in crate::set) fn first_runs(
         &self,
         queue: &Queue,
         first: u64,

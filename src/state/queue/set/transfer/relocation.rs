@@ -13,7 +13,7 @@ use leveret_base::coding::Truncated;
 
 /// The slots that the source's entries `first..=last` have in one entry of the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SlotLayout {
+pub(in crate::set) struct SlotLayout {
     pub first: u64,
     pub last: u64,
     /// The slots of each entry. The last of them stays empty, so that runs of different entries are never joined.
@@ -38,6 +38,14 @@ impl SlotLayout {
     fn covers(self, run: &Run) -> bool {
         (self.first..=self.last).contains(&run.first.index())
             && run.first.slot() + run.count < self.stride
+    }
+
+    /// The inverse of [`Self::slot_of`].
+    pub fn position_of(self, slot: u32) -> Position {
+        Position::new(
+            self.first + u64::from(slot / self.stride),
+            slot % self.stride,
+        )
     }
 
     /// Returns the new slot of a position from entry `first` on. A position that is not covered gets the empty slot before it.

@@ -1,6 +1,6 @@
 //! The target's leader copies a queue step by step, and then makes the handover. Each set takes one queue at a time, the smallest first.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::run::moves::{CHECK_INTERVAL, MoveError, Mover, STEP_TIMEOUT};
 use leveret_base::NodeId;
 use leveret_queue::batch;
+use leveret_queue::set::tier::ObjectId;
 use leveret_queue::set::{CopyProgress, NodeFailure, Reply, SetMachine, TransferAction};
 use leveret_replication::peer::control::{
     PeerResponse, SourceReport, TransferCall, TransferRequest,
@@ -73,6 +74,8 @@ struct QueueCopy<'a> {
     new_bytes: u64,
     reported_at: Instant,
     failures: u32,
+    /// The bucket's copy of each object so far.
+    copies: BTreeMap<ObjectId, ObjectId>,
 }
 
 impl<'a> QueueCopy<'a> {
@@ -85,6 +88,7 @@ impl<'a> QueueCopy<'a> {
             reported_at: Instant::now(),
             new_bytes: 0,
             failures: 0,
+            copies: BTreeMap::new(),
         }
     }
 
@@ -203,14 +207,23 @@ impl<'a> QueueCopy<'a> {
                 ..CopyProgress::default()
             },
         };
-        let report = mover
+        let mut report = mover
             .ask_source(queue, from, TransferCall::Read(after), turn)
             .await?;
         // Every replica would abort on an entry that it cannot decode.
-        batch::transfer_step(&report.entry)
+        let mut step = batch::transfer_step(&report.entry)
             .ok()
             .flatten()
             .ok_or(MoveError::Unreadable(from))?;
+        if let Some(reference) = &mut step.reference {
+            let copy = mover
+                .cluster
+                .tier()
+                .copy_object(to, reference, &mut self.copies);
+            copy.await
+                .map_err(|error| MoveError::Bucket(error.to_string()))?;
+            report.entry = batch::reference_entry(&step).ok_or(MoveError::Unreadable(from))?;
+        }
         let commit = async {
             let hosted = mover.cluster.options().hub.hosted(to)?;
             let entry = batch::restamped(&report.entry, hosted.clock.now()?);

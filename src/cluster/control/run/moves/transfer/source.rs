@@ -165,6 +165,10 @@ impl Mover {
             });
             (report, plan)
         })?;
+        // Tiered messages take no space in the target.
+        if handle.with(|replica| replica.machine().tier().in_bucket().next().is_some())? {
+            report.queue_bytes = report.queue_bytes.min(group.log().stored_bytes());
+        }
         if let Some(mut plan) = plan {
             report.entry = read_step(handle, plan.as_mut()?).await?;
             report.is_last = plan?.is_last;

@@ -1,0 +1,103 @@
+"""A real S3 server on the loopback address, behind a proxy that can fail. `S3_SERVER` names the binary of MinIO or SeaweedFS."""
+
+import contextlib
+import hashlib
+import hmac
+import http.client
+import json
+import os
+import re
+import socket
+import threading
+import time
+
+from processes import DEADLINE, Server, clean_environment, free_port, wait_for
+
+KEY_ID, SECRET, BUCKET = "testkey", "a-secret-for-tests", "messages"
+
+
+class FaultyProxy:
+    """Its `fault` is None, "refuse", "hang" or "truncate"."""
+
+    def __init__(self, target):
+        self.target, self.fault, self.listener = target, None, socket.create_server(("127.0.0.1", 0))
+        self.port = self.listener.getsockname()[1]
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def accept(self):
+        with contextlib.suppress(OSError):
+            while True:
+                client, server = self.listener.accept()[0], socket.create_connection(("127.0.0.1", self.target))
+                for ends in [(client, server), (server, client)]:
+                    threading.Thread(target=self.forward, args=ends, daemon=True).start()
+
+    def forward(self, source, sink):
+        with contextlib.suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while (data := source.recv(1 << 20)) and self.fault != "refuse":
+                while self.fault == "hang":
+                    time.sleep(0.1)
+                if self.fault == "truncate" and len(data) > 2000:
+                    sink.sendall(data[:2000])
+                    break
+                sink.sendall(data)
+        for end in (source, sink):
+            with contextlib.suppress(OSError):
+                end.shutdown(socket.SHUT_RDWR)
+
+    @contextlib.contextmanager
+    def failing(self, fault):
+        self.fault = fault
+        try:
+            yield
+        finally:
+            self.fault = None
+
+
+class S3Server(Server):
+    def start(self):
+        binary, data, self.port = os.environ["S3_SERVER"], self.directory / "data", free_port()
+        data.mkdir()
+        if binary.endswith("weed"):
+            # SeaweedFS also takes fixed ports, so run it in a network namespace.
+            identity = {"name": "test", "credentials": [{"accessKey": KEY_ID, "secretKey": SECRET}], "actions": ["Admin"]}
+            (self.directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+            arguments = f"-dir={data} -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.volumeSizeLimitMB=256"
+            arguments, self.port = f"{arguments} -volume.max=20 -s3 -s3.config={self.directory}/s3.json".split(), 8333
+        else:
+            arguments = [data, "--address", f"127.0.0.1:{self.port}", "--certs-dir", self.directory / "certs"]
+        variables = {"MINIO_ROOT_USER": KEY_ID, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_UPDATE": "off", "MINIO_BROWSER": "off"}
+        return self.launch([binary, "server", *arguments], "", clean_environment() | variables)
+
+    def create_bucket(self):
+        def is_writable():
+            with contextlib.suppress(OSError):
+                self.request("PUT", "")
+                return self.request("PUT", "first", b"x")[0] == 200
+
+        wait_for(is_writable, "the S3 server")
+        self.proxy = FaultyProxy(self.port)
+
+    def settings(self, prefix):
+        values = {"bucket": BUCKET, "prefix": prefix, "endpoint": f"http://127.0.0.1:{self.proxy.port}", "region": "us-east-1"}
+        values |= {"access_key_id": KEY_ID, "secret_access_key": SECRET, "after": 0, "delete_after": 24}
+        return {f"leveret.tier.{key}": value for key, value in values.items()}
+
+    def request(self, method, key, body=b"", query=""):
+        now, path = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), f"/{BUCKET}/{key}".rstrip("/")
+        digest, scope = hashlib.sha256(body).hexdigest(), f"{now[:8]}/us-east-1/s3/aws4_request"
+        headers = {"host": f"127.0.0.1:{self.port}", "x-amz-content-sha256": digest, "x-amz-date": now}
+        names, signature = ";".join(headers), f"AWS4{SECRET}".encode()
+        canonical = "\n".join([method, path, query, *(f"{name}:{value}" for name, value in headers.items()), "", names, digest])
+        for part in [*scope.split("/"), f"AWS4-HMAC-SHA256\n{now}\n{scope}\n{hashlib.sha256(canonical.encode()).hexdigest()}"]:
+            signature = hmac.digest(signature, part.encode(), "sha256")
+        headers["authorization"] = f"AWS4-HMAC-SHA256 Credential={KEY_ID}/{scope}, SignedHeaders={names}, Signature={signature.hex()}"
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=DEADLINE)) as client:
+            client.request(method, f"{path}?{query}".rstrip("?"), body, headers)
+            response = client.getresponse()
+            return response.status, response.read()
+
+    def keys(self, prefix, suffix=".blk"):
+        status, listing = self.request("GET", "", query=f"list-type=2&prefix={prefix}%2F")
+        assert status == 200, listing
+        return [key for key in re.findall("<Key>(.*?)</Key>", listing.decode()) if key.endswith(suffix)]

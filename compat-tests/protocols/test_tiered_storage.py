@@ -1,0 +1,265 @@
+"""Old messages move to a real S3 server, and come back whole and in order."""
+
+import contextlib
+import itertools
+import random
+import shutil
+import time
+import uuid
+
+import pika
+import pytest
+
+from nodes import Leveret, cluster
+from processes import DEADLINE, wait_for
+from s3_server import BUCKET, SECRET, S3Server
+
+pytestmark = pytest.mark.long
+
+SMALL_FILES = {"leveret.segment_size": "1MiB", "leveret.snapshot_every": "1MiB", "leveret.cluster.balance": "off"}
+SMALL_FILES |= {"leveret.cluster.failover_after": 0}
+COUNT, STREAM = 300, {"x-queue-type": "stream"}
+# A deletion takes 24 rounds of several requests each.
+DELETION_DEADLINE = 5 * DEADLINE
+
+
+@pytest.fixture(scope="module")
+def s3(tmp_path_factory):
+    with S3Server(tmp_path_factory.mktemp("s3")).start() as server:
+        server.create_bucket()
+        yield server
+
+
+@pytest.fixture
+def prefix():
+    return uuid.uuid4().hex
+
+
+@pytest.fixture
+def node(tmp_path, s3, prefix):
+    with Leveret(tmp_path / "node", SMALL_FILES | s3.settings(prefix)).start() as started:
+        yield started
+
+
+def body_of(number):
+    return b"%d " % number + random.Random(number).randbytes(2000 + number % 3 * 2000)
+
+
+@contextlib.contextmanager
+def channel_of(node):
+    with node.connect("guest", "guest") as connection:
+        yield connection.channel()
+
+
+def succeeds(node, *arguments):
+    status, output = node.cli(*arguments)
+    assert status == 0, output
+    return output
+
+
+def total(node, field):
+    report = wait_for(lambda: not (one := node.request("GET", "leveret/tier")[1]).get("unknown_sets", True) and one, "all leaders")
+    return sum(one[field] for each in report["nodes"] for one in each["sets"])
+
+
+def sets_of(node, queue):
+    return [partition["set"] for partition in node.request("GET", f"queues/%2F/{queue}")[1].get("partitions", [])]
+
+
+def move(node, queue, target):
+    wait_for(lambda: sets_of(node, queue) == [target] or node.cli("cluster", "move", queue, str(target))[0] == 0, "the move to begin")
+    wait_for(lambda: sets_of(node, queue) == [target], "the move to end")
+
+
+def fill(nodes, queues):
+    """Publishes to these queues of set 1 in turn, and then adds traffic until no node's disk has any of their messages."""
+    with channel_of(nodes[0]) as channel:
+        for name, arguments in (queues | {"filler": {"x-max-length": 0}}).items():
+            channel.queue_declare(name, durable=True, arguments=arguments)
+            move(nodes[0], name, 1)
+        channel.confirm_delivery()
+        for number, name in itertools.product(range(COUNT), queues):
+            channel.basic_publish("", name, body_of(number), pika.BasicProperties(headers={"x-group-id": "one"}))
+        files = [node.directory / "data/sets/1" for node in nodes]
+        channel.basic_publish("", "filler", bytes(1 << 20))
+        segments = [path for directory in files for path in directory.glob("*.seg")]
+        assert segments
+
+        def is_tiered():
+            channel.basic_publish("", "filler", bytes(1 << 20))
+            time.sleep(0.2)
+            return not any(path.exists() for path in segments) and not any(any(directory.glob("*.blk")) for directory in files)
+
+        wait_for(is_tiered, "the local copies to be deleted")
+
+
+def drain(node, queue, arguments=None):
+    """Returns the numbers of the messages up to the last one, and checks their bodies."""
+    numbers = []
+    with channel_of(node) as channel:
+        channel.basic_qos(prefetch_count=50)
+        for method, _, body in channel.consume(queue, arguments=arguments, inactivity_timeout=DEADLINE):
+            assert method, f"{queue} stalled after {len(numbers)} messages"
+            numbers.append(int(body.split()[0]))
+            assert body == body_of(numbers[-1])
+            channel.basic_ack(method.delivery_tag)
+            if numbers[-1] == COUNT - 1:
+                break
+    return numbers
+
+
+def assert_whole(node, queue):
+    assert drain(node, queue, {"x-stream-offset": "first"} if queue == "stream" else None) == list(range(COUNT))
+
+
+def test_tiered_queues_survive_moves_and_kills_and_leave_an_empty_bucket(tmp_path, s3, prefix):
+    queues = {"plain": None, "stream": STREAM, "rewind": {"x-rewind": 3_600_000}, "groups": {"x-message-groups": True}}
+    with cluster(tmp_path, 3, SMALL_FILES | s3.settings(prefix)) as nodes:
+        fill(nodes, queues)
+        for queue, target in [("plain", 2), ("stream", 2), ("stream", 3)]:
+            move(nodes[0], queue, target)
+        sample = body_of(COUNT // 2)[:100]
+        assert not any(sample in path.read_bytes() for path in tmp_path.glob("*/data/sets/[23]/*.seg"))
+        for node in nodes:
+            node.stop()
+            node.start()
+        for node, queue in [*zip(nodes, ["plain", "rewind", "groups"], strict=True), *((node, "stream") for node in nodes)]:
+            assert_whole(node, queue)
+        succeeds(nodes[0], "rewind", "rewind", "1h")
+        assert_whole(nodes[0], "rewind")
+        orphan = s3.keys(prefix, "owner")[0].replace("owner", "00000000-0000000000000001.blk")
+        assert s3.request("PUT", orphan, b"an upload without a commit")[0] == 200
+        for queue in queues:
+            nodes[0].api("DELETE", f"queues/%2F/{queue}")
+        wait_for(lambda: time.sleep(1) or not s3.keys(prefix), "the objects to be deleted", DELETION_DEADLINE)
+
+
+def test_an_outage_costs_time_and_nothing_else(node, s3):
+    fragile = {"x-queue-type": "quorum", "x-delivery-limit": 0, "x-visibility-timeout": 1000}
+    fill([node], {"cold": fragile, "stream": STREAM, "dying": {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}})
+    with channel_of(node) as channel, s3.proxy.failing("refuse"):
+        received = []
+        for queue in ("hot", "dead"):
+            channel.queue_declare(queue, durable=True)
+        node.api("PUT", "policies/%2F/drop", {"pattern": "dying", "definition": {"max-length": 0}})
+        assert channel.basic_get("cold", auto_ack=True)[0] is None
+        channel.basic_qos(prefetch_count=10)
+        tags = [
+            channel.basic_consume(queue, lambda *delivery: received.append(delivery[3]), arguments=arguments)
+            for queue, arguments in [("cold", None), ("stream", {"x-stream-offset": "first"}), ("hot", None)]
+        ]
+        wait_for(lambda: node.api("GET", "queues/%2F/cold")["limited_by"] == "tiered-storage", "the queue to report the wait")
+        wait_for(lambda: "leveret.tier.endpoint" in node.cli("doctor")[1], "a finding")
+        assert node.cli("peek", "cold")[0] != 0
+        for s3.proxy.fault in ["truncate", "hang"]:
+            channel.basic_publish("", "hot", b"hot")
+            channel.connection.sleep(3)
+        wait_for(lambda: channel.connection.process_data_events() or len(received) >= 2, "the hot queue")
+        assert received == [b"hot"] * 2
+        for tag in tags:
+            channel.basic_cancel(tag)
+    with channel_of(node) as channel:
+        deliveries = itertools.islice(channel.consume("cold", auto_ack=True, inactivity_timeout=DEADLINE), COUNT)
+        assert [(method.redelivered, body) for method, _, body in deliveries] == [(False, body_of(number)) for number in range(COUNT)]
+    assert_whole(node, "stream")
+    assert_whole(node, "dead")
+
+
+def test_sparse_objects_are_rewritten(node):
+    others = {f"other{number}": None for number in range(5)}
+    fill([node], {"plain": None} | others)
+    before = total(node, "tiered_bytes")
+    for queue in others:
+        node.api("DELETE", f"queues/%2F/{queue}/contents")
+    wait_for(lambda: total(node, "tiered_bytes") < before / 3, "the rewrite")
+    assert_whole(node, "plain")
+
+
+def test_only_a_missing_or_corrupt_object_can_be_discarded(node, s3, prefix):
+    fill([node], {"plain": None})
+    assert "objects exist" in succeeds(node, "tier", "check")
+    objects = {key: s3.request("GET", key)[1] for key in s3.keys(prefix)}
+    corrupt, missing = ([key for key, data in objects.items() if body_of(number)[9:99] in data] for number in (0, COUNT // 2))
+    assert node.cli("tier", "discard", missing[0])[0] != 0
+    # An upload that took too long may have left a second copy.
+    for key in corrupt:
+        s3.request("PUT", key, objects[key].replace(body_of(0)[9:99], bytes(90)))
+    for key in missing:
+        s3.request("DELETE", key)
+    assert "missing or corrupt" in node.cli("tier", "check")[1]
+
+    def reported():
+        with channel_of(node) as channel:
+            assert channel.basic_get("plain")[0] is None
+        keys = node.api("GET", "leveret/tier")["nodes"][0]["sets"][0]["corrupt_objects"]
+        return len(keys) == 2 and keys
+
+    keys = wait_for(reported, "both objects to be reported")
+    assert keys[0] in node.cli("doctor")[1]
+    lost = sum(int(succeeds(node, "tier", "discard", key).split()[2]) for key in keys)
+    numbers = drain(node, "plain")
+    assert numbers == sorted(set(numbers)) and len(numbers) == COUNT - lost < COUNT
+
+
+def test_a_backup_and_a_recall_need_no_bucket_afterwards(node, s3, tmp_path):
+    fill([node], {"plain": None, "stream": STREAM})
+    succeeds(node, "backup", tmp_path / "backup")
+    restored = Leveret(tmp_path / "restored", SMALL_FILES)
+    succeeds(restored, "restore", tmp_path / "backup")
+    with restored.start():
+        assert_whole(restored, "stream")
+    with Leveret(restored.directory, SMALL_FILES | s3.settings("another")).start() as restored:
+        wait_for(lambda: total(restored, "tiered_bytes") == total(node, "tiered_bytes"), "the upload of the restored objects")
+        assert_whole(restored, "plain")
+    wait_for((node.directory / "data/sets/0/bucket").exists, "the node to record its bucket")
+    node.stop()
+    configuration, without = node.config.read_text(), Leveret(node.directory, SMALL_FILES)
+    status, output = without.run(without.serve_command())
+    assert status != 0 and f"s3://{BUCKET}/" in output
+    node.config.write_text(configuration)
+    succeeds(node.start(), "tier", "recall")
+    wait_for(lambda: "the recall is complete" in succeeds(node, "tier", "status"), "the recall")
+    node.stop()
+    with Leveret(node.directory, SMALL_FILES).start() as without:
+        assert_whole(without, "plain")
+        assert_whole(without, "stream")
+
+
+def test_a_copy_of_the_data_directory_deletes_nothing(node, s3, prefix, tmp_path):
+    fill([node], {"plain": None})
+    node.stop()
+    copy = Leveret(tmp_path / "copy", SMALL_FILES | s3.settings(prefix))
+    snapshot = Leveret(tmp_path / "snapshot", SMALL_FILES | s3.settings(prefix))
+    for one in (copy, snapshot):
+        shutil.copytree(node.directory / "data", one.directory / "data", ignore=shutil.ignore_patterns("*.sock"))
+    with copy.start():
+        copy.api("DELETE", "queues/%2F/plain")
+        wait_for(lambda: "the data directory is a copy" in copy.cli("doctor")[1], "the copy to notice")
+    # The snapshot of a volume cannot be told from its original, so only the tokens reveal it.
+    (snapshot.directory / "data/sets/0/bucket-owner").unlink()
+    node.start()
+    with snapshot.start():
+        for one in (node, snapshot):
+            wait_for(lambda one=one: "another cluster uses" in one.cli("doctor")[1], "the conflict")
+    wait_for(lambda: node.cli("tier", "claim") and "another cluster" not in succeeds(node, "tier", "status"), "the end of the conflict")
+    assert_whole(node, "plain")
+
+
+def test_a_leader_does_not_adopt_a_server_that_lacks_its_objects(node, s3, prefix):
+    fill([node], {"plain": None})
+    node.stop()
+    wait_for(lambda: not [s3.request("DELETE", key) for key in s3.keys(prefix, "")], "an empty bucket")
+    node.start()
+    wait_for(lambda: "lacks the objects" in node.cli("tier", "status")[1], "the leader to notice")
+    assert not s3.keys(prefix, "")
+
+
+@pytest.mark.parametrize(("key", "value"), [("endpoint", None), ("bucket", "none"), ("access_key_id", "x"), ("secret_access_key", "x")])
+def test_a_wrong_setting_is_named(tmp_path, s3, key, value):
+    key = f"leveret.tier.{key}"
+    node = Leveret(tmp_path, s3.settings("wrong") | ({key: value} if value else {}))
+    with s3.proxy.failing(None if value else "refuse"), node.start():
+        wait_for(lambda: key in node.cli("config", "check", node.config)[1], "the check to name the key")
+        wait_for(lambda: key in node.cli("doctor")[1], "a finding")
+        assert "tiered storage: a request" in node.log()
+        assert SECRET not in node.log() + succeeds(node, "config", "show") + str(node.api("GET", "leveret/configuration"))

@@ -1,0 +1,192 @@
+//! Answers the requests of queues for their next tiered messages.
+//!
+//! A queue's portions grow while it consumes them quickly. The leader keeps one portion more than the queue's window has, because a
+//! message is read a moment after it has been leased.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, sleep};
+
+use super::CHECK_INTERVAL;
+use super::leader::{TierJob, TierLeader};
+use leveret_base::QueueId;
+use leveret_log::StoredRun;
+use leveret_queue::set::tier::{FetchWindows, TierAction};
+use leveret_replication::tier::{Portion, TierError};
+
+const PORTION_BYTES_MIN: u64 = 256 << 10;
+const PORTION_BYTES_MAX: u64 = 24 << 20;
+/// A portion takes at most the free memory divided by this.
+const MEMORY_SHARE: u64 = 6;
+/// A queue that asks again within the first time gets a larger portion, and after the second a smaller one.
+const GROW_WITHIN: Duration = Duration::from_secs(2);
+const SHRINK_AFTER: Duration = Duration::from_secs(15);
+/// A window without a request for this long is closed. While memory is short, [`CHECK_INTERVAL`] suffices.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The number of queues for which a leader fetches at a time, and of objects for each.
+const QUEUES_MAX: usize = 16;
+const OBJECTS_MAX: usize = 8;
+
+/// The leader's side of a queue's window.
+struct ServedQueue {
+    /// Newest first.
+    portions: VecDeque<Portion>,
+    portion_bytes: u64,
+    /// The end of the last fetch, and whether that has failed.
+    served_at: Instant,
+    has_failed: bool,
+}
+
+impl Default for ServedQueue {
+    fn default() -> Self {
+        Self {
+            portions: VecDeque::new(),
+            portion_bytes: 0,
+            served_at: Instant::now(),
+            has_failed: false,
+        }
+    }
+}
+
+impl ServedQueue {
+    fn next_size(&mut self, free: u64) -> u64 {
+        let wanted = match self.served_at.elapsed() {
+            elapsed if elapsed < GROW_WITHIN => self.portion_bytes * 4,
+            elapsed if elapsed < SHRINK_AFTER => self.portion_bytes,
+            _ => self.portion_bytes / 4,
+        };
+        self.portion_bytes = wanted
+            .clamp(PORTION_BYTES_MIN, PORTION_BYTES_MAX)
+            .min(free / MEMORY_SHARE);
+        self.portion_bytes
+    }
+
+    fn record(&mut self, result: Option<Option<Portion>>) {
+        (self.served_at, self.has_failed) = (Instant::now(), result.is_none());
+        if let Some(portion) = result.flatten() {
+            self.portions.truncate(FetchWindows::PORTIONS);
+            self.portions.push_front(portion);
+        }
+    }
+}
+
+impl TierLeader {
+    pub(super) async fn fetch_portions(&self) {
+        let (tier, mut served) = (&self.reader.tier, BTreeMap::<QueueId, ServedQueue>::new());
+        let (mut busy, mut fetches, mut next_check) =
+            (BTreeSet::new(), FuturesUnordered::new(), Instant::now());
+        loop {
+            let mut requests: Vec<QueueId> = self
+                .read(|machine| machine.tier().windows.requests().collect())
+                .unwrap_or_default();
+            if next_check <= Instant::now() {
+                next_check = Instant::now() + CHECK_INTERVAL;
+                let closed = self.close_idle_windows(&mut served, &busy).await;
+                if requests.is_empty() {
+                    self.note(TierJob::Fetch, closed);
+                }
+            }
+            let is_pausing =
+                |queue: &ServedQueue| queue.has_failed && queue.served_at.elapsed() < RETRY_DELAY;
+            requests.retain(|id| !busy.contains(id) && !served.get(id).is_some_and(is_pausing));
+            requests.sort_by_key(|id| served.get(id).map(|queue| queue.served_at));
+            for id in requests
+                .into_iter()
+                .take(QUEUES_MAX - busy.len())
+                .take_while(|_| tier.node.free_bytes() > 0)
+            {
+                let bytes = served
+                    .entry(id)
+                    .or_default()
+                    .next_size(tier.node.free_bytes());
+                let reserved = Portion::reserve(tier, bytes);
+                busy.insert(id);
+                fetches.push(async move { (id, self.answer_request(id, bytes, reserved).await) });
+            }
+            tokio::select! {
+                biased;
+                Some((id, result)) = fetches.next() => {
+                    busy.remove(&id);
+                    served.entry(id).or_default().record(self.note(TierJob::Fetch, result));
+                }
+                () = tier.requested.notified() => {}
+                () = sleep(CHECK_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// This also closes the windows of an earlier leader.
+    async fn close_idle_windows(
+        &self,
+        served: &mut BTreeMap<QueueId, ServedQueue>,
+        busy: &BTreeSet<QueueId>,
+    ) -> Result<(), TierError> {
+        let timeout = if self.reader.tier.node.free_bytes() < PORTION_BYTES_MIN * MEMORY_SHARE {
+            CHECK_INTERVAL
+        } else {
+            IDLE_TIMEOUT
+        };
+        let is_active = |id: &QueueId, queue: &ServedQueue| {
+            queue.served_at.elapsed() < timeout || busy.contains(id)
+        };
+        let is_idle = |id: &QueueId| !served.get(id).is_some_and(|queue| is_active(id, queue));
+        let idle: Vec<_> =
+            self.read(|machine| machine.tier().windows.queues().filter(is_idle).collect())?;
+        let ended: Vec<_> = served.keys().copied().filter(is_idle).collect();
+        if !idle.is_empty() {
+            self.commit(TierAction::Close(idle)).await?;
+        }
+        ended.iter().for_each(|id| drop(served.remove(id)));
+        Ok(())
+    }
+
+    /// After a failure, the answer is empty. The queue then asks again if it still has a consumer.
+    async fn answer_request(
+        &self,
+        queue: QueueId,
+        bytes: u64,
+        reserved: Portion,
+    ) -> Result<Option<Portion>, TierError> {
+        let fetched = self.fetch_runs(queue, bytes).await;
+        let runs = fetched.as_deref().unwrap_or_default();
+        let portion = (!runs.is_empty()).then(|| reserved.filled(runs));
+        self.commit(TierAction::Fetched(
+            queue,
+            runs.iter().map(|stored| stored.run).collect(),
+        ))
+        .await?;
+        fetched.map(|_| portion)
+    }
+
+    /// Returns a queue's next messages in position order. Only the most urgent ones must be readable.
+    async fn fetch_runs(&self, queue: QueueId, bytes: u64) -> Result<Vec<StoredRun>, TierError> {
+        let reads = self
+            .query(move |machine| {
+                machine
+                    .next_portion(queue, bytes)
+                    .map(|runs| machine.tier().locate(&runs))
+            })
+            .await?;
+        // The state machine knows only the sizes of bodies, so each object gets a limit too.
+        let total = reads.iter().map(|read| read.runs.len() as u64).sum::<u64>();
+        let reads = Vec::from_iter(reads.into_iter().map(|read| {
+            let share = 2 * bytes * read.runs.len() as u64 / total;
+            self.reader.read(read, share, false)
+        }));
+        let (mut results, mut runs) = (stream::iter(reads).buffered(OBJECTS_MAX), Vec::new());
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(more) => runs.extend(more),
+                Err(error) if runs.is_empty() => return Err(error),
+                Err(_) => break,
+            }
+        }
+        runs.sort_by_key(|stored| stored.run.first);
+        runs.dedup_by(|next, one| next.run.first < one.run.end());
+        Ok(runs)
+    }
+}

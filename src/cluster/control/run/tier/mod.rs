@@ -1,0 +1,259 @@
+//! Tiered storage. Each broker set's leader runs four independent jobs, and keeps no state that its successor would need.
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | [`fetch`] | Fetches the messages that queues are about to deliver |
+//! | [`upload`] | Uploads old block files, or recalls objects into the log |
+//! | [`rewrite`] | Releases the objects without live messages, rewrites sparse ones, and compares the state with the bucket |
+//! | [`ownership`] | Makes sure that no other cluster uses the set's directory, and then deletes released objects |
+
+mod fetch;
+mod leader;
+mod notes;
+mod ownership;
+mod rewrite;
+mod upload;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+
+use crate::run::sets::{Cluster, ClusterOptions};
+use leader::TierLeader;
+use leveret_api_types::tier::NodeTierStatus;
+use leveret_base::SetId;
+use leveret_bucket::Bucket;
+use leveret_queue::set::tier::{ObjectId, TierAction, TierState};
+use leveret_replication::tier::{NodeTier, TierError};
+use leveret_runtime::Supervisor;
+
+pub(super) use notes::check_location;
+
+/// The pause of a job that has nothing to do, or has failed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval of the requests that only check the bucket.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// The number of whole objects that a node holds in memory for writing.
+const WRITES_MAX: usize = 2;
+
+/// The settings of tiered storage, apart from the bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TierOptions {
+    /// The age from which messages are uploaded.
+    pub after: Duration,
+    /// The percentage of a member's disk above which the age is ignored.
+    pub disk_use: u8,
+    /// The memory for fetched messages.
+    pub cache_bytes: u64,
+    /// The bytes per second that a node uploads or recalls.
+    pub upload_rate: u64,
+    /// The time for which an unused object stays in the bucket.
+    pub delete_after: Duration,
+}
+
+impl Default for TierOptions {
+    fn default() -> Self {
+        Self {
+            after: Duration::from_secs(3600),
+            disk_use: 60,
+            cache_bytes: 256 << 20,
+            upload_rate: 100 << 20,
+            delete_after: Duration::from_secs(86_400),
+        }
+    }
+}
+
+impl TierOptions {
+    fn round(&self) -> Duration {
+        self.delete_after / TierState::DELETION_ROUNDS as u32
+    }
+}
+
+/// A node's side of tiered storage.
+pub struct TierService {
+    pub(in crate::run) node: Arc<NodeTier>,
+    leaders: Mutex<BTreeMap<SetId, Arc<TierLeader>>>,
+    /// The reason why this node cannot use the bucket.
+    problem: Mutex<Option<String>>,
+    /// Whether the data directory has been copied since it first used the bucket.
+    is_copy: AtomicBool,
+    /// The bucket without which this node refuses to start.
+    needed_location: Mutex<Option<String>>,
+    writes: Semaphore,
+    next_write: Mutex<Instant>,
+}
+
+impl TierService {
+    pub(in crate::run) fn new(options: &ClusterOptions, supervisor: &Supervisor) -> Self {
+        Self {
+            node: Arc::new(NodeTier::new(
+                options.bucket.clone(),
+                options.tier.cache_bytes,
+                supervisor.clone(),
+            )),
+            leaders: Mutex::default(),
+            problem: Mutex::default(),
+            is_copy: (options.bucket.is_some() && notes::is_copy(options)).into(),
+            needed_location: Mutex::new(notes::needed_location(options)),
+            writes: Semaphore::new(WRITES_MAX),
+            next_write: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Returns the bucket, if one is configured.
+    pub fn bucket(&self) -> Option<&Bucket> {
+        self.node.bucket.as_deref()
+    }
+
+    /// Returns the number of blocks that were found in the cache.
+    pub fn cache_hits(&self) -> u64 {
+        self.node.cache_hits.load(Relaxed)
+    }
+
+    fn leaders(&self) -> Vec<Arc<TierLeader>> {
+        self.leaders.lock().values().cloned().collect()
+    }
+
+    /// Describes this node, and the broker sets that it leads. O(objects).
+    pub fn status(&self) -> NodeTierStatus {
+        let sets = self
+            .leaders()
+            .iter()
+            .filter_map(|leader| leader.status().ok())
+            .collect();
+        NodeTierStatus {
+            name: String::new(),
+            needs_bucket: self.needed_location.lock().is_some(),
+            location: self.bucket().map(Bucket::location),
+            problem: self.problem.lock().clone(),
+            sets,
+        }
+    }
+
+    /// Has the sets that this node leads compare their objects with the bucket now.
+    pub fn start_check(&self) {
+        for leader in self.leaders() {
+            leader.is_check_due.store(true, Relaxed);
+        }
+    }
+
+    /// Gives up a missing or corrupt object. Returns the number of its messages, or `None` if no set that this node leads has it.
+    ///
+    /// # Errors
+    /// The object is not known to be missing or corrupt, or the set cannot commit.
+    pub async fn discard(&self, key: &str) -> Result<Option<u64>, TierError> {
+        let Some(id) = ObjectId::from_key(key) else {
+            return Ok(None);
+        };
+        let has_object = |leader: &Arc<TierLeader>| {
+            leader.read(|machine| machine.tier().object(id).is_some()) == Ok(true)
+        };
+        let Some(leader) = self.leaders().into_iter().find(has_object) else {
+            return Ok(None);
+        };
+        if !leader.reader.tier.corrupt.lock().contains(&id) {
+            return Err(TierError::failed(
+                "the object is not known to be missing or corrupt",
+            ));
+        }
+        let live = leader
+            .query(move |machine| machine.live_in_object(id))
+            .await?;
+        leader.commit(TierAction::Discard(id)).await?;
+        Ok(Some(
+            live.iter().map(|live| u64::from(live.run.count)).sum(),
+        ))
+    }
+}
+
+impl Cluster {
+    /// Declares that no other cluster uses the directories of this one.
+    ///
+    /// # Errors
+    /// The data directory or the bucket cannot be written.
+    pub async fn claim_bucket(&self) -> Result<(), TierError> {
+        notes::record_identity(self.options()).map_err(TierError::failed)?;
+        self.tier().is_copy.store(false, Relaxed);
+        futures_util::future::try_join_all(
+            self.tier()
+                .leaders()
+                .iter()
+                .map(|leader| leader.clear_conflict()),
+        )
+        .await
+        .map(drop)
+    }
+
+    /// Returns the directory of any replica here that has objects in a bucket.
+    fn needed_home(&self) -> Option<leveret_queue::set::tier::TierHome> {
+        self.sets().find_map(|(_, handle)| {
+            handle.with(|replica| {
+                replica
+                    .machine()
+                    .tier()
+                    .in_bucket()
+                    .next()
+                    .and(replica.machine().tier().home())
+                    .cloned()
+            })?
+        })
+    }
+}
+
+/// Stores the result of an attempt, and logs the beginning and the end of a failure.
+fn note_problem(problem: &Mutex<Option<String>>, set: Option<SetId>, error: Option<TierError>) {
+    let (set, text) = (set.map(|set| set.0), error.map(|error| error.to_string()));
+    match (std::mem::replace(&mut *problem.lock(), text.clone()), text) {
+        (None, Some(text)) => tracing::warn!(set, "tiered storage: {text}"),
+        (Some(_), None) => tracing::info!(set, "tiered storage works again"),
+        _ => {}
+    }
+}
+
+/// Starts the jobs of each broker set that this node comes to lead. Runs until the node stops.
+pub async fn run(cluster: Arc<Cluster>) {
+    let location = &cluster.tier().needed_location;
+    loop {
+        for (set, _) in cluster
+            .broker_groups()
+            .filter(|(_, group)| group.is_leader())
+        {
+            let is_new = !cluster.tier().leaders.lock().contains_key(&set);
+            if is_new && let Some(leader) = TierLeader::new(&cluster, set) {
+                cluster
+                    .supervisor()
+                    .spawn_cancellable("tiered storage", leader.run());
+            }
+        }
+        let needed = cluster.needed_home().map(|home| home.location);
+        let has_changed = needed != *location.lock();
+        if has_changed && notes::record_location(cluster.options(), needed.as_deref()).is_ok() {
+            *location.lock() = needed;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Checks that this node can use the bucket. Runs until the node stops.
+pub async fn probe(cluster: Arc<Cluster>) {
+    let service = cluster.tier();
+    loop {
+        let error = match (
+            cluster
+                .needed_home()
+                .and_then(|home| service.node.bucket_of(&home).err()),
+            service.bucket(),
+        ) {
+            (None, Some(bucket)) => bucket.probe().await.err().map(TierError::from),
+            (mismatch, _) => mismatch,
+        };
+        note_problem(&service.problem, None, error);
+        service.node.trim_cache();
+        sleep(PROBE_INTERVAL).await;
+    }
+}

@@ -1,0 +1,271 @@
+//! Keeps a copy of a cluster from deleting the original's objects.
+//!
+//! In each round, a leader commits a random token and then writes it to the set's `owner` object. A leader that finds an unknown token
+//! writes the `conflict` object, which stops the uploads and deletions of both clusters. The delay of a deletion is counted in such rounds,
+//! so neither an outage nor a wrong clock shortens it. Nothing depends on conditional writes, in which servers differ.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use super::leader::{TierJob, TierLeader};
+use super::rewrite::IDS_PER_ACTION_MAX;
+use super::{CHECK_INTERVAL, PROBE_INTERVAL};
+use crate::run::sets::Cluster;
+use leveret_base::{NodeId, SetId};
+use leveret_bucket::{Bucket, BucketError};
+use leveret_queue::set::tier::{TierAction, TierHome};
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::tier::TierError;
+
+const OWNER: &str = "owner";
+const CONFLICT: &str = "conflict";
+const IS_COPY: &str = "the data directory is a copy";
+const OTHER_SERVER: &str =
+    "its bucket lacks the objects of the broker set; check leveret.tier.endpoint on all nodes";
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns `None` if the object does not exist.
+async fn read_token(bucket: &Bucket, key: &str) -> Result<Option<u64>, TierError> {
+    match bucket.get(key, 0..32).await {
+        Err(BucketError::Missing) => Ok(None),
+        bytes => Ok(Some(String::from_utf8_lossy(&bytes?).parse().unwrap_or(0))),
+    }
+}
+
+fn conflict(cause: &str) -> TierError {
+    TierError::Failed(format!(
+        "{cause}, so uploads and deletions have stopped; once only this cluster needs the objects, run `leveret tier claim`"
+    ))
+}
+
+impl TierLeader {
+    pub(super) async fn keep_ownership(&self) {
+        loop {
+            let may_write =
+                self.note(TierJob::Ownership, self.check_ownership().await) == Some(true);
+            self.may_write.store(may_write, Relaxed);
+            sleep(if may_write {
+                PROBE_INTERVAL.min(self.options().round())
+            } else {
+                CHECK_INTERVAL
+            })
+            .await;
+        }
+    }
+
+    /// Gives the set a directory in the configured bucket, or removes that of a retired set. Returns whether the set has one.
+    async fn choose_home(&self, bucket: &Bucket) -> Result<bool, TierError> {
+        let (home, is_used, released) = self.read(|machine| {
+            let tier = machine.tier();
+            (
+                tier.home().cloned(),
+                tier.in_bucket().next().is_some(),
+                tier.released_count(),
+            )
+        })?;
+        let is_retired = self.cluster.topology().read(|topology| {
+            topology.members().is_retiring(self.set)
+                && topology.queue_table().partitions_in(self.set) == 0
+        });
+        if is_retired && !is_used && released == 0 {
+            if let Some(home) = home {
+                bucket.delete(&[home.key(OWNER)]).await?;
+                self.commit(TierAction::SetHome(None)).await?;
+            }
+            return Ok(false);
+        }
+        if !is_used && home.is_none_or(|home| home.location != bucket.location()) {
+            let directory = format!(
+                "{:016x}/{}-{:016x}",
+                self.cluster.options().membership.formation.cluster,
+                self.set.0,
+                rand::random::<u64>()
+            );
+            self.commit(TierAction::SetHome(Some(TierHome {
+                location: bucket.location(),
+                directory,
+            })))
+            .await?;
+        }
+        Ok(true)
+    }
+
+    /// Returns whether the set may write to the bucket.
+    async fn check_ownership(&self) -> Result<bool, TierError> {
+        let Some(bucket) = self.cluster.tier().bucket() else {
+            return Ok(false);
+        };
+        let members = self.cluster.ask_members_to_read(self.set).await;
+        let was_copy = self.read(|machine| machine.tier().is_copy)?;
+        if was_copy
+            || members
+                .iter()
+                .any(|(_, response)| *response == Some(PeerResponse::Refused(IS_COPY.to_owned())))
+        {
+            // The flag outlasts the replacement of the copied members.
+            if !was_copy {
+                self.commit(TierAction::SetCopy(true)).await?;
+            }
+            return Err(conflict(IS_COPY));
+        }
+        if !self.choose_home(bucket).await? {
+            return Ok(false);
+        }
+        let (home, bucket) = self.home()?;
+        let mut has_conflict = read_token(bucket, &home.key(CONFLICT)).await?.is_some();
+        let found = read_token(bucket, &home.key(OWNER)).await?;
+        if let Some(token) = found.filter(|_| !has_conflict)
+            && !self.read(|machine| machine.tier().knows_token(token))?
+        {
+            // A commit proves that no later leader has written the token.
+            self.commit(TierAction::Close(Vec::new())).await?;
+            bucket
+                .put(&home.key(CONFLICT), token.to_string().into())
+                .await?;
+            has_conflict = true;
+        }
+        if has_conflict {
+            return Err(conflict(
+                "another cluster uses the broker set's directory in the bucket",
+            ));
+        }
+        let Some(token) = found else {
+            let has_objects = self.read(|machine| machine.tier().in_bucket().next().is_some())?;
+            if has_objects && bucket.list(&home.directory).await?.is_empty() {
+                return Err(TierError::Failed(format!(
+                    "{}: {OTHER_SERVER}",
+                    self.cluster.options().name
+                )));
+            }
+            return self.renew(None).await.map(|()| false);
+        };
+        let may_write = self.check_members(members, token)?;
+        if u128::from(
+            self.now()?
+                .since(self.read(|machine| machine.tier().renewed_at)?)
+                .0,
+        ) >= self.options().round().as_millis()
+        {
+            self.renew(found).await?;
+        }
+        let released: Vec<_> = self.read(|machine| {
+            machine
+                .tier()
+                .deletable()
+                .take(IDS_PER_ACTION_MAX)
+                .collect()
+        })?;
+        if !released.is_empty() && !self.reader.tier.is_backing_up() {
+            bucket
+                .delete(&Vec::from_iter(released.iter().map(|id| home.key(id))))
+                .await?;
+            self.commit(TierAction::Forget(released)).await?;
+        }
+        Ok(may_write)
+    }
+
+    async fn renew(&self, found: Option<u64>) -> Result<(), TierError> {
+        let ((home, bucket), next) = (self.home()?, rand::random::<u64>());
+        self.commit(TierAction::Renew(found, next)).await?;
+        Ok(bucket
+            .put(&home.key(OWNER), next.to_string().into())
+            .await?)
+    }
+
+    /// Returns whether the members can read the bucket, which any of them may have to. Once the set has objects, a member that does not
+    /// respond stops nothing, because the disks of the others would fill up.
+    fn check_members(
+        &self,
+        members: Vec<(NodeId, Option<PeerResponse>)>,
+        token: u64,
+    ) -> Result<bool, TierError> {
+        let (is_used, mut all_can_read) = (
+            self.read(|machine| machine.tier().in_bucket().next().is_some())?,
+            true,
+        );
+        for (node, response) in members {
+            let reason = match response {
+                Some(PeerResponse::Text(found)) if found == token.to_string() => continue,
+                Some(PeerResponse::Text(_)) => OTHER_SERVER.to_owned(),
+                Some(PeerResponse::Refused(reason)) => reason,
+                _ => {
+                    all_can_read = false;
+                    continue;
+                }
+            };
+            return Err(TierError::Failed(format!(
+                "{}: {reason}",
+                self.cluster.name_of(node)
+            )));
+        }
+        Ok(all_can_read || is_used || self.may_write.load(Relaxed))
+    }
+
+    pub(super) async fn clear_conflict(&self) -> Result<(), TierError> {
+        self.commit(TierAction::SetCopy(false)).await?;
+        let Ok((home, bucket)) = self.home() else {
+            return Ok(());
+        };
+        bucket.delete(&[home.key(OWNER)]).await?;
+        Ok(bucket.delete(&[home.key(CONFLICT)]).await?)
+    }
+}
+
+impl Cluster {
+    /// Handles [`PeerRequest::ReadBucket`].
+    pub(in crate::run) async fn read_bucket(&self, set: SetId) -> PeerResponse {
+        if self.tier().is_copy.load(Relaxed) {
+            return PeerResponse::Refused(IS_COPY.to_owned());
+        }
+        let home = self.options().hub.hosted(set).and_then(|hosted| {
+            hosted
+                .handle?
+                .with(|replica| replica.machine().tier().home().cloned())?
+        });
+        let Some(home) = home else {
+            return PeerResponse::Acknowledged;
+        };
+        match async { read_token(self.tier().node.bucket_of(&home)?, &home.key(OWNER)).await }.await
+        {
+            Ok(token) => PeerResponse::Text(token.unwrap_or(0).to_string()),
+            Err(error) => PeerResponse::Refused(error.to_string()),
+        }
+    }
+
+    async fn ask_members_to_read(&self, set: SetId) -> Vec<(NodeId, Option<PeerResponse>)> {
+        let members = self
+            .topology()
+            .read(|topology| Some(topology.members().set(set)?.members.clone()));
+        let ask = |node| async move {
+            if node == self.node() {
+                return Some(self.read_bucket(set).await);
+            }
+            let links = &self.options().links;
+            let response = PeerResponse::decode(
+                &links
+                    .control(&links.address(node)?, PeerRequest::ReadBucket(set).encode())
+                    .await
+                    .ok()?,
+            );
+            response.ok()
+        };
+        let requests = members.unwrap_or_default().into_iter().map(|node| {
+            let response = timeout(MEMBER_TIMEOUT, ask(node));
+            async move { (node, response.await.ok().flatten()) }
+        });
+        join_all(requests).await
+    }
+
+    /// Returns whether a set has deleted all its objects, so that its removal leaves nothing in the bucket.
+    pub(in crate::run) async fn has_left_bucket(&self, set: SetId) -> bool {
+        self.tier().bucket().is_none()
+            || self
+                .ask_members_to_read(set)
+                .await
+                .iter()
+                .all(|(_, response)| *response == Some(PeerResponse::Acknowledged))
+    }
+}

@@ -1,0 +1,60 @@
+//! The report of `GET /api/leveret/tier`.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+/// While this global parameter exists, the broker sets fetch their objects back and upload none.
+pub const RECALL_PARAMETER: &str = "leveret_tier_recall";
+
+/// The state of tiered storage in a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TierReport {
+    /// Whether an operator has recalled the objects.
+    pub recalling: bool,
+    /// The nodes that have responded.
+    pub nodes: Vec<NodeTierStatus>,
+    /// The broker sets for which no leader has reported.
+    pub unknown_sets: Vec<u32>,
+}
+
+/// One node, and the broker sets that it leads.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeTierStatus {
+    /// Its name.
+    pub name: String,
+    /// Its bucket and prefix, as a URL.
+    pub location: Option<String>,
+    /// Whether it would refuse to start without the bucket.
+    pub needs_bucket: bool,
+    /// The reason why it cannot use the bucket.
+    pub problem: Option<String>,
+    /// The broker sets that it leads.
+    pub sets: Vec<SetTierStatus>,
+}
+
+/// One broker set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SetTierStatus {
+    /// Its ID.
+    pub set: u32,
+    /// The size of its leader's log and block files.
+    pub local_bytes: u64,
+    /// The part of that which is due for upload.
+    pub pending_bytes: u64,
+    /// The size of the objects that it uses in the bucket.
+    pub tiered_bytes: u64,
+    /// Their number.
+    pub objects: u64,
+    /// The number of unused objects that await their deletion.
+    pub released_objects: u64,
+    /// Whether a requested check is still running.
+    pub checking: bool,
+    /// The URLs of the objects that are missing or corrupt.
+    pub corrupt_objects: Vec<String>,
+    /// The reasons why its leader's work is failing.
+    pub problems: BTreeSet<String>,
+}

@@ -1,0 +1,186 @@
+//! The keys of tiered storage.
+
+use std::time::Duration;
+
+use super::{ConfigKey, set};
+use crate::config::value;
+use leveret_bucket::BucketEncryption;
+
+const SECONDS_MAX: u64 = 3650 * 86_400;
+
+pub(super) const KEYS: &[ConfigKey] = &[
+    set(
+        "leveret.tier.bucket",
+        "name",
+        "",
+        "the S3 bucket for old messages; without one, tiered storage is off",
+        |d, _, v| {
+            if v.is_empty()
+                || !v
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+            {
+                return Err("the name of a bucket, without s3:// or a path".into());
+            }
+            d.bucket.settings.name = v.to_owned();
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.prefix",
+        "path",
+        "",
+        "the directory in the bucket",
+        |d, _, v| {
+            d.bucket.settings.prefix = v.to_owned();
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.endpoint",
+        "URL",
+        "",
+        "the S3 server, unless it is Amazon's",
+        |d, _, v| {
+            d.bucket.settings.endpoint = Some(v.to_owned());
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.region",
+        "name",
+        "",
+        "the bucket's region; by default `AWS_REGION`, or else us-east-1",
+        |d, _, v| {
+            d.bucket.settings.region = v.to_owned();
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.path_style",
+        "true or false",
+        "",
+        "whether requests name the bucket in the path, and not in the host; by default they do if an endpoint is set",
+        |d, _, v| {
+            d.bucket.settings.path_style = Some(value::switch(v)?);
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.credentials",
+        "static, web_identity or instance",
+        "",
+        "the source of the credentials, by default static; only instance contacts a metadata service",
+        |d, _, v| {
+            d.bucket.source = Some(value::one_of(v, &["static", "web_identity", "instance"])?);
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.access_key_id",
+        "text",
+        "",
+        "the access key; by default `AWS_ACCESS_KEY_ID`",
+        |d, _, v| {
+            d.bucket.key_id = Some(v.to_owned());
+            Ok(None)
+        },
+    )
+    .live(),
+    set(
+        "leveret.tier.secret_access_key",
+        "text",
+        "",
+        "its secret; by default `AWS_SECRET_ACCESS_KEY`",
+        |d, _, v| {
+            d.bucket.secret = Some(v.to_owned());
+            Ok(None)
+        },
+    )
+    .live(),
+    set(
+        "leveret.tier.cacertfile",
+        "path",
+        "",
+        "the CA certificates for the endpoint; by default those that the host trusts",
+        |d, _, v| {
+            d.bucket.settings.authorities = Some(v.into());
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.encryption",
+        "aes256 or kms",
+        "",
+        "server-side encryption; by default the bucket's own setting applies",
+        |d, _, v| {
+            let is_kms = value::one_of(v, &["aes256", "kms"])? == "kms";
+            d.bucket.settings.encryption = Some(if is_kms {
+                BucketEncryption::Kms(None)
+            } else {
+                BucketEncryption::Aes256
+            });
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.kms_key_id",
+        "text",
+        "",
+        "the KMS key for that encryption",
+        |d, _, v| {
+            d.bucket.kms_key = Some(v.to_owned());
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.after",
+        "seconds",
+        "3600",
+        "age from which messages are uploaded",
+        |d, _, v| {
+            d.config.tier.after = Duration::from_secs(value::number(v, 0, SECONDS_MAX)?);
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.disk_use",
+        "percent",
+        "60",
+        "share of a member's disk above which a broker set uploads messages of any age",
+        |d, _, v| {
+            d.config.tier.disk_use = value::number(v.trim_end_matches('%'), 0, 100)? as u8;
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.cache_size",
+        "bytes",
+        "256MiB",
+        "memory for messages that the node has fetched, at least 16 MiB",
+        |d, _, v| {
+            d.config.tier.cache_bytes = value::within(value::own_bytes(v), 16 << 20, u64::MAX)?;
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.upload_rate",
+        "bytes",
+        "100MiB",
+        "amount per second that the node uploads or recalls, at least 256 KiB",
+        |d, _, v| {
+            d.config.tier.upload_rate = value::within(value::own_bytes(v), 1 << 18, u64::MAX)?;
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.delete_after",
+        "seconds",
+        "86400",
+        "time for which an unused object stays in the bucket, at least 24",
+        |d, _, v| {
+            d.config.tier.delete_after = Duration::from_secs(value::number(v, 24, SECONDS_MAX)?);
+            Ok(None)
+        },
+    ),
+];

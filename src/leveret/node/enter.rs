@@ -1,0 +1,95 @@
+//! Makes the node a member of a cluster, and assembles the options of its broker sets.
+
+use std::sync::Arc;
+
+use super::identity::StoredIdentity;
+use super::listeners::bind;
+use super::store::{group_options, seed};
+use super::{NodeError, discovery, io_error};
+use crate::config::Config;
+use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity};
+use leveret_cluster::{self as cluster, ClusterOptions, JoinRequest, KnownToPeers, UpgradeOptions};
+use leveret_net::socket::SocketOptions;
+use leveret_runtime::Supervisor;
+
+/// Starts the inter-node listener, and joins or forms a cluster. Without peers, the node forms a cluster alone.
+pub(super) async fn enter_cluster(
+    config: &Config,
+    identity: &mut StoredIdentity,
+    security: &PeerSecurity,
+    core: &Supervisor,
+    peer_tasks: &Supervisor,
+) -> Result<ClusterOptions, NodeError> {
+    let own = Arc::new(OwnIdentity::default());
+    let hub = Arc::new(PeerHub::default());
+    let links = PeerLinks::new(Arc::clone(&own), security.clone());
+    if let Some(membership) = &identity.membership {
+        own.set(membership, identity.incarnation);
+    }
+    if let Some(address) = config.cluster.listener {
+        let socket = bind(address, &SocketOptions::default())?;
+        tracing::info!(%address, "started the listener for peers");
+        let (hub, own) = (Arc::clone(&hub), Arc::clone(&own));
+        let security = security.clone();
+        let served = peer::serve(socket, hub, own, security, peer_tasks.clone());
+        peer_tasks.spawn("peers", async move {
+            if let Err(error) = served.await {
+                tracing::error!(%error, "the inter-node listener failed");
+            }
+        });
+    }
+    let candidate = discovery::candidate(&config.node_name, &config.cluster, identity.token);
+    let membership = match identity.membership.clone() {
+        Some(membership) => {
+            if let Some(reason) = &config.cluster.discovery_error {
+                tracing::warn!(
+                    "peer discovery is off, and the node stays in the cluster of its data directory: {reason}"
+                );
+            }
+            membership
+        }
+        None => {
+            discovery::find_cluster(&config.cluster, candidate.clone(), &links, &hub, core).await?
+        }
+    };
+    let mut known = KnownToPeers::default();
+    if identity.membership.is_some() {
+        known = cluster::known_to_peers(&links, &membership).await;
+        if identity.overtake(known.incarnation)? {
+            tracing::warn!(
+                "the data directory is an older copy; fetching the missing data from peers"
+            );
+            known
+                .mark_all_stale(&config.data_dir)
+                .map_err(|error| io_error(&config.data_dir, error))?;
+        }
+    }
+    own.set(&membership, identity.incarnation);
+    let pipe = identity.join(membership.clone())?;
+    JoinRequest::complete(&config.data_dir).map_err(|error| io_error(&config.data_dir, error))?;
+    let node = pipe.node;
+    tracing::info!(%node, cluster = format_args!("{:016x}", membership.formation.cluster), "member of a cluster");
+    Ok(ClusterOptions {
+        data_dir: config.data_dir.clone(),
+        pipe,
+        name: candidate.name,
+        address: candidate.address,
+        token: candidate.token,
+        membership,
+        links,
+        hub,
+        group: group_options(config, node, known, identity.data_dir().reserve()),
+        seed: seed(config),
+        queue_defaults: config.queue_defaults,
+        timeouts: config.patience,
+        profile: config.cluster.profile(&config.tags[1]),
+        balance: config.balance,
+        bucket: config
+            .bucket
+            .as_ref()
+            .map(|settings| leveret_bucket::Bucket::open(settings, core).map(Arc::new))
+            .transpose()?,
+        tier: config.tier,
+        upgrades: UpgradeOptions::default(),
+    })
+}

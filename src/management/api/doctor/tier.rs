@@ -1,0 +1,40 @@
+//! Findings about tiered storage.
+
+use std::collections::BTreeSet;
+
+use super::super::Api;
+use super::FINDINGS_PER_KIND_MAX;
+use super::findings::{Finding, FindingKind, Severity};
+
+const EFFECT: &str = "No message is lost meanwhile, but disks may fill up and tiered messages may wait. Details: leveret tier status";
+
+/// Returns the findings for this node and the broker sets that it leads.
+pub fn tier_findings(api: &Api) -> Vec<Finding> {
+    let status = api.node.cluster.tier().status();
+    let corrupt = status.sets.iter().flat_map(|set| set.corrupt_objects.iter().map(move |key| {
+        let what = format!("the object {key} is missing or corrupt, so the queues with messages in it will stall");
+        let next = format!("Restore the object from a copy of the bucket, or give up its messages: leveret tier discard {key}");
+        Finding::new(Severity::Critical, FindingKind::Bucket, format!("broker set {}", set.set), what).next(next)
+    }));
+    // A node that cannot use the bucket has the same problem in all its sets.
+    let of_sets = status
+        .sets
+        .iter()
+        .flat_map(|set| &set.problems)
+        .filter(|_| status.problem.is_none());
+    let problems = BTreeSet::from_iter(status.problem.iter().chain(of_sets)).into_iter();
+    let node = &api.names.node;
+    let problems = problems.map(|what| {
+        Finding::new(
+            Severity::Warning,
+            FindingKind::Bucket,
+            node,
+            format!("tiered storage on {node}: {what}"),
+        )
+        .next(EFFECT)
+    });
+    problems
+        .chain(corrupt)
+        .take(FINDINGS_PER_KIND_MAX)
+        .collect()
+}

@@ -1,0 +1,276 @@
+//! The changes that a leader makes to the [`TierState`]. An action whose conditions no longer hold changes nothing.
+
+use super::{
+    ObjectId, ObjectPlace, ObjectReference, TierHome, TierObject, TierState, TieredRange,
+    UsedObject,
+};
+use crate::set::stored::{Decoder, In, Out, Stored, variants};
+use crate::set::transfer::SlotLayout;
+use crate::set::{Effects, SetMachine};
+use leveret_base::coding::Truncated;
+use leveret_base::{PositionRun, QueueId, SetId};
+
+/// The number of tokens that stay known, because a former leader's write may reach the bucket late.
+const TOKENS_MAX: usize = 16;
+
+/// The content of one log entry. A new object whose place is the log has its chunks in the same entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TierAction {
+    /// Changes the set's directory, unless an object in the old one is in use.
+    SetHome(Option<TierHome>),
+    /// Reports the token that the leader has found in the bucket, and the one that it will write.
+    Renew(Option<u64>, u64),
+    /// Adds an uploaded block file with its first and last entry. It serves those of them that are not tiered yet.
+    Add(TierObject, u64, u64),
+    /// Replaces an object with a copy in another place.
+    Relocate(ObjectId, TierObject),
+    /// Replaces objects with one that holds the messages which were live in them after this entry, or with none if there were none.
+    Rewrite(Vec<ObjectId>, u64, Option<TierObject>),
+    /// Gives an object up.
+    Discard(ObjectId),
+    /// Releases those of these objects that are [orphans](TierState::is_orphan).
+    Sweep(Vec<ObjectId>),
+    /// Forgets released objects, which have been deleted.
+    Forget(Vec<ObjectId>),
+    /// Answers a queue's request with the messages that the leader now has in memory, in position order.
+    Fetched(QueueId, Vec<PositionRun>),
+    /// Closes the windows of these queues.
+    Close(Vec<QueueId>),
+    /// Sets [`TierState::is_copy`].
+    SetCopy(bool),
+}
+
+variants!(TierAction {
+    0 => SetHome(home),
+    1 => Renew(found, next),
+    2 => Add(object, first, last),
+    3 => Relocate(old, new),
+    4 => Rewrite(old, index, new),
+    5 => Discard(id),
+    6 => Sweep(ids),
+    7 => Forget(ids),
+    8 => Fetched(queue, runs),
+    9 => Close(queues),
+    10 => SetCopy(is_copy),
+});
+
+impl TierAction {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.put(&mut out);
+        out
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
+        Self::get(&mut Decoder::new(bytes))
+    }
+}
+
+impl TierState {
+    pub(super) fn set_home(&mut self, home: Option<TierHome>) {
+        if self.in_bucket().next().is_none() {
+            // The uploads in progress go to the old directory.
+            self.round += Self::UPLOAD_ROUNDS;
+            (self.home, self.is_copy) = (home, false);
+            self.tokens.clear();
+            self.released.clear();
+        }
+    }
+
+    fn renew(&mut self, found: Option<u64>, next: u64) {
+        self.round += u64::from(found.is_some() && found == self.tokens.front().copied());
+        self.tokens.push_front(next);
+        if self.tokens.len() > TOKENS_MAX
+            && let Some(oldest) = self.tokens.iter().rposition(|token| Some(*token) != found)
+        {
+            self.tokens.remove(oldest);
+        }
+    }
+
+    /// Changes the place of an object, and releases the bytes in its old place.
+    pub(super) fn set_place(&mut self, id: ObjectId, place: ObjectPlace) {
+        let Some(UsedObject { object, .. }) = self.objects.get_mut(&id) else {
+            return;
+        };
+        match std::mem::replace(&mut object.place, place) {
+            ObjectPlace::Bucket => _ = self.released.insert(id, self.round),
+            ObjectPlace::Log(index) => _ = self.in_log.remove(&index),
+            ObjectPlace::Discarded => {}
+        }
+        if let ObjectPlace::Log(index) = place {
+            self.in_log.insert(
+                index,
+                object.bytes.div_ceil(TierObject::CHUNK_BYTES.into()) as u32,
+            );
+        }
+    }
+
+    fn accepts(&self, object: TierObject) -> bool {
+        !self.knows(object.id)
+            && (object.place != ObjectPlace::Bucket
+                || (self.home.is_some() && !self.is_too_old(object.id)))
+    }
+
+    /// Adds a range, and its object if that is new. `index` is the current entry.
+    fn insert(&mut self, object: TierObject, index: u64, first: u64, range: TieredRange) {
+        let last = range.last;
+        self.ranges.insert(
+            first,
+            TieredRange {
+                object: object.id,
+                ..range
+            },
+        );
+        if let Some(used) = self.objects.get_mut(&object.id) {
+            (used.first, used.last) = (used.first.min(first), used.last.max(last));
+            return;
+        }
+        let unplaced = TierObject {
+            place: ObjectPlace::Discarded,
+            ..object
+        };
+        self.objects.insert(
+            object.id,
+            UsedObject {
+                object: unplaced,
+                first,
+                last,
+                full_count: u64::MAX,
+            },
+        );
+        self.set_place(
+            object.id,
+            if matches!(object.place, ObjectPlace::Log(_)) {
+                ObjectPlace::Log(index)
+            } else {
+                object.place
+            },
+        );
+    }
+
+    /// Releases an object, and returns its ranges.
+    fn remove(&mut self, id: ObjectId) -> Vec<(u64, TieredRange)> {
+        let starts: Vec<_> = self.ranges_of(id).collect();
+        self.set_place(id, ObjectPlace::Discarded);
+        self.objects.remove(&id);
+        starts
+            .iter()
+            .filter_map(|(first, _)| self.ranges.remove_entry(first))
+            .collect()
+    }
+
+    /// Returns whether a transfer's step may refer to this object.
+    pub(in crate::set) fn accepts_reference(&self, reference: &ObjectReference) -> bool {
+        self.accepts(reference.object) || self.object(reference.object.id) == Some(reference.object)
+    }
+
+    /// Makes the entry of a transfer's step a range.
+    pub(in crate::set) fn add_reference(
+        &mut self,
+        index: u64,
+        reference: &ObjectReference,
+        step: (SetId, SlotLayout),
+    ) {
+        let moves = [&reference.moves[..], &[step]].concat();
+        self.insert(
+            reference.object,
+            index,
+            index,
+            TieredRange {
+                last: index,
+                object: reference.object.id,
+                moves,
+            },
+        );
+    }
+}
+
+impl SetMachine {
+    /// Applies the action in the current entry.
+    pub fn apply_tier_action(&mut self, action: TierAction, effects: &mut Effects) {
+        if self.page_error().is_some() {
+            return;
+        }
+        let (tier, index) = (&mut self.context.tier, self.index);
+        match action {
+            TierAction::SetHome(home) => tier.set_home(home),
+            TierAction::Renew(found, next) => {
+                tier.renew(found, next);
+                tier.renewed_at = self.context.now;
+            }
+            TierAction::SetCopy(is_copy) => tier.is_copy = is_copy,
+            TierAction::Add(object, first, last) => {
+                if tier.accepts(object) && last < index && tier.chunks(first, last).next().is_none()
+                {
+                    let ranges = tier.untiered(first, last);
+                    self.add_object(object, &ranges);
+                }
+            }
+            TierAction::Relocate(old, new) => {
+                if tier.accepts(new) {
+                    tier.remove(old)
+                        .into_iter()
+                        .for_each(|(first, range)| tier.insert(new, index, first, range));
+                }
+            }
+            TierAction::Rewrite(old, surveyed, new) => self.rewrite_objects(&old, surveyed, new),
+            TierAction::Discard(id) => tier.set_place(id, ObjectPlace::Discarded),
+            TierAction::Sweep(mut ids) => {
+                ids.retain(|id| tier.is_orphan(*id));
+                tier.released
+                    .extend(ids.into_iter().map(|id| (id, tier.round)));
+            }
+            TierAction::Forget(ids) => ids.iter().for_each(|id| _ = tier.released.remove(id)),
+            TierAction::Fetched(queue, runs) => {
+                tier.windows.add(queue, &runs);
+                self.dispatch(queue, effects);
+            }
+            TierAction::Close(queues) => {
+                for queue in queues {
+                    self.context.tier.windows.close(queue);
+                    self.dispatch(queue, effects);
+                }
+            }
+        }
+    }
+
+    fn rewrite_objects(&mut self, old: &[ObjectId], surveyed: u64, new: Option<TierObject>) {
+        let tier = &mut self.context.tier;
+        // A transfer may have added a range since.
+        let is_unchanged = |id| {
+            tier.objects
+                .get(id)
+                .is_some_and(|used| used.last <= surveyed)
+        };
+        if old.iter().all(is_unchanged) && new.is_none_or(|new| tier.accepts(new)) {
+            let mut ranges: Vec<_> = old
+                .iter()
+                .flat_map(|id| tier.remove(*id))
+                .map(|(first, range)| (first, range.last))
+                .collect();
+            ranges.sort_unstable();
+            new.into_iter()
+                .for_each(|new| self.add_object(new, &ranges));
+        }
+    }
+
+    /// Adds an object that knows its messages by their current positions. `ranges` ascend.
+    fn add_object(&mut self, object: TierObject, ranges: &[(u64, u64)]) {
+        for adjacent in ranges.chunk_by(|(_, last), (next, _)| last + 1 == *next) {
+            let range = TieredRange {
+                last: adjacent[adjacent.len() - 1].1,
+                object: object.id,
+                moves: Vec::new(),
+            };
+            self.context
+                .tier
+                .insert(object, self.index, adjacent[0].0, range);
+        }
+        let count = self.count_in_object(object.id);
+        self.context
+            .tier
+            .objects
+            .entry(object.id)
+            .and_modify(|used| used.full_count = count);
+    }
+}

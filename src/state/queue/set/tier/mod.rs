@@ -1,0 +1,344 @@
+//! Tiered storage: which entries have their messages in objects, and which of those messages the leader has fetched (feature level 7).
+//!
+//! An object is a block file. Only the leader proposes [actions](TierAction), and only this state says what is tiered.
+//!
+//! Invariants:
+//! - Ranges do not overlap. A range's object holds every live message of its entries.
+//! - A range is removed only when it has no live message, so a replica never needs its own copy again.
+//! - An object that has been released is never used again.
+//! - A queue leases a tiered message only from its [window](windows), so an outage of the bucket leaves its messages untouched.
+
+mod action;
+mod object;
+mod windows;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::live_positions::merge;
+use super::stored::{In, Out, Stored, fields};
+use super::{LiveSearchError, SetMachine};
+use leveret_base::coding::Truncated;
+use leveret_base::{LiveRun, Millis, Position, PositionRun};
+
+pub use action::TierAction;
+pub(super) use object::TieredRange;
+pub use object::{
+    ObjectId, ObjectPlace, ObjectReference, ObjectRuns, TierHome, TierObject, TieredRun,
+};
+pub(super) use windows::Admission;
+pub use windows::FetchWindows;
+
+/// An object, and the entries between which its ranges lie.
+#[derive(Clone, Copy, Debug)]
+struct UsedObject {
+    object: TierObject,
+    first: u64,
+    last: u64,
+    /// The live count of its ranges when all its messages were live.
+    full_count: u64,
+}
+
+fields!(UsedObject {
+    object,
+    first,
+    last,
+    full_count
+});
+
+/// A broker set's objects.
+#[derive(Clone, Debug, Default)]
+pub struct TierState {
+    home: Option<TierHome>,
+    /// The number of times that a leader has found the set's newest token in the bucket.
+    round: u64,
+    /// The tokens that this set's leaders may have written to the bucket, newest first.
+    tokens: VecDeque<u64>,
+    /// The time of the newest token.
+    pub renewed_at: Millis,
+    /// Whether a member has found its data directory to be a copy, and no operator has claimed the objects since.
+    pub is_copy: bool,
+    objects: BTreeMap<ObjectId, UsedObject>,
+    /// By their first entries.
+    ranges: BTreeMap<u64, TieredRange>,
+    /// The number of chunks of each object in the log, by its entry.
+    in_log: BTreeMap<u64, u32>,
+    /// The unused objects in the bucket, with the rounds of their release.
+    released: BTreeMap<ObjectId, u64>,
+    /// The messages that the leader has fetched, and the queues that want more.
+    pub windows: FetchWindows,
+}
+
+fields!(TierState {
+    home,
+    round,
+    tokens,
+    renewed_at,
+    is_copy,
+    objects,
+    ranges,
+    in_log,
+    released,
+    windows
+});
+
+impl TierState {
+    /// A released object is deleted after this many rounds. A copy of the cluster is noticed within two.
+    pub const DELETION_ROUNDS: u64 = 24;
+    /// An upload that began this many rounds ago is refused, so older objects that the state does not know are garbage.
+    const UPLOAD_ROUNDS: u64 = 12;
+
+    /// Returns the set's place in a bucket.
+    #[must_use]
+    pub fn home(&self) -> Option<&TierHome> {
+        self.home.as_ref()
+    }
+
+    /// Returns the ID for an upload that begins now.
+    #[must_use]
+    pub fn new_id(&self, random: u64) -> ObjectId {
+        ObjectId {
+            round: self.round,
+            random,
+        }
+    }
+
+    /// Returns whether a leader of this set may have written this token.
+    #[must_use]
+    pub fn knows_token(&self, token: u64) -> bool {
+        self.tokens.contains(&token)
+    }
+
+    /// Returns the objects that are in use.
+    pub fn objects(&self) -> impl Iterator<Item = TierObject> + '_ {
+        self.objects.values().map(|used| used.object)
+    }
+
+    /// Returns those of them that are in the bucket.
+    pub fn in_bucket(&self) -> impl Iterator<Item = TierObject> + '_ {
+        self.objects()
+            .filter(|object| object.place == ObjectPlace::Bucket)
+    }
+
+    /// Returns one of those that are in the log.
+    #[must_use]
+    pub fn any_in_log(&self) -> Option<TierObject> {
+        let (index, _) = self.in_log.first_key_value()?;
+        self.objects()
+            .find(|object| object.place == ObjectPlace::Log(*index))
+    }
+
+    /// Returns an object that is in use.
+    #[must_use]
+    pub fn object(&self, id: ObjectId) -> Option<TierObject> {
+        Some(self.objects.get(&id)?.object)
+    }
+
+    /// Returns the number of objects that await their deletion.
+    #[must_use]
+    pub fn released_count(&self) -> usize {
+        self.released.len()
+    }
+
+    /// Returns the objects that may be deleted now.
+    pub fn deletable(&self) -> impl Iterator<Item = ObjectId> + '_ {
+        self.released
+            .iter()
+            .filter(|(_, round)| **round + Self::DELETION_ROUNDS <= self.round)
+            .map(|(id, _)| *id)
+    }
+
+    /// Returns whether an object is left over from an upload that can no longer be committed.
+    #[must_use]
+    pub fn is_orphan(&self, id: ObjectId) -> bool {
+        self.is_too_old(id) && !self.knows(id)
+    }
+
+    fn is_too_old(&self, id: ObjectId) -> bool {
+        self.round.saturating_sub(id.round) >= Self::UPLOAD_ROUNDS
+    }
+
+    fn knows(&self, id: ObjectId) -> bool {
+        self.objects.contains_key(&id) || self.released.contains_key(&id)
+    }
+
+    fn range_of(&self, index: u64) -> Option<(&TieredRange, TierObject)> {
+        let (_, range) = self
+            .ranges
+            .range(..=index)
+            .next_back()
+            .filter(|(_, range)| range.last >= index)?;
+        Some((range, self.object(range.object)?))
+    }
+
+    /// Returns the object with the messages of an entry.
+    #[must_use]
+    pub fn object_of(&self, index: u64) -> Option<TierObject> {
+        Some(self.range_of(index)?.1)
+    }
+
+    /// Returns the first and the last entry of each range of an object.
+    fn ranges_of(&self, id: ObjectId) -> impl Iterator<Item = (u64, u64)> + '_ {
+        let between = self
+            .objects
+            .get(&id)
+            .into_iter()
+            .flat_map(|used| self.ranges.range(used.first..=used.last));
+        between
+            .filter(move |(_, range)| range.object == id)
+            .map(|(first, range)| (*first, range.last))
+    }
+
+    /// Returns the parts of `first..=last` that are not tiered.
+    fn untiered(&self, first: u64, last: u64) -> Vec<(u64, u64)> {
+        let mut from = self
+            .range_of(first)
+            .map_or(first, |(range, _)| range.last + 1);
+        let mut parts = Vec::new();
+        for (start, range) in self
+            .ranges
+            .range(from..)
+            .take_while(|(start, _)| **start <= last)
+        {
+            parts.extend((from < *start).then(|| (from, start - 1)));
+            from = range.last + 1;
+        }
+        parts.extend((from <= last).then_some((from, last)));
+        parts
+    }
+
+    /// Groups the tiered ones among `runs` by their objects, in the order in which these first occur.
+    #[must_use]
+    pub fn locate(&self, runs: &[PositionRun]) -> Vec<ObjectRuns> {
+        let (mut groups, mut places) = (Vec::new(), BTreeMap::new());
+        for run in runs {
+            let Some((range, object)) = self.range_of(run.first.index()) else {
+                continue;
+            };
+            let at = *places.entry(object.id).or_insert_with(|| {
+                groups.push(ObjectRuns {
+                    object,
+                    home: self.home.clone(),
+                    runs: Vec::new(),
+                });
+                groups.len() - 1
+            });
+            groups[at].runs.push(range.locate(*run));
+        }
+        groups
+    }
+
+    /// Returns the range of an entry, if a transfer can pass it on without its messages.
+    pub(super) fn movable_range(&self, index: u64) -> Option<&TieredRange> {
+        self.range_of(index)
+            .filter(|(_, object)| !matches!(object.place, ObjectPlace::Log(_)))
+            .map(|(range, _)| range)
+    }
+
+    pub(super) fn reference_to(&self, range: &TieredRange) -> Option<ObjectReference> {
+        Some(ObjectReference {
+            object: self.object(range.object)?,
+            home: self.home.clone(),
+            moves: range.moves.clone(),
+        })
+    }
+
+    fn chunks(&self, first: u64, last: u64) -> impl Iterator<Item = PositionRun> + '_ {
+        let entries = self
+            .in_log
+            .range(first..)
+            .take_while(move |(index, _)| **index <= last);
+        entries.map(|(&index, &count)| PositionRun {
+            first: Position::new(index, 0),
+            count,
+        })
+    }
+}
+
+impl SetMachine {
+    /// Returns the state of tiered storage.
+    #[must_use]
+    pub fn tier(&self) -> &TierState {
+        &self.context.tier
+    }
+
+    /// Like [`LiveMap::count`](super::LiveMap::count), for what each replica must keep on its disk.
+    #[must_use]
+    pub fn local_count(&self, first: u64, last: u64) -> u64 {
+        let messages = self
+            .tier()
+            .untiered(first, last)
+            .into_iter()
+            .map(|(first, last)| self.live().count(first, last));
+        messages
+            .chain(self.tier().chunks(first, last).map(|run| run.count.into()))
+            .sum()
+    }
+
+    /// Like [`Self::live_positions`], for what each replica must keep on its disk.
+    ///
+    /// # Errors
+    /// [`LiveSearchError`].
+    pub fn local_positions(&self, first: u64, last: u64) -> Result<Vec<LiveRun>, LiveSearchError> {
+        let mut runs = self.live_in(self.tier().untiered(first, last))?;
+        let messages = runs.len();
+        runs.extend(self.tier().chunks(first, last).map(|run| LiveRun {
+            run,
+            size: TierObject::CHUNK_BYTES,
+            lane: 0,
+            rank: 0,
+        }));
+        Ok(if runs.len() == messages {
+            runs
+        } else {
+            merge(runs)
+        })
+    }
+
+    fn live_in(&self, ranges: Vec<(u64, u64)>) -> Result<Vec<LiveRun>, LiveSearchError> {
+        let mut runs = Vec::new();
+        for (first, last) in ranges
+            .into_iter()
+            .filter(|(first, last)| self.live().any(*first, *last))
+        {
+            runs.append(&mut self.live_positions(first, last)?);
+        }
+        Ok(runs)
+    }
+
+    /// Returns the live messages of an object.
+    ///
+    /// # Errors
+    /// [`LiveSearchError`].
+    pub fn live_in_object(&self, id: ObjectId) -> Result<Vec<LiveRun>, LiveSearchError> {
+        self.live_in(self.tier().ranges_of(id).collect())
+    }
+
+    fn count_in_object(&self, id: ObjectId) -> u64 {
+        self.tier()
+            .ranges_of(id)
+            .map(|(first, last)| self.live().count(first, last))
+            .sum()
+    }
+
+    /// Returns the live count of an object, if some of its messages may no longer be live.
+    #[must_use]
+    pub fn reduced_count(&self, id: ObjectId) -> Option<u64> {
+        let full_count = self.tier().objects.get(&id)?.full_count;
+        Some(self.count_in_object(id)).filter(|count| *count < full_count.max(1))
+    }
+
+    /// Returns a snapshot that knows no bucket. It expects the objects of [`TierState::in_bucket`] in the entries after `last`, in order.
+    pub fn snapshot_without_bucket(&mut self, last: u64) -> Vec<u8> {
+        let (tier, index) = (self.context.tier.clone(), self.index);
+        for (object, index) in tier.in_bucket().zip(last + 1..) {
+            self.context
+                .tier
+                .set_place(object.id, ObjectPlace::Log(index));
+            self.index = index;
+        }
+        self.context.tier.set_home(None);
+        let snapshot = self.snapshot();
+        (self.context.tier, self.index) = (tier, index);
+        snapshot
+    }
+}
