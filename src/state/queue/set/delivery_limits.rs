@@ -2,8 +2,8 @@
 //!
 //! A rate is a token bucket on the state machine's clock. In any time `t`, it allows at most `burst + count * t / period` deliveries.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use crate::set::page_access::PageContext;
+use crate::set::paged_table::{TimedEntry, TimedTable};
 use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
 use leveret_base::{Millis, limits};
@@ -154,85 +154,137 @@ impl TokenBucket {
     }
 }
 
-/// The buckets of a queue's groups. Only those that are not full take memory.
-#[derive(Debug, Default)]
+impl From<TimedEntry> for TokenBucket {
+    fn from(
+        TimedEntry {
+            value: (debt, at), ..
+        }: TimedEntry,
+    ) -> Self {
+        Self { debt, at }
+    }
+}
+
+/// The buckets of a queue's groups. Only those that are not full are stored.
+#[derive(Default)]
 pub(super) struct GroupBuckets {
-    /// Each bucket, with the time at which it has a token again, or else is full.
-    buckets: BTreeMap<u32, (TokenBucket, Millis)>,
-    events: BTreeSet<(Millis, u32)>,
+    /// A bucket is due when it has a token again, or else when it is full.
+    pub table: TimedTable,
+    /// The number of buckets without a token.
+    empty: u64,
+}
+
+fn awaits_token(entry: TimedEntry, rate: DeliveryRate) -> bool {
+    TokenBucket::from(entry).time_of(1, rate) == entry.due
 }
 
 impl GroupBuckets {
-    pub fn of(&self, group: u32) -> TokenBucket {
-        self.buckets
-            .get(&group)
-            .map(|(bucket, _)| *bucket)
+    pub fn of(&self, group: u32, store: &mut PageContext) -> TokenBucket {
+        self.table
+            .find(group.into(), store)
             .unwrap_or_default()
+            .into()
     }
 
     /// Returns the number of further groups that it can remember.
     pub fn room(&self) -> u64 {
-        limits::RATE_LIMITED_GROUPS_MAX.saturating_sub(self.buckets.len() as u64)
+        limits::RATE_LIMITED_GROUPS_MAX.saturating_sub(self.table.len())
     }
 
-    pub fn any_is_empty(&self, rate: DeliveryRate) -> bool {
-        self.buckets
-            .values()
-            .any(|(bucket, event)| bucket.time_of(1, rate) == *event)
+    pub fn any_is_empty(&self) -> bool {
+        self.empty > 0
     }
 
     pub fn next_event(&self) -> Option<Millis> {
-        self.events.first().map(|(at, _)| *at)
+        self.table.first().map(|entry| entry.due)
     }
 
-    pub fn set(&mut self, group: u32, bucket: TokenBucket, rate: DeliveryRate, now: Millis) {
-        if let Some((_, event)) = self.buckets.remove(&group) {
-            self.events.remove(&(event, group));
-        }
-        if let Some(event) = [1, rate.burst]
+    fn add(
+        &mut self,
+        name: u128,
+        bucket: TokenBucket,
+        rate: DeliveryRate,
+        now: Millis,
+        store: &mut PageContext,
+    ) {
+        if let Some(due) = [1, rate.burst]
             .into_iter()
             .map(|tokens| bucket.time_of(tokens, rate))
             .find(|at| *at > now)
         {
-            self.buckets.insert(group, (bucket, event));
-            self.events.insert((event, group));
+            let entry = TimedEntry {
+                due,
+                name,
+                value: (bucket.debt, bucket.at),
+            };
+            self.empty += u64::from(awaits_token(entry, rate));
+            self.table.add(entry, store);
         }
+    }
+
+    fn remove(
+        &mut self,
+        entry: TimedEntry,
+        rate: DeliveryRate,
+        store: &mut PageContext,
+    ) -> TokenBucket {
+        self.empty = self.empty.saturating_sub(awaits_token(entry, rate).into());
+        self.table.remove(entry, store);
+        entry.into()
+    }
+
+    pub fn take(
+        &mut self,
+        group: u32,
+        tokens: u32,
+        rate: DeliveryRate,
+        now: Millis,
+        store: &mut PageContext,
+    ) {
+        let entry = self.table.find(group.into(), store);
+        let mut bucket = entry
+            .map(|entry| self.remove(entry, rate, store))
+            .unwrap_or_default();
+        bucket.take(tokens, rate, now);
+        self.add(group.into(), bucket, rate, now, store);
     }
 
     /// Returns a group whose bucket has gained a token or become full.
-    pub fn pop_refilled(&mut self, rate: DeliveryRate, now: Millis) -> Option<u32> {
-        let (_, group) = *self.events.first().filter(|(at, _)| *at <= now)?;
-        self.set(group, self.of(group), rate, now);
-        Some(group)
+    pub fn pop_refilled(
+        &mut self,
+        rate: DeliveryRate,
+        now: Millis,
+        store: &mut PageContext,
+    ) -> Option<u32> {
+        let entry = self.table.first().filter(|entry| entry.due <= now)?;
+        let bucket = self.remove(entry, rate, store);
+        self.add(entry.name, bucket, rate, now, store);
+        Some(entry.name as u32)
     }
 
-    pub fn convert(&mut self, old: Option<DeliveryRate>, new: Option<DeliveryRate>, now: Millis) {
-        let (buckets, Some(rate)) = (std::mem::take(self).buckets, new) else {
-            return;
-        };
-        for (group, (bucket, _)) in buckets {
-            self.set(group, bucket.converted(old, new, now), rate, now);
+    pub fn convert(
+        &mut self,
+        old: Option<DeliveryRate>,
+        new: Option<DeliveryRate>,
+        now: Millis,
+        store: &mut PageContext,
+    ) {
+        let mut table = std::mem::take(self).table;
+        if let Some(rate) = new {
+            table.visit(store, |entry, store| {
+                self.add(
+                    entry.name,
+                    TokenBucket::from(entry).converted(old, new, now),
+                    rate,
+                    now,
+                    store,
+                )
+            });
         }
+        table.clear(store);
     }
 }
 
-impl Stored for GroupBuckets {
-    fn put(&self, out: &mut Out) {
-        self.buckets.put(out);
-    }
-
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        let buckets: BTreeMap<u32, (TokenBucket, Millis)> = Stored::get(from)?;
-        Ok(Self {
-            events: buckets
-                .iter()
-                .map(|(group, (_, at))| (*at, *group))
-                .collect(),
-            buckets,
-        })
-    }
-}
-
+fields!(GroupBuckets { table, empty });
 fields!(DeliveryRate {
     count,
     period,

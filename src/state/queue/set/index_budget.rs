@@ -77,7 +77,9 @@ impl IndexBudget {
             | QueueIndex::Skipped(_, Some(_))
             | QueueIndex::Delayed(Some(_))
             | QueueIndex::DeadLetters(Some(_)) => (24, self.added_runs_min),
-            QueueIndex::Keys => (32, self.new_page_runs_min),
+            QueueIndex::Keys | QueueIndex::GroupBuckets | QueueIndex::ExchangeCache(_) => {
+                (32, self.new_page_runs_min)
+            }
             QueueIndex::Retained(_) | QueueIndex::Stream => (40, self.new_page_runs_min),
         }
     }

@@ -284,8 +284,17 @@ impl SetMachine {
             for run in runs {
                 for_each_live_run(&ready.tombstones, run, &mut |run| own.push(run));
             }
-            own.iter()
-                .any(|run| queue.backlog().group_allowance(run.group, self.context.now) > 0)
+            own.iter().any(|run| {
+                self.context
+                    .store
+                    .query(|store| {
+                        queue
+                            .backlog()
+                            .group_allowance(run.group, self.context.now, store)
+                    })
+                    .unwrap()
+                    > 0
+            })
         })
     }
 

@@ -29,6 +29,7 @@ mod no_ack;
 mod node_failure;
 mod packed_map;
 mod page_access;
+mod paged_table;
 mod pages;
 mod part;
 mod pause;

@@ -16,7 +16,7 @@
 //! | Key | 4 | Only if the run has one, which [`KEYED`] announces |
 //! | After the runs | | Only in a page of [sorted runs](super::sorted): each run's due time and delivery state |
 //!
-//! A page without runs belongs to a table of [keys](super::keys), whose records follow.
+//! A page without runs belongs to a [table](super::paged_table). One byte for the kind of its records follows, and then the records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -217,10 +217,9 @@ impl Backlog {
             }
         }
         let head = self.head(level, context)?;
-        let allowed = self
-            .groups
-            .as_ref()
-            .map_or(max, |groups| groups.allowance(head.run.group, context.now));
+        let allowed = self.groups.as_ref().map_or(max, |groups| {
+            groups.allowance(head.run.group, context.now, context.store.get_mut())
+        });
         Some(self.take_head(head, max.min(allowed), context))
     }
 

@@ -12,15 +12,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Backlog;
 use super::skipped::SkippedRuns;
 use crate::set::command::QueueConfig;
-use crate::set::delivery_limits::{DeliveryLimit, GroupBuckets};
+use crate::set::delivery_limits::{DeliveryLimit, DeliveryRate, GroupBuckets};
 use crate::set::lease::Piece;
+use crate::set::page_access::PageContext;
 use crate::set::queue::QueueContext;
 use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
 use leveret_base::{Millis, Position};
 
 /// The state of a backlog that is sorted by position.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct MessageGroups {
     /// `x-message-groups`
     is_fifo: bool,
@@ -44,21 +45,21 @@ fields!(MessageGroups { is_fifo, is_ending, limit, leased, buckets, last, skips 
 
 impl MessageGroups {
     /// Returns the number of a group's messages that its limits let through now.
-    pub fn allowance(&self, group: u32, now: Millis) -> u64 {
+    pub fn allowance(&self, group: u32, now: Millis, store: &mut PageContext) -> u64 {
         if group == 0 || !self.limit.is_set() {
             return u64::MAX;
         }
         self.limit.allowance(
             self.leased.get(&group).copied().unwrap_or(0),
-            self.buckets.of(group),
+            self.buckets.of(group, store),
             now,
         )
     }
 
-    pub fn is_locked(&self, group: u32, now: Millis) -> bool {
+    pub fn is_locked(&self, group: u32, now: Millis, store: &mut PageContext) -> bool {
         (self.is_fifo && self.leased.contains_key(&group))
             || self.awaited.contains(&group)
-            || self.allowance(group, now) == 0
+            || self.allowance(group, now, store) == 0
     }
 
     fn counts(&self, piece: &Piece) -> bool {
@@ -89,15 +90,41 @@ impl QueueConfig {
 }
 
 impl Backlog {
-    pub(in crate::set) fn configure_groups(&mut self, config: &QueueConfig, now: Millis) {
+    pub(in crate::set) fn buckets(&self) -> Option<&GroupBuckets> {
+        Some(&self.groups.as_ref()?.buckets)
+    }
+
+    pub(in crate::set) fn buckets_mut(&mut self) -> Option<&mut GroupBuckets> {
+        Some(&mut self.groups.as_mut()?.buckets)
+    }
+
+    /// Adapts the buckets to the rate that [`Self::configure_groups`] is about to set. Without a rate, it frees them.
+    pub(in crate::set) fn convert_buckets(
+        &mut self,
+        rate: Option<DeliveryRate>,
+        context: &mut QueueContext,
+    ) {
+        if let Some(groups) = self
+            .groups
+            .as_mut()
+            .filter(|groups| groups.limit.rate != rate)
+        {
+            groups.buckets.convert(
+                groups.limit.rate,
+                rate,
+                context.now,
+                context.store.get_mut(),
+            );
+        }
+    }
+
+    pub(in crate::set) fn configure_groups(&mut self, config: &QueueConfig) {
         let is_needed = config.groups || config.limits.group.is_set() || config.keys.is_some();
         if !is_needed && self.groups.is_none() {
             return;
         }
         let (groups, limit) = (self.groups.get_or_insert_default(), config.limits.group);
-        if groups.limit.rate != limit.rate {
-            groups.buckets.convert(groups.limit.rate, limit.rate, now);
-        }
+
         (groups.is_fifo, groups.is_ending, groups.limit) = (config.groups, !is_needed, limit);
         self.skipped_mut().for_each(SkippedRuns::wake_all);
     }
@@ -115,12 +142,17 @@ impl Backlog {
 
     /// Returns the number of a group's messages that may be delivered now, unless a lease locks the group first.
     #[inline]
-    pub(in crate::set) fn group_allowance(&self, group: u32, now: Millis) -> u64 {
+    pub(in crate::set) fn group_allowance(
+        &self,
+        group: u32,
+        now: Millis,
+        store: &mut PageContext,
+    ) -> u64 {
         self.groups.as_ref().map_or(u64::MAX, |groups| {
-            if groups.is_locked(group, now) {
+            if groups.is_locked(group, now, store) {
                 0
             } else {
-                groups.allowance(group, now)
+                groups.allowance(group, now, store)
             }
         })
     }
@@ -158,22 +190,29 @@ impl Backlog {
         self.skipped_mut().for_each(SkippedRuns::wake_all);
     }
 
-    pub(in crate::set) fn take_group_tokens(&mut self, piece: &Piece, now: Millis) {
-        self.refill_buckets(now);
+    pub(in crate::set) fn take_group_tokens(&mut self, piece: &Piece, context: &mut QueueContext) {
+        self.refill_buckets(context);
         if let Some(groups) = self.groups.as_mut().filter(|_| piece.run.group > 0)
             && let Some(rate) = groups.limit.rate
         {
-            let mut bucket = groups.buckets.of(piece.run.group);
-            bucket.take(piece.run.count, rate, now);
-            groups.buckets.set(piece.run.group, bucket, rate, now);
+            groups.buckets.take(
+                piece.run.group,
+                piece.run.count,
+                rate,
+                context.now,
+                context.store.get_mut(),
+            );
         }
     }
 
     #[inline]
-    pub(in crate::set) fn refill_buckets(&mut self, now: Millis) {
+    pub(in crate::set) fn refill_buckets(&mut self, context: &mut QueueContext) {
         while let Some(groups) = &mut self.groups
             && let Some(rate) = groups.limit.rate
-            && let Some(group) = groups.buckets.pop_refilled(rate, now)
+            && let Some(group) =
+                groups
+                    .buckets
+                    .pop_refilled(rate, context.now, context.store.get_mut())
         {
             self.skipped_mut().for_each(|skipped| skipped.wake(group));
         }
@@ -203,10 +242,7 @@ impl Backlog {
             groups.buckets.room() == 0
                 || is_waiting
                     && (groups.limit.in_flight.is_some_and(is_full)
-                        || groups
-                            .limit
-                            .rate
-                            .is_some_and(|rate| groups.buckets.any_is_empty(rate)))
+                        || groups.buckets.any_is_empty())
         })
     }
 

@@ -46,7 +46,7 @@ pub(super) struct Backlog {
 impl Backlog {
     pub fn new(config: &QueueConfig) -> Self {
         let mut backlog = Self::default();
-        backlog.configure_groups(config, leveret_base::Millis(0));
+        backlog.configure_groups(config);
         backlog
     }
 

@@ -50,31 +50,31 @@ impl MessageGroups {
             wanted.map_or(limits::GROUP_BLOCKED_MAX, |_| limits::GROUP_LOOKAHEAD_MAX) as u64;
         loop {
             let store = context.store.get_mut();
-            let accepts = |piece: &Piece| {
+            let accepts = |piece: &Piece, store: &mut PageContext| {
                 wanted.map_or_else(
-                    || !self.is_locked(piece.run.group, now),
+                    || !self.is_locked(piece.run.group, now, store),
                     |group| piece.run.group == group,
                 )
             };
             let skipped = level.skipped.as_mut().and_then(|skipped| match wanted {
                 Some(group) => skipped.head_of(group),
-                None => skipped.next(|group| self.is_locked(group, now)),
+                None => skipped.next(|group| self.is_locked(group, now, store)),
             });
             let replayed = level
                 .history
                 .as_ref()
                 .and_then(|history| history.next_replayed_run(at, store))
-                .filter(|piece| accepts(piece) || self.limit.keeps_order());
-            let ready = level
-                .undelivered_head(at, store)
-                .filter(|piece| !is_old || accepts(piece) || level.sorted_len() < skipped_max);
+                .filter(|piece| accepts(piece, store) || self.limit.keeps_order());
+            let ready = level.undelivered_head(at, store).filter(|piece| {
+                !is_old || accepts(piece, store) || level.sorted_len() < skipped_max
+            });
             let mut next = earliest([
                 skipped,
                 level.returned.first().map(|(_, piece)| piece),
                 replayed,
                 ready,
             ])?;
-            if accepts(&next) {
+            if accepts(&next, store) {
                 return Some(next);
             }
             if Some(next) == replayed {
@@ -173,14 +173,14 @@ impl Backlog {
     /// The next deliverable run of a priority level.
     #[inline]
     pub(in crate::set) fn head(&mut self, at: u8, context: &mut QueueContext) -> Option<Piece> {
-        self.refill_buckets(context.now);
+        self.refill_buckets(context);
         let level = self.levels.get_mut(usize::from(at))?;
         let Some(groups) = &mut self.groups else {
             return level.head(at, context.store.get_mut());
         };
         let receiving = groups
             .receiving
-            .filter(|group| groups.allowance(*group, context.now) > 0);
+            .filter(|group| groups.allowance(*group, context.now, context.store.get_mut()) > 0);
         receiving
             .and_then(|_| groups.search(receiving, (at, level), context))
             .or_else(|| groups.search(None, (at, level), context))

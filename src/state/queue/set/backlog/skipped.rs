@@ -39,7 +39,7 @@ impl SkippedRuns {
     }
 
     /// Returns the oldest run whose group is not locked.
-    pub fn next(&mut self, is_locked: impl Fn(u32) -> bool) -> Option<Piece> {
+    pub fn next(&mut self, mut is_locked: impl FnMut(u32) -> bool) -> Option<Piece> {
         while is_locked(self.candidates.first()?.1) {
             self.candidates.pop_first();
         }

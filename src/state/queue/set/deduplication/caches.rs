@@ -1,21 +1,21 @@
 //! The caches of the `x-message-deduplication` exchanges that route to one queue (feature level 7).
 //!
-//! A cache is in the queue, so that remembering a key and storing its message are one step. Each is a [`DeduplicationWindow`] of length 0,
-//! in which a key's time is that of its expiry.
+//! A cache is in the queue, so that remembering a key and storing its message are one step. A key is due when it expires.
 
 use std::collections::BTreeMap;
 
-use super::{DeduplicationWindow, EXPIRED_KEYS_MAX, PublishOutcome};
-use crate::set::command::DeduplicationKey;
+use super::EXPIRED_KEYS_MAX;
 use crate::set::machine::SetMachine;
+use crate::set::page_access::PageContext;
+use crate::set::paged_table::{TimedEntry, TimedTable};
 use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::Millis;
 use leveret_base::coding::Truncated;
 
 /// The most keys in all caches of a broker set.
-const SET_KEYS_MAX: usize = 1_000_000 + CACHE_WEIGHT;
+const SET_KEYS_MAX: u64 = 1_000_000 + CACHE_WEIGHT;
 /// An empty cache takes the memory of this many keys.
-const CACHE_WEIGHT: usize = 16;
+const CACHE_WEIGHT: u64 = 16;
 
 /// The settings of an exchange's cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,40 +39,53 @@ pub struct CachedKey {
 
 #[derive(Default)]
 pub(in crate::set) struct ExchangeCaches {
-    by_id: BTreeMap<u64, DeduplicationWindow>,
+    pub by_id: BTreeMap<u64, TimedTable>,
 }
 
 fields!(ExchangeCache { id, size, ttl });
 fields!(CachedKey { name, cache });
 fields!(ExchangeCaches { by_id });
 
-impl CachedKey {
-    fn in_window(self) -> DeduplicationKey {
-        DeduplicationKey {
-            name: self.name,
-            number: 0,
-            first: None,
-        }
-    }
+/// Drops up to `max` expired keys, and returns their number.
+fn expire(cache: &mut TimedTable, max: usize, now: Millis, store: &mut PageContext) -> usize {
+    (0..max)
+        .map_while(|_| {
+            cache
+                .first()
+                .filter(|first| first.due <= now)
+                .map(|first| cache.remove(first, store))
+        })
+        .count()
 }
 
 impl ExchangeCaches {
-    pub fn contains(&mut self, key: CachedKey, now: Millis) -> bool {
-        self.by_id.get_mut(&key.cache.id).is_some_and(|window| {
-            window.expire(key.name, EXPIRED_KEYS_MAX, Millis(0), now);
-            window.is_duplicate(key.in_window())
-        })
+    pub fn contains(&mut self, key: CachedKey, now: Millis, store: &mut PageContext) -> bool {
+        let Some(cache) = self.by_id.get_mut(&key.cache.id) else {
+            return false;
+        };
+        expire(cache, EXPIRED_KEYS_MAX, now, store);
+        let Some(entry) = cache.find(key.name, store) else {
+            return false;
+        };
+        if entry.due <= now {
+            cache.remove(entry, store);
+        }
+        entry.due > now
     }
 
-    pub fn insert(&mut self, key: CachedKey, now: Millis) {
-        let window = self.by_id.entry(key.cache.id).or_default();
-        if window.len() >= key.cache.size as usize {
-            window.forget_oldest();
+    /// Adds a key that [`Self::contains`] has not found.
+    pub fn insert(&mut self, key: CachedKey, now: Millis, store: &mut PageContext) {
+        let cache = self.by_id.entry(key.cache.id).or_default();
+        if cache.len() >= key.cache.size.into() {
+            cache.pop_first(store);
         }
-        window.record(
-            key.in_window(),
-            PublishOutcome::Stored,
-            now.plus(key.cache.ttl),
+        cache.add(
+            TimedEntry {
+                name: key.name,
+                due: now.plus(key.cache.ttl),
+                ..TimedEntry::default()
+            },
+            store,
         );
     }
 }
@@ -80,25 +93,26 @@ impl ExchangeCaches {
 impl SetMachine {
     /// Drops up to `expired_max` expired keys. If the rest exceed the limit, it cuts the largest caches to the same size.
     pub(in crate::set) fn trim_exchange_caches(&mut self, mut expired_max: usize) {
-        let mut windows = Vec::new();
+        let (mut all, store) = (Vec::new(), self.context.store.get_mut());
         for caches in self
             .queues
             .values_mut()
             .filter_map(|queue| queue.exchange_caches_mut())
         {
-            caches.by_id.retain(|_, window| {
-                let before = window.len();
-                window.expire(0, expired_max, Millis(0), self.context.now);
-                expired_max = expired_max.saturating_sub(before - window.len());
-                window.len() > 0
+            caches.by_id.retain(|_, cache| {
+                expired_max -= expire(cache, expired_max, self.context.now, store);
+                cache.len() > 0
             });
-            windows.extend(caches.by_id.values_mut());
+            all.extend(caches.by_id.values_mut());
         }
-        windows.sort_by_key(|window| window.len());
-        let mut room = SET_KEYS_MAX.saturating_sub(CACHE_WEIGHT * windows.len());
-        for (remaining, window) in (1..=windows.len()).rev().zip(windows) {
-            (room / remaining..window.len()).for_each(|_| window.forget_oldest());
-            room -= window.len();
+        all.sort_by_key(|cache| cache.len());
+        let count = all.len() as u64;
+        let mut room = SET_KEYS_MAX.saturating_sub(CACHE_WEIGHT * count);
+        for (remaining, cache) in (1..=count).rev().zip(all) {
+            for _ in room / remaining..cache.len() {
+                cache.pop_first(store);
+            }
+            room -= cache.len();
         }
     }
 }

@@ -43,7 +43,7 @@ impl SetMachine {
         if queue
             .as_mut()
             .zip(identity.cached)
-            .is_some_and(|(queue, key)| queue.count_cached(key, now))
+            .is_some_and(|(queue, key)| queue.count_cached(key, &mut self.context))
         {
             return;
         }
@@ -62,8 +62,7 @@ impl SetMachine {
             queue.remember(sequence, &mut self.forwarded, now);
         }
         if let Some(key) = identity.cached {
-            queue.cache(key, now);
-            self.context.store.get_mut().growth += 1;
+            queue.cache(key, &mut self.context);
         }
     }
 

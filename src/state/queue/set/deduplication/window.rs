@@ -293,7 +293,7 @@ impl DeduplicationWindow {
         self.keys.len()
     }
 
-    pub fn forget_oldest(&mut self) {
+    fn forget_oldest(&mut self) {
         if let Some((_, oldest)) = self.oldest() {
             self.forget(oldest);
         }

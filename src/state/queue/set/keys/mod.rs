@@ -3,10 +3,9 @@
 //!
 //! A message has its key until it leaves the queue. The queue's side is in `queue::keyed`.
 
-mod filter;
 mod table;
 
-pub(super) use table::{KeyRecord, KeyTable, copy_key_page};
+pub(super) use table::{KeyRecord, KeyTable};
 
 use super::command::Source;
 use super::effect::{Effect, Effects, Refusal, Reply};

@@ -100,7 +100,9 @@ impl Queue {
         effects: &mut Effects,
     ) -> Option<Piece> {
         while let Some((id, capacity, alone)) = self.next_consumer(context) {
-            let allowed = self.backlog.group_allowance(piece.run.group, context.now);
+            let allowed =
+                self.backlog
+                    .group_allowance(piece.run.group, context.now, context.store.get_mut());
             if allowed == 0 || self.withholds(&piece) {
                 break;
             }
@@ -140,7 +142,7 @@ impl Queue {
             self.dispatch_stream(context, effects);
             return;
         }
-        self.backlog.refill_buckets(context.now);
+        self.backlog.refill_buckets(context);
         while !self.backlog.is_empty() {
             let Some((id, capacity, alone)) = self.next_consumer(context) else {
                 break;

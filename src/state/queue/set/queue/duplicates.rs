@@ -47,11 +47,11 @@ impl Queue {
     }
 
     /// Returns whether an exchange has routed this key to the queue before, and if so counts the duplicate.
-    pub fn count_cached(&mut self, key: CachedKey, now: Millis) -> bool {
+    pub fn count_cached(&mut self, key: CachedKey, context: &mut QueueContext) -> bool {
         let is_duplicate = self
             .exchange_caches
             .as_mut()
-            .is_some_and(|caches| caches.contains(key, now));
+            .is_some_and(|caches| caches.contains(key, context.now, context.store.get_mut()));
         self.counters.duplicates += u64::from(is_duplicate);
         is_duplicate
     }
@@ -60,10 +60,12 @@ impl Queue {
         self.exchange_caches.as_deref_mut()
     }
 
-    pub fn cache(&mut self, key: CachedKey, now: Millis) {
-        self.exchange_caches
-            .get_or_insert_default()
-            .insert(key, now);
+    pub fn cache(&mut self, key: CachedKey, context: &mut QueueContext) {
+        self.exchange_caches.get_or_insert_default().insert(
+            key,
+            context.now,
+            context.store.get_mut(),
+        );
     }
 
     pub(super) fn export_keys(&self, from: KeyCursor, now: Millis) -> ExportedKeys {

@@ -148,6 +148,15 @@ impl Queue {
         let count = pooled + self.purge(context);
         self.discard_history(context);
         self.purge_delayed(context);
+        self.backlog.convert_buckets(None, context);
+        for mut cache in self
+            .exchange_caches
+            .take()
+            .into_iter()
+            .flat_map(|caches| caches.by_id.into_values())
+        {
+            cache.clear(context.store.get_mut());
+        }
         self.retained_topics()
             .for_each(|topic| context.live.remove(topic.position, 1));
         for deadline in self.deadlines() {

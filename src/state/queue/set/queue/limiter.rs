@@ -35,14 +35,14 @@ impl Queue {
 
     /// Counts a delivery towards the rates.
     #[inline]
-    pub(super) fn take_tokens(&mut self, piece: &Piece, context: &QueueContext) {
+    pub(super) fn take_tokens(&mut self, piece: &Piece, context: &mut QueueContext) {
         let Some(limiter) = &mut self.limiter else {
             return;
         };
         if let Some(rate) = self.config.limits.queue.rate {
             limiter.bucket.take(piece.run.count, rate, context.now);
         }
-        self.backlog.take_group_tokens(piece, context.now);
+        self.backlog.take_group_tokens(piece, context);
     }
 
     /// Notes that a run begins or ends its delay.
@@ -95,7 +95,8 @@ impl Queue {
     /// Follows a new configuration.
     pub(super) fn change_limits(&mut self, old: DeliveryLimits, context: &mut QueueContext) {
         let new = self.config.limits;
-        self.backlog.configure_groups(&self.config, context.now);
+        self.backlog.convert_buckets(new.group.rate, context);
+        self.backlog.configure_groups(&self.config);
         self.limiter = new
             .is_set()
             .then(|| self.limiter.take().unwrap_or_default());

@@ -2,6 +2,7 @@
 
 use crate::set::Effects;
 use crate::set::page_access::PageContext;
+use crate::set::paged_table::TimedTable;
 use crate::set::pages::PageRef;
 use crate::set::queue::{Queue, QueueContext};
 use crate::set::rescue::{LostPages, QueueLoss};
@@ -14,6 +15,8 @@ pub(in crate::set) enum QueueIndex {
     Returned(u8, Option<DueKey>),
     Skipped(u8, Option<DueKey>),
     Keys,
+    GroupBuckets,
+    ExchangeCache(u64),
     Retained(u8),
     Delayed(Option<DueKey>),
     Stream,
@@ -48,9 +51,23 @@ impl Queue {
         if let Some(keys) = &self.keys {
             each(QueueIndex::Keys, keys.changes_in_memory());
         }
+        for (index, table) in self.timed_tables() {
+            each(index, table.changes_in_memory());
+        }
         if let Some(stream) = &self.stream {
             each(QueueIndex::Stream, stream.tail().len());
         }
+    }
+
+    fn timed_tables(&self) -> impl Iterator<Item = (QueueIndex, &TimedTable)> {
+        let caches = self.exchange_caches.iter().flat_map(|caches| &caches.by_id);
+        let buckets = self
+            .backlog
+            .buckets()
+            .map(|buckets| (QueueIndex::GroupBuckets, &buckets.table));
+        caches
+            .map(|(id, cache)| (QueueIndex::ExchangeCache(*id), cache))
+            .chain(buckets)
     }
 
     /// Moves an index to pages. Returns `None` if the queue does not have it.
@@ -67,6 +84,13 @@ impl Queue {
                 .as_mut()?
                 .runs
                 .page_out(region, store),
+            QueueIndex::GroupBuckets => self.backlog.buckets_mut()?.table.page_out(store),
+            QueueIndex::ExchangeCache(id) => self
+                .exchange_caches
+                .as_mut()?
+                .by_id
+                .get_mut(&id)?
+                .page_out(store),
             QueueIndex::Keys => self.keys.as_mut()?.page_out(store),
             QueueIndex::Retained(at) => self
                 .backlog
@@ -91,6 +115,17 @@ impl Queue {
         let (ready, retained) = (self.backlog.len(), self.backlog.retained_count());
         if self.pages().any(|page| lost.contains(&page.id)) {
             self.is_rescued = true;
+            let is_damaged = |table: &TimedTable| table.pages().any(|page| lost.contains(&page.id));
+            if let Some(caches) = &mut self.exchange_caches {
+                caches.by_id.retain(|_, cache| !is_damaged(cache));
+            }
+            if let Some(buckets) = self
+                .backlog
+                .buckets_mut()
+                .filter(|buckets| is_damaged(&buckets.table))
+            {
+                *buckets = Default::default();
+            }
             if self.backlog.history_needs(lost) {
                 self.discard_history(context);
             }
@@ -151,7 +186,8 @@ impl Queue {
             .flat_map(|stream| stream.pages());
         let others = of_levels
             .chain(self.sorted_runs().flat_map(SortedRuns::pages))
-            .chain(self.keys.iter().flat_map(|keys| keys.pages()));
+            .chain(self.keys.iter().flat_map(|keys| keys.pages()))
+            .chain(self.timed_tables().flat_map(|(_, table)| table.pages()));
         others.copied().chain(of_streams.map(|page| page.page()))
     }
 }

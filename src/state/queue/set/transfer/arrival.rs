@@ -12,7 +12,7 @@ use crate::set::pages::{self, PageRef, RUNS_MAX, Run};
 use crate::set::queue::QueueContext;
 use crate::set::stored::{Decoder, In, Out, Stored, fields};
 use crate::set::tier::ObjectReference;
-use crate::set::{keys, sorted};
+use crate::set::{paged_table, sorted};
 use leveret_base::coding::Truncated;
 use leveret_base::{QueueId, SetId};
 
@@ -125,7 +125,7 @@ impl Arrival {
         let mut from = Decoder::new(details);
         from.relocation = Some(&self.relocation);
         if runs.is_empty() {
-            return keys::copy_key_page(&mut from, context.store.get_mut());
+            return paged_table::copy_table_page(&mut from, context.store.get_mut());
         }
         let details = &sorted::copy_details(&runs, &mut from)?;
         runs.iter()
