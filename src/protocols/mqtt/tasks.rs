@@ -10,7 +10,7 @@ use leveret_base::{BrokerError, ClusterLevel, ErrorCode};
 use leveret_core::mqtt::MqttMessage;
 use leveret_core::{BindingChange, ClientHandle};
 use leveret_runtime::BoxedTask;
-use leveret_topology::{Permission, Resource, Topology, mqtt_queue_names};
+use leveret_topology::{MqttCommand, Permission, Resource, Topology, mqtt_queue_names};
 use leveret_transport::ProtocolSession;
 
 use crate::MqttServer;
@@ -143,6 +143,17 @@ impl SessionOwner {
             existing.try_for_each(|name| self.check_queue(topology, name, permission))
         };
         broker.authorized_change(&self.user, check).await?;
+        let lacks_client_id =
+            |topology: &Topology| Ok(!topology.queues_without_client_id(&self.key).is_empty());
+        if broker.authorized(&self.user, lacks_client_id).await?
+            && broker
+                .await_level(ClusterLevel::SEVENTH, Duration::ZERO)
+                .await
+        {
+            self.server
+                .change_topology(&self.user, MqttCommand::AddClientId(self.key.clone()))
+                .await?;
+        }
         // Another node may publish the will, so the permission is checked now.
         if let Some(will) = &terms.will
             && let Err(error) = self.check_publish(will.routing_key.as_bytes()).await

@@ -73,7 +73,7 @@ impl MqttServer {
         })
     }
 
-    async fn change_topology(
+    pub(crate) async fn change_topology(
         &self,
         user: &Principal,
         command: MqttCommand,

@@ -191,6 +191,11 @@ impl MqttCommand {
                 out.put_blob(client_id.as_bytes());
                 out.put_varint(before.0);
             }
+            Self::AddClientId((vhost, client_id)) => {
+                out.put_u8(8);
+                out.put_blob(vhost.as_bytes());
+                out.put_blob(client_id.as_bytes());
+            }
             Self::WillsPublished(numbers) => {
                 out.put_u8(3);
                 out.put_varint(numbers.len() as u64);
@@ -228,6 +233,7 @@ impl MqttCommand {
                 get_option(reader, get_bytes)?,
             ),
             7 => Self::EndSession((reader.text()?, reader.text()?), QueueId(reader.varint()?)),
+            8 => Self::AddClientId((reader.text()?, reader.text()?)),
             3 => Self::WillsPublished(
                 (0..reader.varint()?)
                     .map(|_| reader.varint())

@@ -91,6 +91,8 @@ pub enum MqttCommand {
     /// Deletes the queues and shared subscriptions of a session that has ended. Those that were created since the topology had this
     /// next queue ID stay, because they may belong to a later session.
     EndSession(MqttSessionKey, QueueId),
+    /// Adds [`mqtt_client_id_argument`] to the queues of a session, which an operator may have declared or imported without it.
+    AddClientId(MqttSessionKey),
 }
 
 /// Shortens a name that a queue cannot have, and keeps it unique.
@@ -149,11 +151,7 @@ fn client_id_of(queue: &QueueRecord) -> Option<&str> {
     let named = rest
         .strip_suffix("qos0")
         .or_else(|| rest.strip_suffix("qos1"));
-    let stated = queue
-        .arguments
-        .inner()
-        .get(CLIENT_ID_ARGUMENT)
-        .and_then(as_text);
+    let stated = crate::table::lookup(&queue.arguments, CLIENT_ID_ARGUMENT).and_then(as_text);
     stated
         .filter(|client_id| mqtt_queue_names(client_id).contains(&queue.name))
         .or(named.filter(|client_id| !may_be_shortened(client_id)))

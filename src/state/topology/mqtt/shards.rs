@@ -200,7 +200,14 @@ impl Topology {
                     .filter(|shards| shards.first == first)
                 {
                     shards.is_open = true;
-                    self.add_client_id_arguments();
+                    let sessions = self
+                        .mqtt
+                        .sessions
+                        .range((vhost.clone(), String::new())..)
+                        .map(|(key, _)| key);
+                    for key in Vec::from_iter(sessions.take_while(|key| key.0 == vhost).cloned()) {
+                        self.add_client_id(&key);
+                    }
                     self.mqtt.remove_level_6_state(&vhost);
                 }
             }
@@ -213,6 +220,7 @@ impl Topology {
             MqttCommand::Share(key, queue, None) => {
                 ended.extend(self.mqtt.shared.leave(&key, queue))
             }
+            MqttCommand::AddClientId(key) => self.add_client_id(&key),
             MqttCommand::EndSession(key, before) => {
                 ended = self.mqtt.shared.leave_all(&key, before);
                 let own = mqtt_queue_names(&key.1).into_iter().filter(|name| {
@@ -234,19 +242,26 @@ impl Topology {
         Ok(ended)
     }
 
-    /// Adds [`mqtt_client_id_argument`] to the queues of the sessions of feature level 6.
-    fn add_client_id_arguments(&mut self) {
-        for (vhost, client_id) in self.mqtt.sessions.keys() {
-            let Some((key, value)) = mqtt_client_id_argument(client_id) else {
-                continue;
-            };
-            for name in mqtt_queue_names(client_id) {
-                if let Some(id) = self.queue(vhost, &name).map(|queue| queue.id) {
-                    self.queues.change(id, |queue| {
-                        Arc::make_mut(&mut queue.arguments).insert(key.into(), value.clone());
-                    });
-                }
-            }
+    /// Returns the queues of a session that need [`MqttCommand::AddClientId`].
+    #[must_use]
+    pub fn queues_without_client_id(&self, (vhost, client_id): &MqttSessionKey) -> Vec<QueueId> {
+        let queues = mqtt_queue_names(client_id)
+            .into_iter()
+            .filter_map(|name| self.queue(vhost, &name));
+        queues
+            .filter(|queue| super::client_id_of(queue).is_none())
+            .map(|queue| queue.id)
+            .collect()
+    }
+
+    fn add_client_id(&mut self, key: &MqttSessionKey) {
+        let Some((name, value)) = mqtt_client_id_argument(&key.1) else {
+            return;
+        };
+        for id in self.queues_without_client_id(key) {
+            self.queues.change(id, |queue| {
+                Arc::make_mut(&mut queue.arguments).insert(name.into(), value.clone());
+            });
         }
     }
 

@@ -444,4 +444,11 @@ fn a_queue_with_a_shortened_name_leads_to_its_client_id() {
         .mqtt(3, MqttCommand::OpenShards("/".into(), shard))
         .unwrap();
     assert_eq!(replica.0.mqtt_client_ids(shard), client_ids.into());
+
+    let imported = ("/".to_owned(), "unknown".repeat(50));
+    assert_eq!(replica.0.queues_without_client_id(&imported).len(), 1);
+    replica
+        .mqtt(4, MqttCommand::AddClientId(imported.clone()))
+        .unwrap();
+    assert!(replica.0.mqtt_client_ids(shard).contains(&imported.1));
 }
