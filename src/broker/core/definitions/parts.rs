@@ -19,8 +19,31 @@ impl Caller {
         record: &QueueRecord,
         command: &Command,
     ) -> Result<Vec<Reply>, BrokerError> {
+        Ok(self.request_current_parts(record, command).await?.0)
+    }
+
+    /// Also returns whether every partition has replied. It follows a move, which a node without a topology lease may not know of yet.
+    async fn request_current_parts(
+        &self,
+        record: &QueueRecord,
+        command: &Command,
+    ) -> Result<(Vec<Reply>, bool), BrokerError> {
         let replies = self.request_parts(record, |_| command).await?;
-        Ok(replies.into_iter().map(|(_, reply)| reply).collect())
+        let is_complete = replies.len() == record.parts.len();
+        if is_complete && replies.iter().all(|(_, reply)| *reply == Reply::NoQueue) {
+            self.node.cluster.topology_barrier().await?;
+            if let Some(moved) = self
+                .node
+                .record_of(record.id)
+                .filter(|now| !now.sets().eq(record.sets()))
+            {
+                return Box::pin(self.request_current_parts(&moved, command)).await;
+            }
+        }
+        Ok((
+            replies.into_iter().map(|(_, reply)| reply).collect(),
+            is_complete,
+        ))
     }
 
     /// Like [`Self::request_all_parts`], with a command for each broker set.
@@ -69,23 +92,11 @@ impl Caller {
         record: &QueueRecord,
         command: &Command,
     ) -> Result<Vec<Reply>, BrokerError> {
-        let replies = match self.node.usable_sets(record).len() == record.parts.len() {
-            true => self.request_all_parts(record, command).await?,
-            false => Vec::new(),
-        };
-        if replies.len() == record.parts.len() {
-            // Without a lease, this node may not know yet that the queue has moved.
-            if replies.iter().all(|reply| *reply == Reply::NoQueue) {
-                self.node.cluster.topology_barrier().await?;
-                if let Some(moved) = self
-                    .node
-                    .record_of(record.id)
-                    .filter(|now| !now.sets().eq(record.sets()))
-                {
-                    return Box::pin(self.request_every_part(&moved, command)).await;
-                }
+        if self.node.usable_sets(record).len() == record.parts.len() {
+            let (replies, is_complete) = self.request_current_parts(record, command).await?;
+            if is_complete {
+                return Ok(replies);
             }
-            return Ok(replies);
         }
         let (title, cause) = (record.title(), self.node.stall_cause());
         let text = format!(
