@@ -390,12 +390,19 @@ impl QueryEvaluation<'_> {
                     .session
                     .search(&dn, Scope::Subtree, &format!("({name}=*)"), Some(name))
                     .await?;
-                if is_negated
-                    && below
-                        .iter()
-                        .any(|entry| entry.attrs.is_empty() || has_partial_values(entry))
-                {
-                    return Err(unreadable_attribute(&dn, name));
+                if is_negated {
+                    // An entry whose attribute is hidden matches neither the filter nor its negation.
+                    let without = self.session.count(&dn, &format!("(!({name}=*))")).await?;
+                    let all = self.session.count(&dn, ANY_ENTRY).await?;
+                    if without
+                        .zip(all)
+                        .is_none_or(|(without, all)| without + below.len() != all)
+                        || below
+                            .iter()
+                            .any(|entry| entry.attrs.is_empty() || has_partial_values(entry))
+                    {
+                        return Err(unreadable_attribute(&dn, name));
+                    }
                 }
                 Ok(below
                     .into_iter()

@@ -158,6 +158,16 @@ impl LdapSession {
         }
     }
 
+    /// Returns the number of matching entries in a subtree, unless the search is incomplete or continues on another server.
+    pub async fn count(&mut self, base: &str, filter: &str) -> BackendResult<Option<usize>> {
+        let found = self
+            .ldap
+            .search(base, Scope::Subtree, filter, ["1.1"])
+            .await;
+        let SearchResult(entries, result) = found.map_err(|error| self.broken(&error))?;
+        Ok((result.rc == SUCCESS && result.refs.is_empty()).then_some(entries.len()))
+    }
+
     /// Returns whether the server confirms that an entry matches a valid filter (RFC 4528). That needs no right to read the entry.
     pub async fn confirms(&mut self, dn: &str, filter: &str) -> BackendResult<bool> {
         let assertion = RawControl {
@@ -174,6 +184,8 @@ impl LdapSession {
 pub(super) struct LdapPool {
     urls: Vec<String>,
     tls: Option<Arc<ClientConfig>>,
+    /// The name for the TLS handshake, if it is not that of the server.
+    server_name: Option<String>,
     use_starttls: bool,
     logs_queries: bool,
     /// Each server's share of a request's time limit.
@@ -216,6 +228,12 @@ impl LdapPool {
                 .map(|server| server_url(server, settings))
                 .collect(),
             tls: tls.map_err(|error| AuthSetupError::new("auth_ldap.ssl_options", error))?,
+            server_name: settings
+                .tls
+                .files
+                .server_name
+                .clone()
+                .filter(|name| name.parse::<std::net::IpAddr>().is_err()),
             use_starttls: settings.use_starttls,
             logs_queries: settings.logs_queries,
             // The last attempt ends just before the request does, so that its error names the server.
@@ -305,7 +323,16 @@ impl LdapPool {
             settings = settings.set_config(Arc::clone(tls));
         }
         let opening = async {
-            LdapConnAsync::with_settings(settings, &self.urls[server])
+            let mut url = self.urls[server].clone();
+            if let Some((name, (scheme, address))) =
+                self.server_name.as_ref().zip(url.split_once("://"))
+            {
+                // The library sends the host of the URL in the handshake, so it gets a socket that is already connected.
+                let socket = tokio::net::TcpStream::connect(address).await?;
+                settings = settings.set_std_stream(ldap3::StdStream::Tcp(socket.into_std()?));
+                url = format!("{scheme}://{name}");
+            }
+            LdapConnAsync::with_settings(settings, &url)
                 .await
                 .map_err(std::io::Error::from)
         };
