@@ -3,6 +3,7 @@
 import datetime
 import socket
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cryptography import x509
@@ -86,6 +87,22 @@ def test_each_kind_of_check_accepts_only_its_certificates(start, listener, folde
     assert not bad.connects(node)
 
 
+@pytest.mark.parametrize("uses_trust_store", [False, True])
+def test_revoked_authority_is_refused_although_its_issuer_is_unknown(start, listener, folder, tmp_path, uses_trust_store):
+    root = Holder(tmp_path, "root")
+    issuers = [Holder(tmp_path, name, root, is_ca=True) for name in ["good", "bad"]]
+    clients = [Holder(tmp_path, f"of {issuer.name}", issuer) for issuer in issuers]
+    (folder / "lists").write_bytes(root.revokes(issuers[1]) + b"".join(issuer.revokes() for issuer in issuers))
+    (tmp_path / "all.pem").write_bytes(b"".join(issuer.pem for issuer in issuers))
+    (tmp_path / "store").mkdir()
+    for client, issuer in zip(clients, issuers, strict=True):
+        (tmp_path / "store" / issuer.name).write_bytes(client.pem + issuer.pem)
+    options = {"verify": "verify_peer", "crl_check": "true", "crl_sources.1.path": folder}
+    trust = {"trust_store.directory": tmp_path / "store"} if uses_trust_store else {"ssl_options.cacertfile": tmp_path / "all.pem"}
+    node = start(listener | trust | {f"ssl_options.{key}": value for key, value in options.items()})
+    assert [client.connects(node) for client in clients] == [True, False]
+
+
 def test_list_is_downloaded_only_for_a_trusted_certificate(listener, service, tmp_path):
     root = Holder(tmp_path, "root")
     good, bad = (Holder(tmp_path, name, root, list_url=f"{service.url}/root.crl") for name in ["good", "bad"])
@@ -111,6 +128,19 @@ def test_revoked_directory_server_gets_no_password(start, directory, authority, 
     server = x509.load_pem_x509_certificate(authority.server_certificate.read_bytes())
     (folder / "list").write_bytes(revocation_list("authority", authority.key, [server]))
     assert not start(settings).accepts("alice", PASSWORD)
+
+
+def test_directory_server_gets_the_configured_server_name(start, authority):
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
+        server.settimeout(60)
+        settings = {"servers.1": "127.0.0.1", "port": server.getsockname()[1], "use_ssl": "true"}
+        settings |= {"ssl_options.cacertfile": authority.file, "ssl_options.sni": "directory.test"}
+        node = start(chain("ldap") | {f"auth_ldap.{key}": value for key, value in settings.items()})
+        login = pool.submit(node.accepts, "alice", PASSWORD)
+        with server.accept()[0] as client:
+            client.settimeout(60)
+            assert b"directory.test" in client.recv(4096)
+        assert not login.result()
 
 
 def test_trust_store_follows_its_directory(start, listener, folder, tmp_path):

@@ -423,10 +423,25 @@ fn file_errors(config: &Config, warnings: &mut String) -> Vec<String> {
         ("auth_http.ssl_options", &auth.http.tls.files),
         ("auth_oauth2.https", &auth.oauth.provider.tls.files),
     ];
-    for (prefix, options) in clients
+    let providers = auth.oauth.providers.iter().map(|(name, provider)| {
+        (
+            format!("auth_oauth2.oauth_providers.{name}.https"),
+            &provider.tls.files,
+        )
+    });
+    let amqp10 = config
+        .amqp10_link_tls
+        .iter()
+        .map(|options| ("amqp10_client.ssl_options", options));
+    let clients = clients
         .into_iter()
-        .filter(|(_, options)| options.revocation.check.is_some())
-    {
+        .chain(amqp10)
+        .map(|(prefix, options)| (prefix.to_owned(), options))
+        .chain(providers);
+    for (prefix, options) in clients.filter(|(_, options)| options.revocation.check.is_some()) {
+        if !options.verify || options.revocation.sources.is_empty() {
+            warnings.push_str(&format!("{prefix}: warning: `crl_check` has no effect without `verify_peer` and `crl_sources`\n"));
+        }
         all.extend(
             tls::build_client(options)
                 .err()

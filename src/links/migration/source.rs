@@ -171,6 +171,7 @@ impl Source {
             authorities: request.cacertfile.as_ref().map(Into::into),
             // A plain URL needs no CA certificates, so none are loaded for it.
             verify: scheme == "https",
+            revocation: node.options.link_tls.revocation.clone(),
             ..TlsClientOptions::default()
         };
         let tls = build_client(&options);

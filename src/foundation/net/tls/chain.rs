@@ -15,11 +15,11 @@ use super::files::CHAIN_MAX;
 use super::version1::{SEQUENCE, Version1Certificate, encode, sequence_elements};
 
 /// A certificate of a verified chain.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct ChainLink {
     pub certificate: Vec<u8>,
-    /// The `SubjectPublicKeyInfo` of the CA that has signed it.
-    pub issuer_key: Vec<u8>,
+    /// The `SubjectPublicKeyInfo` of the CA that has signed it, if the node knows that CA.
+    pub issuer_key: Option<Vec<u8>>,
 }
 
 fn algorithms() -> &'static [&'static dyn SignatureVerificationAlgorithm] {
@@ -70,7 +70,7 @@ pub(super) fn verify_chain(
             .map(|issuer| issuer.der().to_vec()),
     );
     Ok(certificates
-        .zip(keys)
+        .zip(keys.map(Some))
         .map(|(certificate, issuer_key)| ChainLink {
             certificate,
             issuer_key,
@@ -85,22 +85,26 @@ pub(super) fn extend_to_root(chain: &mut Vec<ChainLink>, authorities: &[Certific
         .filter_map(|der| Some((der, parse_x509_certificate(der).ok()?.1)))
         .collect();
     let next = |key: &[u8]| {
+        // A CA that has been certified again keeps its key.
         let (der, own) = parsed
             .iter()
-            .find(|(_, own)| own.public_key().raw == key && own.subject() != own.issuer())?;
+            .filter(|(_, own)| own.public_key().raw == key && own.subject() != own.issuer())
+            .max_by_key(|(_, own)| own.validity().not_before)?;
         let named = parsed
             .iter()
             .filter(|(_, issuer)| issuer.subject() == own.issuer());
         let issuer_key = named
             .map(|(_, issuer)| issuer.public_key().raw)
-            .find(|key| is_signed_by(der, key) != Some(false))?;
+            .find(|key| is_signed_by(der, key) != Some(false));
         Some(ChainLink {
             certificate: der.to_vec(),
-            issuer_key: issuer_key.to_vec(),
+            issuer_key: issuer_key.map(<[u8]>::to_vec),
         })
     };
     while chain.len() < CHAIN_MAX
-        && let Some(link) = chain.last().and_then(|last| next(&last.issuer_key))
+        && let Some(link) = chain
+            .last()
+            .and_then(|last| next(last.issuer_key.as_ref()?))
     {
         chain.push(link);
     }

@@ -56,7 +56,13 @@ pub(super) fn files_in(directory: &Path) -> Result<Vec<PathBuf>, TlsError> {
         let mut paths = Vec::new();
         for entry in std::fs::read_dir(directory)? {
             let entry = entry?;
-            if !entry.file_name().as_encoded_bytes().starts_with(b".") && entry.path().is_file() {
+            // A link without a target counts as a file that cannot be read.
+            let is_file = entry
+                .path()
+                .metadata()
+                .ok()
+                .is_none_or(|target| target.is_file());
+            if !entry.file_name().as_encoded_bytes().starts_with(b".") && is_file {
                 paths.push(entry.path());
             }
         }

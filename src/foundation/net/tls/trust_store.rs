@@ -1,12 +1,13 @@
 //! The trust store: a directory of client certificates that are accepted without a trusted CA.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, Error};
 
+use super::chain::ChainLink;
 use super::reloaded::{Reloaded, files_in};
 use super::{TlsError, files};
 
@@ -32,15 +33,25 @@ impl Default for TrustStoreOptions {
 pub(super) struct TrustStore {
     directory: PathBuf,
     refresh_interval: Duration,
-    certificates: Reloaded<BTreeSet<Vec<u8>>>,
+    certificates: Reloaded<BTreeMap<Vec<u8>, Vec<ChainLink>>>,
 }
 
 /// Reads the first certificate of each file. Further ones are its chain.
-fn read(directory: &Path) -> Result<BTreeSet<Vec<u8>>, TlsError> {
-    let mut all = BTreeSet::new();
+fn read(directory: &Path) -> Result<BTreeMap<Vec<u8>, Vec<ChainLink>>, TlsError> {
+    let mut all = BTreeMap::new();
     for path in files_in(directory)? {
         match files::certificates(&path) {
-            Ok(found) => all.extend(found.first().map(|first| first.to_vec())),
+            Ok(found) => {
+                let chain = found.iter().map(|one| ChainLink {
+                    certificate: one.to_vec(),
+                    issuer_key: None,
+                });
+                if let Some(first) = found.first() {
+                    all.entry(first.to_vec())
+                        .or_insert_with(Vec::new)
+                        .extend(chain);
+                }
+            }
             Err(error) => tracing::warn!(%error, "skipped a file of the trust store"),
         }
     }
@@ -59,32 +70,26 @@ impl TrustStore {
         }))
     }
 
-    /// Accepts a certificate that is in the store and valid at `now`. One that is not in the store gets `refusal`.
+    /// Returns the chain of a certificate that is in the store and valid at `now`. One that is not in the store gets `refusal`.
     pub async fn check(
         &self,
         certificate: &[u8],
         now: UnixTime,
         refusal: Error,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<ChainLink>, Error> {
         let directory = self.directory.clone();
         let load = move || {
             let read = read(&directory).inspect_err(|error| tracing::warn!(%error, "the trust store is unreadable, and counts as empty"));
             read.unwrap_or_default()
         };
-        if !self
-            .certificates
-            .get(self.refresh_interval, load)
-            .await
-            .contains(certificate)
-        {
-            return Err(refusal);
-        }
+        let all = self.certificates.get(self.refresh_interval, load).await;
+        let chain = all.get(certificate).ok_or(refusal)?;
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
             .map_err(|_| CertificateError::BadEncoding)?;
         let period =
             parsed.validity().not_before.timestamp()..=parsed.validity().not_after.timestamp();
         match period.contains(&now.as_secs().cast_signed()) {
-            true => Ok(()),
+            true => Ok(chain.clone()),
             false => Err(CertificateError::Expired.into()),
         }
     }

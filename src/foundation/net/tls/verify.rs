@@ -118,9 +118,9 @@ impl ClientCertVerifier for ClientVerifier {
                     (Arc::clone(store), end_entity.to_vec(), refusal.clone());
                 let revocation = self.revocation.clone();
                 async move {
-                    store.check(&certificate, now, refusal).await?;
+                    let chain = store.check(&certificate, now, refusal).await?;
                     match revocation {
-                        Some(checker) => checker.check_certificate(&certificate, None, now).await,
+                        Some(checker) => checker.check(chain, now).await,
                         None => Ok(()),
                     }
                 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -17,7 +18,7 @@ use crate::tls::{TlsError, files};
 /// The age at which a directory is read again, and a failed first download is repeated.
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 const DOWNLOAD_INTERVAL: Duration = Duration::from_secs(60);
-/// A handshake waits this long for a download. This leaves it time to go on with the previous list.
+/// A handshake waits this long for any download but the first. This leaves it time to go on with the previous list.
 const DOWNLOAD_WAIT: Duration = Duration::from_secs(3);
 const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
 const LOCATIONS_MAX: usize = 256;
@@ -33,6 +34,8 @@ pub(super) struct CachedLists {
     location: PathBuf,
     files: Mutex<BTreeMap<PathBuf, FileLists>>,
     reload: Reloaded<()>,
+    /// Whether a download has ended, with or without a list.
+    has_tried: AtomicBool,
 }
 
 impl CachedLists {
@@ -79,7 +82,24 @@ impl CachedLists {
         match content.and_then(parse) {
             // A directory may also hold certificates.
             Ok(lists) if lists.is_empty() => {}
-            Ok(lists) => _ = self.files.lock().insert(path.to_owned(), lists.into()),
+            Ok(mut lists) => {
+                // A download uses plain HTTP, so it may return an old or forged list.
+                let previous = self
+                    .files
+                    .lock()
+                    .get(path)
+                    .filter(|_| path == self.location)
+                    .cloned()
+                    .unwrap_or_default();
+                lists.append(
+                    &mut previous
+                        .iter()
+                        .filter(|list| list.outlasts(&lists))
+                        .cloned()
+                        .collect(),
+                );
+                self.files.lock().insert(path.to_owned(), lists.into());
+            }
             Err(error) => {
                 tracing::warn!(source = %path.display(), error, "failed to load a certificate revocation list")
             }
@@ -119,8 +139,14 @@ impl CachedLists {
                 Err(error) => Err(error.to_string()),
             };
             target.store(&target.location, content);
+            target.has_tried.store(true, Ordering::Release);
         };
-        drop(tokio::time::timeout(DOWNLOAD_WAIT, cached.reload.get(age_max, download)).await);
+        let wait = if cached.has_tried.load(Ordering::Acquire) {
+            DOWNLOAD_WAIT
+        } else {
+            timeout
+        };
+        drop(tokio::time::timeout(wait, cached.reload.get(age_max, download)).await);
         cached.lists()
     }
 }

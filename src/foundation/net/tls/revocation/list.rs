@@ -11,12 +11,13 @@ use x509_parser::prelude::{
 
 use crate::tls::chain::is_signed_by;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct RevocationList {
     der: Vec<u8>,
     issuer: Vec<u8>,
     /// The key that has verified the signature.
     signer: OnceLock<Vec<u8>>,
+    this_update: i64,
     next_update: i64,
     serials: BTreeSet<Vec<u8>>,
     /// Whether the list has all revocations of end entities, and of CAs. A delta list has neither.
@@ -77,6 +78,7 @@ impl RevocationList {
             der: der[..der.len() - rest.len()].to_vec(),
             issuer: parsed.issuer().as_raw().to_vec(),
             signer: OnceLock::new(),
+            this_update: parsed.last_update().timestamp(),
             next_update: parsed
                 .next_update()
                 .map_or(i64::MAX, |time| time.timestamp()),
@@ -110,6 +112,15 @@ impl RevocationList {
             self.signer.get_or_init(|| issuer_key.to_vec());
         }
         is_signed
+    }
+
+    /// Returns whether this list has been verified, and its issuer has signed none of `others` at the same time or later.
+    pub fn outlasts(&self, others: &[Self]) -> bool {
+        self.signer.get().is_some_and(|key| {
+            !others.iter().any(|other| {
+                other.this_update >= self.this_update && other.is_signed_by(key) == Some(true)
+            })
+        })
     }
 
     /// Returns whether the certificate is revoked, or `None` if this list does not tell. A list that is outdated or incomplete, or whose

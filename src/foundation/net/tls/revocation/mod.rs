@@ -105,12 +105,12 @@ impl RevocationChecker {
         }
         let checks = chain
             .iter()
-            .map(|link| self.check_certificate(&link.certificate, Some(&link.issuer_key), now));
+            .map(|link| self.check_certificate(&link.certificate, link.issuer_key.as_deref(), now));
         join_all(checks).await.into_iter().collect()
     }
 
-    /// A certificate from the trust store has no `issuer_key`. It needs no list, but any list in its issuer's name can revoke it.
-    pub async fn check_certificate(
+    /// A trusted certificate without an `issuer_key` needs no list, but any list in its issuer's name can revoke it.
+    async fn check_certificate(
         &self,
         der: &[u8],
         issuer_key: Option<&[u8]>,
