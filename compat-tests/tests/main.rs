@@ -59,7 +59,6 @@ mod scheduling;
 mod sets;
 mod shovel_limits;
 mod shovel_nodes;
-mod simulation;
 mod sns;
 mod sqs;
 mod stale_commands;

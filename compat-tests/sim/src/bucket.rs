@@ -1,4 +1,4 @@
-//! The bucket of a run with tiered storage. It is in memory and never fails; the tests with a real server cover outages.
+//! The bucket of a run with tiered storage. It is in memory, and a fault delays its responses.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -6,18 +6,32 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use leveret::cluster::TierOptions;
 use leveret_bucket::object_store::memory::InMemory;
+use leveret_bucket::object_store::throttle::{ThrottleConfig, ThrottledStore};
 use leveret_bucket::{Bucket, BucketSettings};
 
 /// Each seed has its own process.
-static BUCKET: LazyLock<Arc<Bucket>> = LazyLock::new(|| {
-    Arc::new(Bucket::with_store(
-        BucketSettings::default(),
-        Arc::new(InMemory::new()),
+static STORE: LazyLock<Arc<ThrottledStore<InMemory>>> = LazyLock::new(|| {
+    Arc::new(ThrottledStore::new(
+        InMemory::new(),
+        ThrottleConfig::default(),
     ))
 });
+static BUCKET: LazyLock<Arc<Bucket>> =
+    LazyLock::new(|| Arc::new(Bucket::with_store(BucketSettings::default(), STORE.clone())));
 
 pub fn open() -> Arc<Bucket> {
     Arc::clone(&BUCKET)
+}
+
+/// Delays the reads, writes and deletions that begin from now on.
+pub fn set_delay(delay: Duration) {
+    STORE.config_mut(|config| {
+        (
+            config.wait_get_per_call,
+            config.wait_put_per_call,
+            config.wait_delete_per_call,
+        ) = (delay, delay, delay)
+    });
 }
 
 pub fn options() -> TierOptions {

@@ -22,6 +22,7 @@ pub enum Recovery {
     Latency,
     Disk(usize),
     DiskSpace(usize),
+    Bucket,
 }
 
 /// The active faults and their scheduled recoveries.
@@ -138,6 +139,7 @@ impl Faults {
                 sim.repair_oneway(host(a), host(b));
             }
             Recovery::Release(a, b) => sim.release(host(a), host(b)),
+            Recovery::Bucket => crate::bucket::set_delay(Duration::ZERO),
             Recovery::Latency => sim.set_max_message_latency(Duration::from_millis(5)),
             Recovery::Disk(at) => self.world.with(|state| state.nodes[at].disk.clear_faults()),
             Recovery::DiskSpace(at) => self.world.set_disk_used(at, 0),
@@ -146,6 +148,12 @@ impl Faults {
 
     /// Injects a fault with probability `rate`. Called every 100 ms.
     pub fn maybe_inject(&mut self, sim: &mut Sim<'_>) {
+        if self.world.plan.is_tiered && self.world.random_in(0..100) < 2 {
+            let delay_ms = self.world.pick(&[50, 500, 4000]);
+            self.world.note(&format!("the bucket takes {delay_ms} ms"));
+            crate::bucket::set_delay(Duration::from_millis(delay_ms));
+            self.schedule(self.world.random_in(300..4000), Recovery::Bucket);
+        }
         if self.world.random_in(0..1000) >= self.rate {
             return;
         }

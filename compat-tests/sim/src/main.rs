@@ -87,7 +87,10 @@ fn run_seeds(first: u64, count: u64) -> ExitCode {
             .env("SIM_SEED", seed.to_string())
             .status();
         if !ran.is_ok_and(|status| status.success()) {
-            eprintln!("seed {seed} failed; again: SIM_SEED={seed} SIM_TRACE=1 cargo run");
+            eprintln!(
+                "seed {seed} failed; again: SIM_SEED={seed} SIM_TRACE=1 {}",
+                own.display()
+            );
             failed.push(seed);
         }
     }
@@ -129,7 +132,6 @@ fn run_seed(seed: u64) -> ExitCode {
     mad_turmoil::rand::set_rng(rand_of_process::SeedableRng::seed_from_u64(seed));
     let _clocks = mad_turmoil::time::SimClocksGuard::init();
     let load = Duration::from_secs(env_number("SIM_SECONDS", 20));
-    let world = WORLD.get_or_init(|| World::new(seed, load)).clone();
     if leveret::base::SIMULATED.set(wall).is_err()
         || leveret::cluster::peer::wire::DIAL.set(net::dial).is_err()
     {
@@ -139,6 +141,7 @@ fn run_seed(seed: u64) -> ExitCode {
         env_number("SIM_WITHOUT_LEASES", 0) > 0,
         std::sync::atomic::Ordering::Relaxed,
     );
+    let world = WORLD.get_or_init(|| World::new(seed, load)).clone();
     let begun = uptime();
     if let Err(violation) = run::run(&world) {
         world.violation(violation);

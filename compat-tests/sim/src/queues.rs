@@ -111,11 +111,11 @@ impl Queue {
 
     /// Whether the controller can move the queue while it has messages, even if it has several partitions.
     pub fn movable(&self) -> bool {
-        !self.groups
-            && !self.rewind
-            && !self.priorities
-            && self.limit.is_none()
-            && !(self.single_active && self.delays)
+        !(self.groups
+            || self.rewind
+            || self.priorities
+            || self.limit.is_some()
+            || (self.single_active && self.delays))
     }
 
     /// Whether the queue gets a new partition when its set has lost its quorum.

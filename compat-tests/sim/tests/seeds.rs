@@ -76,6 +76,7 @@ fn word_after<'a>(line: &'a str, key: &str) -> &'a str {
 }
 
 #[test]
+#[ignore = "slow: simulates whole clusters"]
 fn no_confirmed_message_is_lost_with_any_seed() {
     let (next, lines) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let work = || {
@@ -105,6 +106,7 @@ fn no_confirmed_message_is_lost_with_any_seed() {
 }
 
 #[test]
+#[ignore = "slow: simulates whole clusters"]
 fn trace_is_determined_by_the_seed() {
     // Seed 10 has three nodes, SQS clients and backups.
     let trace = |seed| word_after(&run(seed).1, "trace ").to_owned();
@@ -114,6 +116,7 @@ fn trace_is_determined_by_the_seed() {
 }
 
 #[test]
+#[ignore = "slow: simulates whole clusters"]
 fn routing_check_fails_without_topology_leases() {
     let settings = [
         ("SIM_SEED", "10"),

@@ -145,7 +145,7 @@ async fn collect(
     shared: &Arc<GroupShared>,
     mut frames: BoxStream<Bytes>,
 ) -> Result<Outcome, String> {
-    if cfg!(feature = "sim") {
+    if leveret_base::is_simulated() {
         return collect_buffered(shared, frames).await;
     }
     let (tx, mut rx) = mpsc::channel(1);

@@ -30,7 +30,10 @@ use super::{BoxStream, PeerFrame};
 use leveret_log::{BlockFileInfo, LogError, Record};
 
 /// Frames that wait for the transport.
-const FRAMES_AHEAD: usize = if cfg!(feature = "sim") { 1 << 16 } else { 2 };
+const FRAMES_AHEAD: usize = 2;
+
+/// A simulation has one thread, so it produces all frames before the transport takes the first.
+const SIMULATED_FRAMES_AHEAD: usize = 1 << 16;
 
 /// The rate at which a replica is copied to a peer, so that the copy leaves disk and network to the clients. Backups have no limit.
 const PEER_BYTES_PER_SECOND: u64 = 100 << 20;
@@ -146,10 +149,13 @@ pub(super) fn frames_with_state(
 ) -> BoxStream<PeerFrame> {
     let (shared, progress) = (Arc::clone(shared), Arc::clone(progress));
     let start = move || {
-        let (tx, rx) = mpsc::channel(FRAMES_AHEAD);
+        let (tx, rx) = mpsc::channel(match leveret_base::is_simulated() {
+            true => SIMULATED_FRAMES_AHEAD,
+            false => FRAMES_AHEAD,
+        });
         let producer_progress = Arc::clone(&progress);
         let produce = move || produce(&shared, &durable, state, vote, tx, &producer_progress);
-        if cfg!(feature = "sim") {
+        if leveret_base::is_simulated() {
             produce();
         } else {
             tokio::task::spawn_blocking(produce);
@@ -200,7 +206,7 @@ fn produce(
         durable,
         packer: SnapshotPacker::default(),
         out,
-        pacer: (state.is_none() && !cfg!(feature = "sim")).then(|| Pacer {
+        pacer: (state.is_none() && !leveret_base::is_simulated()).then(|| Pacer {
             next: Instant::now(),
         }),
     };
@@ -443,7 +449,7 @@ impl Shipment<'_> {
 }
 
 fn send(out: &mpsc::Sender<PeerFrame>, frame: PeerFrame) -> Result<(), ShipError> {
-    if cfg!(feature = "sim") {
+    if leveret_base::is_simulated() {
         return out.try_send(frame).map_err(|_| ShipError::ReceiverClosed);
     }
     out.blocking_send(frame)

@@ -179,7 +179,7 @@ impl DurableSnapshot {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    if cfg!(feature = "sim") {
+    if leveret_base::is_simulated() {
         return work();
     }
     match tokio::task::spawn_blocking(work).await {

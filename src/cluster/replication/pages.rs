@@ -28,7 +28,7 @@ impl SetPages {
             files: Arc::new(files),
             runtime: Handle::try_current()
                 .ok()
-                .filter(|_| !cfg!(feature = "sim")),
+                .filter(|_| !leveret_base::is_simulated()),
         }
     }
 
@@ -131,7 +131,7 @@ impl Pages for SetPages {
     }
 
     fn budget(&self) -> IndexBudget {
-        match cfg!(feature = "sim") {
+        match leveret_base::is_simulated() {
             true => IndexBudget::TINY,
             false => IndexBudget::STANDARD,
         }

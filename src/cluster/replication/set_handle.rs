@@ -557,7 +557,7 @@ async fn read_blocking<T: Send + 'static>(
     messages: &Arc<MessageReader>,
     read: impl FnOnce(&MessageReader) -> Result<T, LogError> + Send + 'static,
 ) -> Result<T, ReadError> {
-    if cfg!(feature = "sim") {
+    if leveret_base::is_simulated() {
         return Ok(read(messages)?);
     }
     let messages = Arc::clone(messages);

@@ -125,6 +125,19 @@ impl SlewedClock {
 #[cfg(feature = "sim")]
 pub static SIMULATED: std::sync::OnceLock<fn() -> Millis> = std::sync::OnceLock::new();
 
+/// Returns whether this process is a cluster simulation, in which all work must stay on one thread.
+///
+/// The `sim` feature alone changes no behaviour, so the simulation and the other tests share one build of the broker.
+#[inline]
+#[must_use]
+pub fn is_simulated() -> bool {
+    #[cfg(feature = "sim")]
+    if SIMULATED.get().is_some() {
+        return true;
+    }
+    false
+}
+
 #[cfg(test)]
 mod test {
     use super::*;

@@ -2,10 +2,38 @@
 
 #[cfg(not(feature = "sim"))]
 type Hasher = hashbrown::DefaultHashBuilder;
-/// A fixed hasher. The default one is seeded from process addresses, which differ between runs.
 #[cfg(feature = "sim")]
-type Hasher = std::hash::BuildHasherDefault<std::hash::DefaultHasher>;
+type Hasher = simulated::ReproducibleHasher;
 
 /// A hash map. Nothing that another node or a client can observe may depend on its iteration order.
 pub type HashMap<K, V> = hashbrown::HashMap<K, V, Hasher>;
 pub type HashSet<T> = hashbrown::HashSet<T, Hasher>;
+
+#[cfg(feature = "sim")]
+mod simulated {
+    use std::hash::BuildHasher;
+
+    use foldhash::fast::SeedableRandomState;
+
+    /// The default hasher, with a fixed seed in a simulation. The usual seed comes from addresses, which differ between runs.
+    #[derive(Clone, Debug)]
+    pub struct ReproducibleHasher(SeedableRandomState);
+
+    impl Default for ReproducibleHasher {
+        fn default() -> Self {
+            Self(match crate::is_simulated() {
+                true => SeedableRandomState::fixed(),
+                false => SeedableRandomState::random(),
+            })
+        }
+    }
+
+    impl BuildHasher for ReproducibleHasher {
+        type Hasher = <SeedableRandomState as BuildHasher>::Hasher;
+
+        #[inline]
+        fn build_hasher(&self) -> Self::Hasher {
+            self.0.build_hasher()
+        }
+    }
+}

@@ -5,5 +5,6 @@ pub mod http_client;
 pub mod pipe;
 pub mod proxy;
 pub mod socket;
+pub mod stream;
 pub mod tls;
 pub mod wire;

@@ -6,12 +6,10 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use tokio::io::{Interest, ReadBuf, Ready};
-use tokio::net::TcpStream;
+use tokio::io::{Interest, Ready};
 use tokio::sync::Notify;
 
 /// One direction of a connection.
@@ -97,6 +95,11 @@ impl PipeEnd {
         Ok(count)
     }
 
+    /// Returns the number of received bytes that have not been read.
+    pub(crate) fn unread(&self) -> usize {
+        self.from.bytes.lock().len()
+    }
+
     fn readiness(&self) -> Ready {
         let mut ready = Ready::EMPTY;
         if !self.from.bytes.lock().is_empty() {
@@ -139,67 +142,6 @@ impl Drop for PipeEnd {
             way.closed.store(true, Ordering::Release);
             way.data_available.notify_one();
             way.room.notify_one();
-        }
-    }
-}
-
-/// The stream underneath a [`Wire`](crate::wire::Wire).
-#[derive(Debug)]
-pub enum WireStream {
-    Tcp(TcpStream),
-    Memory(PipeEnd),
-}
-
-impl From<TcpStream> for WireStream {
-    fn from(stream: TcpStream) -> Self {
-        Self::Tcp(stream)
-    }
-}
-
-impl From<PipeEnd> for WireStream {
-    fn from(end: PipeEnd) -> Self {
-        Self::Memory(end)
-    }
-}
-
-impl WireStream {
-    pub fn try_read(&self, into: &mut [u8]) -> io::Result<usize> {
-        match self {
-            Self::Tcp(stream) => stream.try_read(into),
-            // Only TLS uses this method.
-            Self::Memory(_) => Err(io::ErrorKind::Unsupported.into()),
-        }
-    }
-
-    pub fn try_read_buf(&self, into: &mut BytesMut) -> io::Result<usize> {
-        match self {
-            Self::Tcp(stream) => stream.try_read_buf(into),
-            Self::Memory(end) => end.try_read_buf(into),
-        }
-    }
-
-    pub fn try_write(&self, from: &[u8]) -> io::Result<usize> {
-        match self {
-            Self::Tcp(stream) => stream.try_write(from),
-            Self::Memory(end) => end.try_write(from),
-        }
-    }
-
-    pub async fn ready(&self, interest: Interest) -> io::Result<Ready> {
-        match self {
-            Self::Tcp(stream) => stream.ready(interest).await,
-            Self::Memory(end) => end.ready(interest).await,
-        }
-    }
-
-    pub fn poll_peek(
-        &self,
-        context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<usize>> {
-        match self {
-            Self::Tcp(stream) => stream.poll_peek(context, into),
-            Self::Memory(end) => Poll::Ready(Ok(end.from.bytes.lock().len().min(into.remaining()))),
         }
     }
 }

@@ -15,11 +15,8 @@ use bytes::BytesMut;
 use futures_util::FutureExt;
 use rustls::ServerConnection;
 use tokio::io::{Interest, ReadBuf, Ready};
-#[cfg(not(feature = "sim"))]
-use tokio::net::TcpStream as WireStream;
 
-#[cfg(feature = "sim")]
-use super::pipe::WireStream;
+use super::stream::WireStream;
 use super::tls::{NameFrom, PeerCertificate};
 
 /// The interval at which a socket that is not being read is checked for a disconnect.
@@ -112,10 +109,7 @@ impl Wire {
     pub fn read(&mut self, into: &mut BytesMut, want: usize) -> io::Result<usize> {
         into.reserve(want);
         match &mut self.tls {
-            #[cfg(feature = "sim")]
             None => self.stream.try_read_buf(into),
-            #[cfg(not(feature = "sim"))]
-            None => read_plain(&self.stream, into),
             Some(tls) => tls.read(&self.stream, into, want),
         }
     }
@@ -131,11 +125,6 @@ impl Wire {
     /// Like [`Self::write`], for several slices. With TLS it accepts nothing, because each slice would become a separate record.
     pub fn write_vectored(&mut self, from: &[io::IoSlice<'_>]) -> io::Result<usize> {
         match &self.tls {
-            #[cfg(feature = "sim")]
-            None => from
-                .first()
-                .map_or(Ok(0), |first| self.stream.try_write(first)),
-            #[cfg(not(feature = "sim"))]
             None => self.stream.try_write_vectored(from),
             Some(_) => Ok(0),
         }
@@ -159,11 +148,7 @@ impl Wire {
     /// Awaits `wait` with the socket removed from the event loop. Otherwise each packet would wake a thread, even though nothing reads it.
     pub async fn unwatched_during(self, wait: impl Future<Output = ()>) -> io::Result<Self> {
         let Self { stream, tls } = self;
-        #[cfg(not(feature = "sim"))]
-        let stream = stream.into_std()?;
-        wait.await;
-        #[cfg(not(feature = "sim"))]
-        let stream = WireStream::from_std(stream)?;
+        let stream = stream.unwatched_during(wait).await?;
         Ok(Self { stream, tls })
     }
 
@@ -178,9 +163,10 @@ impl Wire {
 
     /// Resets the connection. The client's next write fails, and unsent output is discarded.
     pub fn reset(self) {
-        // If this fails, the socket is already closed.
-        #[cfg(not(feature = "sim"))]
-        drop(socket2::SockRef::from(&self.stream).set_linger(Some(Duration::ZERO)));
+        if let Some(socket) = self.stream.socket() {
+            // If this fails, the socket is already closed.
+            drop(socket.set_linger(Some(Duration::ZERO)));
+        }
     }
 
     /// Discards input until the client closes its side, and then closes the connection.
@@ -204,10 +190,10 @@ impl Wire {
             // The client may be gone.
             drop(tls.flush(&self.stream));
         }
-        #[cfg(not(feature = "sim"))]
-        if socket2::SockRef::from(&self.stream)
-            .shutdown(std::net::Shutdown::Write)
-            .is_ok()
+        if self
+            .stream
+            .socket()
+            .is_some_and(|socket| socket.shutdown(std::net::Shutdown::Write).is_ok())
         {
             self.linger().await;
         }
@@ -216,7 +202,10 @@ impl Wire {
     /// Completes when the client has closed its side, even if unread input remains.
     pub async fn peer_closed(&self) {
         loop {
-            let ready = self.stream.ready(Interest::READABLE).now_or_never();
+            let ready = self
+                .stream
+                .full_readiness(Interest::READABLE)
+                .now_or_never();
             if ready.is_some_and(|ready| ready.is_ok_and(Ready::is_read_closed)) {
                 return;
             }
@@ -230,13 +219,6 @@ impl Wire {
         };
         if interest.is_readable() && self.tls.as_ref().is_some_and(|tls| tls.has_plaintext) {
             return Ok(Ready::READABLE);
-        }
-        // This is cheaper than `ready`, which registers and removes a waiter each time.
-        #[cfg(not(feature = "sim"))]
-        if interest == Interest::READABLE {
-            return std::future::poll_fn(|context| self.stream.poll_read_ready(context))
-                .await
-                .map(|()| Ready::READABLE);
         }
         self.stream.ready(interest).await
     }
@@ -253,20 +235,6 @@ impl Wire {
             _ => 0,
         }
     }
-}
-
-/// A read that does not fill the buffer has emptied the socket, so this clears the readiness without a second, empty read.
-#[cfg(not(feature = "sim"))]
-fn read_plain(stream: &WireStream, into: &mut BytesMut) -> io::Result<usize> {
-    let mut count = 0;
-    let read = stream.try_io(Interest::READABLE, || {
-        count = stream.try_read_buf(into)?;
-        match count > 0 && into.len() < into.capacity() {
-            true => Err(io::ErrorKind::WouldBlock.into()),
-            false => Ok(count),
-        }
-    });
-    if count > 0 { Ok(count) } else { read }
 }
 
 impl TlsState {

@@ -302,8 +302,9 @@ impl PeerLinks {
                 endpoint.connect_with_connector_lazy(TlsConnector::new(tls, CONNECT_TIMEOUT))
             }
             #[cfg(feature = "sim")]
-            None => super::wire::connect(&endpoint.connect_timeout(CONNECT_TIMEOUT)),
-            #[cfg(not(feature = "sim"))]
+            None if leveret_base::is_simulated() => {
+                super::wire::connect(&endpoint.connect_timeout(CONNECT_TIMEOUT))
+            }
             None => endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),
         };
         channels

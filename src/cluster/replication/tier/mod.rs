@@ -200,7 +200,7 @@ impl SetTier {
         );
         let entry = move |object: TierObject| {
             let (_guard, read) = (&guard, node.get(home.as_ref(), object.id, 0..object.bytes));
-            let bytes = match cfg!(feature = "sim") {
+            let bytes = match leveret_base::is_simulated() {
                 true => futures_util::FutureExt::now_or_never(read)
                     .ok_or(TierError::Corrupt(object.id))?,
                 false => tokio::runtime::Handle::current().block_on(read),

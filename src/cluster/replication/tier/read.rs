@@ -47,7 +47,7 @@ pub(super) type PendingReads =
 pub async fn on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, TierError> + Send + 'static,
 ) -> Result<T, TierError> {
-    if cfg!(feature = "sim") {
+    if leveret_base::is_simulated() {
         return work();
     }
     tokio::task::spawn_blocking(work)

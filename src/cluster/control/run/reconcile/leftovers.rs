@@ -126,7 +126,7 @@ impl Reconciler {
 }
 
 async fn remove(directory: PathBuf) -> std::io::Result<()> {
-    if cfg!(feature = "sim") {
+    if leveret_base::is_simulated() {
         return leveret_log::directory::remove(&directory);
     }
     let removing = tokio::task::spawn_blocking(move || leveret_log::directory::remove(&directory));
