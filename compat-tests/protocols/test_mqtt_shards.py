@@ -1,5 +1,6 @@
 """MQTT's state in the broker sets: bursts, moves of shards, and the upgrade from the state in the topology."""
 
+import json
 import os
 import subprocess
 from pathlib import Path
@@ -7,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from mqtt_wire import PUBLISH, V311, Clients, connect_packet, payloads, publish_packet, will
-from nodes import cluster, is_replicated
+from nodes import Leveret, cluster, is_replicated
 from processes import wait_for
 from test_mqtt_faults import clients_of_cluster
 
@@ -30,6 +31,14 @@ def test_a_wildcard_finds_every_retained_message_in_order_and_no_list_shows_a_sh
         retain_numbers(site.connect(), topic, 3000)
         assert_numbers(site, topic, 3000)
     assert "amq.mqtt." not in str([node.api("GET", path) for path in ["queues", "bindings", "definitions"]])
+
+
+def test_broker_sets_do_not_count_shards_as_queues(tmp_path):
+    with Leveret(tmp_path).start() as node, Clients(node) as site:
+        site.publish("topic", "state", retain=True)
+        node.api("PUT", "queues/%2F/counted", {"durable": True})
+        assert sum(row["queues"] for row in node.api("GET", "leveret/sets")) == 1
+        assert sum(row["queues"] for row in json.loads(node.cli("cluster", "status", "--json")[1])["sets"]) == 1
 
 
 def test_a_plus_matches_a_level_with_dots_and_no_further_levels(node, topic):

@@ -20,7 +20,7 @@ pub use leveret_replication::topology_replica::SharedTopology;
 pub use run::backup::restore::{RestoreError, Restored, restore, restore_with};
 pub use run::backup::{BACKUP_END, BackupWriter};
 pub use run::balance::{BalanceMode, BalanceOptions};
-pub use run::control::status::{part_state_name, unescape_status_field};
+pub use run::control::status::{listed_queues_in, part_state_name, unescape_status_field};
 pub use run::controller::FailureTimeouts;
 pub use run::level::{FeatureLevels, LevelError, UpgradeOptions};
 pub use run::load::LoadMonitor;

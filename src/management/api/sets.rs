@@ -74,7 +74,7 @@ pub async fn set_status(context: &Context) -> HandlerResult {
             id: set.id,
             members: set.members.clone(),
             leader: Some(set.leader),
-            queues: topology.queue_table().partitions_in(set.id),
+            queues: leveret_cluster::listed_queues_in(topology, set.id),
             is_retiring: topology.members().is_retiring(set.id),
         });
         (names.collect::<BTreeMap<_, _>>(), sets.collect::<Vec<_>>())

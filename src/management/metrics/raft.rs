@@ -368,7 +368,12 @@ fn controller(text: &mut MetricsWriter, state: &MetricsState) {
     let (sets, nodes, draining) = cluster.topology().read(|topology| {
         let sets = topology.members().sets();
         let sets: Vec<_> = sets
-            .map(|set| (label(set.id), topology.queue_table().partitions_in(set.id)))
+            .map(|set| {
+                (
+                    label(set.id),
+                    leveret_cluster::listed_queues_in(topology, set.id),
+                )
+            })
             .collect();
         (
             sets,

@@ -210,7 +210,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
                 id: set.id,
                 members: voters_from_leader(set.id).unwrap_or_else(|| set.members.clone()),
                 voters_needed: layout.voters_needed(set.id, &storage),
-                queues: topology.queue_table().partitions_in(set.id),
+                queues: leveret_cluster::listed_queues_in(topology, set.id),
             })
             .collect(),
         level: topology.level(),

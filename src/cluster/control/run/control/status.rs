@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::run::membership::state_name;
 use crate::run::sets::Cluster;
 use crate::run::sets::conditions::SetCondition;
-use leveret_base::NodeId;
+use leveret_base::{NodeId, SetId};
 use leveret_topology::{NodeProfile, NodeRole, PartState, QueueRecord, QueueTransfer, Topology};
 
 /// Precedes the two hexadecimal digits of a control character. It is a control character itself, so that all other text stays unchanged.
@@ -47,6 +47,17 @@ pub const fn part_state_name(state: PartState) -> &'static str {
     }
 }
 
+/// Returns the number of queues with a partition in a broker set. MQTT's shards do not count, because no list of queues shows them.
+#[must_use]
+pub fn listed_queues_in(topology: &Topology, set: SetId) -> u64 {
+    let queues = topology.queue_table();
+    let shards = topology.mqtt().all_shards().flat_map(|shards| shards.all());
+    let shards = shards.filter(|id| queues.get(*id).is_some_and(|shard| shard.has_part_in(set)));
+    queues
+        .partitions_in(set)
+        .saturating_sub(shards.count() as u64)
+}
+
 fn queue_line(kind: &str, queue: &QueueRecord) -> String {
     let parts = queue.parts.iter();
     let parts = parts.map(|part| format!("{} {}", part.set, part_state_name(part.state)));
@@ -58,10 +69,7 @@ fn queue_line(kind: &str, queue: &QueueRecord) -> String {
 fn placement_lines(topology: &Topology) -> String {
     let sets = topology.members().sets().map(|set| {
         let members: Vec<String> = set.members.iter().map(NodeId::to_string).collect();
-        let (members, queues) = (
-            members.join(","),
-            topology.queue_table().partitions_in(set.id),
-        );
+        let (members, queues) = (members.join(","), listed_queues_in(topology, set.id));
         format!("set\t{}\t{members}\t{}\t{queues}\n", set.id, set.leader)
     });
     let spread = topology.queues().filter(|queue| queue.parts.len() > 1);
