@@ -23,9 +23,10 @@ def test_a_queue_with_only_delayed_messages_does_not_look_empty(node, command):
     assert status != 0 and "it has delayed messages" in text, text
 
 
-def test_peek_prints_an_amqp_1_0_string_without_its_encoding(node):
+def test_peek_and_get_print_an_amqp_1_0_string_without_its_encoding(node):
     channel = node.channel(*GUEST)
     channel.queue_declare("strings", durable=True)
     for body in [b"\x00\x53\x77\xa1\x05short", b"\x00\x53\x77\xb1\x00\x00\x00\x04long"]:
         channel.basic_publish("", "strings", body, pika.BasicProperties(type="amqp-1.0"))
     assert node.cli("peek", "strings")[1].splitlines()[1::2] == ["short", "long"]
+    assert [node.cli("get", "strings")[1].strip() for _ in range(2)] == ["short", "long"]

@@ -142,11 +142,25 @@ pub fn publish(
 }
 
 /// Decodes the body of a message returned by the API.
-pub fn body_of(message: &Value) -> Vec<u8> {
+fn body_of(message: &Value) -> Vec<u8> {
     let payload = message["payload"].as_str().unwrap_or_default();
     match message["payload_encoding"].as_str() {
         Some("base64") => STANDARD.decode(payload).unwrap_or_default(),
         _ => payload.as_bytes().to_vec(),
+    }
+}
+
+/// Returns a message's body. An AMQP 1.0 string loses its section descriptor, type code and length.
+pub fn readable_body(message: &Value) -> Vec<u8> {
+    let body = body_of(message);
+    match &body[..] {
+        [0x00, 0x53, 0x77, 0xa1, _, text @ ..]
+        | [0x00, 0x53, 0x77, 0xb1, _, _, _, _, text @ ..]
+            if message["properties"]["type"] == "amqp-1.0" =>
+        {
+            text.to_vec()
+        }
+        _ => body,
     }
 }
 
@@ -191,7 +205,7 @@ pub fn get(
     let mut out = io::stdout().lock();
     for message in messages {
         let written = out
-            .write_all(&body_of(message))
+            .write_all(&readable_body(message))
             .and_then(|()| out.write_all(b"\n"));
         written.map_err(|error| format!("standard output: {error}"))?;
     }

@@ -10,7 +10,7 @@ use leveret_api_types::messages::{MessagePage, RewindCopy, RewindResult};
 use serde_json::{Value, json};
 
 use super::ctl::client::api_path;
-use super::message::{api_call, body_of, delayed_hint, queue_exists};
+use super::message::{api_call, delayed_hint, queue_exists, readable_body};
 use super::redrive::{MessageFilterArgs, TransferArgs};
 
 /// The message states that `peek` can show.
@@ -167,20 +167,6 @@ pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
         "queue '{}' has no matching messages{hint}",
         args.queue
     ))
-}
-
-/// Returns a message's body. An AMQP 1.0 string loses its section descriptor, type code and length.
-fn readable_body(message: &Value) -> Vec<u8> {
-    let body = body_of(message);
-    match &body[..] {
-        [0x00, 0x53, 0x77, 0xa1, _, text @ ..]
-        | [0x00, 0x53, 0x77, 0xb1, _, _, _, _, text @ ..]
-            if message["properties"]["type"] == "amqp-1.0" =>
-        {
-            text.to_vec()
-        }
-        _ => body,
-    }
 }
 
 /// Formats a message's metadata as one line.
