@@ -267,6 +267,7 @@ impl BoundListeners {
             let listener = listening(listener, tls, ListenerKind::Metrics);
             front.spawn("metrics", serve(Arc::clone(&metrics), listener));
         }
+        let serves_http_queues = self.http.iter().any(Option::is_some);
         let tls = [None, self.tls.http.clone()];
         for ((address, listener), tls) in bound_with_tls(self.http, tls) {
             tracing::info!("started the SQS, SNS and CMQ listener on {address}");
@@ -297,7 +298,7 @@ impl BoundListeners {
                 accept(Arc::clone(node), socket, entry, Arc::clone(amqp)),
             );
         }
-        if let Some(command) = first_access_key_hint(node) {
+        if serves_http_queues && let Some(command) = first_access_key_hint(node) {
             tracing::info!(
                 "SQS, SNS and CMQ clients need an access key; to create the first access key: {command}"
             );
