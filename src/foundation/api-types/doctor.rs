@@ -1,6 +1,7 @@
 //! The report of `GET /api/leveret/doctor`. Nodes also send findings to each other in this form.
 
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct;
+use serde::{Deserialize, Serialize, Serializer};
 
 /// The diagnosis of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,18 +163,40 @@ impl FindingKind {
 }
 
 /// A problem that was detected.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+///
+/// In JSON, each text also has an alias. Readers use the aliases, because release 0.3.0 sends only those.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub struct Finding {
     /// Its severity.
     pub severity: Severity,
     /// Its category.
     pub kind: FindingKind,
     /// The affected node, broker set or queue.
-    pub about: String,
+    #[serde(rename = "about")]
+    pub subject: String,
     /// A description of the problem.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub problem: String,
     /// The recommended next step.
-    pub next: String,
+    #[serde(rename = "next")]
+    pub action: String,
+}
+
+impl Serialize for Finding {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut fields = serializer.serialize_struct("Finding", 8)?;
+        fields.serialize_field("severity", &self.severity)?;
+        fields.serialize_field("kind", &self.kind)?;
+        for (name, alias, text) in [
+            ("subject", "about", &self.subject),
+            ("problem", "what", &self.problem),
+            ("action", "next", &self.action),
+        ] {
+            fields.serialize_field(name, text)?;
+            fields.serialize_field(alias, text)?;
+        }
+        fields.end()
+    }
 }
 
 impl Finding {
@@ -181,22 +204,22 @@ impl Finding {
     pub fn new(
         severity: Severity,
         kind: FindingKind,
-        about: impl Into<String>,
-        what: String,
+        subject: impl Into<String>,
+        problem: String,
     ) -> Self {
         Self {
             severity,
             kind,
-            about: about.into(),
-            what,
-            next: String::new(),
+            subject: subject.into(),
+            problem,
+            action: String::new(),
         }
     }
 
     /// Sets the recommended next step.
     #[must_use]
-    pub fn next(mut self, next: impl Into<String>) -> Self {
-        self.next = next.into();
+    pub fn with_action(mut self, action: impl Into<String>) -> Self {
+        self.action = action.into();
         self
     }
 }
@@ -220,8 +243,11 @@ mod test {
     #[test]
     fn report_keeps_its_released_shape() {
         let finding = Finding::new(Severity::Critical, FindingKind::Disk, "n1", "full".into());
-        let report = DoctorReport::new(vec![finding.next("empty it")]);
-        let finding = json!({"severity": "critical", "kind": "disk", "about": "n1", "what": "full", "next": "empty it"});
+        let report = DoctorReport::new(vec![finding.with_action("empty it")]);
+        let finding = json!({
+            "severity": "critical", "kind": "disk", "subject": "n1", "problem": "full", "action": "empty it",
+            "about": "n1", "what": "full", "next": "empty it",
+        });
         assert_eq!(
             json!(report),
             json!({"status": "critical", "findings": [finding]})

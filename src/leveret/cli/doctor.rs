@@ -66,7 +66,7 @@ pub fn doctor(data_dir: &Path, args: &DoctorArgs) -> Result<(String, bool), Stri
 
 /// Builds a report for a node that is not serving, and so cannot produce one.
 fn not_serving_report(phase: Phase) -> DoctorReport {
-    let (what, next) = match phase {
+    let (problem, action) = match phase {
         Phase::Booting => (
             "it is starting and may be waiting for a quorum",
             "Start the other nodes too. To see which ones it waits for: rabbitmq-diagnostics log_tail. \
@@ -82,9 +82,9 @@ fn not_serving_report(phase: Phase) -> DoctorReport {
         Severity::Critical,
         FindingKind::Node,
         "this node",
-        what.to_owned(),
+        problem.to_owned(),
     );
-    DoctorReport::new(vec![finding.next(next)])
+    DoctorReport::new(vec![finding.with_action(action)])
 }
 
 fn render(report: &DoctorReport) -> String {
@@ -97,10 +97,13 @@ fn render(report: &DoctorReport) -> String {
     }
     let lines = report.findings.iter().map(|finding| {
         let Finding {
-            about, what, next, ..
+            subject,
+            problem,
+            action,
+            ..
         } = finding;
         format!(
-            "{}: {about}: {what}\n    next: {next}\n",
+            "{}: {subject}: {problem}\n    next: {action}\n",
             finding.severity.name()
         )
     });

@@ -38,12 +38,18 @@ pub fn key_findings(api: &Api) -> Vec<Finding> {
         first_keys
     });
     let finding = |(user, id)| {
-        let about = format!("user '{user}' on {}", api.names.node);
-        let what = format!(
+        let subject = format!("user '{user}' on {}", api.names.node);
+        let problem = format!(
             "the user '{user}' may log in only from localhost, but its access key {id} works from other hosts, at {}",
             listener.address
         );
-        Finding::new(Severity::Warning, FindingKind::Authentication, about, what).next(NEXT)
+        Finding::new(
+            Severity::Warning,
+            FindingKind::Authentication,
+            subject,
+            problem,
+        )
+        .with_action(NEXT)
     };
     first_keys.into_iter().map(finding).collect()
 }

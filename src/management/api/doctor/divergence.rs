@@ -44,12 +44,12 @@ fn finding(set: SetId, index: u64, groups: impl Iterator<Item = Vec<String>>) ->
     let mut groups: Vec<Vec<String>> = groups.collect();
     groups.sort_by_key(|nodes| (std::cmp::Reverse(nodes.len()), nodes.clone()));
     let others = groups[1..].concat();
-    let what = format!(
+    let problem = format!(
         "its replicas have diverged: after entry {index}, the state on {} differed from that on {}",
         others.join(", "),
         groups[0].join(", ")
     );
-    let next = if groups[0].len() > others.len() {
+    let action = if groups[0].len() > others.len() {
         format!(
             "Stop {}, and keep its data directory for a bug report. Then start that node with an empty data directory",
             others[0]
@@ -61,9 +61,9 @@ fn finding(set: SetId, index: u64, groups: impl Iterator<Item = Vec<String>>) ->
         Severity::Critical,
         FindingKind::Divergence,
         set_title(set),
-        what,
+        problem,
     )
-    .next(next)
+    .with_action(action)
 }
 
 #[cfg(test)]
@@ -95,9 +95,9 @@ mod test {
             panic!("{:?}", compare(&reports))
         };
         let difference = "after entry 9, the state on a differed from that on b, c";
-        assert!(topology.what.ends_with(difference), "{topology:?}");
-        assert!(topology.next.starts_with("Stop a,"), "{topology:?}");
-        assert_eq!((set.severity, &*set.about), (Severity::Critical, "set 4"));
-        assert!(set.next.starts_with("No majority"), "{set:?}");
+        assert!(topology.problem.ends_with(difference), "{topology:?}");
+        assert!(topology.action.starts_with("Stop a,"), "{topology:?}");
+        assert_eq!((set.severity, &*set.subject), (Severity::Critical, "set 4"));
+        assert!(set.action.starts_with("No majority"), "{set:?}");
     }
 }

@@ -90,9 +90,9 @@ impl LeaseExpiries {
         let findings = periods.into_iter().filter_map(|(queue, period)| {
             let title = cluster.topology().read(|topology| Some(topology.queue_by_id(queue)?.title()))?;
             let (expired, acked, duration) = (period.expired, period.acked, format_duration(period.last_seen - period.since));
-            let what = format!("{expired} deliveries have timed out in {duration}, and only {acked} were acknowledged in time");
-            let next = "These messages are delivered again. Lower the consumers' prefetch, or raise the visibility or consumer timeout";
-            Some(Finding::new(Severity::Warning, FindingKind::Consumer, title, what).next(next))
+            let problem = format!("{expired} deliveries have timed out in {duration}, and only {acked} were acknowledged in time");
+            let action = "These messages are delivered again. Lower the consumers' prefetch, or raise the visibility or consumer timeout";
+            Some(Finding::new(Severity::Warning, FindingKind::Consumer, title, problem).with_action(action))
         });
         findings.take(FINDINGS_PER_KIND_MAX).collect()
     }

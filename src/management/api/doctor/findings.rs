@@ -146,41 +146,47 @@ pub fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
 }
 
 fn subscription(one: &FailingSubscription) -> Finding {
-    let about = format!(
+    let subject = format!(
         "subscription '{}' of topic '{}' in vhost '{}'",
         one.name, one.topic, one.vhost
     );
-    let what = format!(
+    let problem = format!(
         "every delivery has failed for {}: {}",
         format_duration(one.duration),
         one.reason
     );
-    let next = "Repair the endpoint, or delete the subscription. The Subscriptions page of the web UI shows its backlog";
-    Finding::new(Severity::Warning, FindingKind::Subscription, about, what).next(next)
+    let action = "Repair the endpoint, or delete the subscription. The Subscriptions page of the web UI shows its backlog";
+    Finding::new(
+        Severity::Warning,
+        FindingKind::Subscription,
+        subject,
+        problem,
+    )
+    .with_action(action)
 }
 
 fn shovel(one: &FailedShovel) -> Finding {
-    let about = format!("shovel '{}' in vhost '{}'", one.name, one.vhost);
-    let what = format!("it is not running and moves no messages: {}", one.reason);
-    let next = "Check its URIs, credentials and queues, then correct or delete it. To see its state: rabbitmqctl shovel_status";
-    Finding::new(Severity::Warning, FindingKind::Shovel, about, what).next(next)
+    let subject = format!("shovel '{}' in vhost '{}'", one.name, one.vhost);
+    let problem = format!("it is not running and moves no messages: {}", one.reason);
+    let action = "Check its URIs, credentials and queues, then correct or delete it. To see its state: rabbitmqctl shovel_status";
+    Finding::new(Severity::Warning, FindingKind::Shovel, subject, problem).with_action(action)
 }
 
 fn held(facts: &NodeFacts) -> Option<Finding> {
-    let what = match facts.held {
+    let problem = match facts.held {
         0 => return None,
         1 => "an operator has blocked publishing on 1 connection".to_owned(),
         count => format!("an operator has blocked publishing on {count} connections"),
     };
-    let next = "Unblock them when the reason has passed. The Connections page of the web UI lists them with the filter held!=";
+    let action = "Unblock them when the reason has passed. The Connections page of the web UI lists them with the filter held!=";
     Some(
         Finding::new(
             Severity::Warning,
             FindingKind::Connection,
             &facts.node,
-            what,
+            problem,
         )
-        .next(next),
+        .with_action(action),
     )
 }
 
@@ -198,12 +204,12 @@ fn disk(facts: &NodeFacts) -> Option<Finding> {
         _ => return None,
     };
     let (free, limit) = (mib(free), mib(limit));
-    let what = format!("{free} of disk space is free and the limit is {limit}: {consequence}");
-    let next = format!(
+    let problem = format!("{free} of disk space is free and the limit is {limit}: {consequence}");
+    let action = format!(
         "Free space on the disk that holds {}, or enlarge it. To find large queues: rabbitmqctl list_queues name messages message_bytes",
         facts.data_dir
     );
-    Some(Finding::new(severity, FindingKind::Disk, &facts.node, what).next(next))
+    Some(Finding::new(severity, FindingKind::Disk, &facts.node, problem).with_action(action))
 }
 
 fn memory(facts: &NodeFacts) -> Option<Finding> {
@@ -217,9 +223,9 @@ fn memory(facts: &NodeFacts) -> Option<Finding> {
         _ => return None,
     };
     let (used, limit) = (mib(used), mib(limit));
-    let what = format!("{used} of memory is in use and the watermark is {limit}: {consequence}");
-    let next = "Give the node more memory, raise vm_memory_high_watermark, or use fewer connections and channels";
-    Some(Finding::new(severity, FindingKind::Memory, &facts.node, what).next(next))
+    let problem = format!("{used} of memory is in use and the watermark is {limit}: {consequence}");
+    let action = "Give the node more memory, raise vm_memory_high_watermark, or use fewer connections and channels";
+    Some(Finding::new(severity, FindingKind::Memory, &facts.node, problem).with_action(action))
 }
 
 fn certificate(facts: &NodeFacts, one: &Certificate) -> Option<Finding> {
@@ -239,12 +245,12 @@ fn certificate(facts: &NodeFacts, one: &Certificate) -> Option<Finding> {
         "clustering" => "between nodes",
         protocol => protocol,
     };
-    let what = format!("the certificate {} ({usage}) {when}", one.subject);
-    let next = format!(
+    let problem = format!("the certificate {} ({usage}) {when}", one.subject);
+    let action = format!(
         "Replace the certificate in {}, then send the process a SIGHUP",
         one.file
     );
-    Some(Finding::new(severity, FindingKind::Certificate, &facts.node, what).next(next))
+    Some(Finding::new(severity, FindingKind::Certificate, &facts.node, problem).with_action(action))
 }
 
 fn stuck(node: &str, one: &StuckChannel) -> Finding {
@@ -252,7 +258,7 @@ fn stuck(node: &str, one: &StuckChannel) -> Finding {
         true => String::new(),
         false => format!(" ({})", one.consumers.join(", ")),
     };
-    let what = format!(
+    let problem = format!(
         "channel {} of {}, user {}, holds {} messages and has acknowledged none for {}{consumers}",
         one.channel,
         one.connection,
@@ -260,11 +266,11 @@ fn stuck(node: &str, one: &StuckChannel) -> Finding {
         one.unsettled,
         format_duration(one.idle_for)
     );
-    let next = format!(
+    let action = format!(
         "Check why the client does not acknowledge. To requeue its messages: rabbitmqctl close_connection \"{}\" stuck",
         one.connection
     );
-    Finding::new(Severity::Warning, FindingKind::Consumer, node, what).next(next)
+    Finding::new(Severity::Warning, FindingKind::Consumer, node, problem).with_action(action)
 }
 
 fn growing(one: &GrowingQueue) -> Finding {
@@ -273,21 +279,21 @@ fn growing(one: &GrowingQueue) -> Finding {
     } else {
         format!("with {} consumers", one.consumers)
     };
-    let what = format!(
+    let problem = format!(
         "it has grown steadily for {}, from {} to {} messages, {circumstance}",
         format_duration(one.duration),
         one.from,
         one.to,
     );
-    let next = match one.consumers {
+    let action = match one.consumers {
         _ if one.paused => {
             "Resume the queue with `leveret resume` when the reason for the pause has passed"
         }
         0 => "Start a consumer, or delete the queue if its messages are not needed",
         _ => "Start more consumers, or find out why the existing ones are slow",
     };
-    let next = format!("{next}. A policy with max-length or message-ttl limits its size");
-    Finding::new(Severity::Warning, FindingKind::Queue, &one.title, what).next(next)
+    let action = format!("{action}. A policy with max-length or message-ttl limits its size");
+    Finding::new(Severity::Warning, FindingKind::Queue, &one.title, problem).with_action(action)
 }
 
 #[cfg(test)]

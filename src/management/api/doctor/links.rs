@@ -8,12 +8,12 @@ use leveret_federation::LinkState;
 /// Returns the findings about the links on this node.
 pub fn link_findings(api: &Api) -> Vec<Finding> {
     let findings = api.federation.all().into_iter().filter_map(|view| {
-        let what = match &view.progress.state {
+        let problem = match &view.progress.state {
             LinkState::Error(error) => format!("it is not running and moves no messages: {error}"),
             _ => view.warning()?.to_owned(),
         };
-        let finding = Finding::new(Severity::Warning, FindingKind::Federation, format!("link of {}", view.definition.key), what);
-        Some(finding.next("Check the upstream's URI, credentials and queues. To see all links: rabbitmqctl federation_status"))
+        let finding = Finding::new(Severity::Warning, FindingKind::Federation, format!("link of {}", view.definition.key), problem);
+        Some(finding.with_action("Check the upstream's URI, credentials and queues. To see all links: rabbitmqctl federation_status"))
     });
     findings.take(FINDINGS_PER_KIND_MAX).collect()
 }
@@ -36,17 +36,17 @@ pub fn backend_findings(api: &Api) -> Vec<Finding> {
                     "logins and permission checks that depend on it are denied",
                 ),
             };
-            let about = format!(
+            let subject = format!(
                 "{} backend on {}",
                 format!("{} {}", status.backend, status.provider).trim_end(),
                 api.names.node
             );
-            let what = format!(
+            let problem = format!(
                 "it has been failing for {} s, so {effect}: {error}",
                 since.elapsed().as_secs()
             );
-            let finding = Finding::new(severity, FindingKind::Authentication, about, what);
-            Some(finding.next(
+            let finding = Finding::new(severity, FindingKind::Authentication, subject, problem);
+            Some(finding.with_action(
                 "Check the server and the route to it. To try a login: leveret test-login USER",
             ))
         });
@@ -56,14 +56,14 @@ pub fn backend_findings(api: &Api) -> Vec<Finding> {
 /// Returns the findings about this node's configuration.
 pub fn configuration_findings(api: &Api) -> Vec<Finding> {
     let finding = |key| {
-        let what = format!("the key `{key}` has no effect: Leveret does not support it");
+        let problem = format!("the key `{key}` has no effect: Leveret does not support it");
         Finding::new(
             Severity::Warning,
             FindingKind::Setting,
             format!("configuration of {}", api.names.node),
-            what,
+            problem,
         )
-        .next("Correct the key, or remove it")
+        .with_action("Correct the key, or remove it")
     };
     api.options
         .unsupported_keys
@@ -81,9 +81,14 @@ pub fn setting_findings(api: &Api) -> Vec<Finding> {
         .read(no_effect::all_warnings)
         .into_iter()
         .take(FINDINGS_PER_KIND_MAX);
-    let finding = |what| {
-        Finding::new(Severity::Warning, FindingKind::Setting, "definitions", what)
-            .next("Correct the setting, or remove it")
+    let finding = |problem| {
+        Finding::new(
+            Severity::Warning,
+            FindingKind::Setting,
+            "definitions",
+            problem,
+        )
+        .with_action("Correct the setting, or remove it")
     };
     let mut findings: Vec<_> = warnings.map(finding).collect();
     api.node.topology().read(|topology| {
@@ -105,10 +110,10 @@ pub fn setting_findings(api: &Api) -> Vec<Finding> {
     if let Some(status) =
         leveret_migration::status(&api.node).filter(|status| !status.phase.has_ended())
     {
-        let about = format!("migration from {}", status.source);
+        let subject = format!("migration from {}", status.source);
         let finding = |error| {
-            Finding::new(Severity::Warning, FindingKind::Federation, about, error)
-                .next("To see its state: leveret migrate --status")
+            Finding::new(Severity::Warning, FindingKind::Federation, subject, error)
+                .with_action("To see its state: leveret migrate --status")
         };
         findings.extend(status.error.map(finding));
     }

@@ -12,9 +12,9 @@ const EFFECT: &str = "No message is lost meanwhile, but disks may fill up and ti
 pub fn tier_findings(api: &Api) -> Vec<Finding> {
     let status = api.node.cluster.tier().status();
     let corrupt = status.sets.iter().flat_map(|set| set.corrupt_objects.iter().map(move |key| {
-        let what = format!("the object {key} is missing or corrupt, so the queues with messages in it will stall");
-        let next = format!("Restore the object from a copy of the bucket, or give up its messages: leveret tier discard {key}");
-        Finding::new(Severity::Critical, FindingKind::Bucket, format!("broker set {}", set.set), what).next(next)
+        let problem = format!("the object {key} is missing or corrupt, so the queues with messages in it will stall");
+        let action = format!("Restore the object from a copy of the bucket, or give up its messages: leveret tier discard {key}");
+        Finding::new(Severity::Critical, FindingKind::Bucket, format!("broker set {}", set.set), problem).with_action(action)
     }));
     // A node that cannot use the bucket has the same problem in all its sets.
     let of_sets = status
@@ -24,14 +24,14 @@ pub fn tier_findings(api: &Api) -> Vec<Finding> {
         .filter(|_| status.problem.is_none());
     let problems = BTreeSet::from_iter(status.problem.iter().chain(of_sets)).into_iter();
     let node = &api.names.node;
-    let problems = problems.map(|what| {
+    let problems = problems.map(|problem| {
         Finding::new(
             Severity::Warning,
             FindingKind::Bucket,
             node,
-            format!("tiered storage on {node}: {what}"),
+            format!("tiered storage on {node}: {problem}"),
         )
-        .next(EFFECT)
+        .with_action(EFFECT)
     });
     problems
         .chain(corrupt)

@@ -87,7 +87,7 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
     let duration = duration.map_or_else(String::new, |duration| {
         format!(" for {}", format_duration(duration))
     });
-    let next = match facts.excluded.contains(&member.id) {
+    let action = match facts.excluded.contains(&member.id) {
         true => "A recovery has declared it lost, so do not start it. The cluster removes it once all its sets have a leader".to_owned(),
         false => format!(
             "Check that the node is running and that its cluster port is reachable, and read its log. If it will not return: \
@@ -95,8 +95,11 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
             member.name
         ),
     };
-    let what = format!("it has been unreachable{duration}");
-    Some(Finding::new(Severity::Warning, FindingKind::Node, &member.name, what).next(next))
+    let problem = format!("it has been unreachable{duration}");
+    Some(
+        Finding::new(Severity::Warning, FindingKind::Node, &member.name, problem)
+            .with_action(action),
+    )
 }
 
 impl ClusterFacts {
@@ -157,18 +160,18 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
         return None;
     }
     let (reachable_members, all) = (facts.reachable_members(set), set.members.len());
-    let about = set_title(set.id);
+    let subject = set_title(set.id);
     let impact = match set.id {
         SetId::TOPOLOGY => "nothing can be declared or changed".to_owned(),
         _ => format!("the messages of its {} queues are unavailable", set.queues),
     };
     if reachable_members > all / 2 {
-        let what = format!(
+        let problem = format!(
             "no leader, although {reachable_members} of {all} members are reachable: {impact}"
         );
-        let next = "An election takes a few seconds. If this persists, read the logs of the members that `leveret cluster status` lists";
-        let finding = Finding::new(Severity::Warning, FindingKind::Majority, about, what);
-        return Some(finding.next(next));
+        let action = "An election takes a few seconds. If this persists, read the logs of the members that `leveret cluster status` lists";
+        let finding = Finding::new(Severity::Warning, FindingKind::Majority, subject, problem);
+        return Some(finding.with_action(action));
     }
     let unreachable = facts.nodes.iter().filter(|node| {
         set.members.contains(&node.id)
@@ -176,7 +179,7 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
             && !facts.excluded.contains(&node.id)
     });
     let unreachable: Vec<&str> = unreachable.map(|node| node.name.as_str()).collect();
-    let what =
+    let problem =
         format!("no quorum, only {reachable_members} of {all} members are reachable: {impact}");
     let is_lost_topology = |other: &SetFacts| {
         other.id == SetId::TOPOLOGY && other.id != set.id && !facts.has_leader(other)
@@ -191,7 +194,7 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
         format!("leveret cluster recover {}{order}", set.id),
     );
     let has_lost_members = set.members.iter().any(|node| facts.excluded.contains(node));
-    let next = match has_lost_members && unreachable.len() < missing {
+    let action = match has_lost_members && unreachable.len() < missing {
         true => format!("An earlier recovery has removed too many of its members. Run: {recover}"),
         false => format!(
             "Start or reconnect at least {missing} of these nodes: {}. Restarting a reachable node does not help. \
@@ -199,7 +202,10 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
             unreachable.join(", ")
         ),
     };
-    Some(Finding::new(Severity::Critical, FindingKind::Majority, about, what).next(next))
+    Some(
+        Finding::new(Severity::Critical, FindingKind::Majority, subject, problem)
+            .with_action(action),
+    )
 }
 
 fn too_few_voters(set: &SetFacts) -> Option<Finding> {
@@ -207,13 +213,13 @@ fn too_few_voters(set: &SetFacts) -> Option<Finding> {
     if voters >= needed {
         return None;
     }
-    let about = set_title(set.id);
-    let what = format!(
+    let subject = set_title(set.id);
+    let problem = format!(
         "it has {voters} of {needed} voters, so it tolerates fewer node failures than it should"
     );
-    let next = "The cluster adds voters as soon as another node answers and has caught up. Do not stop a node until then. \
+    let action = "The cluster adds voters as soon as another node answers and has caught up. Do not stop a node until then. \
                 To follow the progress: leveret cluster status";
-    Some(Finding::new(Severity::Warning, FindingKind::Voters, about, what).next(next))
+    Some(Finding::new(Severity::Warning, FindingKind::Voters, subject, problem).with_action(action))
 }
 
 fn release(facts: &ClusterFacts) -> Option<Finding> {
@@ -231,14 +237,23 @@ fn release(facts: &ClusterFacts) -> Option<Finding> {
         };
         releases.entry(release).or_default().push(&member.name);
     }
-    let finding = |what| Finding::new(Severity::Warning, FindingKind::Release, "the cluster", what);
+    let finding = |problem| {
+        Finding::new(
+            Severity::Warning,
+            FindingKind::Release,
+            "the cluster",
+            problem,
+        )
+    };
     if releases.len() > 1 {
         let releases = releases.iter();
         let releases =
             releases.map(|(release, nodes)| format!("{release} on {}", nodes.join(", ")));
         let releases = releases.collect::<Vec<_>>().join("; ");
-        let next = "Finish the upgrade: run the newest of these releases on every node";
-        return Some(finding(format!("its nodes run different releases: {releases}")).next(next));
+        let action = "Finish the upgrade: run the newest of these releases on every node";
+        return Some(
+            finding(format!("its nodes run different releases: {releases}")).with_action(action),
+        );
     }
     let level = facts.level;
     let lowest = max_levels.iter().min().filter(|lowest| **lowest > level)?;
@@ -246,8 +261,8 @@ fn release(facts: &ClusterFacts) -> Option<Finding> {
     if max_levels.len() < facts.nodes.len() {
         return None;
     }
-    let what =
+    let problem =
         format!("it is at feature level {level}, although all its nodes support level {lowest}");
-    let next = "The level increases automatically within minutes. To increase it now: rabbitmqctl enable_feature_flag all";
-    Some(finding(what).next(next))
+    let action = "The level increases automatically within minutes. To increase it now: rabbitmqctl enable_feature_flag all";
+    Some(finding(problem).with_action(action))
 }

@@ -31,8 +31,8 @@ pub struct LayoutFacts {
     pub unmet: Vec<UnmetRequest>,
 }
 
-fn warning(about: impl Into<String>, what: String, next: impl Into<String>) -> Finding {
-    Finding::new(Severity::Warning, FindingKind::Placement, about, what).next(next)
+fn warning(subject: impl Into<String>, problem: String, action: impl Into<String>) -> Finding {
+    Finding::new(Severity::Warning, FindingKind::Placement, subject, problem).with_action(action)
 }
 
 /// Returns the findings about the nodes' settings, and about queues that have fewer replicas than they ask for.
@@ -47,11 +47,11 @@ fn two_zones(facts: &LayoutFacts) -> Option<Finding> {
     let [first, second] = zones.into_keys().collect::<Vec<_>>()[..] else {
         return None;
     };
-    let what = format!(
+    let problem = format!(
         "its storage nodes are in only two zones, {first} and {second}, so the loss of either can stop queues or the whole cluster"
     );
-    let next = "Add a storage node in a third zone";
-    Some(warning("the cluster", what, next))
+    let action = "Add a storage node in a third zone";
+    Some(warning("the cluster", problem, action))
 }
 
 fn without_zone(facts: &LayoutFacts) -> Option<Finding> {
@@ -66,12 +66,12 @@ fn without_zone(facts: &LayoutFacts) -> Option<Finding> {
     if names.is_empty() || layout.count_by_zone(&facts.storage).is_empty() {
         return None;
     }
-    let what = format!(
+    let problem = format!(
         "some storage nodes have no zone, so the loss of one zone may take a majority of a set's replicas: {}",
         names.join(", ")
     );
-    let next = "Set node_tags.zone on these nodes, and restart them one at a time";
-    Some(warning("the cluster", what, next))
+    let action = "Set node_tags.zone on these nodes, and restart them one at a time";
+    Some(warning("the cluster", problem, action))
 }
 
 fn disagreement(facts: &LayoutFacts) -> Option<Finding> {
@@ -86,13 +86,13 @@ fn disagreement(facts: &LayoutFacts) -> Option<Finding> {
     }
     let values = values.iter();
     let values = values.map(|(value, nodes)| format!("{value} on {}", nodes.join(", ")));
-    let what = format!(
+    let problem = format!(
         "its nodes disagree on leveret.cluster.replicas, so {} stays in force: {}",
         facts.layout.replicas,
         values.collect::<Vec<_>>().join("; ")
     );
-    let next = "Set the same value on every node, and restart the changed nodes one at a time";
-    Some(warning("the cluster", what, next))
+    let action = "Set the same value on every node, and restart the changed nodes one at a time";
+    Some(warning("the cluster", problem, action))
 }
 
 fn too_few_storage_nodes(facts: &LayoutFacts) -> Option<Finding> {
@@ -100,7 +100,7 @@ fn too_few_storage_nodes(facts: &LayoutFacts) -> Option<Finding> {
     let is_access = |node: &NodeId| layout.role(*node) == NodeRole::Access;
     let has_access_nodes = facts.nodes.iter().any(|node| is_access(&node.id));
     let wanted = layout.replicas;
-    let what = if facts.storage.iter().any(is_access) {
+    let problem = if facts.storage.iter().any(is_access) {
         "it has only access nodes, so they hold the replicas".to_owned()
     } else if storage < wanted && (has_access_nodes || wanted > SetRecord::REPLICAS) {
         format!(
@@ -109,14 +109,14 @@ fn too_few_storage_nodes(facts: &LayoutFacts) -> Option<Finding> {
     } else {
         return None;
     };
-    let next = "Add nodes with leveret.cluster.role = storage, or give that role to access nodes";
-    Some(warning("the cluster", what, next))
+    let action = "Add nodes with leveret.cluster.role = storage, or give that role to access nodes";
+    Some(warning("the cluster", problem, action))
 }
 
 fn unmet(queue: &UnmetRequest) -> Finding {
     let (requested, replicas) = (queue.requested, queue.replicas);
-    let what = format!("it asks for {requested} replicas, but its broker set has {replicas}");
-    let next = match requested {
+    let problem = format!("it asks for {requested} replicas, but its broker set has {replicas}");
+    let action = match requested {
         ..=3 => "Run at least three storage nodes".to_owned(),
         4..=7 => format!(
             "Run at least {0} storage nodes, and set leveret.cluster.replicas = {0} on every node",
@@ -127,7 +127,7 @@ fn unmet(queue: &UnmetRequest) -> Finding {
                 .to_owned()
         }
     };
-    warning(&queue.title, what, next)
+    warning(&queue.title, problem, action)
 }
 
 /// Reports a group that would not survive the loss of one zone, in a cluster that has enough zones.
@@ -136,18 +136,18 @@ pub fn crowded_zone(facts: &LayoutFacts, set: &SetFacts, duration: Duration) -> 
     if facts.layout.count_by_zone(&facts.storage).len() < ZONES_MIN {
         return None;
     }
-    let about = match set.id {
+    let subject = match set.id {
         SetId::TOPOLOGY => "the topology".to_owned(),
         id => format!("set {id}"),
     };
-    let what = format!(
+    let problem = format!(
         "zone {zone} has held {held} of its {} voters for {}, so it would not survive the loss of that zone",
         set.members.len(),
         format_duration(duration)
     );
-    let next = "The cluster moves a replica as soon as another zone has a running, undrained storage node with a disk at most 80% full. \
+    let action = "The cluster moves a replica as soon as another zone has a running, undrained storage node with a disk at most 80% full. \
                 Start or add such a node. To follow the progress: leveret cluster status";
-    Some(warning(about, what, next))
+    Some(warning(subject, problem, action))
 }
 
 #[cfg(test)]
@@ -196,7 +196,7 @@ mod test {
             ("-s3 -s3 -a3", "need 3 storage nodes"),
         ] {
             let found = layout_findings(&facts(nodes));
-            let is_expected = matches!(&found[..], [one] if one.what.contains(expected));
+            let is_expected = matches!(&found[..], [one] if one.problem.contains(expected));
             assert!(is_expected, "{nodes}: {found:?}");
         }
     }
@@ -210,10 +210,10 @@ mod test {
                 voters_needed: 3,
                 queues: 0,
             };
-            crowded_zone(&facts(nodes), &set, Duration::from_secs(180)).map(|one| one.what)
+            crowded_zone(&facts(nodes), &set, Duration::from_secs(180)).map(|one| one.problem)
         };
-        let what = find("xs3 xs3 ys3 zs3", [1, 2, 3]).unwrap();
-        assert!(what.starts_with("zone x has held 2 of its 3 voters for 3 min"));
+        let problem = find("xs3 xs3 ys3 zs3", [1, 2, 3]).unwrap();
+        assert!(problem.starts_with("zone x has held 2 of its 3 voters for 3 min"));
         assert_eq!(find("xs3 xs3 ys3 zs3", [1, 3, 4]), None);
         assert_eq!(find("xs3 xs3 ys3", [1, 2, 3]), None);
     }

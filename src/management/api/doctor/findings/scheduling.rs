@@ -79,29 +79,29 @@ pub fn unavailable_set(id: SetId, set: &UnavailableSet) -> Option<Finding> {
     if set.failed_over + set.waiting.count == 0 {
         return None;
     }
-    let mut what = "the controller has marked it as unavailable".to_owned();
+    let mut problem = "the controller has marked it as unavailable".to_owned();
     match set.failed_over {
         0 => {}
-        1 => what += ". 1 queue takes its new messages in another set",
-        count => what += &format!(". {count} queues take their new messages in other sets"),
+        1 => problem += ". 1 queue takes its new messages in another set",
+        count => problem += &format!(". {count} queues take their new messages in other sets"),
     }
     if set.held.count > 0 {
-        what += &format!(
+        problem += &format!(
             ". To keep the order, nothing is delivered from {}",
             set.held
         );
     }
     if set.waiting.count > 0 {
-        what += &format!(". Publishers wait for {}", set.waiting);
+        problem += &format!(". Publishers wait for {}", set.waiting);
     }
-    let next = "Restore the set's quorum. Its messages are then delivered, and the queues that wait for it continue";
+    let action = "Restore the set's quorum. Its messages are then delivered, and the queues that wait for it continue";
     let finding = Finding::new(
         Severity::Critical,
         FindingKind::Majority,
         format!("set {id}"),
-        what,
+        problem,
     );
-    Some(finding.next(next))
+    Some(finding.with_action(action))
 }
 
 /// Names the broker sets that a full disk affects.
@@ -109,7 +109,7 @@ pub fn full_disk(disk: &FullDisk) -> Finding {
     let noun = if disk.sets.len() == 1 { "set" } else { "sets" };
     let sets: Vec<String> = disk.sets.iter().map(SetId::to_string).collect();
     let sets = format!("broker {noun} {}", sets.join(", "));
-    let mut what = match disk.has_alarm {
+    let mut problem = match disk.has_alarm {
         true => {
             format!("its disk alarm blocks the publishers to {sets}, but not to the other sets")
         }
@@ -118,12 +118,12 @@ pub fn full_disk(disk: &FullDisk) -> Finding {
             disk.used
         ),
     };
-    what += match disk.moves_queues {
+    problem += match disk.moves_queues {
         true => ". The controller moves queues to sets with enough space where it can",
         false => ". No queue moves by itself, because leveret.cluster.balance is not on",
     };
-    let next = "Free space on the disk, or enlarge it. To see the sets and the controller's decisions: leveret cluster status";
-    Finding::new(Severity::Warning, FindingKind::Disk, &disk.node, what).next(next)
+    let action = "Free space on the disk, or enlarge it. To see the sets and the controller's decisions: leveret cluster status";
+    Finding::new(Severity::Warning, FindingKind::Disk, &disk.node, problem).with_action(action)
 }
 
 /// Reports the queues for which an option has no effect for one reason.
@@ -136,18 +136,18 @@ pub fn unused_option(option: &UnusedOption, queues: &QueueList) -> Finding {
             reason,
         ),
     };
-    let what =
+    let problem =
         format!("it has no effect on {queues}. Such a queue {consequence}, because {reason}");
-    let next = format!(
+    let action = format!(
         "Remove {key} from the policy or the settings of these queues, or remove the feature that prevents it"
     );
     Finding::new(
         Severity::Warning,
         FindingKind::Placement,
         format!("the option {key}"),
-        what,
+        problem,
     )
-    .next(next)
+    .with_action(action)
 }
 
 #[cfg(test)]
@@ -158,10 +158,10 @@ mod test {
     fn an_unavailable_set_names_a_few_queues_and_omits_empty_lists() {
         let mut set = UnavailableSet::default();
         assert_eq!(unavailable_set(SetId(2), &set), None);
-        let what = |set: &UnavailableSet| unavailable_set(SetId(2), set).unwrap().what;
+        let problem = |set: &UnavailableSet| unavailable_set(SetId(2), set).unwrap().problem;
         (0..7).for_each(|number| set.waiting.add(|| format!("q\n{number}")));
         assert!(
-            what(&set)
+            problem(&set)
                 .ends_with("unavailable. Publishers wait for q 0, q 1, q 2, q 3, q 4 and 2 more")
         );
     }
@@ -175,8 +175,8 @@ mod test {
             sets: vec![SetId(1), SetId(5)],
             moves_queues: false,
         };
-        let what = full_disk(&disk).what;
-        assert!(what.starts_with(
+        let problem = full_disk(&disk).problem;
+        assert!(problem.starts_with(
             "its disk is 85 % full, so new queues avoid broker sets 1, 5. No queue moves"
         ));
     }

@@ -26,7 +26,7 @@ fn node() -> NodeFacts {
 fn summary(findings: &[Finding]) -> Vec<(Severity, FindingKind, &str)> {
     let summary = findings.iter();
     summary
-        .map(|one| (one.severity, one.kind, one.about.as_str()))
+        .map(|one| (one.severity, one.kind, one.subject.as_str()))
         .collect()
 }
 
@@ -87,20 +87,20 @@ fn certificate_is_reported_a_month_before_expiry_with_advice() {
     let soon = finding_for_expiry("amqp/ssl", 29).unwrap();
     assert_eq!(soon.severity, Severity::Warning);
     assert_eq!(
-        soon.what,
+        soon.problem,
         "the certificate CN=a (amqp/ssl) expires in 29 days"
     );
     assert_eq!(
-        soon.next,
+        soon.action,
         "Replace the certificate in /tls/a.pem, then send the process a SIGHUP"
     );
     let expired = finding_for_expiry("clustering", -2).unwrap();
     assert_eq!(expired.severity, Severity::Critical);
     assert_eq!(
-        expired.what,
+        expired.problem,
         "the certificate CN=a (between nodes) expired 2 days ago"
     );
-    assert!(expired.next.ends_with("SIGHUP"), "{}", expired.next);
+    assert!(expired.action.ends_with("SIGHUP"), "{}", expired.action);
 }
 
 #[test]
@@ -127,15 +127,15 @@ fn stuck_channels_and_growing_queues_are_reported_with_counts() {
         ..node()
     });
     assert_eq!(
-        findings[0].what,
+        findings[0].problem,
         "channel 2 of 1.2.3.4:5 -> 1.2.3.5:5672, user app, holds 7 messages and has acknowledged none for 66 min \
          (worker on queue 'q' in vhost '/')"
     );
     assert_eq!(
-        findings[1].what,
+        findings[1].problem,
         "it has grown steadily for 10 min, from 10 to 2000 messages, with 0 consumers"
     );
-    assert_eq!(findings[1].about, "queue 'q' in vhost '/'");
+    assert_eq!(findings[1].subject, "queue 'q' in vhost '/'");
 }
 
 #[test]
@@ -148,8 +148,8 @@ fn growth_of_a_paused_queue_is_not_blamed_on_its_consumers() {
         consumers: 2,
         paused: true,
     });
-    assert!(finding.what.ends_with("its deliveries are paused"));
-    assert!(finding.next.starts_with("Resume the queue"));
+    assert!(finding.problem.ends_with("its deliveries are paused"));
+    assert!(finding.action.starts_with("Resume the queue"));
     assert!(!format!("{finding:?}").contains("consumer"));
 }
 
@@ -203,8 +203,8 @@ fn unreachable_node_is_reported_while_quorum_holds() {
         summary(&findings),
         [(Severity::Warning, FindingKind::Node, "n3")]
     );
-    assert_eq!(findings[0].what, "it has been unreachable for 90 s");
-    assert!(findings[0].next.ends_with("forget_cluster_node n3"));
+    assert_eq!(findings[0].problem, "it has been unreachable for 90 s");
+    assert!(findings[0].action.ends_with("forget_cluster_node n3"));
     assert_eq!(facts.leaderless(), []);
 }
 
@@ -229,15 +229,15 @@ fn quorum_loss_is_critical_and_lists_the_missing_nodes() {
             ]
         );
         assert_eq!(
-            findings[0].what,
+            findings[0].problem,
             "no quorum, only 1 of 3 members are reachable: the messages of its 12 queues are unavailable"
         );
         assert!(
             findings[0]
-                .next
+                .action
                 .starts_with("Start or reconnect at least 1 of these nodes: n2, n3."),
             "{}",
-            findings[0].next
+            findings[0].action
         );
         assert_eq!(facts.leaderless(), [SetId::TOPOLOGY, SetId(1)]);
     }
@@ -253,7 +253,7 @@ fn election_is_not_reported_as_quorum_loss() {
     ]));
     assert_eq!(findings[0].severity, Severity::Warning);
     assert_eq!(
-        findings[0].what,
+        findings[0].problem,
         "no leader, although 2 of 3 members are reachable: nothing can be declared or changed"
     );
 }
@@ -270,7 +270,7 @@ fn nodes_of_an_older_release_count_as_reachable_members() {
         [(Severity::Warning, FindingKind::Release, "the cluster")]
     );
     assert_eq!(
-        findings[0].what,
+        findings[0].problem,
         "its nodes run different releases: 2 on n1, n2; an older release on n3"
     );
     // A broker set whose reachable members all run an older release is assumed to have a leader.
@@ -289,7 +289,7 @@ fn feature_level_upgrade_is_advised_only_if_all_nodes_are_reachable() {
     facts.level = ClusterLevel::FIRST;
     let findings = cluster_findings(&facts);
     assert_eq!(findings[0].kind, FindingKind::Release);
-    assert!(findings[0].next.contains("enable_feature_flag all"));
+    assert!(findings[0].action.contains("enable_feature_flag all"));
     facts.nodes[1].response = MemberFacts::Unreachable(None);
     assert!(
         cluster_findings(&facts)
@@ -306,14 +306,14 @@ fn finding_from_a_newer_release_is_parsed() {
         "n1",
         "full".to_owned(),
     )
-    .next("empty it");
+    .with_action("empty it");
     assert_eq!(from_value(json!(own)).ok(), Some(own.clone()));
     let mut newer = json!(own);
     newer["kind"] = json!("clock");
     newer["more"] = json!(1);
     let read: Finding = from_value(newer).unwrap();
     assert_eq!(
-        (read.kind, read.what),
+        (read.kind, read.problem),
         (FindingKind::Other, "full".to_owned())
     );
     assert!(from_value::<Finding>(Value::Null).is_err());
@@ -326,7 +326,7 @@ fn a_set_with_fewer_voters_than_the_cluster_allows_is_reported() {
     let findings = cluster_findings(&facts);
     let expected = [(Severity::Warning, FindingKind::Voters, "set 1")];
     assert_eq!(summary(&findings), expected);
-    assert!(findings[0].what.starts_with("it has 2 of 3 voters"));
+    assert!(findings[0].problem.starts_with("it has 2 of 3 voters"));
     facts.sets[1].voters_needed = 2;
     assert_eq!(cluster_findings(&facts), []);
 }
