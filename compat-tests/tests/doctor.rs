@@ -124,6 +124,11 @@ fn paused_nodes_are_reported_and_a_node_without_quorum_is_not_ready() {
         (stopped.count() == 4).then_some(())
     });
     eventually(TIMEOUT, || {
+        let (_, text, _) = leveret(&cluster, 0, &["doctor"]);
+        (text.matches("no quorum").count() == 1 && text.contains("`leveret cluster recover 0`"))
+            .then_some(())
+    });
+    eventually(TIMEOUT, || {
         let (code, _, stderr) = leveret(&cluster, 0, &["check", "--ready"]);
         (code == Some(1) && stderr.contains("no majority")).then_some(())
     });

@@ -20,6 +20,32 @@ pub struct DoctorReport {
     pub sets: Option<usize>,
     /// The findings, worst first.
     pub findings: Vec<Finding>,
+    /// Present while the topology or a broker set has no quorum.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outage: Option<OutageSummary>,
+}
+
+/// One entry for all findings about lost quorums and unreachable nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OutageSummary {
+    /// The unreachable nodes, and the Raft groups that have no quorum.
+    pub cause: String,
+    /// The consequences for clients.
+    pub effect: String,
+    /// The recommended next step.
+    pub action: String,
+}
+
+impl OutageSummary {
+    /// Returns whether an outage's summary replaces this finding.
+    #[must_use]
+    pub fn covers(finding: &Finding) -> bool {
+        matches!(
+            (finding.kind, finding.severity),
+            (FindingKind::Majority, Severity::Critical) | (FindingKind::Node, _)
+        )
+    }
 }
 
 impl DoctorReport {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use leveret_api_types::control::Phase;
-use leveret_api_types::doctor::{DoctorReport, Finding, FindingKind, Severity};
+use leveret_api_types::doctor::{DoctorReport, Finding, FindingKind, OutageSummary, Severity};
 use serde_json::json;
 
 use super::ctl::client::{ControlClient, ControlError, ControlResponse, decode};
@@ -95,7 +95,17 @@ fn render(report: &DoctorReport) -> String {
             report.sets.unwrap_or_default()
         );
     }
-    let lines = report.findings.iter().map(|finding| {
+    let outage = report.outage.iter().map(|outage| {
+        format!(
+            "critical: outage\n    cause: {}\n    effect: {}\n    next: {}\n",
+            outage.cause, outage.effect, outage.action
+        )
+    });
+    let others = report
+        .findings
+        .iter()
+        .filter(|finding| report.outage.is_none() || !OutageSummary::covers(finding));
+    let lines = others.map(|finding| {
         let Finding {
             subject,
             problem,
@@ -107,7 +117,7 @@ fn render(report: &DoctorReport) -> String {
             finding.severity.name()
         )
     });
-    lines.collect()
+    outage.chain(lines).collect()
 }
 
 /// Checks that the node is ready to serve clients.
@@ -129,13 +139,26 @@ mod tests {
     #[test]
     fn renders_findings_with_next_steps_or_a_summary_line() {
         let report = json!({"status": "critical", "nodes": 3, "sets": 4, "findings": [
-            {"severity": "critical", "kind": "majority", "about": "set 1", "what": "no majority", "next": "Start b"},
+            {"severity": "critical", "kind": "majority", "about": "set 1", "what": "no quorum", "next": "Start b"},
             {"severity": "warning", "kind": "node", "about": "b", "what": "no answer", "next": "Look"},
         ]});
         let mut report: DoctorReport = decode(&report).unwrap();
         assert_eq!(
             render(&report),
-            "critical: set 1: no majority\n    next: Start b\nwarning: b: no answer\n    next: Look\n"
+            "critical: set 1: no quorum\n    next: Start b\nwarning: b: no answer\n    next: Look\n"
+        );
+        report.outage = Some(OutageSummary {
+            cause: "A".to_owned(),
+            effect: "B".to_owned(),
+            action: "C".to_owned(),
+        });
+        report.findings.push(
+            Finding::new(Severity::Warning, FindingKind::Disk, "a", "low".to_owned())
+                .with_action("D"),
+        );
+        assert_eq!(
+            render(&report),
+            "critical: outage\n    cause: A\n    effect: B\n    next: C\nwarning: a: low\n    next: D\n"
         );
         report.findings.clear();
         let healthy = "No problems found. Reachable nodes: 3. Broker sets with a leader: 4.\n";

@@ -13,10 +13,10 @@ mod scheduling;
 
 use std::time::Duration;
 
-pub use leveret_api_types::doctor::{Finding, FindingKind, Severity};
+pub use leveret_api_types::doctor::{Finding, FindingKind, OutageSummary, Severity};
 
 pub use self::cluster::{
-    ClusterFacts, ClusterMember, MemberFacts, SetFacts, cluster_findings, set_title,
+    ClusterFacts, ClusterMember, MemberFacts, SetFacts, cluster_findings, outage_summary, set_title,
 };
 pub use self::layout::{LayoutFacts, UnmetRequest, crowded_zone, layout_findings};
 pub use self::scheduling::{

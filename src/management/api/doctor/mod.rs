@@ -36,7 +36,7 @@ pub use self::trends::Trends;
 use super::error::ApiError;
 use super::{Api, ApiResponse, Context, HandlerResult};
 use crate::api::node_query::NodeQuery;
-use leveret_api_types::doctor::DoctorReport;
+use leveret_api_types::doctor::{DoctorReport, OutageSummary};
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
 use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
 use leveret_core::alarm;
@@ -64,6 +64,7 @@ struct Report {
     leaderless_sets: Vec<SetId>,
     leaders: BTreeMap<SetId, Option<NodeId>>,
     findings: Vec<Finding>,
+    outage: Option<OutageSummary>,
 }
 
 /// Diagnostics state: the trends and the latest report.
@@ -150,6 +151,7 @@ pub async fn get_report(context: &Context) -> HandlerResult {
         node: Some(context.api.names.node.clone()),
         nodes: Some(report.nodes),
         sets: Some(report.sets),
+        outage: report.outage,
         ..DoctorReport::new(report.findings)
     })))
 }
@@ -220,7 +222,9 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     let mut found = findings::cluster_findings(&facts);
     let watch = &api.doctor.placement;
     found.extend(watch.findings(cluster, nodes, layout, &facts.sets, threshold));
-    found.extend(api.doctor.scheduling.findings(cluster, &reports));
+    let scheduling = api.doctor.scheduling.findings(cluster, &reports);
+    let outage = findings::outage_summary(&facts, &scheduling);
+    found.extend(scheduling);
     found.extend(links::setting_findings(api));
     let checksums = reports
         .iter()
@@ -241,6 +245,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
         leaderless_sets: facts.leaderless(),
         leaders: facts.leaders(),
         findings: found,
+        outage,
     }
 }
 

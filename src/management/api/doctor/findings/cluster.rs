@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{Finding, FindingKind, Severity, format_duration};
+use super::{Finding, FindingKind, OutageSummary, Severity, format_duration};
 use leveret_base::{ClusterLevel, NodeId, SetId};
 
 /// The result of querying one cluster member.
@@ -143,6 +143,16 @@ impl ClusterFacts {
         self.sets.iter().map(|set| (set.id, leader(set))).collect()
     }
 
+    /// Returns the names of the selected unreachable nodes, separated by commas.
+    fn unreachable_names(&self, is_selected: impl Fn(NodeId) -> bool) -> String {
+        let nodes = self
+            .nodes
+            .iter()
+            .filter(|node| !self.is_reachable(node.id) && is_selected(node.id));
+        let names: Vec<&str> = nodes.map(|node| node.name.as_str()).collect();
+        names.join(", ")
+    }
+
     fn reachable_members(&self, set: &SetFacts) -> usize {
         let members = set.members.iter();
         members.filter(|node| self.is_reachable(**node)).count()
@@ -206,6 +216,66 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
         Finding::new(Severity::Critical, FindingKind::Majority, subject, problem)
             .with_action(action),
     )
+}
+
+/// Summarises the lost quorums, if there are any. The findings about `scheduling` tell which queues have failed over.
+pub fn outage_summary(facts: &ClusterFacts, scheduling: &[Finding]) -> Option<OutageSummary> {
+    let lost: Vec<&SetFacts> = facts
+        .sets
+        .iter()
+        .filter(|set| {
+            !facts.has_leader(set) && facts.reachable_members(set) <= set.members.len() / 2
+        })
+        .collect();
+    // The topology is set 0. No broker set can be recovered before it.
+    let first = lost.iter().map(|set| set.id).min()?;
+    let titles: Vec<String> = lost.iter().map(|set| set_title(set.id)).collect();
+    let nodes = facts.unreachable_names(|_| true);
+    let cause = format!(
+        "There is no quorum for {}. Unreachable nodes: {nodes}.",
+        titles.join(", ")
+    );
+
+    let mut effects = Vec::new();
+    if first == SetId::TOPOLOGY {
+        effects.push("Queues, exchanges, users and policies cannot be changed.".to_owned());
+    }
+    if lost.iter().any(|set| set.id != SetId::TOPOLOGY) {
+        // A queue can have partitions in several broker sets, so the sum is an upper limit.
+        effects.push(match lost.iter().map(|set| set.queues).sum::<u64>() {
+            0 => "The affected broker sets hold no queues.".to_owned(),
+            1 => "Messages are unavailable in 1 queue.".to_owned(),
+            count => format!("Messages are unavailable in up to {count} queues."),
+        });
+    }
+    let failovers = scheduling.iter().filter(|one| OutageSummary::covers(one));
+    effects.extend(failovers.map(|one| format!("Broker {}: {}.", one.subject, one.problem)));
+    Some(OutageSummary {
+        cause,
+        effect: effects.join(" "),
+        action: outage_action(facts, &lost, first),
+    })
+}
+
+fn outage_action(facts: &ClusterFacts, lost: &[&SetFacts], first: SetId) -> String {
+    let startable = facts.unreachable_names(|node| {
+        !facts.excluded.contains(&node) && lost.iter().any(|set| set.members.contains(&node))
+    });
+    let recover = format!(
+        "run `leveret cluster recover {first}`. Without --confirm, it only shows what a recovery would lose."
+    );
+    let action = if startable.is_empty() {
+        format!("To continue without the lost nodes, {recover}")
+    } else {
+        format!(
+            "Start or reconnect {startable}. Restarting a reachable node does not help. If the data is permanently lost, {recover}"
+        )
+    };
+    let excluded = facts.unreachable_names(|node| facts.excluded.contains(&node));
+    if excluded.is_empty() {
+        return action;
+    }
+    format!("Do not start {excluded}, which a recovery has declared lost. {action}")
 }
 
 fn too_few_voters(set: &SetFacts) -> Option<Finding> {

@@ -244,6 +244,29 @@ fn quorum_loss_is_critical_and_lists_the_missing_nodes() {
 }
 
 #[test]
+fn an_outage_has_one_summary_that_recovers_the_topology_first() {
+    let (survivor, unreachable) = (reachable("1", NEWEST, None), MemberFacts::Unreachable(None));
+    let mut facts = cluster(vec![survivor.clone(), survivor, unreachable.clone()]);
+    assert_eq!(outage_summary(&facts, &[]), None);
+
+    facts.nodes[1].response = unreachable;
+    let outage = outage_summary(&facts, &[]).unwrap();
+    assert_eq!(
+        outage.cause,
+        "There is no quorum for the topology, set 1. Unreachable nodes: n2, n3."
+    );
+    assert!(outage.effect.ends_with("up to 12 queues."), "{outage:?}");
+    assert!(outage.action.starts_with("Start or reconnect n2, n3."));
+    assert!(outage.action.contains("`leveret cluster recover 0`"));
+
+    facts.sets.remove(0);
+    facts.excluded.extend([NodeId(2), NodeId(3)]);
+    let action = outage_summary(&facts, &[]).unwrap().action;
+    assert!(action.starts_with("Do not start n2, n3,") && !action.contains("reconnect"));
+    assert!(action.contains("`leveret cluster recover 1`"), "{action}");
+}
+
+#[test]
 fn election_is_not_reported_as_quorum_loss() {
     let leaderless = || reachable("1", NEWEST, None);
     let findings = cluster_findings(&cluster(vec![
