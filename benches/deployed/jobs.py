@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures delivery limits and message keys. It needs root, and the row `celery` needs Celery."""
+"""Measures limits on concurrency and rate, and message keys. It needs root, and the row `celery` needs Celery."""
 
 import argparse
 import contextlib

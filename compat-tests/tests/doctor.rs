@@ -130,7 +130,7 @@ fn paused_nodes_are_reported_and_a_node_without_quorum_is_not_ready() {
     });
     eventually(TIMEOUT, || {
         let (code, _, stderr) = leveret(&cluster, 0, &["check", "--ready"]);
-        (code == Some(1) && stderr.contains("no majority")).then_some(())
+        (code == Some(1) && stderr.contains("no quorum")).then_some(())
     });
     let (code, _, stderr) = leveret(&cluster, 0, &["check"]);
     assert_eq!(code, Some(0), "a restart would not help: {stderr}");

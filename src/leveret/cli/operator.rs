@@ -204,6 +204,7 @@ fn cell_text(name: &str, field: &str) -> String {
             _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
         },
         ("time", Ok(millis)) => date_and_time(millis / 1000),
+        ("here", _) if field == "away" => "unreachable".to_owned(),
         ("mode", _) if field.is_empty() => "unknown".to_owned(),
         ("waiting", _) if field.is_empty() => "no".to_owned(),
         _ => {
@@ -283,6 +284,13 @@ mod test {
         ));
         assert!(rendered.contains("Broker sets\n") && rendered.contains("Replicas"));
         assert!(!rendered.contains("Queues in more"));
+    }
+
+    #[test]
+    fn an_unreachable_node_keeps_its_released_value_in_json() {
+        let lines = "node\t1\tn@a\ta:1\tactive\taway\n";
+        assert!(table(lines).contains("active  unreachable\n"));
+        assert_eq!(as_json(lines)["nodes"][0]["here"], "away");
     }
 
     #[test]

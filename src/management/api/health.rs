@@ -13,7 +13,7 @@ use leveret_core::alarm::Alarm;
 use leveret_topology::QueueRecord;
 
 const OUT_OF_SERVICE: &str = "this rabbit node is not in service";
-const NO_MAJORITY: &str = "no majority: some replicas on this node have no leader";
+const NO_QUORUM: &str = "no quorum: some replicas on this node have no leader";
 
 const ALARM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -99,7 +99,7 @@ pub async fn ready(context: &Context) -> HandlerResult {
     }
     let leaderless = local_leaderless_sets(&context.api);
     if !leaderless.is_empty() {
-        return failed(NO_MAJORITY, json!({"sets": leaderless}));
+        return failed(NO_QUORUM, json!({"sets": leaderless}));
     }
     below_limit(context).await
 }
@@ -127,7 +127,7 @@ pub fn unavailable_reason(context: &Context) -> Option<&'static str> {
     if is_out_of_service(context) {
         return Some(OUT_OF_SERVICE);
     }
-    (!local_leaderless_sets(&context.api).is_empty()).then_some(NO_MAJORITY)
+    (!local_leaderless_sets(&context.api).is_empty()).then_some(NO_QUORUM)
 }
 
 /// Whether the node is stopping or has suspended its listeners.

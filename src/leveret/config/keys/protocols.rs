@@ -212,7 +212,7 @@ pub(super) static MQTT: &[ConfigKey] = &[
         };
         assign(&mut d.config.protocols.mqtt.session_expiry_max_s, seconds)
     }),
-    ignored("mqtt.retained_message_store_dets_sync_interval", "a retained message is on a majority's disks before it is acknowledged"),
+    ignored("mqtt.retained_message_store_dets_sync_interval", "a retained message is on a quorum's disks before it is acknowledged"),
     ignored("mqtt.*", "anonymous clients log in with `anonymous_login_user` and `anonymous_login_pass`, as in RabbitMQ 4")
         .named(&["default_user default_pass"]),
 ];

@@ -55,7 +55,7 @@ fn finding(set: SetId, index: u64, groups: impl Iterator<Item = Vec<String>>) ->
             others[0]
         )
     } else {
-        "No majority of the replicas agrees so far. Take a backup, and start any member of the set that is down".to_owned()
+        "No majority of the replicas agrees so far. Take a backup, and start any member of the set that is unreachable".to_owned()
     };
     Finding::new(
         Severity::Critical,

@@ -48,7 +48,7 @@ pub(in crate::run) enum MoveError {
     #[error("broker set {0} does not respond; check that it has a quorum")]
     SetUnavailable(SetId),
     #[error(
-        "the cluster's topology does not respond; check that a majority of the nodes is running"
+        "the cluster's topology does not respond; check that a quorum of its voters is reachable"
     )]
     NoTopology,
     #[error(

@@ -77,7 +77,7 @@ const FEATURES: [FeatureRule; 13] = [
         below_level_7: None,
     },
     FeatureRule {
-        name: "delivery limits",
+        name: "limits on concurrency or rate",
         is_used: |_, config, _| config.limits.is_set(),
         allows: ONE_SET,
         below_level_7: None,

@@ -27,7 +27,7 @@ pub enum PauseError {
     Deleted,
     /// The outcome is unknown.
     #[error(
-        "the cluster's topology does not respond; check that a majority of the nodes is running, and try again"
+        "the cluster's topology does not respond; check that a quorum of its voters is reachable, and try again"
     )]
     NoTopology,
     /// The change is stored, but has not reached the partition in this broker set.

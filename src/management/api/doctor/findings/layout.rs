@@ -67,7 +67,7 @@ fn without_zone(facts: &LayoutFacts) -> Option<Finding> {
         return None;
     }
     let problem = format!(
-        "some storage nodes have no zone, so the loss of one zone may take a majority of a set's replicas: {}",
+        "some storage nodes have no zone, so the loss of one zone may leave a broker set without a quorum: {}",
         names.join(", ")
     );
     let action = "Set node_tags.zone on these nodes, and restart them one at a time";
