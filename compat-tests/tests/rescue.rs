@@ -82,7 +82,7 @@ fn rescued_survivor_of_three_nodes_keeps_all_messages() {
     cluster.wait_caught_up(RESPONSE_TIMEOUT);
     let data = cluster.data_dir(2).to_owned();
     assert!(
-        !rescue(&data, &["--others-are-lost"]).status.success(),
+        !rescue(&data, &["--force-new-cluster"]).status.success(),
         "rescue must refuse a running node"
     );
     cluster.kill(2);
@@ -101,7 +101,7 @@ fn rescued_survivor_of_three_nodes_keeps_all_messages() {
         !rescue(&data, &[]).status.success(),
         "rescue requires a confirmation flag"
     );
-    let done = rescue(&data, &["--others-are-lost"]);
+    let done = rescue(&data, &["--force-new-cluster"]);
     assert!(done.status.success(), "{done:?}");
     cluster.spawn(2);
     cluster.wait_ready(2);
@@ -169,11 +169,13 @@ fn single_node_is_rescued_by_discarding_corrupt_data() {
     damage(&data.join("sets/1"));
     let refused = broker.try_restart().unwrap_err();
     assert!(
-        refused.stderr.contains("leveret rescue --damage-is-lost"),
+        refused
+            .stderr
+            .contains("leveret rescue --discard-corrupt-data"),
         "{}",
         refused.stderr
     );
-    let done = rescue(&data, &["--damage-is-lost"]);
+    let done = rescue(&data, &["--discard-corrupt-data"]);
     let output = String::from_utf8_lossy(&done.stdout).into_owned();
     assert!(
         done.status.success() && output.contains("given up"),
@@ -228,7 +230,7 @@ fn single_node_loses_only_the_messages_of_a_corrupt_index_page() {
             std::fs::write(page.unwrap().path(), "corrupt").unwrap();
         }
     }
-    let output = || String::from_utf8(rescue(&data, &["--damage-is-lost"]).stdout).unwrap();
+    let output = || String::from_utf8(rescue(&data, &["--discard-corrupt-data"]).stdout).unwrap();
     let first = output();
     assert!(
         first.contains("given up: 4096 messages of queue 'paged'"),

@@ -112,11 +112,11 @@ pub enum Command {
     /// Recover a stopped node after permanent loss of quorum or disk corruption. May lose messages
     Rescue {
         /// Make this node a cluster of its own, because the other nodes will never run again
-        #[arg(long)]
-        others_are_lost: bool,
+        #[arg(long, alias = "others-are-lost")]
+        force_new_cluster: bool,
         /// Discard the contents of corrupt files on a node that has no peers to repair them from
-        #[arg(long, conflicts_with = "others_are_lost")]
-        damage_is_lost: bool,
+        #[arg(long, alias = "damage-is-lost", conflicts_with = "force_new_cluster")]
+        discard_corrupt_data: bool,
     },
     /// Publish a message to a queue, declaring the queue if it does not exist
     Publish {

@@ -55,10 +55,10 @@ fn main() -> ExitCode {
             cli::run_cluster_command(&loaded.config, node, command)
         }),
         Some(Command::Rescue {
-            others_are_lost,
-            damage_is_lost,
+            force_new_cluster,
+            discard_corrupt_data,
         }) => run_with_config(&cli.options, |loaded| {
-            cli::rescue(&loaded.config, others_are_lost, damage_is_lost)
+            cli::rescue(&loaded.config, force_new_cluster, discard_corrupt_data)
         }),
         Some(Command::Publish { queue, text, vhost }) => run_with_config(&cli.options, |loaded| {
             cli::publish(&loaded.config, &vhost, &queue, text)

@@ -256,7 +256,7 @@ fn loss_accepted(options: &GroupOptions) -> bool {
 /// Returns the error for a replica that lost part of its log, with instructions for recovering without peers.
 fn data_loss_error(options: &GroupOptions, description: &impl ToString) -> LoadError {
     LoadError::Damage(RaftError::Log(format!(
-        "{} (set {}); restore the file from a copy, or run `leveret rescue --damage-is-lost` to discard its contents",
+        "{} (set {}); restore the file from a copy, or run `leveret rescue --discard-corrupt-data` to discard its contents",
         description.to_string(),
         options.set,
     )))

@@ -14,12 +14,12 @@ use leveret::raft::{self, GroupOptions, RaftError};
 const WARNING: &str = "\
 Nothing was changed. Make a copy of the data directory, then run the command again with one of these options:
 
---others-are-lost  All other nodes are lost. This node becomes a cluster of its own, with the data that it holds. Messages that
-                   the other nodes confirmed but had not yet replicated to it are lost. If some other nodes still run, use
-                   `leveret cluster recover` instead.
---damage-is-lost   Files of this node are corrupt, and it has no peers (a node with peers repairs itself when it starts). Each
-                   corrupt log is truncated at the damage: later publishes are lost, and later acknowledgements are undone. The
-                   messages in a corrupt index page are lost too.";
+--force-new-cluster     All other nodes are lost. This node becomes a cluster of its own, with the data that it holds. Messages that
+                        the other nodes confirmed but had not yet replicated to it are lost. If some other nodes still run, use
+                        `leveret cluster recover` instead.
+--discard-corrupt-data  Files of this node are corrupt, and it has no peers (a node with peers repairs itself when it starts). Each
+                        corrupt log is truncated at the damage: later publishes are lost, and later acknowledgements are undone. The
+                        messages in a corrupt index page are lost too.";
 
 /// Recovers the node, which must be stopped, and returns a report.
 ///
@@ -27,8 +27,8 @@ Nothing was changed. Make a copy of the data directory, then run the command aga
 /// The reason why the recovery did not start or did not complete.
 pub fn rescue(
     config: &Config,
-    others_are_lost: bool,
-    damage_is_lost: bool,
+    force_new_cluster: bool,
+    discard_corrupt_data: bool,
 ) -> Result<String, String> {
     let dir = &config.data_dir;
     if !dir.join("node.meta").exists() {
@@ -38,14 +38,14 @@ pub fn rescue(
         ));
     }
     let data_dir = DataDirectory::take(dir, Duration::ZERO).map_err(|error| error.to_string())?;
-    if !others_are_lost && !damage_is_lost {
+    if !force_new_cluster && !discard_corrupt_data {
         return Err(WARNING.to_owned());
     }
     let mut identity = StoredIdentity::open(&data_dir).map_err(|error| error.to_string())?;
     let membership = identity.membership.clone();
     let mut membership = membership.ok_or("the node has never been a member of a cluster")?;
     let disk: Arc<dyn Disk> = Arc::new(ReservedDisk(Arc::clone(data_dir.reserve())));
-    if damage_is_lost {
+    if discard_corrupt_data {
         return discard_damage(dir, membership.node, &disk);
     }
     let topology = GroupOptions::new(

@@ -40,7 +40,7 @@ impl SetReplica {
                 set = %self.set,
                 %fault,
                 "failed to read the broker set's index; aborting, and the replica will be rebuilt from its peers at the next start. \
-                 If it has no peers, run `leveret rescue --damage-is-lost`"
+                 If it has no peers, run `leveret rescue --discard-corrupt-data`"
             );
             if let Some(pages) = &self.pages {
                 pages.mark_replica_corrupt();
