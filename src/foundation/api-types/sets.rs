@@ -71,6 +71,8 @@ pub struct MemberStatus {
     /// The number of log entries that it lacks.
     pub entries_behind: Option<u64>,
     /// The time since its last response to the leader.
+    pub last_contact_ms: Option<u64>,
+    /// An alias of `last_contact_ms`. Release 0.3.0 sends only this field.
     pub silent_ms: Option<u64>,
     /// The index of its last log entry.
     pub last_entry: Option<u64>,

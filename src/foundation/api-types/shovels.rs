@@ -68,6 +68,8 @@ pub struct RunningShovel {
     /// The number of messages that it has forwarded.
     pub forwarded: u64,
     /// The number of messages that it has examined, including those that its filter skipped.
+    pub examined: u64,
+    /// An alias of `examined`. Release 0.3.0 sends only this field.
     pub looked_at: u64,
 }
 
@@ -88,6 +90,8 @@ pub struct EndedShovel {
     /// The number of messages that it forwarded.
     pub forwarded: u64,
     /// The number of messages that it examined and left in the source.
+    pub skipped: u64,
+    /// An alias of `skipped`. Release 0.3.0 sends only this field.
     pub stayed: u64,
 }
 

@@ -65,7 +65,7 @@ pub enum ShovelDestination {
         /// The routing key to use instead.
         key: Option<String>,
     },
-    /// The queue that last dead-lettered each message (`dest-home`).
+    /// The queue that last dead-lettered each message (`dest-original-queue`).
     OriginalQueue,
     /// An AMQP 1.0 address.
     Address(String),

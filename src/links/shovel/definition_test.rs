@@ -237,7 +237,7 @@ fn redrive_excludes_other_destinations_and_requires_confirms() {
             ("src-uri", text("amqp://")),
             ("dest-uri", text("amqp://")),
             ("src-queue", text("dead")),
-            ("dest-home", AMQPValue::Boolean(true)),
+            ("dest-original-queue", AMQPValue::Boolean(true)),
             ("rate", AMQPValue::LongLongInt(50)),
         ];
         let rows: Vec<_> = rows.into_iter().chain(more.to_vec()).collect();
@@ -247,7 +247,7 @@ fn redrive_excludes_other_destinations_and_requires_confirms() {
     assert_eq!(definition.destination, ShovelDestination::OriginalQueue);
     assert_eq!(definition.rate, Some(50));
     for (key, value, words) in [
-        ("dest-queue", text("x"), "dest-home"),
+        ("dest-queue", text("x"), "dest-original-queue"),
         ("ack-mode", text("on-publish"), "on-confirm"),
         ("rate", AMQPValue::LongLongInt(0), "rate"),
     ] {

@@ -55,6 +55,7 @@ const KEYS_091: [&[&str]; 2] = [
         "dest-exchange",
         "dest-exchange-key",
         "dest-home",
+        "dest-original-queue",
         "dest-predeclared",
         "dest-publish-properties",
         "dest-queue",
@@ -180,7 +181,10 @@ impl DefinitionParser<'_> {
         let rewind_to = self.rewind_to();
         let filter = self.filter();
         let extensions = [
-            ("dest-home", destination == ShovelDestination::OriginalQueue),
+            (
+                "dest-original-queue",
+                destination == ShovelDestination::OriginalQueue,
+            ),
             ("filter", filter.is_some()),
             ("src-rewind-to", rewind_to.is_some()),
         ];
@@ -189,7 +193,7 @@ impl DefinitionParser<'_> {
                 let text = format!("Cannot specify '{key}' without the ack-mode 'on-confirm'");
                 self.errors.push(text);
             }
-            if key != "dest-home" && !matches!(source, ShovelSource::Queue { .. }) {
+            if key != "dest-original-queue" && !matches!(source, ShovelSource::Queue { .. }) {
                 let text = format!("Cannot specify '{key}' without 'src-queue'");
                 self.errors.push(text);
             }
@@ -291,9 +295,10 @@ impl DefinitionParser<'_> {
         let exchange = self.short_string("dest-exchange");
         let key = self.short_string("dest-exchange-key");
         let arguments = self.table_of("dest-queue-args");
-        if self.flag(&["dest-home"]) {
+        // The broker's own redrives use the alias, because a node of release 0.3.0 may have to run them.
+        if self.flag(&["dest-original-queue", "dest-home"]) {
             if queue.is_some() || exchange.is_some() || key.is_some() {
-                let text = "Cannot specify 'dest-home' and another destination";
+                let text = "Cannot specify 'dest-original-queue' and another destination";
                 self.errors.push(text.to_owned());
             }
             return ShovelDestination::OriginalQueue;

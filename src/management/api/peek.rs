@@ -361,6 +361,7 @@ pub async fn rewind(context: &Context, vhost: &str, queue: &str) -> HandlerResul
             shovels::start_copy(context, (vhost, queue), (since, retained), &body, dry_run).await?;
         response.copy = Some(RewindCopy {
             shovel,
+            messages_retained: retained,
             messages_kept: retained,
             kept_since: since.0,
         });

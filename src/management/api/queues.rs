@@ -428,6 +428,7 @@ fn add_details(context: &Context, row: &mut Value, record: &QueueRecord, summary
         ("message_bytes_paged_out", 0),
         ("messages_dlx", stats.dead_letters),
         ("message_bytes_dlx", 0),
+        ("messages_retained", stats.retained),
         ("messages_kept", stats.retained),
         ("memory", 0),
         ("reductions", 0),

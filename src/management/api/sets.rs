@@ -138,6 +138,7 @@ fn row(
             node: name(node),
             state: state.to_owned(),
             entries_behind: progress.map(|progress| progress.behind),
+            last_contact_ms: progress.and_then(|progress| progress.silent_ms),
             silent_ms: progress.and_then(|progress| progress.silent_ms),
             last_entry: replica.and_then(|replica| replica.last),
             last_applied: replica.and_then(|replica| replica.applied),

@@ -217,6 +217,7 @@ pub fn local_ended(api: &Api) -> Value {
             ended_at: one.at.0,
             stopped: !one.completed,
             forwarded: one.forwarded,
+            skipped: one.skipped,
             stayed: one.skipped,
         })
     };
@@ -255,6 +256,7 @@ fn row(api: &Api, view: &ShovelView) -> Value {
                 remaining: view.progress.remaining.into(),
                 pending: view.progress.pending,
                 forwarded: view.progress.forwarded,
+                examined: view.progress.examined,
                 looked_at: view.progress.examined,
             })
         }
