@@ -8,7 +8,7 @@ tests:
         values: "1x100"
       - series: up{job="leveret", instance="b"}
         values: "1x10 0x90"
-      - series: leveret_node_silent_seconds{job="leveret", instance="a", peer="rabbit@b"}
+      - series: leveret_node_unreachable_seconds{job="leveret", instance="a", peer="rabbit@b"}
         values: "0x10 0+15x90"
       # One replica of broker set 1 knows a leader. Broker set 2 loses its leader.
       - series: leveret_set_leader{job="leveret", instance="a", set="1"}

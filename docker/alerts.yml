@@ -12,7 +12,7 @@ groups:
           description: "Its broker sets continue on the other nodes. If another node fails, some may lose their quorum."
 
       - alert: LeveretNodeAway
-        expr: max by (job, peer) (leveret_node_silent_seconds) > 60
+        expr: max by (job, peer) (leveret_node_unreachable_seconds) > 60
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.peer }} has been unreachable from another node for {{ $value | humanizeDuration }}"

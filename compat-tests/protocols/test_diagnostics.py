@@ -46,6 +46,6 @@ def test_empty_definitions_file_gets_a_warning(tmp_path):
 
 
 def test_a_node_without_an_sqs_listener_does_not_suggest_an_access_key(tmp_path):
-    with Leveret(tmp_path, {"leveret.http.tcp.listener": "none"}).start() as node:
+    with Leveret(tmp_path).start() as node:
         wait_for(lambda: "Server startup complete" in node.log(), "the end of the startup")
         assert "first access key" not in node.log()

@@ -32,7 +32,10 @@ fn metric(metrics: &str, name: &str) -> u64 {
 }
 
 fn pooled_deliveries(broker: &Broker) -> u64 {
-    metric(&broker.metrics(), "leveret_messages_claimed_total")
+    metric(
+        &broker.metrics(),
+        "leveret_messages_delivered_from_pool_total",
+    )
 }
 
 fn pooled_on(cluster: &TestCluster, node: usize) -> u64 {

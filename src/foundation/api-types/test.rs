@@ -63,8 +63,7 @@ fn api_rows_keep_their_shape() {
         "load": {"utilisation": 71, "rate": 900, "commit_micros": 1500, "message_bytes": 3},
         "members": [{
             "node": "n1", "state": "away", "entries_behind": null, "last_contact_ms": null, "silent_ms": null,
-        "last_entry": null, "last_applied": null,
-            "log_bytes": null,
+            "last_entry": null, "last_applied": null, "log_bytes": null,
         }],
     }));
     round_trip::<ReplicaStatus>(json!({

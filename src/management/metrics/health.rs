@@ -34,13 +34,14 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     );
     let help =
         "Seconds since an unreachable peer last responded to this node; 0 while it is reachable";
-    text.raw_family("leveret_node_silent_seconds", FamilyKind::Gauge, help);
+    text.raw_family("leveret_node_unreachable_seconds", FamilyKind::Gauge, help);
     for (node, name, _) in cluster.other_nodes() {
         let unreachable_seconds = unreachable
             .get(&node)
             .map_or(0, std::time::Duration::as_secs);
         text.sample(&labels(&[("peer", &name)]), unreachable_seconds);
     }
+    text.alias("leveret_node_silent_seconds");
     let help = "Earliest expiry time of a listener's certificates, in Unix seconds";
     text.raw_family(
         "leveret_certificate_end_time_seconds",

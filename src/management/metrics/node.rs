@@ -59,10 +59,16 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
         text.single(name, FamilyKind::Untyped, help, u8::from(active));
     }
     let help = "is 1 if another node has an alarm for this resource, which can also block publishers on this node";
-    text.raw_family("leveret_alarms_elsewhere", FamilyKind::Gauge, help);
-    for (node, alarm) in state.node.alarms.others() {
-        for resource in alarm.raised_names() {
-            text.sample(&labels(&[("on", &node), ("resource", resource)]), 1);
+    // The second family is an alias with its own label name.
+    for (family, label) in [
+        ("leveret_peer_alarms", "peer"),
+        ("leveret_alarms_elsewhere", "on"),
+    ] {
+        text.raw_family(family, FamilyKind::Gauge, help);
+        for (node, alarm) in state.node.alarms.others() {
+            for resource in alarm.raised_names() {
+                text.sample(&labels(&[(label, &node), ("resource", resource)]), 1);
+            }
         }
     }
     let now = WallClock.now().0 / 1000;

@@ -19,7 +19,7 @@ pub const FAMILIES: &[&str] = &[
     "queue_age_metrics",
     "queue_delay_metrics",
     "queue_disk_metrics",
-    "queue_past_metrics",
+    "queue_retention_metrics",
     "queue_metrics",
     "queue_delivery_metrics",
     "channel_queue_exchange_metrics",
@@ -30,7 +30,7 @@ pub const DETAILED_FAMILIES: &[&str] = &[
     "queue_age_metrics",
     "queue_delay_metrics",
     "queue_disk_metrics",
-    "queue_past_metrics",
+    "queue_retention_metrics",
     "queue_consumer_count",
     "queue_metrics",
     "queue_delivery_metrics",
@@ -314,13 +314,23 @@ const DISK: &[Metric<QueueMetricsRow, u64>] = &[
 /// Reported only for queues with retained or duplicate messages.
 const RETENTION: &[Metric<QueueMetricsRow, u64>] = &[
     (
-        "queue_messages_kept",
+        "queue_messages_retained",
         "Messages retained for rewind, including those not yet consumed",
         |row| row.stats.retained,
     ),
     (
-        "queue_messages_repeated_total",
+        "queue_messages_deduplicated_total",
         "Duplicate messages discarded by deduplication",
+        |row| row.flow.duplicates,
+    ),
+    (
+        "queue_messages_kept",
+        "Alias of leveret_queue_messages_retained",
+        |row| row.stats.retained,
+    ),
+    (
+        "queue_messages_repeated_total",
+        "Alias of leveret_queue_messages_deduplicated_total",
         |row| row.flow.duplicates,
     ),
 ];
@@ -415,7 +425,7 @@ pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: 
         "queue_age_metrics"
         | "queue_delay_metrics"
         | "queue_disk_metrics"
-        | "queue_past_metrics" => (&[], &[]),
+        | "queue_retention_metrics" => (&[], &[]),
         "queue_consumer_count" => (&[CONSUMERS], &[]),
         "queue_metrics" => (&[CONSUMERS], &[DETAILED]),
         "queue_delivery_metrics" => (&[], &[DELIVERY]),
@@ -446,7 +456,7 @@ pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: 
         "queue_age_metrics" => text.families(Some("leveret_"), MESSAGE_AGE, led_rows),
         "queue_delay_metrics" => text.families(Some("leveret_"), DELAYED, led_rows),
         "queue_disk_metrics" => text.families(Some("leveret_"), DISK, led_rows),
-        "queue_past_metrics" => {
+        "queue_retention_metrics" => {
             let kept =
                 led_rows.filter(|(_, row)| row.stats.retained > 0 || row.flow.duplicates > 0);
             text.families(Some("leveret_"), RETENTION, kept);

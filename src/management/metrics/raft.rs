@@ -265,12 +265,13 @@ fn members(text: &mut MetricsWriter, state: &MetricsState) {
         text.sample(&labels(set, member), member.behind);
     }
     let help = "Milliseconds since the leader last heard from a replica";
-    text.raw_family("leveret_set_silent_ms", FamilyKind::Gauge, help);
+    text.raw_family("leveret_set_last_contact_ms", FamilyKind::Gauge, help);
     for (set, member) in members() {
         if let Some(since_last_contact) = member.silent {
             text.sample(&labels(set, member), since_last_contact.as_millis());
         }
     }
+    text.alias("leveret_set_silent_ms");
 }
 
 fn label(set: SetId) -> String {

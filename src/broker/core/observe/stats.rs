@@ -321,7 +321,7 @@ impl Default for Stats {
             )),
             dead_lettered: ["maxlen", "expired", "rejected", "delivery_limit"]
                 .map(|reason| registrar.dead_letter_counter(reason)),
-            claimed: registrar.counter("leveret_messages_claimed_total", "Messages delivered from a lease pool without a commit"),
+            claimed: registrar.counter("leveret_messages_delivered_from_pool_total", "Messages delivered from a lease pool"),
             unreadable: registrar.counter(
                 "leveret_messages_unreadable_total",
                 "Messages that could not be read back",
