@@ -9,7 +9,7 @@ use super::{ApiResponse, Context, HandlerResult};
 use leveret_api_types::balance::{
     BalanceReport, Decision, NodeLoad, Partition, PinnedQueue, SetBalance, SetLoad,
 };
-use leveret_cluster::{Cluster, part_state_name};
+use leveret_cluster::{Cluster, SetState, part_state_name};
 use leveret_topology::{FailoverMode, QueueRecord};
 
 pub async fn get_report(context: &Context) -> HandlerResult {
@@ -92,12 +92,17 @@ pub async fn partitions(context: &Context, record: &QueueRecord) -> Vec<Partitio
     });
     let summaries = queue_stats::collect(context, &locations.collect::<Vec<_>>()).await;
     let cluster = &context.node().cluster;
+    let conditions = cluster.set_conditions();
     let rows = record.parts.iter().zip(summaries).map(|(part, summary)| {
+        // The controller cannot mark a broker set as unavailable while the topology has no quorum either.
+        let lacks_quorum = conditions
+            .iter()
+            .any(|one| one.set == part.set && one.state == SetState::NoQuorum);
         let is_counted = !summary.unreachable && !summary.partial;
         Partition {
             set: part.set.0,
             state: part_state_name(part.state).to_owned(),
-            available: !summary.partial,
+            available: !summary.partial && !lacks_quorum,
             held: summary.held_remotely || queue_stats::is_held(cluster, part.set, record.id),
             messages: is_counted.then_some(summary.stats.ready + summary.stats.unsettled),
         }
