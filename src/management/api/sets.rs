@@ -74,7 +74,7 @@ pub async fn set_status(context: &Context) -> HandlerResult {
             id: set.id,
             members: set.members.clone(),
             leader: Some(set.leader),
-            queues: topology.queue_table().partitions_in(set.id),
+            queues: leveret_cluster::listed_queues_in(topology, set.id),
             is_retiring: topology.members().is_retiring(set.id),
         });
         (names.collect::<BTreeMap<_, _>>(), sets.collect::<Vec<_>>())
@@ -138,6 +138,7 @@ fn row(
             node: name(node),
             state: state.to_owned(),
             entries_behind: progress.map(|progress| progress.behind),
+            last_contact_ms: progress.and_then(|progress| progress.silent_ms),
             silent_ms: progress.and_then(|progress| progress.silent_ms),
             last_entry: replica.and_then(|replica| replica.last),
             last_applied: replica.and_then(|replica| replica.applied),

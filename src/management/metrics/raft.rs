@@ -265,12 +265,13 @@ fn members(text: &mut MetricsWriter, state: &MetricsState) {
         text.sample(&labels(set, member), member.behind);
     }
     let help = "Milliseconds since the leader last heard from a replica";
-    text.raw_family("leveret_set_silent_ms", FamilyKind::Gauge, help);
+    text.raw_family("leveret_set_last_contact_ms", FamilyKind::Gauge, help);
     for (set, member) in members() {
         if let Some(since_last_contact) = member.silent {
             text.sample(&labels(set, member), since_last_contact.as_millis());
         }
     }
+    text.alias("leveret_set_silent_ms");
 }
 
 fn label(set: SetId) -> String {
@@ -368,7 +369,12 @@ fn controller(text: &mut MetricsWriter, state: &MetricsState) {
     let (sets, nodes, draining) = cluster.topology().read(|topology| {
         let sets = topology.members().sets();
         let sets: Vec<_> = sets
-            .map(|set| (label(set.id), topology.queue_table().partitions_in(set.id)))
+            .map(|set| {
+                (
+                    label(set.id),
+                    leveret_cluster::listed_queues_in(topology, set.id),
+                )
+            })
             .collect();
         (
             sets,

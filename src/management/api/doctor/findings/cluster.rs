@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{Finding, FindingKind, Severity, format_duration};
+use super::{Finding, FindingKind, OutageSummary, Severity, format_duration};
 use leveret_base::{ClusterLevel, NodeId, SetId};
 
 /// The result of querying one cluster member.
@@ -87,7 +87,7 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
     let duration = duration.map_or_else(String::new, |duration| {
         format!(" for {}", format_duration(duration))
     });
-    let next = match facts.excluded.contains(&member.id) {
+    let action = match facts.excluded.contains(&member.id) {
         true => "A recovery has declared it lost, so do not start it. The cluster removes it once all its sets have a leader".to_owned(),
         false => format!(
             "Check that the node is running and that its cluster port is reachable, and read its log. If it will not return: \
@@ -95,8 +95,11 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
             member.name
         ),
     };
-    let what = format!("it has been unreachable{duration}");
-    Some(Finding::new(Severity::Warning, FindingKind::Node, &member.name, what).next(next))
+    let problem = format!("it has been unreachable{duration}");
+    Some(
+        Finding::new(Severity::Warning, FindingKind::Node, &member.name, problem)
+            .with_action(action),
+    )
 }
 
 impl ClusterFacts {
@@ -140,6 +143,16 @@ impl ClusterFacts {
         self.sets.iter().map(|set| (set.id, leader(set))).collect()
     }
 
+    /// Returns the names of the selected unreachable nodes, separated by commas.
+    fn unreachable_names(&self, is_selected: impl Fn(NodeId) -> bool) -> String {
+        let nodes = self
+            .nodes
+            .iter()
+            .filter(|node| !self.is_reachable(node.id) && is_selected(node.id));
+        let names: Vec<&str> = nodes.map(|node| node.name.as_str()).collect();
+        names.join(", ")
+    }
+
     fn reachable_members(&self, set: &SetFacts) -> usize {
         let members = set.members.iter();
         members.filter(|node| self.is_reachable(**node)).count()
@@ -157,18 +170,18 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
         return None;
     }
     let (reachable_members, all) = (facts.reachable_members(set), set.members.len());
-    let about = set_title(set.id);
+    let subject = set_title(set.id);
     let impact = match set.id {
         SetId::TOPOLOGY => "nothing can be declared or changed".to_owned(),
         _ => format!("the messages of its {} queues are unavailable", set.queues),
     };
     if reachable_members > all / 2 {
-        let what = format!(
+        let problem = format!(
             "no leader, although {reachable_members} of {all} members are reachable: {impact}"
         );
-        let next = "An election takes a few seconds. If this persists, read the logs of the members that `leveret cluster status` lists";
-        let finding = Finding::new(Severity::Warning, FindingKind::Majority, about, what);
-        return Some(finding.next(next));
+        let action = "An election takes a few seconds. If this persists, read the logs of the members that `leveret cluster status` lists";
+        let finding = Finding::new(Severity::Warning, FindingKind::Majority, subject, problem);
+        return Some(finding.with_action(action));
     }
     let unreachable = facts.nodes.iter().filter(|node| {
         set.members.contains(&node.id)
@@ -176,7 +189,7 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
             && !facts.excluded.contains(&node.id)
     });
     let unreachable: Vec<&str> = unreachable.map(|node| node.name.as_str()).collect();
-    let what =
+    let problem =
         format!("no quorum, only {reachable_members} of {all} members are reachable: {impact}");
     let is_lost_topology = |other: &SetFacts| {
         other.id == SetId::TOPOLOGY && other.id != set.id && !facts.has_leader(other)
@@ -191,7 +204,7 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
         format!("leveret cluster recover {}{order}", set.id),
     );
     let has_lost_members = set.members.iter().any(|node| facts.excluded.contains(node));
-    let next = match has_lost_members && unreachable.len() < missing {
+    let action = match has_lost_members && unreachable.len() < missing {
         true => format!("An earlier recovery has removed too many of its members. Run: {recover}"),
         false => format!(
             "Start or reconnect at least {missing} of these nodes: {}. Restarting a reachable node does not help. \
@@ -199,7 +212,70 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
             unreachable.join(", ")
         ),
     };
-    Some(Finding::new(Severity::Critical, FindingKind::Majority, about, what).next(next))
+    Some(
+        Finding::new(Severity::Critical, FindingKind::Majority, subject, problem)
+            .with_action(action),
+    )
+}
+
+/// Summarises the lost quorums, if there are any. The findings about `scheduling` tell which queues have failed over.
+pub fn outage_summary(facts: &ClusterFacts, scheduling: &[Finding]) -> Option<OutageSummary> {
+    let lost: Vec<&SetFacts> = facts
+        .sets
+        .iter()
+        .filter(|set| {
+            !facts.has_leader(set) && facts.reachable_members(set) <= set.members.len() / 2
+        })
+        .collect();
+    // The topology is set 0. No broker set can be recovered before it.
+    let first = lost.iter().map(|set| set.id).min()?;
+    let titles: Vec<String> = lost.iter().map(|set| set_title(set.id)).collect();
+    let nodes = facts.unreachable_names(|_| true);
+    let cause = format!(
+        "There is no quorum for {}. Unreachable nodes: {nodes}.",
+        titles.join(", ")
+    );
+
+    let mut effects = Vec::new();
+    if first == SetId::TOPOLOGY {
+        effects.push("Queues, exchanges, users and policies cannot be changed.".to_owned());
+    }
+    if lost.iter().any(|set| set.id != SetId::TOPOLOGY) {
+        // A queue can have partitions in several broker sets, so the sum is an upper limit.
+        effects.push(match lost.iter().map(|set| set.queues).sum::<u64>() {
+            0 => "The affected broker sets hold no queues.".to_owned(),
+            1 => "Messages are unavailable in 1 queue.".to_owned(),
+            count => format!("Messages are unavailable in up to {count} queues."),
+        });
+    }
+    let failovers = scheduling.iter().filter(|one| OutageSummary::covers(one));
+    effects.extend(failovers.map(|one| format!("Broker {}: {}.", one.subject, one.problem)));
+    Some(OutageSummary {
+        cause,
+        effect: effects.join(" "),
+        action: outage_action(facts, &lost, first),
+    })
+}
+
+fn outage_action(facts: &ClusterFacts, lost: &[&SetFacts], first: SetId) -> String {
+    let startable = facts.unreachable_names(|node| {
+        !facts.excluded.contains(&node) && lost.iter().any(|set| set.members.contains(&node))
+    });
+    let recover = format!(
+        "run `leveret cluster recover {first}`. Without --confirm, it only shows what a recovery would lose."
+    );
+    let action = if startable.is_empty() {
+        format!("To continue without the lost nodes, {recover}")
+    } else {
+        format!(
+            "Start or reconnect {startable}. Restarting a reachable node does not help. If the data is permanently lost, {recover}"
+        )
+    };
+    let excluded = facts.unreachable_names(|node| facts.excluded.contains(&node));
+    if excluded.is_empty() {
+        return action;
+    }
+    format!("Do not start {excluded}, which a recovery has declared lost. {action}")
 }
 
 fn too_few_voters(set: &SetFacts) -> Option<Finding> {
@@ -207,13 +283,13 @@ fn too_few_voters(set: &SetFacts) -> Option<Finding> {
     if voters >= needed {
         return None;
     }
-    let about = set_title(set.id);
-    let what = format!(
+    let subject = set_title(set.id);
+    let problem = format!(
         "it has {voters} of {needed} voters, so it tolerates fewer node failures than it should"
     );
-    let next = "The cluster adds voters as soon as another node answers and has caught up. Do not stop a node until then. \
+    let action = "The cluster adds voters as soon as another node answers and has caught up. Do not stop a node until then. \
                 To follow the progress: leveret cluster status";
-    Some(Finding::new(Severity::Warning, FindingKind::Voters, about, what).next(next))
+    Some(Finding::new(Severity::Warning, FindingKind::Voters, subject, problem).with_action(action))
 }
 
 fn release(facts: &ClusterFacts) -> Option<Finding> {
@@ -231,14 +307,23 @@ fn release(facts: &ClusterFacts) -> Option<Finding> {
         };
         releases.entry(release).or_default().push(&member.name);
     }
-    let finding = |what| Finding::new(Severity::Warning, FindingKind::Release, "the cluster", what);
+    let finding = |problem| {
+        Finding::new(
+            Severity::Warning,
+            FindingKind::Release,
+            "the cluster",
+            problem,
+        )
+    };
     if releases.len() > 1 {
         let releases = releases.iter();
         let releases =
             releases.map(|(release, nodes)| format!("{release} on {}", nodes.join(", ")));
         let releases = releases.collect::<Vec<_>>().join("; ");
-        let next = "Finish the upgrade: run the newest of these releases on every node";
-        return Some(finding(format!("its nodes run different releases: {releases}")).next(next));
+        let action = "Finish the upgrade: run the newest of these releases on every node";
+        return Some(
+            finding(format!("its nodes run different releases: {releases}")).with_action(action),
+        );
     }
     let level = facts.level;
     let lowest = max_levels.iter().min().filter(|lowest| **lowest > level)?;
@@ -246,8 +331,8 @@ fn release(facts: &ClusterFacts) -> Option<Finding> {
     if max_levels.len() < facts.nodes.len() {
         return None;
     }
-    let what =
+    let problem =
         format!("it is at feature level {level}, although all its nodes support level {lowest}");
-    let next = "The level increases automatically within minutes. To increase it now: rabbitmqctl enable_feature_flag all";
-    Some(finding(what).next(next))
+    let action = "The level increases automatically within minutes. To increase it now: rabbitmqctl enable_feature_flag all";
+    Some(finding(problem).with_action(action))
 }
