@@ -113,6 +113,7 @@ def test_unknown_condition_never_grants_and_false_one_does_under_not(start, dire
         f'{{exists, "{group("hidden")}"}}',
         attribute_is_x(group("hidden"), "cn"),
         attribute_is_x("${user_dn}", "sn"),
+        attribute_is_x(GROUPS, "member"),
         '{equals, "${ad_domain}", "GUESTS"}',
         '{match, "${name}", "^${ad_user}"}',
         '{for, [{ad_domain, "GUESTS", false}, {permission, configure, true}]}',

@@ -1,5 +1,9 @@
 //! Tests of tiered storage.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use proptest::prelude::*;
+
 use super::moves::{get, newest};
 use super::script::{Q, TestSet, delivered, plain};
 use crate::set::tier::*;
@@ -25,8 +29,7 @@ fn object(set: &TestSet, random: u64) -> TierObject {
     }
 }
 
-/// Returns a set with five messages, and their object.
-fn tiered() -> (TestSet, TierObject) {
+fn with_bucket() -> TestSet {
     let mut set = newest(plain());
     act(
         &mut set,
@@ -35,6 +38,13 @@ fn tiered() -> (TestSet, TierObject) {
             directory: "d".into(),
         })),
     );
+    set
+}
+
+/// Returns a set with five messages, and their object.
+fn tiered() -> (TestSet, TierObject) {
+    let mut set = with_bucket();
+
     set.publish(2);
     set.publish(3);
     let (object, last) = (object(&set, 1), set.index);
@@ -118,4 +128,136 @@ fn a_backup_expects_its_objects_in_the_log_and_knows_no_bucket() {
             .map(|live| live.run.first.index())
             .eq([last + 1])
     );
+}
+
+/// A reference model of the disk and the bucket. Each message has its own entry, and is known by that entry's index.
+#[derive(Default)]
+struct TierModel {
+    ready: VecDeque<u64>,
+    disk: BTreeSet<u64>,
+    objects: BTreeMap<ObjectId, BTreeSet<u64>>,
+    discarded: BTreeSet<u64>,
+    /// The actions that leaders have prepared. They commit in any order, also twice.
+    proposed: Vec<TierAction>,
+}
+
+impl TierModel {
+    fn propose(&mut self, set: &TestSet, kind: u8, choice: usize) {
+        let (tier, new) = (set.machine.tier(), object(set, self.proposed.len() as u64));
+        let old: Vec<_> = tier
+            .in_bucket()
+            .map(|object| object.id)
+            .skip(choice % 2)
+            .take(2)
+            .collect();
+        let (action, content) = match (kind, old.first()) {
+            (0, Some(id)) => (TierAction::Relocate(*id, new), self.objects[id].clone()),
+            (1, Some(_)) => {
+                let live = old
+                    .iter()
+                    .flat_map(|id| set.machine.live_in_object(*id).unwrap());
+                let live: BTreeSet<_> = live.map(|live| live.run.first.index()).collect();
+                (
+                    TierAction::Rewrite(old, set.index, Some(new).filter(|_| !live.is_empty())),
+                    live,
+                )
+            }
+            (2, Some(id)) if choice < 8 => (TierAction::Discard(*id), BTreeSet::new()),
+            (2, _) => (
+                TierAction::Sweep(self.objects.keys().copied().collect()),
+                BTreeSet::new(),
+            ),
+            (3, _) => (
+                [
+                    TierAction::Close(vec![Q]),
+                    TierAction::Fetched(Q, Vec::new()),
+                    TierAction::SetCopy(false),
+                ][choice % 3]
+                    .clone(),
+                BTreeSet::new(),
+            ),
+            _ => {
+                let first = set.index.saturating_sub(choice as u64);
+                (
+                    TierAction::Add(new, first, set.index),
+                    self.disk.range(first..).copied().collect(),
+                )
+            }
+        };
+        self.objects.insert(new.id, content);
+        self.proposed.push(action);
+    }
+
+    fn commit(&mut self, set: &mut TestSet, choice: usize) {
+        let Some(action) = self.proposed.iter().rev().cycle().nth(choice % 4) else {
+            return;
+        };
+        if let TierAction::Discard(id) = action {
+            self.discarded
+                .extend(self.objects.get(id).into_iter().flatten());
+        }
+        act(set, action.clone());
+    }
+
+    fn consume(&mut self, set: &mut TestSet) {
+        let mut reply = get(set);
+        while !matches!(reply, Reply::Got { .. }) && set.machine.tier().windows.is_waiting(Q) {
+            let portion = set.machine.next_portion(Q, 1000).unwrap();
+            act(set, TierAction::Fetched(Q, portion));
+            reply = get(set);
+        }
+        let got = match reply {
+            Reply::Got { delivery, .. } => Some(delivery.first.index()),
+            _ => None,
+        };
+        while let Some(skipped) = self.ready.pop_front().filter(|next| Some(*next) != got) {
+            assert!(
+                self.discarded.contains(&skipped),
+                "message {skipped} was skipped"
+            );
+        }
+    }
+
+    /// Deletes all that the state machine allows, and checks that each ready message can still be read.
+    fn collect_garbage(&mut self, set: &mut TestSet) {
+        let local = set.machine.local_positions(0, set.index).unwrap();
+        self.disk
+            .retain(|index| local.iter().any(|live| live.run.first.index() == *index));
+        let deleted: Vec<_> = set.machine.tier().deletable().collect();
+        self.objects.retain(|id, _| !deleted.contains(id));
+        act(set, TierAction::Forget(deleted));
+        for index in self
+            .ready
+            .iter()
+            .filter(|index| !self.discarded.contains(index))
+        {
+            let place = set
+                .machine
+                .tier()
+                .object_of(*index)
+                .map_or(&self.disk, |object| &self.objects[&object.id]);
+            assert!(place.contains(index), "message {index} is lost");
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn no_order_of_actions_loses_or_skips_a_message(steps in prop::collection::vec((0..16u8, 0..40usize), 0..80)) {
+        let (mut set, mut model) = (with_bucket(), TierModel::default());
+        for (kind, choice) in steps {
+            match kind {
+                0..5 => model.propose(&set, kind, choice),
+                5..10 => model.commit(&mut set, choice),
+                10 => pass_rounds(&mut set, choice as u64),
+                11 | 12 => model.consume(&mut set),
+                _ => {
+                    set.publish(1);
+                    model.ready.push_back(set.index);
+                    model.disk.insert(set.index);
+                }
+            }
+            model.collect_garbage(&mut set);
+        }
+    }
 }
