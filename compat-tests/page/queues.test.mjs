@@ -283,3 +283,32 @@ test('a long list loads and renders only the rows near the scroll position', asy
   await page.locator('.scroller').evaluate((scroller) => (scroller.scrollTop = scroller.scrollHeight / 2));
   await page.getByRole('link', { name: name(count / 2) }).waitFor();
 });
+
+test('the queue list fits 1,280 pixels during an outage', async (t) => {
+  const vhost = unique('second');
+  await api('PUT', path`vhosts/${vhost}`, {});
+  onCleanup(t, () => api('DELETE', path`vhosts/${vhost}`));
+  const page = await visit(t, '#/exchanges');
+  const details = { rate: 1234 };
+  const row = {
+    vhost: '/',
+    name: 'mqtt-subscription-sensor-kitchenqos1',
+    type: 'quorum',
+    state: 'minority',
+    counts_partial: true,
+    durable: true,
+    policy: 'retries',
+    arguments: { 'x-message-ttl': 1, 'x-dead-letter-exchange': '', 'x-dead-letter-routing-key': 'failed', 'x-trace': true },
+    consumers: 2,
+    messages: 12_345,
+    messages_ready: 12_000,
+    messages_unacknowledged: 345,
+    messages_delayed: 50,
+    message_stats: { publish_details: details, deliver_get_details: details, ack_details: details },
+  };
+  const json = { items: [row], page: 1, page_count: 1, item_count: 1, filtered_count: 1, total_count: 1 };
+  await page.route('**/api/queues?*', (route) => route.fulfill({ json }));
+  await page.evaluate(() => (location.hash = '#/queues'));
+  await page.getByRole('link', { name: row.name }).waitFor();
+  assert.equal(await page.locator('.table-queues .scroller').evaluate((box) => box.scrollWidth - box.clientWidth), 0);
+});
