@@ -1,7 +1,9 @@
 // pages/graph.js
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { assertAccessible, api, client, onCleanup, path, queue, navigate, unique, visit } from './harness.mjs';
+import { assertAccessible, api, client, isLeveret, onCleanup, path, queue, navigate, unique, visit } from './harness.mjs';
+
+const skip = (await isLeveret()) ? false : 'only Leveret delays messages in a queue';
 
 /** Creates a virtual host with these definitions. It is deleted when the test ends. */
 async function vhost(t, definitions) {
@@ -75,4 +77,20 @@ test('with 500 objects, similar queues collapse into one expandable box', async 
   await page.getByTestId('graph').getByRole('link', { name: 'worker.7.23' }).waitFor();
   await waitForBoxes(64);
   await assertAccessible(page);
+});
+
+test('a queue with only delayed messages is not drawn as empty', { skip }, async (t) => {
+  const name = await vhost(t, { queues: [queueDefinition('reminders')] });
+  await api('POST', path`exchanges/${name}/amq.default/publish`, {
+    routing_key: 'reminders',
+    payload: 'x',
+    payload_encoding: 'string',
+    properties: { headers: { 'x-delay': 3_600_000 } },
+  });
+  const page = await visit(t, '#/graph', { refresh: 1 });
+  await navigate(page, () => page.getByTestId('vhost').selectOption(name));
+  await page
+    .getByTestId('graph')
+    .getByRole('link', { name: /1 delayed/ })
+    .waitFor();
 });

@@ -73,6 +73,13 @@ export const sum = (values) => values.reduce((total, value) => total + (value ??
 /** Every message that deleting this queue would lose, or NaN if that is unknown. @param {any} queue */
 export const storedMessages = (queue) => sum([queue.messages, queue.messages_delayed ?? 0]);
 
+/** Describes a queue's contents in a few words. @param {any} queue */
+export function queueContents({ messages, messages_delayed: delayed }) {
+  if (messages > 0) return plural(messages, 'message');
+  if (delayed > 0) return `${number(delayed)} delayed`;
+  return messages === 0 ? 'empty' : 'length unknown';
+}
+
 /** “3 messages”, “1 message” @param {number} count @param {string} one @param {string} [many] */
 export const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
 

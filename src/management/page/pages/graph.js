@@ -4,7 +4,7 @@
 // one expandable box, so that hundreds of queues stay readable.
 import { path } from '../lib/api.js';
 import { element, h, render } from '../lib/dom.js';
-import { number, plural, rate } from '../lib/format.js';
+import { number, plural, queueContents, rate } from '../lib/format.js';
 import { empty, link, to } from '../lib/components.js';
 import { applicationName } from './connections.js';
 
@@ -168,7 +168,7 @@ function graph(page) {
         page_size: MAX_QUEUES,
         name: total > MAX_QUEUES ? pattern : '',
         columns:
-          'vhost,name,type,messages,consumers,subscription,arguments,effective_policy_definition,' +
+          'vhost,name,type,messages,messages_delayed,consumers,subscription,arguments,effective_policy_definition,' +
           'message_stats.publish_details.rate,message_stats.deliver_get_details.rate',
       }),
       read(
@@ -259,7 +259,7 @@ function model(queues, exchanges, bindings, consumers, connections) {
     const dead = queue.arguments?.['x-dead-letter-exchange'] ?? queue.effective_policy_definition?.['dead-letter-exchange'];
     if (dead !== undefined) connect(id, idOf('exchange', queue.vhost, dead), 'dead');
     const deserted = !queue.consumers && !queue.subscription && queue.messages > 0 && queue.type !== 'stream';
-    const count = deserted ? `${number(queue.messages)} waiting` : queue.messages > 0 ? plural(queue.messages, 'message') : 'empty';
+    const count = deserted ? `${number(queue.messages)} waiting` : queueContents(queue);
     return vertex(
       id,
       'queue',
