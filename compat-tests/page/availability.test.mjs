@@ -2,13 +2,13 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { binary, stopCluster, startCluster } from './cluster.mjs';
-import { assertAccessible, onCleanup, path, unique, until, visit } from './harness.mjs';
+import { assertAccessible, navigate, onCleanup, path, unique, until, visit } from './harness.mjs';
 
 const skip = binary ? false : 'LEVERET_BIN is not set';
 /** The browser logs this error for each request to a node that is down or still starting. */
 const expected = ['Failed to load resource'];
 
-test('when one of three nodes is killed, the UI shows it as down and the others keep working', { skip }, async (t) => {
+test('when one of three nodes is killed, the UI shows it as unreachable and the others keep working', { skip }, async (t) => {
   const [node, , dead] = await startCluster();
   const name = unique('survives');
   await node.api('PUT', path`queues/${'/'}/${name}`, { durable: true, arguments: { 'x-queue-type': 'quorum' } });
@@ -16,7 +16,7 @@ test('when one of three nodes is killed, the UI shows it as down and the others 
   const row = page.getByTestId('section-members').getByRole('row').filter({ hasText: dead.name });
   await row.getByText('running', { exact: true }).waitFor();
   await dead.stop('SIGKILL');
-  await row.getByText('not running').waitFor();
+  await row.getByText('unreachable').waitFor();
   await row.getByRole('link', { name: dead.name }).click();
   await page.getByText('This node is not responding.').waitFor();
   await until(async () => {
@@ -38,7 +38,7 @@ test('when one of three nodes is killed, the UI shows it as down and the others 
   await node.waitForNodes(3);
 });
 
-test('without quorum the overview shows one entry with the cause, the effect and the next step', { skip }, async (t) => {
+test('without quorum the outage is one entry, and partitions and traces show what is missing', { skip }, async (t) => {
   const [node, ...others] = await startCluster();
   const name = unique('waits');
   await node.api('PUT', path`queues/${'/'}/${name}`, { durable: true });
@@ -58,7 +58,10 @@ test('without quorum the overview shows one entry with the cause, the effect and
     .getByText(/^The topology and \d+ broker sets? have no leader\. An election needs/)
     .waitFor();
   await page.getByTestId('queues-unavailable').getByRole('link', { name }).waitFor();
-  await page.getByTestId('outage').getByText('Start or reconnect at least 1 of these nodes').waitFor();
+  await page
+    .getByTestId('outage')
+    .getByText(/^Start or reconnect .*leveret cluster recover 0/)
+    .waitFor();
   await page
     .getByTestId('attention')
     .getByText(/no quorum|unreachable|unavailable/)
@@ -67,6 +70,22 @@ test('without quorum the overview shows one entry with the cause, the effect and
   await page.getByTestId('chart-lengths').getByText('Unknown').waitFor();
   assert.match(await page.getByTestId('chart-lengths').getByRole('slider').getAttribute('aria-valuetext'), /Total –/);
   await assertAccessible(page);
+
+  const open = (route) => navigate(page, () => page.evaluate((to) => (location.hash = to), route));
+  await open(`#/${path`queues/${'/'}/${name}`}`);
+  const partitions = page.getByTestId('table-partitions');
+  await partitions.getByText('unavailable', { exact: true }).waitFor();
+  assert.equal(await partitions.getByText('active', { exact: true }).count(), 0);
+  await open('#/trace');
+  for (const other of others) await page.getByTestId('partial').getByText(other.name).waitFor();
+  assert.equal(await page.getByText('No events').count(), 0);
+  await open('#/cluster-name');
+  await page.getByTestId('outage').getByText('leveret cluster recover 0').waitFor();
+  await page
+    .getByLabel('Needs attention')
+    .getByText(/no quorum|unreachable/)
+    .first()
+    .waitFor({ state: 'detached' });
   for (const other of others) other.start();
   await page.getByTestId('outage').waitFor({ state: 'detached' });
   await node.waitForNodes(3);

@@ -56,12 +56,12 @@ test('the Nodes page shows queue leaders, unreachable nodes and replication lag'
   await page.getByTestId('submit-login').click();
   await page.getByRole('link', { name: 'Nodes' }).click();
   const replicas = page.getByTestId('section-replicas');
-  await replicas.getByText('rabbit@lost is down').waitFor();
+  await replicas.getByText('rabbit@lost is unreachable').waitFor();
   await replicas.getByRole('cell', { name: '1,000', exact: true }).waitFor();
-  await page.getByTestId('section-members').getByText('not running').waitFor();
+  await page.getByTestId('section-members').getByText('unreachable').waitFor();
   await page.getByRole('link', { name: 'rabbit@lost' }).click();
   await page.getByText('This node is not responding.').waitFor();
-  await replicas.getByText('rabbit@lost is down').waitFor();
+  await replicas.getByText('rabbit@lost is unreachable').waitFor();
   assert.equal(await page.getByTestId('limits').count(), 0);
   await assertAccessible(page);
 });

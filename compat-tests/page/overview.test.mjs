@@ -200,16 +200,17 @@ test('two samples with the same timestamp do not produce an infinite rate', asyn
   await page.getByRole('heading', { name: 'Overview' }).waitFor();
 });
 
-test('a growing queue needs attention, and a growing stream does not', async (t) => {
+test('a growing queue needs attention, and a short queue or a growing stream does not', async (t) => {
   const page = await visit(t, '#/exchanges');
   const growing = { vhost: '/', state: 'running', messages: 900, messages_ready: 900, consumers: 1, messages_details: { rate: 50 } };
   const all = ['stream', 'quorum'].map((type) => ({ ...growing, type, name: `growing ${type}` }));
+  all.push({ ...growing, type: 'quorum', name: 'growing briefly', messages: 8, messages_ready: 8 });
   await page.route('**/api/queues?*', (route) =>
     route.fulfill({ json: { items: route.request().url().includes('filter=state') ? [] : all } }),
   );
   await page.evaluate(() => (location.hash = '#/'));
   await page.getByTestId('attention').getByRole('link', { name: 'growing quorum' }).waitFor();
-  assert.equal(await page.getByRole('link', { name: 'growing stream' }).count(), 0);
+  assert.equal(await page.getByRole('link', { name: /growing (stream|briefly)/ }).count(), 0);
 });
 
 test('on a phone the queue list shows its counts, and long names do not overflow', async (t) => {

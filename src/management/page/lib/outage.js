@@ -10,7 +10,7 @@ export const leaderless = (set) =>
   !set.leader || set.members.some((/** @type {any} */ member) => member.node === set.leader && member.state === 'away');
 
 /** @param {any} set */
-const hasMajority = (set) => 2 * set.members.filter((/** @type {any} */ member) => member.state !== 'away').length > set.members.length;
+const hasQuorum = (set) => 2 * set.members.filter((/** @type {any} */ member) => member.state !== 'away').length > set.members.length;
 
 /** @param {any} set */
 const isTopology = (set) => set.id === 0;
@@ -20,10 +20,10 @@ const commaSeparated = (items) => items.map((item, at) => [at > 0 && ', ', item]
 
 /**
  * @typedef {object} Outage
- * @property {string[]} down the nodes that are down or unreachable
+ * @property {string[]} down the nodes that are unreachable
  * @property {any[]} sets the broker sets without a leader
  * @property {boolean} topology whether the topology has no leader
- * @property {boolean} electing whether everything that lacks a leader has the majority to elect one
+ * @property {boolean} electing whether everything that lacks a leader has a quorum to elect one
  * @property {boolean} setsKnown whether the state of the broker sets is known
  */
 
@@ -45,7 +45,7 @@ export function findOutage(nodes = [], sets) {
     down,
     sets: withoutLeader.filter((set) => !isTopology(set)),
     topology: withoutLeader.some(isTopology),
-    electing: withoutLeader.every(hasMajority),
+    electing: withoutLeader.every(hasQuorum),
     setsKnown: Boolean(sets),
   };
 }
@@ -67,7 +67,7 @@ function cause(found) {
       h(
         'p',
         { 'data-testid': 'nodes-down' },
-        `${plural(down.length, 'node is', 'nodes are')} down or unreachable: `,
+        `${plural(down.length, 'node is', 'nodes are')} unreachable: `,
         commaSeparated(down.map((name) => link(to.node(name), name))),
         '.',
       ),
@@ -77,7 +77,7 @@ function cause(found) {
         { 'data-testid': 'leaderless' },
         link('#/sets', subject),
         ` ${verb} no leader`,
-        electing ? ', although a majority of the replicas is reachable.' : '. An election needs a majority of the replicas.',
+        electing ? ', although a quorum of the replicas is reachable.' : '. An election needs a quorum of the replicas.',
       ),
   ];
 }
@@ -110,13 +110,18 @@ function effect(found, queues) {
   ];
 }
 
-/** Prefers the advice of the health checks, which is more specific. @param {Outage} found @param {any[]} findings */
-function nextStep(found, findings) {
-  const advice = findings.find((finding) => finding.kind === 'majority' && covers(found, finding))?.next;
+/** Prefers the advice of the health checks, which is more specific. @param {Outage} found @param {any} doctor */
+function nextStep(found, doctor) {
+  if (doctor?.outage && lacksLeader(found)) return doctor.outage.action.replace(/`(.*?)`/g, '“$1”');
+  /** @type {any[]} */
+  const findings = doctor?.findings ?? [];
+  const quorums = findings.filter((finding) => finding.kind === 'majority' && covers(found, finding));
+  // No broker set can be recovered before the topology.
+  const advice = (quorums.find((finding) => finding.about === 'the topology') ?? quorums[0])?.next;
   if (advice) return advice;
   if (found.down.length === 0) return 'An election takes a few seconds. If this persists, read the logs of the nodes.';
   const only = found.down.length === 1 && !lacksLeader(found) && findings.find((finding) => covers(found, finding))?.next;
-  return only || 'Start the nodes that are down, or repair the network. Their logs may show the reason.';
+  return only || 'Start the unreachable nodes, or repair the network. Their logs may show the reason.';
 }
 
 /** @param {any[]} findings */
@@ -135,10 +140,10 @@ const details = (findings) =>
 /**
  * Renders an outage that `findOutage` returned.
  * @param {Outage | null} found
- * @param {any[]} [findings] the health check findings, most severe first
+ * @param {any} [doctor] the response of `leveret/doctor`
  * @param {any[]} [queues] some of the unavailable queues
  */
-export const outageEntry = (found, findings = [], queues = []) =>
+export const outageEntry = (found, doctor, queues = []) =>
   found !== null &&
   h(
     'section',
@@ -147,9 +152,9 @@ export const outageEntry = (found, findings = [], queues = []) =>
     facts([
       ['Cause', cause(found)],
       ['Effect', effect(found, queues)],
-      ['Next step', nextStep(found, findings)],
+      ['Next step', nextStep(found, doctor)],
     ]),
-    details(findings.filter((finding) => covers(found, finding))),
+    details((doctor?.findings ?? []).filter((/** @type {any} */ finding) => covers(found, finding))),
   );
 
 /** Renders nothing while the cluster is healthy. @param {any[]} [nodes] @param {any[] | null} [sets] */

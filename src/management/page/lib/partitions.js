@@ -51,7 +51,7 @@ export function partitionsSection(page) {
         title:
           'An active partition takes new messages. A draining one is removed when it is empty. An incoming one is about to become active',
         show: (part) => [
-          badge(part.state),
+          (part.available || part.state !== 'active') && badge(part.state),
           !part.available && badge('unavailable', 'bad', 'Its broker set has no quorum.'),
           part.held && badge('held', 'warn', 'It delivers when the older partitions have drained.'),
         ],

@@ -3,6 +3,7 @@ import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { age, bytes, number, plural } from '../lib/format.js';
 import { args, badge, facts, link, section, to } from '../lib/components.js';
+import { covers, findOutage, outageEntry } from '../lib/outage.js';
 import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
 
@@ -33,7 +34,7 @@ function cluster(page) {
         label: 'State',
         show: (node) =>
           !node.running
-            ? badge('not running', 'bad')
+            ? badge('unreachable', 'bad')
             : node.mem_alarm || node.disk_free_alarm
               ? badge(node.mem_alarm ? 'memory alarm' : 'disk alarm', 'bad')
               : node.being_drained
@@ -48,13 +49,16 @@ function cluster(page) {
     ],
   });
   return async () => {
-    const [{ name }, overview, loaded, doctor] = await Promise.all([
+    const [{ name }, overview, loaded, sets, doctor] = await Promise.all([
       page.api.get('cluster-name'),
       page.secondary('cluster tags', () => page.api.get('overview', { columns: 'cluster_tags' })),
       page.secondary('nodes', () => page.api.get('nodes')),
+      page.leveret ? page.secondary('broker sets', () => page.api.maybe('leveret/sets')) : null,
       page.leveret ? page.secondary('health checks', () => page.api.maybe('leveret/doctor')) : null,
     ]);
     const members = loaded ?? [];
+    const outage = findOutage(members, sets);
+    const findings = (doctor?.findings ?? []).filter((/** @type {any} */ finding) => !covers(outage, finding));
     const running = members.filter((/** @type {any} */ node) => node.running).length;
     const versions = [...new Set(members.map(version).filter(Boolean))];
     rename ??= page.user.can('administrator') ? renameForm(page, name) : undefined;
@@ -66,21 +70,22 @@ function cluster(page) {
         loaded &&
           (running === members.length
             ? badge('all nodes running', 'good')
-            : badge(`${plural(members.length - running, 'node')} not running`, 'bad')),
+            : badge(`${plural(members.length - running, 'node')} unreachable`, 'bad')),
       ),
-      doctor?.findings.length > 0 &&
+      outageEntry(outage, doctor),
+      findings.length > 0 &&
         h(
           'section',
           { class: 'attention', 'aria-label': 'Needs attention' },
           h(
             'ul',
             { class: 'findings' },
-            doctor.findings.map((/** @type {any} */ one, /** @type {number} */ at) =>
+            findings.map((/** @type {any} */ one, /** @type {number} */ at) =>
               h(
                 'li',
                 { key: at },
                 badge(one.severity, one.severity === 'critical' ? 'bad' : 'warn'),
-                h('div', h('p', h('strong', one.about), ' ', one.what), one.next && h('p', { class: 'hint' }, one.next)),
+                h('div', h('p', h('strong', one.about), ': ', one.what), one.next && h('p', { class: 'hint' }, one.next)),
               ),
             ),
           ),

@@ -61,14 +61,14 @@ function replicas(page, node) {
         show: ({ leader }) =>
           leader
             ? link(to.node(leader), leader)
-            : badge('no leader', 'bad', 'These queues are unavailable until a majority of their replicas is running'),
+            : badge('no leader', 'bad', 'These queues are unavailable until a quorum of their replicas is reachable'),
       },
       {
         id: 'members',
         label: 'Members',
         value: names,
         show: (/** @type {Group} */ { members }) =>
-          members.map((member) => badge(member.online ? member.name : `${member.name} is down`, member.online ? '' : 'bad')),
+          members.map((member) => badge(member.online ? member.name : `${member.name} is unreachable`, member.online ? '' : 'bad')),
       },
       { id: 'queues', label: 'Queues', number: true },
       {
@@ -186,7 +186,7 @@ function nodePage(page) {
     if (node.running && !memory) await page.secondary('memory details', async () => (memory = (await page.api.get(`${at}/memory`)).memory));
     const findings = (doctor?.findings ?? []).filter((/** @type {any} */ finding) => finding.about === name);
     const state = !node.running
-      ? badge('not running', 'bad')
+      ? badge('unreachable', 'bad')
       : node.being_drained
         ? badge('maintenance', 'warn', 'The node accepts no new connections and hosts no queue leaders')
         : badge('running', 'good');

@@ -99,7 +99,7 @@ function overview(page) {
     const backlog = down?.sets.some((set) => set.queues > 0) ? {} : totals;
     return [
       h('div', { class: 'title' }, h('h1', 'Overview'), chart.selector()),
-      outageEntry(down, findings, watched?.unavailable.filter(isUnavailable)),
+      outageEntry(down, doctor, watched?.unavailable.filter(isUnavailable)),
       attention(remaining, { ...queues, slow }, members ?? [], dead.has, healthy),
       h(
         'ul',
@@ -211,6 +211,12 @@ const lacksConsumers = (queue) => queue.messages_ready > 0 && queue.consumers ==
 /** The reason that a queue that is not running needs attention. @param {any} queue */
 const stateReason = (queue) => (queue.state === 'paused' ? 'paused' : `unavailable (${queue.state})`);
 
+/** A smaller backlog comes and goes in normal traffic. */
+const GROWING_MESSAGES_MIN = 100;
+
+/** @param {any} queue */
+const isGrowing = (queue) => queue.type !== 'stream' && queue.messages_details?.rate >= 1 && queue.messages >= GROWING_MESSAGES_MIN;
+
 /** The reason that a growing queue needs attention. The consumers of a paused queue are not the cause. @param {any} queue */
 const growthReason = (queue) => (queue.consumers > 0 && queue.state !== 'paused' ? 'growing: consumers cannot keep up' : 'growing');
 
@@ -291,8 +297,7 @@ function attention(findings, { fullest = [], growing = [], redelivering = [], un
     queues.set(key, row);
   };
   for (const queue of unavailable) add(queue, stateReason(queue));
-  for (const queue of growing.length > 0 ? growing : fullest)
-    if (queue.type !== 'stream' && queue.messages_details?.rate >= 1) add(queue, growthReason(queue));
+  for (const queue of growing.length > 0 ? growing : fullest) if (isGrowing(queue)) add(queue, growthReason(queue));
   for (const queue of fullest) if (lacksConsumers(queue)) add(queue, isDead(queue) ? 'dead letters' : 'no consumers');
   for (const queue of redelivering)
     if (queue.message_stats?.redeliver_details?.rate >= 1) add(queue, `${rate(queue.message_stats.redeliver_details.rate)} redelivered`);
@@ -358,7 +363,7 @@ export const nodeTable = (page) =>
         show: (node) =>
           node.running
             ? badge(node.being_drained ? 'maintenance' : 'running', node.being_drained ? 'warn' : 'good')
-            : badge('not running', 'bad'),
+            : badge('unreachable', 'bad'),
       },
       { id: 'zone', label: 'Zone', sparse: true },
       {

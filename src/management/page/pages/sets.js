@@ -23,7 +23,7 @@ const STATES = {
   low_disk: ['warn', 'A member’s disk is over 80% full, so other broker sets are preferred.'],
   retiring: ['warn', 'Its queues are moving out, and it will then be removed.'],
   disk_alarm: ['bad', 'A member has a disk alarm, so publishers to this set are blocked.'],
-  no_quorum: ['bad', 'A majority of its members is unreachable.'],
+  no_quorum: ['bad', 'Too few of its members are reachable for a quorum.'],
   unavailable: ['bad', 'It has no quorum. Queues that can fail over take new messages in other sets.'],
 };
 
@@ -49,11 +49,8 @@ function lag(set) {
 function member({ node, state, entries_behind: behind, silent_ms: unreachableMs }) {
   const bad = state === 'away';
   const lagging = behind >= HIGH_LAG;
-  const words = [
-    state === 'leader' ? '' : bad ? 'down' : state,
-    behind > 0 && `${number(behind)} behind`,
-    bad && unreachableMs > 0 && `unreachable for ${age(unreachableMs)}`,
-  ].filter(Boolean);
+  const unreachable = unreachableMs > 0 ? `unreachable for ${age(unreachableMs)}` : 'unreachable';
+  const words = [state === 'leader' ? '' : bad ? unreachable : state, behind > 0 && `${number(behind)} behind`].filter(Boolean);
   return h(
     'li',
     { key: node ?? '' },
@@ -82,7 +79,7 @@ function list(page) {
         show: (set) => [
           set.leader
             ? link(to.node(set.leader), set.leader)
-            : badge('no leader', 'bad', 'Its messages are unavailable until a majority of its replicas is running.'),
+            : badge('no leader', 'bad', 'Its messages are unavailable until a quorum of its replicas is reachable.'),
           set.leader &&
             set.preferred_leader &&
             set.leader !== set.preferred_leader && [' ', badge('not preferred', '', `The preferred leader is ${set.preferred_leader}.`)],

@@ -59,6 +59,8 @@ function trace(page) {
   const byMessage = ['message_id', 'correlation_id', 'header', 'receipt', 'uid'].some((key) => parameters[key]);
   /** The result of the last search. @type {{ items: Event[], next: number | null, incomplete?: boolean } | null} */
   let found = null;
+  /** The nodes that the last search could not reach. Each node stores its own events. @type {string[]} */
+  let unreachable = [];
 
   /** @param {Record<string, any>} query */
   const address = (query) => {
@@ -96,6 +98,9 @@ function trace(page) {
 
   return async () => {
     if (!found) {
+      /** @type {any[]} */
+      const nodes = page.user.can('monitoring') ? await page.api.get('nodes', { columns: 'name,running' }).catch(() => []) : [];
+      unreachable = nodes.filter((node) => !node.running).map((node) => node.name);
       found = /** @type {NonNullable<typeof found>} */ (
         page.leveret ? await page.api.maybe(path`leveret/trace/${vhost}`, without(parameters, 'vhost')) : null
       );
@@ -109,18 +114,27 @@ function trace(page) {
         'div',
         { class: 'card' },
         search,
+        unreachable.length > 0 &&
+          h(
+            'p',
+            { role: 'status', 'data-testid': 'partial' },
+            h('strong', 'The trace is incomplete. '),
+            `It lacks the events of these unreachable nodes: ${unreachable.join(', ')}.`,
+          ),
         items.length === 0
           ? next !== null
             ? empty('No events found so far. Continue the search to scan the rest of the trace.')
-            : empty(
-                byMessage ? 'No traced message matches.' : parameters.since ? 'No events in this period.' : 'No events in the last hour.',
-                h(
-                  'p',
-                  { class: 'hint' },
-                  'To trace messages, set x-trace: ' +
-                    'true as a queue argument, exchange argument or message header, or apply a policy with the trace key.',
-                ),
-              )
+            : unreachable.length > 0
+              ? empty('The reachable nodes have no matching events.')
+              : empty(
+                  byMessage ? 'No traced message matches.' : parameters.since ? 'No events in this period.' : 'No events in the last hour.',
+                  h(
+                    'p',
+                    { class: 'hint' },
+                    'To trace messages, set x-trace: ' +
+                      'true as a queue argument, exchange argument or message header, or apply a policy with the trace key.',
+                  ),
+                )
           : !byMessage && list.show(items),
       ),
       timelines.map(([uid, events]) => timeline(vhost, uid, events, address({ vhost, uid }))),
