@@ -150,7 +150,9 @@ def test_an_outage_costs_time_and_nothing_else(node, s3):
         ]
         wait_for(lambda: node.api("GET", "queues/%2F/cold")["limited_by"] == "tiered-storage", "the queue to report the wait")
         wait_for(lambda: "leveret.tier.endpoint" in node.cli("doctor")[1], "a finding")
-        assert node.cli("peek", "cold")[0] != 0
+        status, page = node.request("GET", "leveret/queues/%2F/cold/messages")
+        # The cache may still have the block.
+        assert "bucket" in page["reason"] if status != 200 else page["items"]
         for s3.proxy.fault in ["truncate", "hang"]:
             channel.basic_publish("", "hot", b"hot")
             channel.connection.sleep(3)

@@ -197,8 +197,8 @@ fn filter(config: &Config) -> Result<EnvFilter, TelemetryError> {
         LogLevel::Debug => "info,leveret=debug".to_owned(),
         _ => level.to_owned(),
     };
-    // openraft logs every vote at info level.
-    directives += ",openraft=error";
+    // At info level, openraft logs every vote and object_store every retry.
+    directives += ",openraft=error,object_store=error";
     for (category, level) in &config.log_categories {
         let invalid = || TelemetryError::Category(category.clone());
         if !category
@@ -453,13 +453,13 @@ mod tests {
             .log_categories
             .push(("ra".to_owned(), LogLevel::Debug));
         let directives = filter(&config).unwrap().to_string();
-        assert_eq!(directives, "openraft=debug,info");
+        assert_eq!(directives, "object_store=error,openraft=debug,info");
         config.log_level = LogLevel::Debug;
         config
             .log_categories
             .push(("h2".to_owned(), LogLevel::Debug));
         let directives = filter(&config).unwrap().to_string();
-        let want = "openraft=debug,leveret=debug,h2=debug,info";
+        let want = "object_store=error,openraft=debug,leveret=debug,h2=debug,info";
         assert_eq!(directives, want);
         config
             .log_categories

@@ -195,10 +195,12 @@ async fn read_part(
             {
                 let reply = peers::query_others(context, &request, Some(&[*member])).await;
                 if let Some((_, _, reply)) = reply.into_iter().next()
-                    && reply.is_object()
+                    && !reply.is_null()
                 {
                     response = reply;
-                    break;
+                    if response.is_object() {
+                        break;
+                    }
                 }
             }
             response
@@ -206,13 +208,14 @@ async fn read_part(
     };
     match response {
         Value::Object(page) => Ok(Value::Object(page)),
+        Value::String(reason) => Err(ApiError::unavailable(&reason)),
         _ => Err(ApiError::unavailable(
             "the queue's broker set is not responding; it may have lost quorum",
         )),
     }
 }
 
-/// Reads a page from a local partition, for this node or a peer. Returns null on failure.
+/// Reads a page from a local partition, for this node or a peer. On failure, it returns the reason or null.
 pub async fn read_local_part(
     api: &Api,
     set: SetId,
@@ -239,6 +242,7 @@ pub async fn read_local_part(
             "ended": page.ended,
             "unreadable": page.unreadable,
         }),
+        Err(error) if error.code == leveret_base::ErrorCode::ResourceError => json!(error.text),
         Err(_) => Value::Null,
     }
 }

@@ -6,13 +6,31 @@ use leveret_base::{BrokerError, ErrorCode};
 use leveret_client::{ChannelAnswer, Lease};
 use leveret_cluster::{ReadError, SetHandle};
 use leveret_queue::batch;
-use leveret_queue::set::{Command, Delivery, Reply};
+use leveret_queue::set::{Command, Delivery, Outcome, Reply};
 use leveret_topology::{QueueKind, QueueRecord};
 
 use crate::node::caller::Caller;
 use crate::observe::stats::QueueType;
 use crate::rules::answers::{channel_error, no_queue, saturating_count};
 use crate::rules::headers::{with_annotations, with_count_headers};
+
+/// Returns messages to their queue as if they had not been delivered. It needs feature level 7, as tiered storage does.
+pub(super) fn return_unread(handle: &SetHandle, delivery: &Delivery, no_ack: bool) {
+    let (consumer, first, last) = (delivery.consumer, delivery.first_no, delivery.last_no());
+    let settle = |outcome| Command::Settle {
+        consumer,
+        first,
+        last,
+        outcome,
+    };
+    handle.push(&settle(Outcome::MarkUnsent));
+    handle.push(&if no_ack {
+        Command::Detach { consumer }
+    } else {
+        settle(Outcome::Requeue { failed: false })
+    });
+    handle.kick();
+}
 
 impl Caller {
     fn queue_exists(&self, record: &QueueRecord) -> bool {
@@ -72,6 +90,10 @@ impl Caller {
         record: &QueueRecord,
         no_ack: bool,
     ) -> Result<ChannelAnswer, BrokerError> {
+        if matches!(payload, Err(ReadError::Tiered)) {
+            return_unread(handle, delivery, no_ack);
+            return Ok(self.get_empty(record));
+        }
         let (stats, position) = (&self.node.stats, delivery.first);
         let unreadable = |error: &dyn std::fmt::Display| {
             tracing::error!(?position, %error, "a message cannot be read");

@@ -431,6 +431,7 @@ impl DirectClient {
                     .await;
                 let answer = match answer {
                     Err(_) if no_ack && !messages.is_empty() => return Ok(messages),
+                    Ok(ChannelAnswer::GetEmpty) => break,
                     answer => answer?,
                 };
                 if let ChannelAnswer::GetOk {

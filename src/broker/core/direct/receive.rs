@@ -378,10 +378,14 @@ impl DirectClient {
             };
             round.leases.push(UnclaimedLeases::new(handle, &runs));
             round.remaining += ready;
-            for run in runs {
-                let location = (set, handle);
-                round.batch.push((set, at, run));
-                let read = self.read_run(&record, location, &run, at, ready).await;
+            for (index, run) in runs.iter().enumerate() {
+                let Some(read) = self.read_run(&record, (set, handle), run, at, ready).await else {
+                    runs[index..]
+                        .iter()
+                        .for_each(|run| super::get::return_unread(handle, &run.delivery, false));
+                    break;
+                };
+                round.batch.push((set, at, *run));
                 bytes = bytes.saturating_sub(read.iter().map(|one| one.message.body.len()).sum());
                 match round.received.is_empty() {
                     true => round.received = read,
@@ -405,12 +409,17 @@ impl DirectClient {
         let mut received = Vec::new();
         for (set, at, run) in batch {
             let location = (*set, &self.0.set(*set)?.clone());
-            received.extend(self.read_run(record, location, run, *at, 0).await);
+            received.extend(
+                self.read_run(record, location, run, *at, 0)
+                    .await
+                    .unwrap_or_default(),
+            );
         }
         Ok(received)
     }
 
     /// Reads the messages of a run. An unreadable message stays leased, and is redelivered until it reaches the queue's delivery limit.
+    /// Returns `None` if the bucket is unavailable.
     async fn read_run(
         &self,
         record: &QueueRecord,
@@ -418,7 +427,7 @@ impl DirectClient {
         run: &ReceivedRun,
         at: Millis,
         ready: u64,
-    ) -> Vec<ReceivedMessage> {
+    ) -> Option<Vec<ReceivedMessage>> {
         let node = &self.0.node;
         let delivery = &run.delivery;
         let unreadable = |position: Position, error: &dyn std::fmt::Display| {
@@ -427,9 +436,10 @@ impl DirectClient {
         };
         let payload = match handle.load(delivery.run()).await {
             Ok(payload) => payload,
+            Err(leveret_cluster::ReadError::Tiered) => return None,
             Err(error) => {
                 unreadable(delivery.first, &error);
-                return Vec::new();
+                return Some(Vec::new());
             }
         };
         // Older releases did not timestamp a batch that was in flight to a leader that failed.
@@ -480,6 +490,6 @@ impl DirectClient {
         let kind = QueueType::of(record.kind);
         node.stats
             .record_get(kind, false, redelivered, received.len() as u64);
-        received
+        Some(received)
     }
 }

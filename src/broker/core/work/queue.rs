@@ -182,6 +182,11 @@ impl WorkQueue {
             })
     }
 
+    /// Returns whether a consumer's deliveries wait for a read.
+    pub fn awaits_read(&self, consumer: ConsumerId) -> bool {
+        self.reads.parked(self.main_of(consumer)).is_some()
+    }
+
     /// Returns the highest delivery number that is queued for a consumer or get holder, or 0.
     pub fn last_no(&self, holder: ConsumerId) -> u64 {
         let numbers = self.all().filter_map(|work| match work {

@@ -17,6 +17,7 @@ pub(crate) fn encode_outcome(out: &mut impl BufMut, outcome: Outcome) {
             out.put_varint(visibility.0);
         }
         Outcome::Delete => out.put_u8(5),
+        Outcome::MarkUnsent => out.put_u8(6),
     }
 }
 
@@ -30,6 +31,7 @@ pub(crate) fn decode_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Truncat
             visibility: Millis(reader.varint()?),
         },
         5 => Outcome::Delete,
+        6 => Outcome::MarkUnsent,
         _ => return Err(Truncated),
     })
 }

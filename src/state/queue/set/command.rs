@@ -462,6 +462,9 @@ pub enum Outcome {
     Reject,
     /// Stays leased for this long from the entry's time, ms.
     Extend { visibility: Millis },
+    /// Stays leased, but will not reach the client, so its return counts as no delivery. It also applies to all of the holder's no-ack
+    /// deliveries that are not reported as sent. From [`ClusterLevel::SEVENTH`] on.
+    MarkUnsent,
 }
 
 impl Source {

@@ -25,6 +25,8 @@ pub(super) struct Piece {
     pub keeps_level: bool,
     /// Whether a client or an operator has chosen its last due time, so that it is no retry.
     pub is_postponed: bool,
+    /// See [`Outcome::MarkUnsent`](super::Outcome::MarkUnsent).
+    pub is_unsent: bool,
     /// Offset of the first message in its priority level's history ([`super::backlog::history`]), or 0 if it is not retained.
     pub history_offset: u64,
     /// Number of HTTP receives. `received` is the time of the first.
@@ -50,6 +52,7 @@ impl Piece {
             level,
             keeps_level: false,
             is_postponed: false,
+            is_unsent: false,
             history_offset: 0,
             receives: 0,
             received: Millis(0),
@@ -61,6 +64,7 @@ impl Piece {
             && self.acquired == next.acquired
             && self.failed == next.failed
             && self.level == next.level
+            && self.is_unsent == next.is_unsent
             && (self.receives, self.received) == (next.receives, next.received)
             && next.history_offset == offset_after(self.history_offset, self.run.count)
     }

@@ -440,6 +440,15 @@ impl Queue {
                 .remove(piece.run.first, u64::from(piece.run.count));
             return;
         }
+        if std::mem::take(&mut piece.is_unsent) {
+            if is_purged {
+                return self.discard(&piece, context);
+            }
+            // Other consumers may have received later messages, so these are out of order.
+            let competes = !self.config.single_active && !self.subscribers.attached().is_empty();
+            piece.acquired = piece.acquired.max(competes.into());
+            return self.put_back_unsent(piece, context);
+        }
         piece.acquired = piece.acquired.saturating_add(1);
         piece.failed = piece.failed.saturating_add(u32::from(failed));
         let counted = if self.config.count_every_return {

@@ -22,6 +22,9 @@ impl SetMachine {
         outcome: Outcome,
         effects: &mut Effects,
     ) {
+        if outcome == Outcome::MarkUnsent {
+            return self.mark_unsent(id, first, last);
+        }
         let requested = last.checked_sub(first).map_or(0, |n| n.saturating_add(1));
         let (mut budget, mut taken) = (self.context.step_runs(), TakenLeases::new());
         if requested > 0
@@ -35,6 +38,35 @@ impl SetMachine {
             *late = late.saturating_add(requested - count);
         }
         self.apply_outcome(id, &taken, outcome, effects);
+    }
+
+    fn mark_unsent(&mut self, id: ConsumerId, first: u64, last: u64) {
+        let Some(consumer) = self
+            .context
+            .consumers
+            .get_mut(&id)
+            .filter(|_| first <= last)
+        else {
+            return;
+        };
+        let mut taken = TakenLeases::new();
+        consumer.leases.take(first, last, &mut taken);
+        for (no, mut lease) in taken {
+            if !std::mem::replace(&mut lease.piece.is_unsent, true)
+                && id == super::receive::receiver_of(consumer.queue)
+            {
+                lease.piece.receives = lease.piece.receives.saturating_sub(1);
+                if lease.piece.receives == 0 {
+                    lease.piece.received = Millis(0);
+                }
+            }
+            consumer.leases.push_extended(no, lease);
+        }
+        consumer
+            .in_flight
+            .0
+            .iter_mut()
+            .for_each(|piece| piece.is_unsent = true);
     }
 
     /// Ends or extends leases that were taken from a consumer.
@@ -78,7 +110,7 @@ impl SetMachine {
                 Outcome::Reject => {
                     queue.dead_letter(piece, DeathReason::Rejected, context, effects)
                 }
-                Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } => {
+                Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } | Outcome::MarkUnsent => {
                     queue.acknowledge(&piece, context)
                 }
             },

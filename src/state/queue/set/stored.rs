@@ -32,6 +32,7 @@ const HAS_HISTORY_OFFSET: u16 = 256;
 const HAS_RECEIVES: u16 = 512;
 const KEEPS_LEVEL: u16 = 1024;
 const IS_POSTPONED: u16 = 2048;
+const IS_UNSENT: u16 = 4096;
 
 pub(super) type Out = Vec<u8>;
 pub(super) type In<'a, 'b> = &'a mut Decoder<'b>;
@@ -226,7 +227,8 @@ impl Piece {
         let flags = u16::from(has_offset) * HAS_HISTORY_OFFSET
             + u16::from(received) * HAS_RECEIVES
             + u16::from(self.keeps_level) * KEEPS_LEVEL
-            + u16::from(self.is_postponed) * IS_POSTPONED;
+            + u16::from(self.is_postponed) * IS_POSTPONED
+            + u16::from(self.is_unsent) * IS_UNSENT;
         (u16::from(self.level) + flags).put(out);
         if has_offset {
             self.history_offset.put(out);
@@ -254,6 +256,7 @@ impl Piece {
             failed,
             keeps_level: level & KEEPS_LEVEL != 0,
             is_postponed: level & IS_POSTPONED != 0,
+            is_unsent: level & IS_UNSENT != 0,
             level: u8::try_from(level % HAS_HISTORY_OFFSET).map_err(|_| Truncated)?,
             history_offset,
             receives,

@@ -77,6 +77,8 @@ pub(super) struct LocalConsumer {
     unsettled: u64,
     /// Deliveries that wait for consume-ok, for link credit or for their announcement.
     held: Vec<HeldDelivery>,
+    /// Whether the first of them is held because it could not be read.
+    awaits_retry: bool,
     announcements: Announcements,
 }
 
@@ -114,6 +116,7 @@ impl LocalConsumer {
             flow,
             unsettled: 0,
             held: Vec::new(),
+            awaits_retry: false,
         }
     }
 
@@ -206,6 +209,7 @@ impl LocalConsumer {
         if let Flow::Cursor(cursor) = &mut self.flow {
             cursor.schedule(work);
         }
+        self.awaits_retry = false;
         for (delivery, body) in self.held.drain(..).rev() {
             work.push_front(Work::Deliver(self.leases.set(), delivery, body));
         }
@@ -221,6 +225,7 @@ impl LocalConsumer {
     /// else would end those.
     pub fn begin_close(&mut self, io: &mut ClientIo) {
         self.begin_cancel(io);
+        self.mark_unread(io);
 
         if self.settings.config.keep_leases {
             let queued = io.work.deliveries(self.leases.id());
@@ -234,6 +239,7 @@ impl LocalConsumer {
     /// Ends the subscription after the cancellation was sent to the broker set. Requeues the messages that were not sent.
     pub fn detach(&mut self, io: &mut ClientIo) {
         self.report_sent(io);
+        self.mark_unread(io);
         // The broker set itself takes back what a no-ack consumer was not sent.
         if self.settings.config.until_sent && io.node.level() >= ClusterLevel::SEVENTH {
             let consumer = self.leases.id();

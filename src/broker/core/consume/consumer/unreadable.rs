@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use leveret_base::Millis;
+use leveret_base::{ClusterLevel, Millis};
 use leveret_cluster::ReadError;
 use leveret_queue::set::{Command, Delivery, Outcome};
 
 use super::{Flow, LocalConsumer};
+use crate::observe::stats::QueueType;
 use crate::work::{ClientIo, ConsumerResult, Posted};
 
 /// The time after which messages that could not be read are requeued.
@@ -83,9 +84,36 @@ impl LocalConsumer {
         );
     }
 
+    /// Keeps the deliveries that wait for a read from counting, when the consumer ends.
+    pub(super) fn mark_unread(&self, io: &mut ClientIo) {
+        let consumer = self.leases.id();
+        if !(self.awaits_retry || io.work.awaits_read(consumer))
+            || self.leases.queue_type() == QueueType::Stream
+            || io.node.level() < ClusterLevel::SEVENTH
+        {
+            return;
+        }
+        let unsent = io
+            .work
+            .deliveries(consumer)
+            .chain(self.held.iter().map(|(run, _)| run));
+        if let Some(first) = unsent.map(|run| run.first_no).min() {
+            io.context.push(
+                self.leases.set(),
+                &Command::Settle {
+                    consumer,
+                    first,
+                    last: u64::MAX,
+                    outcome: Outcome::MarkUnsent,
+                },
+            );
+        }
+    }
+
     /// Holds this delivery and the later ones, and reads it again after a pause.
     fn retry_read(&mut self, io: &mut ClientIo, delivery: Delivery) {
         self.held.insert(0, (delivery, None));
+        self.awaits_retry = true;
         self.announcements.retry_later(io, delivery.consumer);
     }
 

@@ -134,7 +134,10 @@ impl TierLeader {
         }
         let Some(token) = found else {
             let has_objects = self.read(|machine| machine.tier().in_bucket().next().is_some())?;
-            if has_objects && bucket.list(&home.directory).await?.is_empty() {
+            let has_token = |(_, response): &(NodeId, _)| matches!(response, Some(PeerResponse::Text(token)) if token != "0");
+            if (has_objects || members.iter().any(has_token))
+                && bucket.list(&home.directory).await?.is_empty()
+            {
                 return Err(TierError::Failed(format!(
                     "{}: {OTHER_SERVER}",
                     self.cluster.options().name

@@ -73,6 +73,29 @@ fn a_tiered_message_is_leased_only_from_its_window_and_is_not_overtaken() {
 }
 
 #[test]
+fn unsent_messages_do_not_count_towards_the_delivery_limit() {
+    let mut set = newest(QueueConfig {
+        delivery_limit: Some(0),
+        count_every_return: true,
+        ..plain()
+    });
+    set.publish(3);
+    set.consume(1, 9);
+    set.settle(1, 2, u64::MAX, Outcome::MarkUnsent);
+    set.run(Command::Detach {
+        consumer: leveret_base::ConsumerId(1),
+    });
+    set.settle(1, 1, 3, Outcome::Requeue { failed: true });
+    let Reply::Got { delivery, ready } = get(&mut set) else {
+        panic!("the messages are lost")
+    };
+    assert_eq!(
+        (delivery.first.slot(), delivery.redelivered, ready),
+        (1, false, 1)
+    );
+}
+
+#[test]
 fn a_second_or_late_upload_changes_nothing_and_becomes_an_orphan() {
     let (mut set, first) = tiered();
     let (second, late, last) = (object(&set, 2), object(&set, 3), set.index - 1);

@@ -41,6 +41,7 @@ struct Message {
     /// Whether the history has had it.
     is_retained: bool,
     is_postponed: bool,
+    is_unsent: bool,
     size: u32,
     expires: Option<u64>,
     level: u8,
@@ -404,8 +405,7 @@ impl ReferenceModel {
         if q.is_stream() {
             return;
         }
-        message.acquired += 1;
-        message.failed += u32::from(failed);
+
         if message.receives > 0 {
             let own = lease.consumer == receiver_of(lease.queue);
             message.tracked = match own {
@@ -413,6 +413,14 @@ impl ReferenceModel {
                 false => message.tracked.or(Some(0)),
             };
         }
+        if std::mem::take(&mut message.is_unsent) {
+            message.acquired = message
+                .acquired
+                .max((!q.config.single_active && !q.attached.is_empty()).into());
+            return q.make_visible(message, now);
+        }
+        message.acquired += 1;
+        message.failed += u32::from(failed);
         let every = q.config.count_every_return;
         let count = if every {
             message.acquired

@@ -486,6 +486,21 @@ impl ReferenceModel {
 
     pub(super) fn settle(&mut self, consumer: ConsumerId, first: u64, last: u64, outcome: Outcome) {
         let mine = |l: &ModelLease| l.consumer == consumer && (first..=last).contains(&l.no);
+        if outcome == Outcome::MarkUnsent {
+            let leased = self
+                .leases
+                .iter_mut()
+                .filter(|l| mine(l))
+                .map(|l| &mut l.message);
+            let in_flight = self
+                .consumers
+                .get_mut(&consumer)
+                .into_iter()
+                .flat_map(|c| &mut c.in_flight);
+            return leased
+                .chain(in_flight)
+                .for_each(|message| message.is_unsent = true);
+        }
         if let (Outcome::Extend { visibility }, false) = (outcome, self.reads(consumer)) {
             let deadline = self.now + visibility.0;
             let leases = self.leases.iter_mut();
@@ -496,7 +511,7 @@ impl ReferenceModel {
         self.end(consumer, mine, |model, lease| match outcome {
             Outcome::Requeue { failed } => model.requeue(lease, failed),
             Outcome::Reject => model.dead_letter(lease.queue, lease.message, DeathReason::Rejected),
-            Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } => {}
+            Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } | Outcome::MarkUnsent => {}
         });
     }
 }
