@@ -399,8 +399,23 @@ pub fn check(options: &Options, file: PathBuf) -> (String, bool) {
     (out, file_errors.is_empty())
 }
 
+fn revocation_warning(
+    prefix: &str,
+    verifies: bool,
+    options: &tls::RevocationOptions,
+) -> Option<String> {
+    (options.check.is_some() && (!verifies || options.sources.is_empty())).then(|| {
+        format!(
+            "{prefix}: warning: `crl_check` has no effect without `verify_peer` and `crl_sources`\n"
+        )
+    })
+}
+
 /// Checks the certificates, keys and definitions that the configuration refers to, and returns the errors.
 fn file_errors(config: &Config, warnings: &mut String) -> Vec<String> {
+    warnings.extend(config.served().filter_map(|(prefix, options)| {
+        revocation_warning(prefix, options.verify, &options.revocation)
+    }));
     let failures = config.served();
     let failures =
         failures.filter_map(|(prefix, options)| Some((prefix, tls::build(options).err()?)));
@@ -439,9 +454,11 @@ fn file_errors(config: &Config, warnings: &mut String) -> Vec<String> {
         .map(|(prefix, options)| (prefix.to_owned(), options))
         .chain(providers);
     for (prefix, options) in clients.filter(|(_, options)| options.revocation.check.is_some()) {
-        if !options.verify || options.revocation.sources.is_empty() {
-            warnings.push_str(&format!("{prefix}: warning: `crl_check` has no effect without `verify_peer` and `crl_sources`\n"));
-        }
+        warnings.extend(revocation_warning(
+            &prefix,
+            options.verify,
+            &options.revocation,
+        ));
         all.extend(
             tls::build_client(options)
                 .err()

@@ -265,6 +265,8 @@ impl TierModel {
 }
 
 proptest! {
+    #![proptest_config(super::proptest_config())]
+
     #[test]
     fn no_order_of_actions_loses_or_skips_a_message(steps in prop::collection::vec((0..16u8, 0..40usize), 0..80)) {
         let (mut set, mut model) = (with_bucket(), TierModel::default());
