@@ -11,8 +11,8 @@ use leveret::config::Config;
 use leveret_api_types::messages::TracePage;
 use serde_json::Value;
 
-use super::ctl::client::api_path;
-use super::message::api_call;
+use super::ctl::client::{api_path, decode};
+use super::message::{api_request, success_body};
 
 pub const EXAMPLES: &str = "Examples:
   leveret trace --message-id order-4711          the history of a message, across queues and nodes
@@ -95,6 +95,7 @@ pub fn trace(config: &Config, args: TraceArgs) -> Result<String, String> {
     let mut out = io::stdout().lock();
     let failed = |error: io::Error| format!("standard output: {error}");
     let mut found = false;
+    let mut unreachable_nodes: Option<String> = None;
     while remaining > 0 {
         let mut page = match args.uid {
             Some(_) => format!("{path}?{}", &query[1..]),
@@ -103,7 +104,9 @@ pub fn trace(config: &Config, args: TraceArgs) -> Result<String, String> {
         if let Some(since) = &since {
             page.push_str(&format!("&since={}", percent_encode(since)));
         }
-        let page: TracePage = api_call(config, "GET", &page, &Value::Null)?;
+        let mut response = api_request(config, "GET", &page, &Value::Null)?;
+        unreachable_nodes = response.unreachable_nodes.take().or(unreachable_nodes);
+        let page: TracePage = decode(&success_body(response)?)?;
         let events = &page.items;
         found |= !events.is_empty();
         let timelines = by_message(events, per_message);
@@ -134,8 +137,14 @@ pub fn trace(config: &Config, args: TraceArgs) -> Result<String, String> {
             None => break,
         }
     }
+    if let Some(nodes) = &unreachable_nodes {
+        eprintln!("warning: the trace lacks the events of these unreachable nodes: {nodes}");
+    }
     match found {
         true => Ok(String::new()),
+        false if unreachable_nodes.is_some() => {
+            Err("the reachable nodes have no matching events".to_owned())
+        }
         false => Err("no matching events in the trace; check that the queue, exchange or message is traced (x-trace)".to_owned()),
     }
 }

@@ -36,6 +36,8 @@ pub struct ControlResponse {
     pub value: Value,
     /// The settings of the request that have no effect.
     pub warnings: Vec<String>,
+    /// The nodes whose data the response lacks, separated by commas.
+    pub unreachable_nodes: Option<String>,
 }
 
 /// The reason why a request got no valid response.
@@ -243,10 +245,15 @@ fn parse_response(response: &[u8]) -> Option<ControlResponse> {
                 .into_owned()
         })
         .collect();
+    let unreachable_nodes = head
+        .lines()
+        .find_map(|line| line.strip_prefix("x-leveret-silent-nodes: "))
+        .map(str::to_owned);
     Some(ControlResponse {
         status,
         value,
         warnings,
+        unreachable_nodes,
     })
 }
 
@@ -302,6 +309,14 @@ mod tests {
         let result = download(client, "/", Duration::from_millis(10), &mut out);
         assert!(matches!(result, Err(ControlError::Timeout)));
         assert_eq!(out, b"part");
+    }
+
+    #[test]
+    fn parses_unreachable_nodes() {
+        let partial = parse_response(b"HTTP/1.0 200 OK\r\nx-leveret-silent-nodes: a, b\r\n\r\n");
+        assert_eq!(partial.unwrap().unreachable_nodes.as_deref(), Some("a, b"));
+        let complete = parse_response(b"HTTP/1.0 200 OK\r\n\r\n");
+        assert_eq!(complete.unwrap().unreachable_nodes, None);
     }
 
     #[test]
