@@ -23,6 +23,11 @@ test('when one of three nodes is killed, the UI shows it as unreachable and the 
     const status = (await node.api('GET', path`queues/quorum/${'/'}/${name}/status`).catch(() => null)) ?? [];
     return status.some((row) => row['Raft State'] === 'leader' && row['Node Name'] !== dead.name);
   }, 'the others have a leader');
+  await page.evaluate(() => (location.hash = '#/sets'));
+  const sets = page.locator('.table-sets .scroller');
+  await sets.getByText('unreachable').first().waitFor();
+  await sets.locator('.meter').first().waitFor();
+  assert.equal(await sets.evaluate((one) => one.scrollWidth - one.clientWidth), 0, 'the broker sets fit 1,280 pixels');
   await page.evaluate(() => (location.hash = '#/'));
   await page.getByRole('heading', { name: 'The cluster is degraded' }).waitFor();
   await page.getByTestId('outage').getByText(`forget_cluster_node ${dead.name}`).waitFor();
@@ -79,7 +84,16 @@ test('without quorum the outage is one entry, and partitions and traces show wha
   await open('#/trace');
   for (const other of others) await page.getByTestId('partial').getByText(other.name).waitFor();
   assert.equal(await page.getByText('No events').count(), 0);
+  for (const list of ['connections', 'channels', 'consumers']) {
+    await open(`#/${list}`);
+    for (const other of others) await page.getByTestId('partial').getByText(other.name).waitFor();
+  }
+  await open('#/sets');
+  await page.getByTestId('section-scheduling').getByText('unknown', { exact: true }).waitFor();
+  assert.equal(await page.getByText('has made no decisions').count(), 0);
   await open('#/cluster-name');
+  const { leveret_version: version } = await node.api('GET', 'overview');
+  await page.getByTestId('table-cluster-nodes').getByText(version, { exact: true }).waitFor();
   await page.getByTestId('outage').getByText('leveret cluster recover 0').waitFor();
   await page
     .getByLabel('Needs attention')

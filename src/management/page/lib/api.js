@@ -159,6 +159,8 @@ export class Api {
   /** @param {AbortSignal} [signal] */
   constructor(signal) {
     this.signal = signal;
+    /** For each endpoint, the nodes whose data its latest response lacks. @type {Map<string, string[]>} */
+    this.unreachableNodes = new Map();
   }
 
   /** @param {string} endpoint @param {Query} [query] @returns {Promise<any>} */
@@ -260,6 +262,7 @@ export class Api {
       clearTimeout(timer);
     }
     for (const warning of warnings(response)) toast(`Warning: ${warning}`, 'warn');
+    if (isRead) this.unreachableNodes.set(endpoint, response.headers.get('x-leveret-silent-nodes')?.split(', ') ?? []);
     if (response.ok) return result;
     const reason = Array.isArray(result?.reason) ? result.reason.join('; ') : result?.reason;
     throw new ApiError(

@@ -159,3 +159,16 @@ export const outageEntry = (found, doctor, queues = []) =>
 
 /** Renders nothing while the cluster is healthy. @param {any[]} [nodes] @param {any[] | null} [sets] */
 export const outage = (nodes, sets) => outageEntry(findOutage(nodes, sets));
+
+/** Names the nodes that the page's list lacks. Call it after the list has loaded. @param {import('./page.js').Page} page */
+export function incompleteList(page) {
+  const nodes = [...new Set([...page.api.unreachableNodes.values()].flat())];
+  return (
+    nodes.length > 0 &&
+    h(
+      'p',
+      { role: 'status', 'data-testid': 'partial' },
+      `This list leaves out any clients of these unreachable nodes: ${nodes.join(', ')}.`,
+    )
+  );
+}

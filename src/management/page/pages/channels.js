@@ -5,6 +5,7 @@ import { lagColumns } from '../lib/consumers.js';
 import { h } from '../lib/dom.js';
 import { date, number, rate } from '../lib/format.js';
 import { args, badge, empty, facts, link, section, to } from '../lib/components.js';
+import { incompleteList } from '../lib/outage.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -96,7 +97,7 @@ function list(page) {
       h('p', { class: 'hint' }, 'Clients open channels on their connections. See ', link('#/connections', 'Connections'), '.'),
     ),
   });
-  return async () => [h('h1', 'Channels'), await channels.load()];
+  return async () => [h('h1', 'Channels'), await channels.load(), incompleteList(page)];
 }
 
 const RATES = counterSeries(

@@ -16,7 +16,8 @@ export default {
 };
 
 /** @param {any} node */
-const version = (node) => node.rabbitmq_version ?? node.applications?.find((/** @type {any} */ one) => one.name === 'rabbit')?.version;
+const version = (node) =>
+  node.leveret_version ?? node.rabbitmq_version ?? node.applications?.find((/** @type {any} */ one) => one.name === 'rabbit')?.version;
 
 /** @param {Page} page */
 function cluster(page) {

@@ -10,6 +10,7 @@ import { isMqtt, mqttSections } from '../lib/mqtt.js';
 import { notLoaded } from '../lib/secondary.js';
 import { isAmqp10, sessionSections } from '../lib/sessions.js';
 import { streamConnectionSections } from '../lib/streams.js';
+import { incompleteList } from '../lib/outage.js';
 import { table } from '../lib/table.js';
 import { columns as channelColumns, wrappedName } from './channels.js';
 
@@ -191,9 +192,9 @@ function list(page) {
   );
   return async () => {
     const title = h('div', { class: 'title' }, h('h1', 'Connections'), choice);
-    if (!by) return [title, await connections.load()];
+    if (!by) return [title, await connections.load(), incompleteList(page)];
     const all = await page.api.get(where);
-    if (chosen === null) return [title, grouped.show(groups(all, by.of))];
+    if (chosen === null) return [title, grouped.show(groups(all, by.of)), incompleteList(page)];
     return [
       title,
       h(
@@ -203,6 +204,7 @@ function list(page) {
         ` › ${chosen || '(none)'}`,
       ),
       connections.show(all.filter((/** @type {any} */ one) => by.of(one) === chosen)),
+      incompleteList(page),
     ];
   };
 }

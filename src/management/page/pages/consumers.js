@@ -2,6 +2,7 @@
 import { channelRoute, lagColumns } from '../lib/consumers.js';
 import { h } from '../lib/dom.js';
 import { args, badge, empty, link, to } from '../lib/components.js';
+import { incompleteList } from '../lib/outage.js';
 import { table } from '../lib/table.js';
 import { wrappedName } from './channels.js';
 
@@ -61,5 +62,5 @@ function list(page) {
       h('p', { class: 'hint' }, 'Messages stay in their queues until a client consumes them. See ', link('#/queues', 'Queues'), '.'),
     ),
   });
-  return async () => [h('h1', 'Consumers'), await consumers.load()];
+  return async () => [h('h1', 'Consumers'), await consumers.load(), incompleteList(page)];
 }

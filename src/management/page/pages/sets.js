@@ -167,7 +167,8 @@ function schedulingSections(page) {
         ['Mode', MODES[balance.mode] ?? 'unknown'],
         ['Waiting because', balance.waiting, 'Until this changes, the controller moves no queue for its load.'],
       ]),
-      decisions.show([...balance.decisions].reverse()),
+      // Without a mode, the controller has not answered, so an empty list proves nothing.
+      (balance.mode in MODES || balance.decisions.length > 0) && decisions.show([...balance.decisions].reverse()),
     ]),
     balance.pinned.length > 0 && section('pinned', 'Pinned queues', pinned.show(balance.pinned), { count: balance.pinned.length }),
   ];

@@ -98,12 +98,9 @@ function trace(page) {
 
   return async () => {
     if (!found) {
-      /** @type {any[]} */
-      const nodes = page.user.can('monitoring') ? await page.api.get('nodes', { columns: 'name,running' }).catch(() => []) : [];
-      unreachable = nodes.filter((node) => !node.running).map((node) => node.name);
-      found = /** @type {NonNullable<typeof found>} */ (
-        page.leveret ? await page.api.maybe(path`leveret/trace/${vhost}`, without(parameters, 'vhost')) : null
-      );
+      const endpoint = path`leveret/trace/${vhost}`;
+      found = /** @type {NonNullable<typeof found>} */ (page.leveret ? await page.api.maybe(endpoint, without(parameters, 'vhost')) : null);
+      unreachable = page.api.unreachableNodes.get(endpoint) ?? [];
       if (!found) return [h('h1', 'Trace'), empty('This broker does not support message tracing.')];
     }
     const { items, next, incomplete } = found;
