@@ -42,7 +42,7 @@ def test_login_test_explains_tokens(node):
 
 
 def test_login_test_can_use_the_chain_of_the_management_api(node):
-    option = next(word for word in node.cli("test-login", "--help")[1].splitlines() if "backends of the management API" in word).split()[0]
+    option = next(word for word in node.cli("test-login", "--help")[1].splitlines() if "backends of the HTTP API" in word).split()[0]
     status, text = node.cli("test-login", "bob", ldap.PASSWORD, option)
     assert status != 0 and "The login is refused." in text and "ldap" not in text, text
 

@@ -75,7 +75,7 @@ pub struct Options {
     /// below, a free port is chosen and logged
     #[arg(long, global = true, value_name = "ADDR:PORT")]
     pub listen: Vec<SocketAddr>,
-    /// Address of the management API and web UI, or `off` [default: 0.0.0.0:15672]
+    /// Address of the HTTP API and web UI, or `off` [default: 0.0.0.0:15672]
     #[arg(long, global = true, value_name = "ADDR:PORT", value_parser = value::listener_override)]
     pub management: Option<ListenerOverride>,
     /// Address of the Prometheus endpoint, or `off` [default: 0.0.0.0:15692]

@@ -26,8 +26,8 @@ pub struct TestLoginArgs {
     /// Log in without a password, as with a client certificate
     #[arg(long, conflicts_with = "password")]
     certificate: bool,
-    /// Use the backends of the management API
-    #[arg(long)]
+    /// Use the backends of the HTTP API
+    #[arg(long = "http-api", alias = "management-api")]
     management_api: bool,
     /// Check only this virtual host
     #[arg(short = 'p', long)]

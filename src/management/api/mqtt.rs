@@ -60,6 +60,20 @@ fn retained_row(vhost: &str, retained: &RetainedView) -> Value {
     })
 }
 
+/// Fails if the shard of a client ID or a topic is known to have no quorum.
+fn check_quorum(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
+    let node = context.node();
+    let set = node.topology().read(|topology| {
+        Some(
+            topology
+                .queue_by_id(topology.mqtt().shards(vhost)?.of(name))?
+                .home,
+        )
+    });
+    set.and_then(|set| node.quorum_error(set))
+        .map_or(Ok(()), |error| Err(error.into()))
+}
+
 pub async fn list_sessions(context: &Context) -> HandlerResult {
     let (mqtt, mut all) = (&context.api.mqtt, Vec::new());
     for vhost in visible_vhosts(context) {
@@ -75,6 +89,7 @@ pub async fn list_sessions(context: &Context) -> HandlerResult {
 }
 
 pub async fn get_session(context: &Context, vhost: &str, client_id: &str) -> HandlerResult {
+    check_quorum(context, vhost, client_id)?;
     let key = (vhost.to_owned(), client_id.to_owned());
     let session = context
         .api
@@ -91,6 +106,7 @@ pub async fn get_session(context: &Context, vhost: &str, client_id: &str) -> Han
 }
 
 pub async fn delete_session(context: &Context, vhost: &str, client_id: &str) -> HandlerResult {
+    check_quorum(context, vhost, client_id)?;
     let (mqtt, key) = (&context.api.mqtt, (vhost.to_owned(), client_id.to_owned()));
     // At feature level 6, this node's copy of the session may be outdated.
     context.node().sync_topology().await?;
@@ -138,6 +154,7 @@ pub async fn list_retained(context: &Context) -> HandlerResult {
 }
 
 pub async fn get_retained(context: &Context, vhost: &str, topic: &str) -> HandlerResult {
+    check_quorum(context, vhost, topic)?;
     let (retained, message) = context
         .api
         .mqtt
@@ -153,6 +170,7 @@ pub async fn get_retained(context: &Context, vhost: &str, topic: &str) -> Handle
 }
 
 pub async fn delete_retained(context: &Context, vhost: &str, topic: &str) -> HandlerResult {
+    check_quorum(context, vhost, topic)?;
     let mqtt = &context.api.mqtt;
     context.node().sync_topology().await?;
     mqtt.retained(vhost, topic)

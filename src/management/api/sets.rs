@@ -137,7 +137,10 @@ fn row(
         MemberStatus {
             node: name(node),
             state: state.to_owned(),
-            entries_behind: progress.map(|progress| progress.behind),
+            // A new leader does not know the log of a member that it has never reached.
+            entries_behind: progress
+                .map(|progress| progress.behind)
+                .filter(|behind| replica.is_some() || Some(*behind) != newest.last),
             last_contact_ms: progress.and_then(|progress| progress.silent_ms),
             silent_ms: progress.and_then(|progress| progress.silent_ms),
             last_entry: replica.and_then(|replica| replica.last),

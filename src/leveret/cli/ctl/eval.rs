@@ -71,7 +71,7 @@ fn check_login(call: &Invocation, expression: &str) -> Result<String, CommandFai
     let Some((user, password)) = parse_login_check(expression) else {
         return Err(CommandFailure::usage(
             "this node is not written in Erlang and cannot evaluate this expression. `rabbitmqctl help` lists the commands; \
-             scripts can read data with --formatter json or from the management API.",
+             scripts can read data with --formatter json or from the HTTP API.",
         ));
     };
     let name = quoted(&user);

@@ -1,4 +1,4 @@
-//! Configuration keys for the management API, the Prometheus endpoint and HTTP time limits.
+//! Configuration keys for the HTTP API, the Prometheus endpoint and HTTP time limits.
 //!
 //! As in RabbitMQ, configuring a TLS listener disables the plain one, unless that is configured too.
 
@@ -16,7 +16,7 @@ use crate::config::draft::ConfigDraft;
 /// Upper bound for the body size limit, because a request body is buffered in memory.
 const BODY_CEILING_BYTES: u64 = 1 << 30;
 
-const HTTP_API: &str = "the management API has no such option";
+const HTTP_API: &str = "the HTTP API has no such option";
 const AGGREGATED_METRICS: &str = "the cost of aggregated metrics does not depend on the number of queues; RabbitMQ ignores it since 4.0";
 
 pub(super) fn ip(v: &str) -> Result<IpAddr, Expected> {
@@ -81,7 +81,7 @@ pub(super) static TIME_LIMITS: &[ConfigKey] = &[
         "leveret.http.request_timeout",
         "duration",
         "20s",
-        "time without progress after which a management API, SQS, SNS, CMQ or CLI request fails, for example without a quorum; \
+        "time without progress after which an HTTP API, SQS, SNS, CMQ or CLI request fails, for example without a quorum; \
          a long poll gets its wait time on top",
         |d, _, v| time_limit(&mut d.config.api.time_limits.request, v),
     ),
@@ -92,7 +92,7 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "management.tcp.port",
         "port",
         "15672",
-        "port of the management API",
+        "port of the HTTP API",
         |d, _, v| {
             d.web[M].plain.0 = Some(value::number_u16(v)?);
             Ok(None)
@@ -142,7 +142,7 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "management.ssl.port",
         "port",
         "15671",
-        "port of the management API with TLS, which is enabled if any of its TLS keys is set",
+        "port of the HTTP API with TLS, which is enabled if any of its TLS keys is set",
         |d, _, v| {
             d.web[M].tls.0 = Some(value::number_u16(v)?);
             Ok(None)

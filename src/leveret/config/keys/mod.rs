@@ -186,10 +186,10 @@ pub static CHAPTERS: [Chapter; 50] = [
     ("Defaults for new vhosts", defaults::KEYS),
     ("Limits", limits::KEYS),
     ("Queues and exchanges", objects::KEYS),
-    ("Management API", http::MANAGEMENT),
-    ("TLS for the management API", network::MANAGEMENT_TLS),
+    ("HTTP API", http::MANAGEMENT),
+    ("TLS for the HTTP API", network::MANAGEMENT_TLS),
     (
-        "TLS for the management API, older names",
+        "TLS for the HTTP API, older names",
         network::MANAGEMENT_OLD_TLS,
     ),
     ("Prometheus", http::PROMETHEUS),

@@ -206,7 +206,12 @@ const withoutUnavailable = (watched) =>
   Object.fromEntries(Object.entries(watched).map(([key, queues]) => [key, queues.filter((queue) => !isUnavailable(queue))]));
 
 /** Whether a queue has ready messages but no consumers. @param {any} queue */
-const lacksConsumers = (queue) => queue.messages_ready > 0 && queue.consumers === 0 && queue.type !== 'stream' && !queue.subscription;
+const lacksConsumers = (queue) =>
+  queue.messages_ready > 0 &&
+  queue.consumers === 0 &&
+  queue.type !== 'stream' &&
+  !queue.subscription &&
+  !queue.name.startsWith('mqtt-subscription-');
 
 /** The reason that a queue that is not running needs attention. @param {any} queue */
 const stateReason = (queue) => (queue.state === 'paused' ? 'paused' : `unavailable (${queue.state})`);

@@ -336,7 +336,7 @@ const details = (page, queue) =>
         queue.delivery_limit !== undefined && String(queue.delivery_limit),
         'Failed deliveries after which a message is dropped or dead-lettered.',
       ],
-      ['Node', queue.node && link(to.node(queue.node), queue.node)],
+      ['Node', queue.state !== 'minority' && queue.node && link(to.node(queue.node), queue.node)],
       ['Leader', queue.leader !== queue.node && queue.leader],
       ['Online', queue.online?.length > 0 && `${queue.online.length} of ${queue.members?.length}: ${queue.online.join(', ')}`],
       ['Exclusive owner', queue.owner_pid_details?.name && link(to.connection(queue.owner_pid_details.name), queue.owner_pid_details.name)],

@@ -77,7 +77,7 @@ pub(super) struct LocalConsumer {
     unsettled: u64,
     /// Deliveries that wait for consume-ok, for link credit or for their announcement.
     held: Vec<HeldDelivery>,
-    /// Whether the first of them is held because it could not be read.
+    /// Whether its last read has failed, and is to be repeated.
     awaits_retry: bool,
     announcements: Announcements,
 }
@@ -209,7 +209,7 @@ impl LocalConsumer {
         if let Flow::Cursor(cursor) = &mut self.flow {
             cursor.schedule(work);
         }
-        self.awaits_retry = false;
+
         for (delivery, body) in self.held.drain(..).rev() {
             work.push_front(Work::Deliver(self.leases.set(), delivery, body));
         }

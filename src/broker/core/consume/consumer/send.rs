@@ -84,6 +84,7 @@ impl LocalConsumer {
                 ..SentRun::default()
             };
         };
+        self.awaits_retry = false;
         let (mut rest, mut run) = (delivery, SentRun::default());
         match self.send_messages(io, &mut rest, &payload, credit, &mut run) {
             RunEnd::NoRoom => run.rest = Some(rest),

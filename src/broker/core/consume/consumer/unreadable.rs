@@ -6,7 +6,7 @@ use leveret_base::{ClusterLevel, Millis};
 use leveret_cluster::ReadError;
 use leveret_queue::set::{Command, Delivery, Outcome};
 
-use super::{Flow, LocalConsumer};
+use super::{ConsumerStage, Flow, LocalConsumer};
 use crate::observe::stats::QueueType;
 use crate::work::{ClientIo, ConsumerResult, Posted};
 
@@ -38,6 +38,9 @@ impl LocalConsumer {
             return self.pass_over(io, &delivery);
         }
         if matches!(error, ReadError::Tiered) {
+            if self.stage == ConsumerStage::Cancelled {
+                return self.requeue(io, &delivery);
+            }
             self.extend_unsent(io, &delivery);
             return self.retry_read(io, delivery);
         }

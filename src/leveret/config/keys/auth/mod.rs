@@ -277,7 +277,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "http_dispatch.auth_backends.$n",
         "backend",
         "",
-        "separate backends for the management API and the metrics endpoint",
+        "separate backends for the HTTP API and the metrics endpoint",
         |d, n, v| chain_entry(d, 1, n, 0, v),
     ),
     set(

@@ -89,7 +89,8 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
     });
     let action = match facts.excluded.contains(&member.id) {
         true => "A recovery has declared it lost, so do not start it. The cluster removes it once all its sets have a leader".to_owned(),
-        false => format!(
+        false if facts.sets.iter().any(|set| quorum_finding(facts, set).is_some_and(|finding| finding.severity == Severity::Critical)) => "Check that the node is running and that its cluster port is reachable, and read its log".to_owned(),
+false => format!(
             "Check that the node is running and that its cluster port is reachable, and read its log. If it will not return: \
              rabbitmqctl forget_cluster_node {}",
             member.name

@@ -205,17 +205,29 @@ impl Backlog {
         }
     }
 
+    /// Wakes the groups whose buckets are due. Each counts as a skipped run. Returns false if some are left to a later entry.
     #[inline]
-    pub(in crate::set) fn refill_buckets(&mut self, context: &mut QueueContext) {
+    pub(in crate::set) fn refill_buckets(&mut self, context: &mut QueueContext) -> bool {
         while let Some(groups) = &mut self.groups
             && let Some(rate) = groups.limit.rate
-            && let Some(group) =
+            && groups
+                .buckets
+                .next_event()
+                .is_some_and(|due| due <= context.now)
+        {
+            if groups.has_used_its_skips(context) {
+                return false;
+            }
+            groups.count_skip(context.now);
+            if let Some(group) =
                 groups
                     .buckets
                     .pop_refilled(rate, context.now, context.store.get_mut())
-        {
-            self.skipped_mut().for_each(|skipped| skipped.wake(group));
+            {
+                self.skipped_mut().for_each(|skipped| skipped.wake(group));
+            }
         }
+        true
     }
 
     pub(in crate::set) fn room_for_groups(&self) -> u64 {

@@ -17,7 +17,7 @@ use crate::set::legacy::OldRule;
 use crate::set::page_access::PageContext;
 use crate::set::queue::QueueContext;
 use crate::set::sorted::{AT_ONCE, SortedRuns};
-use leveret_base::{Position, limits};
+use leveret_base::{Millis, Position, limits};
 
 /// The number of runs that leave a ready index for each one that cannot bypass it.
 const MOVED_RUNS_MAX: usize = 256;
@@ -31,8 +31,19 @@ fn earliest<const N: usize>(pieces: [Option<Piece>; N]) -> Option<Piece> {
 
 impl MessageGroups {
     /// Whether it has skipped as many runs as one millisecond allows, so that the broker set is not held up.
-    fn has_used_its_skips(&self, context: &mut QueueContext) -> bool {
+    pub(super) fn has_used_its_skips(&self, context: &mut QueueContext) -> bool {
         self.skips.0 == context.now && self.skips.1 >= context.step_runs() as u64
+    }
+
+    pub(super) fn count_skip(&mut self, now: Millis) {
+        self.skips = (
+            now,
+            if self.skips.0 == now {
+                self.skips.1 + 1
+            } else {
+                1
+            },
+        );
     }
 
     /// Returns a level's next run of the `wanted` group, or of any that is not locked.
@@ -88,14 +99,7 @@ impl MessageGroups {
             {
                 return None;
             } else {
-                self.skips = (
-                    now,
-                    if self.skips.0 == now {
-                        self.skips.1 + 1
-                    } else {
-                        1
-                    },
-                );
+                self.count_skip(now);
             }
             level.remove_head(&next, context.store.get_mut());
             let skipped = level.skipped.get_or_insert_default();
@@ -173,7 +177,9 @@ impl Backlog {
     /// The next deliverable run of a priority level.
     #[inline]
     pub(in crate::set) fn head(&mut self, at: u8, context: &mut QueueContext) -> Option<Piece> {
-        self.refill_buckets(context);
+        if !self.refill_buckets(context) {
+            return None;
+        }
         let level = self.levels.get_mut(usize::from(at))?;
         let Some(groups) = &mut self.groups else {
             return level.head(at, context.store.get_mut());

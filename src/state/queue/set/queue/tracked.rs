@@ -51,7 +51,8 @@ impl TrackedMessages {
 
     /// Records that received messages have returned from the leases that are numbered from `first_no`.
     pub fn mark_returned(&mut self, piece: &Piece, first_no: u64) {
-        for (slot, position) in positions(piece) {
+        // An unsent message may have no receive left, and nothing would then remove its receipt.
+        for (slot, position) in positions(piece).filter(|_| piece.receives > 0) {
             self.receipts.entry(position).or_default().no = first_no + slot;
         }
     }
