@@ -87,14 +87,21 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
     let duration = duration.map_or_else(String::new, |duration| {
         format!(" for {}", format_duration(duration))
     });
-    let action = match facts.excluded.contains(&member.id) {
-        true => "A recovery has declared it lost, so do not start it. The cluster removes it once all its sets have a leader".to_owned(),
-        false if facts.sets.iter().any(|set| quorum_finding(facts, set).is_some_and(|finding| finding.severity == Severity::Critical)) => "Check that the node is running and that its cluster port is reachable, and read its log".to_owned(),
-false => format!(
-            "Check that the node is running and that its cluster port is reachable, and read its log. If it will not return: \
-             rabbitmqctl forget_cluster_node {}",
+    let mut findings = facts
+        .sets
+        .iter()
+        .filter_map(|set| quorum_finding(facts, set));
+    let check =
+        "Check that the node is running and that its cluster port is reachable, and read its log";
+    let action = if facts.excluded.contains(&member.id) {
+        "A recovery has declared it lost, so do not start it. The cluster removes it once all its sets have a leader".to_owned()
+    } else if findings.any(|finding| finding.severity == Severity::Critical) {
+        check.to_owned()
+    } else {
+        format!(
+            "{check}. If it will not return: rabbitmqctl forget_cluster_node {}",
             member.name
-        ),
+        )
     };
     let problem = format!("it has been unreachable{duration}");
     Some(

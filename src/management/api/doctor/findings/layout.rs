@@ -190,7 +190,7 @@ mod test {
         }
         for (nodes, expected) in [
             ("xs3 xs3 ys3 za3", "only two zones, x and y"),
-            ("xs3 ys3 zs3 -s3", "a set's replicas: n4"),
+            ("xs3 ys3 zs3 -s3", "without a quorum: n4"),
             ("-s3 -s5 -s5", "3 stays in force: 3 on n1; 5 on n2, n3"),
             ("-a3 -a3 -a3", "only access nodes"),
             ("-s3 -s3 -a3", "need 3 storage nodes"),
