@@ -40,7 +40,7 @@ fn wait_for_members(cluster: &TestCluster, members: usize) {
     eventually(RESPONSE_TIMEOUT * 2, || {
         let status = cluster.run_cluster_command(0, &["status"]).ok()?;
         let up = status.matches(" up").count();
-        (up == members && !status.contains("active  unreachable")).then_some(())
+        (up == members && !status.contains("  unreachable\n")).then_some(())
     });
 }
 
