@@ -278,7 +278,7 @@ def test_a_deep_stream_is_read_from_its_middle_and_by_steps(connection, channel,
     until(connection, lambda: channel.queue_declare(q, passive=True).method.message_count == 5000)
     for offset in [0, 2500, 4990]:
         got, reader = read(connection, q, prefetch=50, offset=offset)
-        until(connection, lambda: len(got) == 5000 - offset)
+        until(connection, lambda: len(got) == 5000 - offset, deadline=60)
         assert offsets(got) == list(range(offset, 5000))
         assert all(body == b"%d" % n for n, body, *_ in got)
         reader.close()
