@@ -17,11 +17,14 @@ from directory import PASSWORD
 from processes import DEADLINE, free_port, wait_for
 
 
-def revocation_list(name, key, revoked=(), days_left=1):
+def revocation_list(name, key, revoked=(), days_left=1, is_indirect=False):
     now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
     builder = x509.CertificateRevocationListBuilder(x509.Name.from_rfc4514_string(f"CN={name}"), now - 2 * day, now + days_left * day)
     for certificate in revoked:
-        builder = builder.add_revoked_certificate(x509.RevokedCertificateBuilder(certificate.serial_number, now - day).build())
+        entry = x509.RevokedCertificateBuilder(certificate.serial_number, now - day)
+        if is_indirect and certificate is revoked[0]:
+            entry = entry.add_extension(x509.CertificateIssuer([x509.DirectoryName(certificate.issuer)]), critical=True)
+        builder = builder.add_revoked_certificate(entry.build())
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
@@ -157,7 +160,22 @@ def test_trust_store_follows_its_directory(start, listener, folder, tmp_path):
 
 def test_certificate_in_the_trust_store_can_be_revoked(start, listener, folder, tmp_path):
     issuer = Holder(tmp_path, "issuer")
-    good, bad = (Holder(folder, name, issuer) for name in ["good", "bad"])
+    good, bad, without_issuer = (Holder(folder, name, issuer) for name in ["good", "bad", "without issuer"])
+    for client in (good, bad):
+        client.file.write_bytes(client.pem + issuer.pem)
+    self_signed = Holder(folder, "self-signed")
     (tmp_path / "issuer.crl").write_bytes(issuer.revokes(bad))
     node = start(listener | {"trust_store.directory": folder, "ssl_options.crl_check": "true", "ssl_options.crl_sources.1.path": tmp_path})
-    assert good.connects(node) and not bad.connects(node)
+    assert [client.connects(node) for client in (good, self_signed, bad, without_issuer)] == [True, True, False, False]
+
+
+def test_list_revokes_for_another_authority_or_with_another_spelling(start, listener, folder, tmp_path):
+    root, signer = Holder(tmp_path, "root"), Holder(tmp_path, "signer")
+    clients = [Holder(tmp_path, str(number), root) for number in range(4)]
+    certificates = [client.certificate for client in clients]
+    (folder / "same serial").write_bytes(signer.revokes(clients[0]))
+    (folder / "spelling").write_bytes(revocation_list("ROOT", root.key, certificates[1:2]))
+    (folder / "indirect").write_bytes(revocation_list("signer", signer.key, certificates[2:], is_indirect=True))
+    options = {"cacertfile": root.file, "verify": "verify_peer", "crl_check": "best_effort", "crl_sources.1.path": folder}
+    node = start(listener | {f"ssl_options.{key}": value for key, value in options.items()})
+    assert [client.connects(node) for client in clients] == [True, False, False, False]

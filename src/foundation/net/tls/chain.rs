@@ -9,7 +9,7 @@ use rustls::pki_types::{
 };
 use rustls::{CertificateError, Error, OtherError, RootCertStore};
 use webpki::{EndEntityCert, KeyUsage, RawPublicKeyEntity};
-use x509_parser::parse_x509_certificate;
+use x509_parser::prelude::{X509Certificate, parse_x509_certificate};
 
 use super::files::CHAIN_MAX;
 use super::version1::{SEQUENCE, Version1Certificate, encode, sequence_elements};
@@ -20,6 +20,37 @@ pub(super) struct ChainLink {
     pub certificate: Vec<u8>,
     /// The `SubjectPublicKeyInfo` of the CA that has signed it, if the node knows that CA.
     pub issuer_key: Option<Vec<u8>>,
+}
+
+impl ChainLink {
+    /// Links a certificate to its issuer, if that is among `authorities`.
+    pub fn among(
+        der: &[u8],
+        certificate: &X509Certificate<'_>,
+        authorities: &[CertificateDer<'_>],
+    ) -> Self {
+        let issuer_key = parse_all(authorities)
+            .filter(|(_, issuer)| {
+                issuer.subject() == certificate.issuer() && !is_self_issued(certificate)
+            })
+            .map(|(_, issuer)| issuer.public_key().raw.to_vec())
+            .find(|key| is_signed_by(der, key) != Some(false));
+        Self {
+            certificate: der.to_vec(),
+            issuer_key,
+        }
+    }
+}
+
+pub(super) fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
+    certificate.subject() == certificate.issuer()
+}
+
+fn parse_all<'a>(
+    all: &'a [CertificateDer<'_>],
+) -> impl Iterator<Item = (&'a [u8], X509Certificate<'a>)> {
+    all.iter()
+        .filter_map(|der| Some((&der[..], parse_x509_certificate(der).ok()?.1)))
 }
 
 fn algorithms() -> &'static [&'static dyn SignatureVerificationAlgorithm] {
@@ -80,26 +111,12 @@ pub(super) fn verify_chain(
 
 /// Adds the intermediate CAs among `authorities`. A verified chain ends at the first of them, although its own issuer can revoke it.
 pub(super) fn extend_to_root(chain: &mut Vec<ChainLink>, authorities: &[CertificateDer<'_>]) {
-    let parsed: Vec<_> = authorities
-        .iter()
-        .filter_map(|der| Some((der, parse_x509_certificate(der).ok()?.1)))
-        .collect();
     let next = |key: &[u8]| {
         // A CA that has been certified again keeps its key.
-        let (der, own) = parsed
-            .iter()
-            .filter(|(_, own)| own.public_key().raw == key && own.subject() != own.issuer())
+        let (der, own) = parse_all(authorities)
+            .filter(|(_, own)| own.public_key().raw == key && !is_self_issued(own))
             .max_by_key(|(_, own)| own.validity().not_before)?;
-        let named = parsed
-            .iter()
-            .filter(|(_, issuer)| issuer.subject() == own.issuer());
-        let issuer_key = named
-            .map(|(_, issuer)| issuer.public_key().raw)
-            .find(|key| is_signed_by(der, key) != Some(false));
-        Some(ChainLink {
-            certificate: der.to_vec(),
-            issuer_key: issuer_key.map(<[u8]>::to_vec),
-        })
+        Some(ChainLink::among(der, &own, authorities))
     };
     while chain.len() < CHAIN_MAX
         && let Some(link) = chain

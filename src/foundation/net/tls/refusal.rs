@@ -126,7 +126,7 @@ fn cause(error: &CertificateError) -> String {
         }
         Revoked => "it or a CA in its chain is revoked",
         UnknownRevocationStatus => {
-            "there is no current revocation list for it or for a CA in its chain"
+            "there is no current revocation list for it or for a CA in its chain, or its file in the trust store lacks its CA"
         }
         NotValidForName => "it is not valid for the host name",
         Expired | NotValidYet => "it or a CA in its chain is outside its validity period",

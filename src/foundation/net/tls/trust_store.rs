@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, Error};
 
-use super::chain::ChainLink;
 use super::reloaded::{Reloaded, files_in};
 use super::{TlsError, files};
 
@@ -33,23 +32,19 @@ impl Default for TrustStoreOptions {
 pub(super) struct TrustStore {
     directory: PathBuf,
     refresh_interval: Duration,
-    certificates: Reloaded<BTreeMap<Vec<u8>, Vec<ChainLink>>>,
+    certificates: Reloaded<BTreeMap<Vec<u8>, Vec<CertificateDer<'static>>>>,
 }
 
 /// Reads the first certificate of each file. Further ones are its chain.
-fn read(directory: &Path) -> Result<BTreeMap<Vec<u8>, Vec<ChainLink>>, TlsError> {
+fn read(directory: &Path) -> Result<BTreeMap<Vec<u8>, Vec<CertificateDer<'static>>>, TlsError> {
     let mut all = BTreeMap::new();
     for path in files_in(directory)? {
         match files::certificates(&path) {
             Ok(found) => {
-                let chain = found.iter().map(|one| ChainLink {
-                    certificate: one.to_vec(),
-                    issuer_key: None,
-                });
-                if let Some(first) = found.first() {
+                if let Some((first, chain)) = found.split_first() {
                     all.entry(first.to_vec())
                         .or_insert_with(Vec::new)
-                        .extend(chain);
+                        .extend_from_slice(chain);
                 }
             }
             Err(error) => tracing::warn!(%error, "skipped a file of the trust store"),
@@ -70,13 +65,13 @@ impl TrustStore {
         }))
     }
 
-    /// Returns the chain of a certificate that is in the store and valid at `now`. One that is not in the store gets `refusal`.
+    /// Returns the CAs in the file of a certificate that is in the store and valid at `now`. One that is not in the store gets `refusal`.
     pub async fn check(
         &self,
         certificate: &[u8],
         now: UnixTime,
         refusal: Error,
-    ) -> Result<Vec<ChainLink>, Error> {
+    ) -> Result<Vec<CertificateDer<'static>>, Error> {
         let directory = self.directory.clone();
         let load = move || {
             let read = read(&directory).inspect_err(|error| tracing::warn!(%error, "the trust store is unreadable, and counts as empty"));

@@ -118,9 +118,9 @@ impl ClientCertVerifier for ClientVerifier {
                     (Arc::clone(store), end_entity.to_vec(), refusal.clone());
                 let revocation = self.revocation.clone();
                 async move {
-                    let chain = store.check(&certificate, now, refusal).await?;
+                    let issuers = store.check(&certificate, now, refusal).await?;
                     match revocation {
-                        Some(checker) => checker.check(chain, now).await,
+                        Some(checker) => checker.check_listed(&certificate, issuers, now).await,
                         None => Ok(()),
                     }
                 }

@@ -1,12 +1,14 @@
 //! One certificate revocation list (RFC 5280). webpki's own type is not used, because it refuses the version 1 lists that OpenSSL creates.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
 use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
+use x509_parser::oid_registry::OID_X509_EXT_ISSUER;
 use x509_parser::prelude::{
-    DistributionPointName, GeneralName, ParsedExtension, ReasonCode, X509Certificate,
+    CertificateRevocationList, DistributionPointName, FromDer, GeneralName, ParsedExtension,
+    ReasonCode, RevokedCertificate, SubjectAlternativeName, X509Certificate, X509Name,
 };
 
 use crate::tls::chain::is_signed_by;
@@ -14,16 +16,53 @@ use crate::tls::chain::is_signed_by;
 #[derive(Clone, Debug)]
 pub(super) struct RevocationList {
     der: Vec<u8>,
-    issuer: Vec<u8>,
+    issuer: String,
     /// The key that has verified the signature.
     signer: OnceLock<Vec<u8>>,
     this_update: i64,
     next_update: i64,
-    serials: BTreeSet<Vec<u8>>,
+    /// The revoked serial numbers by CA. Only an indirect list has those of other CAs.
+    serials: BTreeMap<String, BTreeSet<Vec<u8>>>,
     /// Whether the list has all revocations of end entities, and of CAs. A delta list has neither.
     is_complete_for: [bool; 2],
     /// If set, the list covers only certificates that name one of these distribution points.
     urls: Option<Vec<String>>,
+}
+
+/// Returns a name without the differences that RFC 5280 ignores: string types, case and spaces.
+pub(super) fn comparable_name(name: &X509Name<'_>) -> String {
+    name.to_string().to_lowercase().split_whitespace().collect()
+}
+
+/// Returns the CA that an entry of an indirect list names. It also applies to the entries after it.
+fn entry_issuer(entry: &RevokedCertificate<'_>) -> Option<String> {
+    let extension = entry
+        .extensions()
+        .iter()
+        .find(|extension| extension.oid == OID_X509_EXT_ISSUER)?;
+    // Both extensions are a list of general names.
+    let (_, names) = SubjectAlternativeName::from_der(extension.value).ok()?;
+    names.general_names.iter().find_map(|name| match name {
+        GeneralName::DirectoryName(name) => Some(comparable_name(name)),
+        _ => None,
+    })
+}
+
+fn revoked_serials(list: &CertificateRevocationList<'_>) -> BTreeMap<String, BTreeSet<Vec<u8>>> {
+    let mut all = BTreeMap::<_, BTreeSet<_>>::new();
+    let mut serials = all.entry(comparable_name(list.issuer())).or_default();
+    for entry in list.iter_revoked_certificates() {
+        if let Some(issuer) = entry_issuer(entry) {
+            serials = all.entry(issuer).or_default();
+        }
+        if entry
+            .reason_code()
+            .is_none_or(|(_, code)| code != ReasonCode::RemoveFromCRL)
+        {
+            serials.insert(entry.serial().to_bytes_be());
+        }
+    }
+    all
 }
 
 fn urls_of(name: &DistributionPointName<'_>) -> Vec<String> {
@@ -68,21 +107,15 @@ impl RevocationList {
 
     fn parse(der: &[u8]) -> Option<Self> {
         let (rest, parsed) = x509_parser::parse_x509_crl(der).ok()?;
-        let revoked = parsed.iter_revoked_certificates();
-        let revoked = revoked.filter(|entry| {
-            entry
-                .reason_code()
-                .is_none_or(|(_, code)| code != ReasonCode::RemoveFromCRL)
-        });
         let mut list = Self {
             der: der[..der.len() - rest.len()].to_vec(),
-            issuer: parsed.issuer().as_raw().to_vec(),
+            issuer: comparable_name(parsed.issuer()),
             signer: OnceLock::new(),
             this_update: parsed.last_update().timestamp(),
             next_update: parsed
                 .next_update()
                 .map_or(i64::MAX, |time| time.timestamp()),
-            serials: revoked.map(|entry| entry.serial().to_bytes_be()).collect(),
+            serials: revoked_serials(&parsed),
             is_complete_for: [true; 2],
             urls: None,
         };
@@ -123,19 +156,20 @@ impl RevocationList {
         })
     }
 
-    /// Returns whether the certificate is revoked, or `None` if this list does not tell. A list that is outdated or incomplete, or whose
-    /// signature algorithm is unsupported, can revoke a certificate but cannot clear it.
+    /// Returns whether the certificate is revoked, or `None` if this list does not tell. A list that is outdated, incomplete or indirect,
+    /// or whose signature algorithm is unsupported, can revoke a certificate but cannot clear it. `issuer` is a [`comparable_name`].
     pub fn revokes(
         &self,
         certificate: &X509Certificate<'_>,
+        issuer: &str,
         issuer_key: Option<&[u8]>,
         now: i64,
     ) -> Option<bool> {
-        if self.issuer != certificate.issuer().as_raw() {
-            return None;
-        }
-        let is_signed = issuer_key.and_then(|key| self.is_signed_by(key));
-        if is_signed != Some(false) && self.serials.contains(&certificate.serial.to_bytes_be()) {
+        let serials = self.serials.get(issuer)?;
+        let is_signed = issuer_key
+            .filter(|_| self.issuer == issuer)
+            .and_then(|key| self.is_signed_by(key));
+        if is_signed != Some(false) && serials.contains(&certificate.serial.to_bytes_be()) {
             return Some(true);
         }
         let names_list = |urls: &Vec<String>| {

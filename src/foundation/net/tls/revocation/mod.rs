@@ -15,9 +15,9 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, Error};
 
 use self::cache::CachedLists;
-use self::list::distribution_points;
+use self::list::{comparable_name, distribution_points};
 use super::TlsError;
-use super::chain::{ChainLink, extend_to_root};
+use super::chain::{ChainLink, extend_to_root, is_self_issued};
 
 /// The most distribution points of one certificate that are used.
 const URLS_MAX: usize = 8;
@@ -94,14 +94,39 @@ impl RevocationChecker {
         })))
     }
 
-    pub async fn check(
-        self: Arc<Self>,
+    pub async fn check(self: Arc<Self>, chain: Vec<ChainLink>, now: UnixTime) -> Result<(), Error> {
+        self.check_chain(chain, &self.authorities, now).await
+    }
+
+    /// Checks a certificate of the trust store. `issuers` are the further certificates in its file.
+    pub async fn check_listed(
+        &self,
+        der: &[u8],
+        mut issuers: Vec<CertificateDer<'static>>,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let (_, certificate) =
+            x509_parser::parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
+        issuers.extend_from_slice(&self.authorities);
+        let link = ChainLink::among(der, &certificate, &issuers);
+        if link.issuer_key.is_none()
+            && !is_self_issued(&certificate)
+            && self.check != RevocationCheck::BestEffort
+        {
+            return Err(CertificateError::UnknownRevocationStatus.into());
+        }
+        self.check_chain(vec![link], &issuers, now).await
+    }
+
+    async fn check_chain(
+        &self,
         mut chain: Vec<ChainLink>,
+        authorities: &[CertificateDer<'static>],
         now: UnixTime,
     ) -> Result<(), Error> {
         match self.check {
             RevocationCheck::Peer => chain.truncate(1),
-            _ => extend_to_root(&mut chain, &self.authorities),
+            _ => extend_to_root(&mut chain, authorities),
         }
         let checks = chain
             .iter()
@@ -130,8 +155,16 @@ impl RevocationChecker {
             locations.push(directory.stored().await);
         }
         let lists = locations.iter().flatten().flat_map(|lists| lists.iter());
+        let issuer = comparable_name(certificate.issuer());
         match lists
-            .filter_map(|list| list.revokes(&certificate, issuer_key, now.as_secs().cast_signed()))
+            .filter_map(|list| {
+                list.revokes(
+                    &certificate,
+                    &issuer,
+                    issuer_key,
+                    now.as_secs().cast_signed(),
+                )
+            })
             .max()
         {
             Some(true) => Err(CertificateError::Revoked.into()),
