@@ -28,7 +28,9 @@ impl Caller {
         record: &QueueRecord,
         command: &Command,
     ) -> Result<(Vec<Reply>, bool), BrokerError> {
-        let replies = self.request_parts(record, |_| command).await?;
+        let (queue_use, record) = self.node.use_queue(record).await;
+        let replies = self.request_used_parts(&record, |_| command).await?;
+        drop(queue_use);
         let is_complete = replies.len() == record.parts.len();
         if is_complete && replies.iter().all(|(_, reply)| *reply == Reply::NoQueue) {
             self.node.cluster.topology_barrier().await?;
@@ -53,6 +55,15 @@ impl Caller {
         command_for: impl Fn(SetId) -> C,
     ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
         let (_use, record) = &self.node.use_queue(record).await;
+        self.request_used_parts(record, command_for).await
+    }
+
+    /// Like [`Self::request_parts`], for a caller that has begun a use of the queue.
+    async fn request_used_parts<C: Borrow<Command>>(
+        &self,
+        record: &QueueRecord,
+        command_for: impl Fn(SetId) -> C,
+    ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
         let mut pending = Vec::new();
         for set in self.node.usable_sets(record) {
             pending.push(self.set(set)?.send_request(command_for(set).borrow()));

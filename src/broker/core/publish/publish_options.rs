@@ -230,7 +230,7 @@ fn deduplication_key(
         if scope == Some(AMQPValue::LongString("messageGroup".into())) {
             // A separator that no valid ID contains.
             name.extend([0, 0xff]);
-            name.extend(group_id(properties));
+            name.extend_from_slice(&group_id(properties));
         }
         return Some(DeduplicationKey {
             name: digest(b"deduplication", &name),
@@ -295,12 +295,15 @@ fn group_key(properties: &RawProperties) -> u32 {
     }
 }
 
-fn group_id(properties: &RawProperties) -> Vec<u8> {
-    match properties.header(fifo::GROUP.as_bytes()) {
-        Some(AMQPValue::LongString(id)) => id.as_bytes().to_vec(),
-        Some(id) => as_int(&id).map_or_else(Vec::new, |id| id.to_string().into_bytes()),
-        None => Vec::new(),
-    }
+fn group_id(properties: &RawProperties) -> Cow<'_, [u8]> {
+    let header = properties
+        .iter_headers()
+        .find(|(name, _)| *name == fifo::GROUP.as_bytes());
+    let id = header.and_then(|(_, id)| match id.tag {
+        b'S' => Some(id.bytes.into()),
+        _ => Some(as_int(&id.decode()?)?.to_string().into_bytes().into()),
+    });
+    id.unwrap_or_default()
 }
 
 /// Returns the message's ID and sequence number, if it has both and the ID is a UUID.

@@ -248,17 +248,17 @@ impl GroupBuckets {
         self.add(group.into(), bucket, rate, now, store);
     }
 
-    /// Returns a group whose bucket has gained a token or become full.
-    pub fn pop_refilled(
+    /// Updates a bucket that is due, and returns its group.
+    pub fn refill(
         &mut self,
+        entry: TimedEntry,
         rate: DeliveryRate,
         now: Millis,
         store: &mut PageContext,
-    ) -> Option<u32> {
-        let entry = self.table.first().filter(|entry| entry.due <= now)?;
+    ) -> u32 {
         let bucket = self.remove(entry, rate, store);
         self.add(entry.name, bucket, rate, now, store);
-        Some(entry.name as u32)
+        entry.name as u32
     }
 
     pub fn convert(

@@ -210,22 +210,17 @@ impl Backlog {
     pub(in crate::set) fn refill_buckets(&mut self, context: &mut QueueContext) -> bool {
         while let Some(groups) = &mut self.groups
             && let Some(rate) = groups.limit.rate
-            && groups
-                .buckets
-                .next_event()
-                .is_some_and(|due| due <= context.now)
+            && let Some(entry) = groups.buckets.table.first()
+            && entry.due <= context.now
         {
             if groups.has_used_its_skips(context) {
                 return false;
             }
             groups.count_skip(context.now);
-            if let Some(group) =
-                groups
-                    .buckets
-                    .pop_refilled(rate, context.now, context.store.get_mut())
-            {
-                self.skipped_mut().for_each(|skipped| skipped.wake(group));
-            }
+            let group = groups
+                .buckets
+                .refill(entry, rate, context.now, context.store.get_mut());
+            self.skipped_mut().for_each(|skipped| skipped.wake(group));
         }
         true
     }
