@@ -6,7 +6,7 @@ use leveret_base::{BrokerError, ErrorCode};
 use leveret_client::{ChannelAnswer, Lease};
 use leveret_cluster::{ReadError, SetHandle};
 use leveret_queue::batch;
-use leveret_queue::set::{Command, Delivery, Outcome, Reply};
+use leveret_queue::set::{Command, Delivery, Outcome, Reply, SendState};
 use leveret_topology::{QueueKind, QueueRecord};
 
 use crate::node::caller::Caller;
@@ -23,7 +23,7 @@ pub(super) fn return_unread(handle: &SetHandle, delivery: &Delivery, no_ack: boo
         last,
         outcome,
     };
-    handle.push(&settle(Outcome::MarkUnsent));
+    handle.push(&settle(Outcome::Mark(SendState::Unsent)));
     handle.push(&if no_ack {
         Command::Detach { consumer }
     } else {

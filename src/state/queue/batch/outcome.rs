@@ -2,7 +2,7 @@
 
 use bytes::BufMut;
 
-use crate::set::Outcome;
+use crate::set::{Outcome, SendState};
 use leveret_base::Millis;
 use leveret_base::coding::{Reader, Truncated, Writer};
 
@@ -17,7 +17,9 @@ pub(crate) fn encode_outcome(out: &mut impl BufMut, outcome: Outcome) {
             out.put_varint(visibility.0);
         }
         Outcome::Delete => out.put_u8(5),
-        Outcome::MarkUnsent => out.put_u8(6),
+        Outcome::Mark(SendState::Unsent) => out.put_u8(6),
+        Outcome::Mark(SendState::AwaitsFetch) => out.put_u8(7),
+        Outcome::Mark(SendState::Sent) => out.put_u8(8),
     }
 }
 
@@ -31,7 +33,9 @@ pub(crate) fn decode_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Truncat
             visibility: Millis(reader.varint()?),
         },
         5 => Outcome::Delete,
-        6 => Outcome::MarkUnsent,
+        6 => Outcome::Mark(SendState::Unsent),
+        7 => Outcome::Mark(SendState::AwaitsFetch),
+        8 => Outcome::Mark(SendState::Sent),
         _ => return Err(Truncated),
     })
 }

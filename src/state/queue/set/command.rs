@@ -462,9 +462,21 @@ pub enum Outcome {
     Reject,
     /// Stays leased for this long from the entry's time, ms.
     Extend { visibility: Millis },
-    /// Stays leased, but will not reach the client, so its return counts as no delivery. It also applies to all of the holder's no-ack
-    /// deliveries that are not reported as sent. From [`ClusterLevel::SEVENTH`] on.
-    MarkUnsent,
+    /// Stays leased, in another state. It also applies to all of the holder's no-ack deliveries that are not reported as sent. From
+    /// [`ClusterLevel::SEVENTH`] on.
+    Mark(SendState),
+}
+
+/// A node's report on a leased message. Only the return of a sent message counts as a delivery.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SendState {
+    /// The client may have received it.
+    #[default]
+    Sent,
+    /// The node waits for the bucket. It may send the message before its next report is committed, so a return sets `redelivered`.
+    AwaitsFetch,
+    /// It will not reach the client. No later report changes this state.
+    Unsent,
 }
 
 impl Source {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::command::{Credit, TimeoutAction};
+use super::command::{Credit, SendState, TimeoutAction};
 use super::effect::Delivery;
 use super::lease_map::{LeaseMap, NumberedLease};
 use super::pages::{NEVER, Run};
@@ -25,8 +25,7 @@ pub(super) struct Piece {
     pub keeps_level: bool,
     /// Whether a client or an operator has chosen its last due time, so that it is no retry.
     pub is_postponed: bool,
-    /// See [`Outcome::MarkUnsent`](super::Outcome::MarkUnsent).
-    pub is_unsent: bool,
+    pub send_state: SendState,
     /// Offset of the first message in its priority level's history ([`super::backlog::history`]), or 0 if it is not retained.
     pub history_offset: u64,
     /// Number of HTTP receives. `received` is the time of the first.
@@ -52,11 +51,20 @@ impl Piece {
             level,
             keeps_level: false,
             is_postponed: false,
-            is_unsent: false,
+            send_state: SendState::Sent,
             history_offset: 0,
             receives: 0,
             received: Millis(0),
         }
+    }
+
+    /// Applies a node's report, and returns whether that has made the messages unsent.
+    pub fn mark(&mut self, state: SendState) -> bool {
+        if self.send_state == SendState::Unsent {
+            return false;
+        }
+        self.send_state = state;
+        state == SendState::Unsent
     }
 
     pub fn is_continued_by(&self, next: &Self) -> bool {
@@ -64,7 +72,7 @@ impl Piece {
             && self.acquired == next.acquired
             && self.failed == next.failed
             && self.level == next.level
-            && self.is_unsent == next.is_unsent
+            && self.send_state == next.send_state
             && (self.receives, self.received) == (next.receives, next.received)
             && next.history_offset == offset_after(self.history_offset, self.run.count)
     }

@@ -62,7 +62,7 @@ pub use capacity::{ConsumerCapacity, QueueDemand};
 pub use command::{
     Command, ConsumerConfig, Credit, DeduplicationKey, DelayedRetry, Enqueue, OriginalPublish,
     Outcome, Overflow, PublishIdentity, QueueConfig, ReceiptClaim, ReceiveOptions, RetainConfig,
-    Rewind, Source, StreamRules, StreamStart, TimeoutAction,
+    Rewind, SendState, Source, StreamRules, StreamStart, TimeoutAction,
 };
 pub use deduplication::{CachedKey, ExchangeCache, ExportedKeys, KeyCursor, WindowEntry};
 pub use deleted::IfMissing;

@@ -440,13 +440,15 @@ impl Queue {
                 .remove(piece.run.first, u64::from(piece.run.count));
             return;
         }
-        if std::mem::take(&mut piece.is_unsent) {
+        let send_state = std::mem::take(&mut piece.send_state);
+        if send_state != SendState::Sent {
             if is_purged {
                 return self.discard(&piece, context);
             }
             // Other consumers may have received later messages, so these are out of order.
             let competes = !self.config.single_active && !self.subscribers.attached().is_empty();
-            piece.acquired = piece.acquired.max(competes.into());
+            let is_redelivery = competes || send_state == SendState::AwaitsFetch;
+            piece.acquired = piece.acquired.max(is_redelivery.into());
             return self.put_back_unsent(piece, context);
         }
         piece.acquired = piece.acquired.saturating_add(1);

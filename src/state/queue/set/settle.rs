@@ -3,7 +3,7 @@
 //! Credit freed on a limited channel is offered to every consumer of that channel in this broker set, so a step costs at most O(consumers
 //! of one channel). The handling of returned messages is in queue.rs.
 
-use super::command::{Outcome, ReceiptClaim, TimeoutAction};
+use super::command::{Outcome, ReceiptClaim, SendState, TimeoutAction};
 use super::effect::{DeathReason, Effect, Effects, Reply, TimedOut};
 use super::lease::TakenLeases;
 use super::lease::{Consumer, LeasedRun, Piece, Timer};
@@ -22,8 +22,8 @@ impl SetMachine {
         outcome: Outcome,
         effects: &mut Effects,
     ) {
-        if outcome == Outcome::MarkUnsent {
-            return self.mark_unsent(id, first, last);
+        if let Outcome::Mark(state) = outcome {
+            return self.mark_leases(id, first, last, state);
         }
         let requested = last.checked_sub(first).map_or(0, |n| n.saturating_add(1));
         let (mut budget, mut taken) = (self.context.step_runs(), TakenLeases::new());
@@ -40,7 +40,7 @@ impl SetMachine {
         self.apply_outcome(id, &taken, outcome, effects);
     }
 
-    fn mark_unsent(&mut self, id: ConsumerId, first: u64, last: u64) {
+    fn mark_leases(&mut self, id: ConsumerId, first: u64, last: u64, state: SendState) {
         let Some(consumer) = self
             .context
             .consumers
@@ -52,9 +52,7 @@ impl SetMachine {
         let mut taken = TakenLeases::new();
         consumer.leases.take(first, last, &mut taken);
         for (no, mut lease) in taken {
-            if !std::mem::replace(&mut lease.piece.is_unsent, true)
-                && id == super::receive::receiver_of(consumer.queue)
-            {
+            if lease.piece.mark(state) && id == super::receive::receiver_of(consumer.queue) {
                 lease.piece.receives = lease.piece.receives.saturating_sub(1);
                 if lease.piece.receives == 0 {
                     lease.piece.received = Millis(0);
@@ -62,11 +60,9 @@ impl SetMachine {
             }
             consumer.leases.push_extended(no, lease);
         }
-        consumer
-            .in_flight
-            .0
-            .iter_mut()
-            .for_each(|piece| piece.is_unsent = true);
+        for piece in &mut consumer.in_flight.0 {
+            piece.mark(state);
+        }
     }
 
     /// Ends or extends leases that were taken from a consumer.
@@ -110,7 +106,7 @@ impl SetMachine {
                 Outcome::Reject => {
                     queue.dead_letter(piece, DeathReason::Rejected, context, effects)
                 }
-                Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } | Outcome::MarkUnsent => {
+                Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } | Outcome::Mark(_) => {
                     queue.acknowledge(&piece, context)
                 }
             },

@@ -13,8 +13,8 @@ use super::backlog::history::{History, Replay};
 use super::backlog::level::PriorityLevel;
 use super::backlog::ready::ReadyIndex;
 use super::command::{
-    Credit, DelayedRetry, OriginalPublish, Overflow, QueueConfig, RetainConfig, StreamRules,
-    TimeoutAction,
+    Credit, DelayedRetry, OriginalPublish, Overflow, QueueConfig, RetainConfig, SendState,
+    StreamRules, TimeoutAction,
 };
 use super::effect::DeathReason;
 use super::lease::{ChannelLimit, Consumer, InFlightRuns, LeasedRun, Leases, Piece};
@@ -33,6 +33,7 @@ const HAS_RECEIVES: u16 = 512;
 const KEEPS_LEVEL: u16 = 1024;
 const IS_POSTPONED: u16 = 2048;
 const IS_UNSENT: u16 = 4096;
+const AWAITS_FETCH: u16 = 8192;
 
 pub(super) type Out = Vec<u8>;
 pub(super) type In<'a, 'b> = &'a mut Decoder<'b>;
@@ -228,7 +229,8 @@ impl Piece {
             + u16::from(received) * HAS_RECEIVES
             + u16::from(self.keeps_level) * KEEPS_LEVEL
             + u16::from(self.is_postponed) * IS_POSTPONED
-            + u16::from(self.is_unsent) * IS_UNSENT;
+            + u16::from(self.send_state == SendState::Unsent) * IS_UNSENT
+            + u16::from(self.send_state == SendState::AwaitsFetch) * AWAITS_FETCH;
         (u16::from(self.level) + flags).put(out);
         if has_offset {
             self.history_offset.put(out);
@@ -256,7 +258,11 @@ impl Piece {
             failed,
             keeps_level: level & KEEPS_LEVEL != 0,
             is_postponed: level & IS_POSTPONED != 0,
-            is_unsent: level & IS_UNSENT != 0,
+            send_state: match level & (IS_UNSENT | AWAITS_FETCH) {
+                0 => SendState::Sent,
+                AWAITS_FETCH => SendState::AwaitsFetch,
+                _ => SendState::Unsent,
+            },
             level: u8::try_from(level % HAS_HISTORY_OFFSET).map_err(|_| Truncated)?,
             history_offset,
             receives,

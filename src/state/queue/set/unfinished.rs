@@ -302,7 +302,7 @@ impl SetMachine {
             Outcome::Requeue { failed } => {
                 (failed || config.count_every_return) && config.delivery_limit.is_some()
             }
-            Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } | Outcome::MarkUnsent => false,
+            Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } | Outcome::Mark(_) => false,
         };
         let unfinished = &mut self.context.unfinished;
         let is_get_holder = |((_, id), _): (&(QueueId, ConsumerId), _)| {

@@ -84,7 +84,9 @@ impl LocalConsumer {
                 ..SentRun::default()
             };
         };
-        self.awaits_retry = false;
+        if self.awaits_retry {
+            self.end_retries(io);
+        }
         let (mut rest, mut run) = (delivery, SentRun::default());
         match self.send_messages(io, &mut rest, &payload, credit, &mut run) {
             RunEnd::NoRoom => run.rest = Some(rest),

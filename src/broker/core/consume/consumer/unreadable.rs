@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use leveret_base::{ClusterLevel, Millis};
 use leveret_cluster::ReadError;
-use leveret_queue::set::{Command, Delivery, Outcome};
+use leveret_queue::set::{Command, Delivery, Outcome, SendState};
 
 use super::{ConsumerStage, Flow, LocalConsumer};
 use crate::observe::stats::QueueType;
@@ -42,6 +42,7 @@ impl LocalConsumer {
                 return self.requeue(io, &delivery);
             }
             self.extend_unsent(io, &delivery);
+            self.mark_from(io, delivery.first_no, SendState::AwaitsFetch);
             return self.retry_read(io, delivery);
         }
         tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
@@ -90,10 +91,7 @@ impl LocalConsumer {
     /// Keeps the deliveries that wait for a read from counting, when the consumer ends.
     pub(super) fn mark_unread(&self, io: &mut ClientIo) {
         let consumer = self.leases.id();
-        if !(self.awaits_retry || io.work.awaits_read(consumer))
-            || self.leases.queue_type() == QueueType::Stream
-            || io.node.level() < ClusterLevel::SEVENTH
-        {
+        if !(self.awaits_retry || io.work.awaits_read(consumer)) {
             return;
         }
         let unsent = io
@@ -101,15 +99,27 @@ impl LocalConsumer {
             .deliveries(consumer)
             .chain(self.held.iter().map(|(run, _)| run));
         if let Some(first) = unsent.map(|run| run.first_no).min() {
-            io.context.push(
-                self.leases.set(),
-                &Command::Settle {
-                    consumer,
-                    first,
-                    last: u64::MAX,
-                    outcome: Outcome::MarkUnsent,
-                },
-            );
+            self.mark_from(io, first, SendState::Unsent);
+        }
+    }
+
+    /// Lets the deliveries count again, once a repeated read has succeeded.
+    #[cold]
+    pub(super) fn end_retries(&mut self, io: &mut ClientIo) {
+        self.awaits_retry = false;
+        self.mark_from(io, 0, SendState::Sent);
+    }
+
+    fn mark_from(&self, io: &mut ClientIo, first: u64, state: SendState) {
+        if self.leases.queue_type() != QueueType::Stream && io.node.level() >= ClusterLevel::SEVENTH
+        {
+            let command = Command::Settle {
+                consumer: self.leases.id(),
+                first,
+                last: u64::MAX,
+                outcome: Outcome::Mark(state),
+            };
+            io.context.push(self.leases.set(), &command);
         }
     }
 

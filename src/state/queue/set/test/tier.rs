@@ -74,25 +74,35 @@ fn a_tiered_message_is_leased_only_from_its_window_and_is_not_overtaken() {
 
 #[test]
 fn unsent_messages_do_not_count_towards_the_delivery_limit() {
-    let mut set = newest(QueueConfig {
-        delivery_limit: Some(0),
-        count_every_return: true,
-        ..plain()
-    });
-    set.publish(3);
-    set.consume(1, 9);
-    set.settle(1, 2, u64::MAX, Outcome::MarkUnsent);
-    set.run(Command::Detach {
-        consumer: leveret_base::ConsumerId(1),
-    });
-    set.settle(1, 1, 3, Outcome::Requeue { failed: true });
-    let Reply::Got { delivery, ready } = get(&mut set) else {
-        panic!("the messages are lost")
-    };
-    assert_eq!(
-        (delivery.first.slot(), delivery.redelivered, ready),
-        (1, false, 1)
-    );
+    use SendState::*;
+    for (reports, expected) in [
+        ([Unsent, Sent], Some((1, false, 1))),
+        ([AwaitsFetch, Unsent], Some((1, false, 1))),
+        ([Sent, AwaitsFetch], Some((1, true, 1))),
+        ([AwaitsFetch, Sent], None),
+    ] {
+        let mut set = newest(QueueConfig {
+            delivery_limit: Some(0),
+            count_every_return: true,
+            ..plain()
+        });
+        set.publish(3);
+        set.consume(1, 9);
+        for state in reports {
+            set.settle(1, 2, u64::MAX, Outcome::Mark(state));
+        }
+        set.run(Command::Detach {
+            consumer: leveret_base::ConsumerId(1),
+        });
+        set.settle(1, 1, 3, Outcome::Requeue { failed: true });
+        let next = match get(&mut set) {
+            Reply::Got { delivery, ready } => {
+                Some((delivery.first.slot(), delivery.redelivered, ready))
+            }
+            _ => None,
+        };
+        assert_eq!(next, expected, "{reports:?}");
+    }
 }
 
 #[test]

@@ -41,7 +41,7 @@ struct Message {
     /// Whether the history has had it.
     is_retained: bool,
     is_postponed: bool,
-    is_unsent: bool,
+    send_state: SendState,
     size: u32,
     expires: Option<u64>,
     level: u8,
@@ -413,9 +413,11 @@ impl ReferenceModel {
                 false => message.tracked.or(Some(0)),
             };
         }
-        if std::mem::take(&mut message.is_unsent) {
+        let state = std::mem::take(&mut message.send_state);
+        if state != SendState::Sent {
             message.acquired = message
                 .acquired
+                .max((state == SendState::AwaitsFetch).into())
                 .max((!q.config.single_active && !q.attached.is_empty()).into());
             return q.make_visible(message, now);
         }

@@ -31,7 +31,7 @@ impl ReferenceModel {
                 key,
                 is_retained: false,
                 is_postponed: false,
-                is_unsent: false,
+                send_state: SendState::Sent,
                 size: run.size,
                 expires: ttl.map(|ttl| self.now + delay + ttl.0),
                 level: level.min(q.config.max_priority.unwrap_or(0)),

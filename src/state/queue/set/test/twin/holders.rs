@@ -486,7 +486,7 @@ impl ReferenceModel {
 
     pub(super) fn settle(&mut self, consumer: ConsumerId, first: u64, last: u64, outcome: Outcome) {
         let mine = |l: &ModelLease| l.consumer == consumer && (first..=last).contains(&l.no);
-        if outcome == Outcome::MarkUnsent {
+        if let Outcome::Mark(state) = outcome {
             let leased = self
                 .leases
                 .iter_mut()
@@ -499,7 +499,8 @@ impl ReferenceModel {
                 .flat_map(|c| &mut c.in_flight);
             return leased
                 .chain(in_flight)
-                .for_each(|message| message.is_unsent = true);
+                .filter(|message| message.send_state != SendState::Unsent)
+                .for_each(|message| message.send_state = state);
         }
         if let (Outcome::Extend { visibility }, false) = (outcome, self.reads(consumer)) {
             let deadline = self.now + visibility.0;
@@ -511,7 +512,7 @@ impl ReferenceModel {
         self.end(consumer, mine, |model, lease| match outcome {
             Outcome::Requeue { failed } => model.requeue(lease, failed),
             Outcome::Reject => model.dead_letter(lease.queue, lease.message, DeathReason::Rejected),
-            Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } | Outcome::MarkUnsent => {}
+            Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } | Outcome::Mark(_) => {}
         });
     }
 }
