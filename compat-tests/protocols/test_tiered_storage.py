@@ -231,17 +231,13 @@ def test_a_copy_of_the_data_directory_deletes_nothing(node, s3, prefix, tmp_path
     fill([node], {"plain": None})
     node.stop()
     copy = Leveret(tmp_path / "copy", SMALL_FILES | s3.settings(prefix))
-    snapshot = Leveret(tmp_path / "snapshot", SMALL_FILES | s3.settings(prefix))
-    for one in (copy, snapshot):
-        shutil.copytree(node.directory / "data", one.directory / "data", ignore=shutil.ignore_patterns("*.sock"))
+    shutil.copytree(node.directory / "data", copy.directory / "data", ignore=shutil.ignore_patterns("*.sock"))
     with copy.start():
         copy.api("DELETE", "queues/%2F/plain")
-        wait_for(lambda: "the data directory is a copy" in copy.cli("doctor")[1], "the copy to notice")
-    # The snapshot of a volume cannot be told from its original, so only the tokens reveal it.
-    (snapshot.directory / "data/sets/0/bucket-owner").unlink()
-    node.start()
-    with snapshot.start():
-        for one in (node, snapshot):
+        wait_for(lambda: time.sleep(1) or total(copy, "unclaimed_objects"), "the deletion to be due", DELETION_DEADLINE)
+        wait_for(lambda: "unused objects are not being deleted" in copy.cli("doctor")[1], "a finding")
+        node.start()
+        for one in (node, copy):
             wait_for(lambda one=one: "another cluster uses" in one.cli("doctor")[1], "the conflict")
     wait_for(lambda: node.cli("tier", "claim") and "another cluster" not in succeeds(node, "tier", "status"), "the end of the conflict")
     assert_whole(node, "plain")

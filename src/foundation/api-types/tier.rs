@@ -7,6 +7,10 @@ use serde::{Deserialize, Serialize};
 /// While this global parameter exists, the broker sets fetch their objects back and upload none.
 pub const RECALL_PARAMETER: &str = "leveret_tier_recall";
 
+/// The advice for [`SetTierStatus::unclaimed_objects`].
+pub const CLAIM_ADVICE: &str = "After a reboot of all its hosts, a broker set cannot tell itself from a copy. \
+    If no other cluster needs the objects, run: leveret tier claim";
+
 /// The state of tiered storage in a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -51,6 +55,8 @@ pub struct SetTierStatus {
     pub objects: u64,
     /// The number of unused objects that await their deletion.
     pub released_objects: u64,
+    /// The number of those that stay until an operator claims them, because this cluster may be a copy.
+    pub unclaimed_objects: u64,
     /// Whether a requested check is still running.
     pub checking: bool,
     /// The URLs of the objects that are missing or corrupt.

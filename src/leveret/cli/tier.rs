@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::ctl::client::api_path;
 use super::message::{api_request, success_body};
-use leveret_api_types::tier::{RECALL_PARAMETER, SetTierStatus, TierReport};
+use leveret_api_types::tier::{CLAIM_ADVICE, RECALL_PARAMETER, SetTierStatus, TierReport};
 use leveret_bucket::{Bucket, BucketSettings};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -103,6 +103,10 @@ fn describe(report: &TierReport, location: &str) -> String {
             "{set:>4} {local:>11} {pending:>10} {tiered:>11} {objects:>9} {released_objects:>10}\n"
         );
     }
+    let unclaimed: u64 = sets(report).map(|set| set.unclaimed_objects).sum();
+    if unclaimed > 0 {
+        text += &format!("{unclaimed} unused objects are not being deleted. {CLAIM_ADVICE}\n");
+    }
     text + &problems(report)
 }
 
@@ -165,8 +169,12 @@ pub fn tier(config: &Config, command: &TierCommand) -> Result<String, String> {
             )?)?;
             Ok("started the recall; `leveret tier status` shows its progress\n".to_owned())
         }
-        (TierCommand::Claim, _) => report(config, "POST", &["claim"])
-            .map(|_| "this cluster now owns its objects\n".to_owned()),
+        (TierCommand::Claim, _) => match report(config, "POST", &["claim"])?.unknown_sets.first() {
+            None => Ok("this cluster now owns its objects\n".to_owned()),
+            Some(set) => Err(format!(
+                "broker set {set} has no leader; repeat the command later"
+            )),
+        },
         (TierCommand::Discard { key }, _) => match api_request(
             config,
             "DELETE",

@@ -30,7 +30,7 @@ pub async fn handle_local(api: &Api, request: &TierRequest) -> Value {
                 ..cluster.tier().status()
             });
         }
-        TierRequest::Claim => cluster.claim_bucket().await.map(|()| None),
+        TierRequest::Claim => cluster.tier().claim().await.map(|()| None),
         TierRequest::Discard(key) => cluster.tier().discard(key).await,
     };
     result.map_or_else(
@@ -89,15 +89,7 @@ pub async fn start_check(context: &Context) -> HandlerResult {
 }
 
 pub async fn claim(context: &Context) -> HandlerResult {
-    // During the first round, a leader may still hear from a member that it is a copy.
-    for _ in 0..2 {
-        ask_nodes(context, TierRequest::Claim).await?;
-    }
-    if let Some(node) = context.unreachable_nodes.lock().iter().next() {
-        return Err(ApiError::unavailable(&format!(
-            "{node} has not responded; repeat the request when it is back"
-        )));
-    }
+    ask_nodes(context, TierRequest::Claim).await?;
     get_report(context).await
 }
 

@@ -103,6 +103,8 @@ pub enum PeerRequest {
     Transfer(TransferRequest),
     /// Asks a member to read a set's token from the bucket. The response is `Text`, or `Acknowledged` if the set has no directory there.
     ReadBucket(SetId),
+    /// Asks a member for the fingerprint of its data directory. The response is `Text`.
+    Fingerprint,
     /// From the coordinator of a queue move: catch up with the topology, then with this broker set. The response is `Acknowledged`.
     Flush {
         /// The set that the queue leaves.
@@ -304,6 +306,7 @@ impl PeerRequest {
                 request.encode(&mut out);
             }
             Self::AwaitPolicies => out.put_u8(41),
+            Self::Fingerprint => out.put_u8(48),
             Self::Load(report) => {
                 out.put_u8(80);
                 report.put(&mut out);
@@ -388,6 +391,7 @@ impl PeerRequest {
             },
             41 => Self::AwaitPolicies,
             47 => Self::ReadBucket(SetId(reader.u32()?)),
+            48 => Self::Fingerprint,
             44 => Self::Transfer(TransferRequest::decode(&mut reader)?),
             RecoveryRequest::TAG => Self::Recover(RecoveryRequest::decode(&mut reader)?),
             42 => Self::Lease(LeaseRequest::decode(&mut reader)?),

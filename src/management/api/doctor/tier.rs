@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::super::Api;
 use super::FINDINGS_PER_KIND_MAX;
 use super::findings::{Finding, FindingKind, Severity};
+use leveret_api_types::tier::CLAIM_ADVICE;
 
 const EFFECT: &str = "No message is lost meanwhile, but disks may fill up and tiered messages may wait. Details: leveret tier status";
 
@@ -33,8 +34,26 @@ pub fn tier_findings(api: &Api) -> Vec<Finding> {
         )
         .with_action(EFFECT)
     });
+    let unclaimed = status
+        .sets
+        .iter()
+        .filter(|set| set.unclaimed_objects > 0)
+        .map(|set| {
+            let problem = format!(
+                "{} unused objects are not being deleted",
+                set.unclaimed_objects
+            );
+            Finding::new(
+                Severity::Warning,
+                FindingKind::Bucket,
+                format!("broker set {}", set.set),
+                problem,
+            )
+            .with_action(CLAIM_ADVICE)
+        });
     problems
         .chain(corrupt)
+        .chain(unclaimed)
         .take(FINDINGS_PER_KIND_MAX)
         .collect()
 }

@@ -36,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::backlog::Backlog;
-use super::command::QueueConfig;
+use super::command::{QueueConfig, SendState};
 use super::dead_letters::DeadLetters;
 use super::deduplication::DeduplicationWindow;
 use super::effect::{DeadLetter, DeathReason, Effect, Effects};

@@ -238,6 +238,7 @@ impl TierLeader {
                 tiered_bytes: tier.in_bucket().map(|object| object.bytes).sum(),
                 objects: tier.in_bucket().count() as u64,
                 released_objects: tier.released_count() as u64,
+                unclaimed_objects: tier.unclaimed_count() as u64,
                 pending_bytes: self.pending_bytes.load(Relaxed),
                 checking,
                 corrupt_objects: corrupt.iter().take(LISTED_OBJECTS_MAX).map(key).collect(),

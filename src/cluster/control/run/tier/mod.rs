@@ -8,15 +8,16 @@
 //! | [`ownership`] | Makes sure that no other cluster uses the set's directory, and then deletes released objects |
 
 mod fetch;
+mod fingerprint;
 mod leader;
-mod notes;
+mod location;
 mod ownership;
 mod rewrite;
 mod upload;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -32,7 +33,7 @@ use leveret_queue::set::tier::{ObjectId, TierAction, TierState};
 use leveret_replication::tier::{NodeTier, TierError};
 use leveret_runtime::Supervisor;
 
-pub(super) use notes::check_location;
+pub(super) use location::check_location;
 
 /// The pause of a job that has nothing to do, or has failed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,8 +81,8 @@ pub struct TierService {
     leaders: Mutex<BTreeMap<SetId, Arc<TierLeader>>>,
     /// The reason why this node cannot use the bucket.
     problem: Mutex<Option<String>>,
-    /// Whether the data directory has been copied since it first used the bucket.
-    is_copy: AtomicBool,
+    /// The fingerprint of the data directory.
+    pub(in crate::run) fingerprint: u64,
     /// The bucket without which this node refuses to start.
     needed_location: Mutex<Option<String>>,
     writes: Semaphore,
@@ -98,8 +99,8 @@ impl TierService {
             )),
             leaders: Mutex::default(),
             problem: Mutex::default(),
-            is_copy: (options.bucket.is_some() && notes::is_copy(options)).into(),
-            needed_location: Mutex::new(notes::needed_location(options)),
+            fingerprint: fingerprint::fingerprint_of(&options.set_dir(SetId::TOPOLOGY)),
+            needed_location: Mutex::new(location::needed_location(options)),
             writes: Semaphore::new(WRITES_MAX),
             next_write: Mutex::new(Instant::now()),
         }
@@ -142,6 +143,17 @@ impl TierService {
         }
     }
 
+    /// Declares that no other cluster needs the objects of the sets that this node leads.
+    ///
+    /// # Errors
+    /// A set cannot commit, or the bucket cannot be written.
+    pub async fn claim(&self) -> Result<(), TierError> {
+        let leaders = self.leaders();
+        futures_util::future::try_join_all(leaders.iter().map(|leader| leader.claim()))
+            .await
+            .map(drop)
+    }
+
     /// Gives up a missing or corrupt object. Returns the number of its messages, or `None` if no set that this node leads has it.
     ///
     /// # Errors
@@ -172,23 +184,6 @@ impl TierService {
 }
 
 impl Cluster {
-    /// Declares that no other cluster uses the directories of this one.
-    ///
-    /// # Errors
-    /// The data directory or the bucket cannot be written.
-    pub async fn claim_bucket(&self) -> Result<(), TierError> {
-        notes::record_identity(self.options()).map_err(TierError::failed)?;
-        self.tier().is_copy.store(false, Relaxed);
-        futures_util::future::try_join_all(
-            self.tier()
-                .leaders()
-                .iter()
-                .map(|leader| leader.clear_conflict()),
-        )
-        .await
-        .map(drop)
-    }
-
     /// Returns the directory of any replica here that has objects in a bucket.
     fn needed_home(&self) -> Option<leveret_queue::set::tier::TierHome> {
         self.sets().find_map(|(_, handle)| {
@@ -232,7 +227,7 @@ pub async fn run(cluster: Arc<Cluster>) {
         }
         let needed = cluster.needed_home().map(|home| home.location);
         let has_changed = needed != *location.lock();
-        if has_changed && notes::record_location(cluster.options(), needed.as_deref()).is_ok() {
+        if has_changed && location::record_location(cluster.options(), needed.as_deref()).is_ok() {
             *location.lock() = needed;
         }
         sleep(CHECK_INTERVAL).await;

@@ -3,11 +3,14 @@
 //! In each round, a leader commits a random token and then writes it to the set's `owner` object. A leader that finds an unknown token
 //! writes the `conflict` object, which stops the uploads and deletions of both clusters. The delay of a deletion is counted in such rounds,
 //! so neither an outage nor a wrong clock shortens it. Nothing depends on conditional writes, in which servers differ.
+//!
+//! Tokens cannot reveal an original that is stopped. A set therefore also records the [fingerprints](super::fingerprint) of its members.
+//! If none of them matches, it keeps the objects from before that moment.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tokio::time::{sleep, timeout};
 
 use super::leader::{TierJob, TierLeader};
@@ -22,7 +25,8 @@ use leveret_replication::tier::TierError;
 
 const OWNER: &str = "owner";
 const CONFLICT: &str = "conflict";
-const IS_COPY: &str = "the data directory is a copy";
+const OTHER_CLUSTER: &str = "another cluster uses the broker set's directory in the bucket, so uploads and deletions have stopped; \
+    once only this cluster needs the objects, run `leveret tier claim`";
 const OTHER_SERVER: &str =
     "its bucket lacks the objects of the broker set; check leveret.tier.endpoint on all nodes";
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,12 +37,6 @@ async fn read_token(bucket: &Bucket, key: &str) -> Result<Option<u64>, TierError
         Err(BucketError::Missing) => Ok(None),
         bytes => Ok(Some(String::from_utf8_lossy(&bytes?).parse().unwrap_or(0))),
     }
-}
-
-fn conflict(cause: &str) -> TierError {
-    TierError::Failed(format!(
-        "{cause}, so uploads and deletions have stopped; once only this cluster needs the objects, run `leveret tier claim`"
-    ))
 }
 
 impl TierLeader {
@@ -93,25 +91,41 @@ impl TierLeader {
         Ok(true)
     }
 
+    /// Commits the members' fingerprints if one has changed. Returns whether the applied state has that of this node.
+    async fn record_fingerprints(&self) -> Result<bool, TierError> {
+        let (cluster, own) = (&self.cluster, self.cluster.tier().fingerprint);
+        let ask = |node| async move {
+            if node == cluster.node() {
+                return (node, Some(own));
+            }
+            match cluster.ask_set_member(node, PeerRequest::Fingerprint).await {
+                Some(PeerResponse::Text(text)) => (node, text.parse().ok()),
+                _ => (node, None),
+            }
+        };
+        let members = join_all(self.members().into_iter().map(ask)).await;
+        let known = || self.read(|machine| machine.tier().fingerprints().clone());
+        let before = known()?;
+        if members
+            .iter()
+            .any(|(node, found)| found.is_some() && found.as_ref() != before.get(node))
+        {
+            self.commit(TierAction::SetFingerprints(members)).await?;
+        }
+        Ok(known()?.get(&cluster.node()) == Some(&own))
+    }
+
     /// Returns whether the set may write to the bucket.
     async fn check_ownership(&self) -> Result<bool, TierError> {
         let Some(bucket) = self.cluster.tier().bucket() else {
             return Ok(false);
         };
-        let members = self.cluster.ask_members_to_read(self.set).await;
-        let was_copy = self.read(|machine| machine.tier().is_copy)?;
-        if was_copy
-            || members
-                .iter()
-                .any(|(_, response)| *response == Some(PeerResponse::Refused(IS_COPY.to_owned())))
-        {
-            // The flag outlasts the replacement of the copied members.
-            if !was_copy {
-                self.commit(TierAction::SetCopy(true)).await?;
-            }
-            return Err(conflict(IS_COPY));
-        }
-        if !self.choose_home(bucket).await? {
+        let (members, is_recorded) = join(
+            self.cluster.ask_members_to_read(self.set),
+            self.record_fingerprints(),
+        )
+        .await;
+        if !is_recorded? || !self.choose_home(bucket).await? {
             return Ok(false);
         }
         let (home, bucket) = self.home()?;
@@ -128,9 +142,7 @@ impl TierLeader {
             has_conflict = true;
         }
         if has_conflict {
-            return Err(conflict(
-                "another cluster uses the broker set's directory in the bucket",
-            ));
+            return Err(TierError::failed(OTHER_CLUSTER));
         }
         let Some(token) = found else {
             let has_objects = self.read(|machine| machine.tier().in_bucket().next().is_some())?;
@@ -207,8 +219,10 @@ impl TierLeader {
         Ok(all_can_read || is_used || self.may_write.load(Relaxed))
     }
 
-    pub(super) async fn clear_conflict(&self) -> Result<(), TierError> {
-        self.commit(TierAction::SetCopy(false)).await?;
+    pub(super) async fn claim(&self) -> Result<(), TierError> {
+        // A later first report would undo the claim.
+        self.record_fingerprints().await?;
+        self.commit(TierAction::Claim).await?;
         let Ok((home, bucket)) = self.home() else {
             return Ok(());
         };
@@ -220,9 +234,6 @@ impl TierLeader {
 impl Cluster {
     /// Handles [`PeerRequest::ReadBucket`].
     pub(in crate::run) async fn read_bucket(&self, set: SetId) -> PeerResponse {
-        if self.tier().is_copy.load(Relaxed) {
-            return PeerResponse::Refused(IS_COPY.to_owned());
-        }
         let home = self.options().hub.hosted(set).and_then(|hosted| {
             hosted
                 .handle?
@@ -238,28 +249,34 @@ impl Cluster {
         }
     }
 
+    async fn ask_set_member(&self, node: NodeId, request: PeerRequest) -> Option<PeerResponse> {
+        let links = &self.options().links;
+        let response = timeout(
+            MEMBER_TIMEOUT,
+            links.control(&links.address(node)?, request.encode()),
+        )
+        .await;
+        PeerResponse::decode(&response.ok()?.ok()?).ok()
+    }
+
     async fn ask_members_to_read(&self, set: SetId) -> Vec<(NodeId, Option<PeerResponse>)> {
         let members = self
             .topology()
             .read(|topology| Some(topology.members().set(set)?.members.clone()));
         let ask = |node| async move {
             if node == self.node() {
-                return Some(self.read_bucket(set).await);
+                return (
+                    node,
+                    timeout(MEMBER_TIMEOUT, self.read_bucket(set)).await.ok(),
+                );
             }
-            let links = &self.options().links;
-            let response = PeerResponse::decode(
-                &links
-                    .control(&links.address(node)?, PeerRequest::ReadBucket(set).encode())
-                    .await
-                    .ok()?,
-            );
-            response.ok()
+            (
+                node,
+                self.ask_set_member(node, PeerRequest::ReadBucket(set))
+                    .await,
+            )
         };
-        let requests = members.unwrap_or_default().into_iter().map(|node| {
-            let response = timeout(MEMBER_TIMEOUT, ask(node));
-            async move { (node, response.await.ok().flatten()) }
-        });
-        join_all(requests).await
+        join_all(members.unwrap_or_default().into_iter().map(ask)).await
     }
 
     /// Returns whether a set has deleted all its objects, so that its removal leaves nothing in the bucket.

@@ -52,6 +52,10 @@ fn tiered() -> (TestSet, TierObject) {
     (set, object)
 }
 
+fn fingerprints(members: [Option<u64>; 2]) -> TierAction {
+    TierAction::SetFingerprints((1..).map(leveret_base::NodeId).zip(members).collect())
+}
+
 fn pass_rounds(set: &mut TestSet, count: u64) {
     for token in 0..=count {
         act(set, TierAction::Renew(token.checked_sub(1), token));
@@ -137,6 +141,31 @@ fn only_a_token_that_has_reached_the_bucket_brings_a_deletion_nearer() {
 }
 
 #[test]
+fn a_set_without_a_known_data_directory_deletes_only_its_later_objects_until_a_claim() {
+    let rolling_reboot = [[Some(1), None], [Some(3), Some(2)], [Some(3), Some(4)]];
+    let copy = [[Some(3), None], [Some(3), Some(4)], [None, Some(4)]];
+    for (reports, unclaimed) in [(rolling_reboot, 0), (copy, 1)] {
+        let mut set = with_bucket();
+        act(&mut set, fingerprints([Some(1), Some(2)]));
+        let earlier = object(&set, 1).id;
+        for members in reports {
+            act(&mut set, fingerprints(members));
+        }
+        let all = [earlier, object(&set, 2).id];
+        pass_rounds(&mut set, 12);
+        act(&mut set, TierAction::Sweep(all.to_vec()));
+        pass_rounds(&mut set, TierState::DELETION_ROUNDS);
+        assert_eq!(
+            Vec::from_iter(set.machine.tier().deletable()),
+            all[unclaimed..]
+        );
+        assert_eq!(set.machine.tier().unclaimed_count(), unclaimed);
+        act(&mut set, TierAction::Claim);
+        assert!(set.machine.tier().deletable().eq(all));
+    }
+}
+
+#[test]
 fn a_backup_expects_its_objects_in_the_log_and_knows_no_bucket() {
     let (mut set, _) = tiered();
     let (before, last) = (set.machine.digest(), set.index);
@@ -204,8 +233,9 @@ impl TierModel {
                 [
                     TierAction::Close(vec![Q]),
                     TierAction::Fetched(Q, Vec::new()),
-                    TierAction::SetCopy(false),
-                ][choice % 3]
+                    TierAction::Claim,
+                    fingerprints([Some(choice as u64), None]),
+                ][choice % 4]
                     .clone(),
                 BTreeSet::new(),
             ),

@@ -8,7 +8,7 @@ use crate::set::stored::{Decoder, In, Out, Stored, variants};
 use crate::set::transfer::SlotLayout;
 use crate::set::{Effects, SetMachine};
 use leveret_base::coding::Truncated;
-use leveret_base::{PositionRun, QueueId, SetId};
+use leveret_base::{NodeId, PositionRun, QueueId, SetId};
 
 /// The number of tokens that stay known, because a former leader's write may reach the bucket late.
 const TOKENS_MAX: usize = 16;
@@ -36,8 +36,10 @@ pub enum TierAction {
     Fetched(QueueId, Vec<PositionRun>),
     /// Closes the windows of these queues.
     Close(Vec<QueueId>),
-    /// Sets [`TierState::is_copy`].
-    SetCopy(bool),
+    /// Reports the fingerprint of each member's data directory, or `None` if the member has not responded.
+    SetFingerprints(Vec<(NodeId, Option<u64>)>),
+    /// Records an operator's statement that no other cluster needs the objects.
+    Claim,
 }
 
 variants!(TierAction {
@@ -51,7 +53,8 @@ variants!(TierAction {
     7 => Forget(ids),
     8 => Fetched(queue, runs),
     9 => Close(queues),
-    10 => SetCopy(is_copy),
+    10 => SetFingerprints(members),
+    11 => Claim,
 });
 
 impl TierAction {
@@ -71,10 +74,27 @@ impl TierState {
         if self.in_bucket().next().is_none() {
             // The uploads in progress go to the old directory.
             self.round += Self::UPLOAD_ROUNDS;
-            (self.home, self.is_copy) = (home, false);
+            self.home = home;
             self.tokens.clear();
             self.released.clear();
         }
+    }
+
+    fn set_fingerprints(&mut self, members: &[(NodeId, Option<u64>)]) {
+        let mut known = std::mem::take(&mut self.fingerprints);
+        let is_original = members
+            .iter()
+            .any(|(node, found)| found.is_some() && found.as_ref() == known.get(node));
+        if !is_original {
+            // The original may still upload objects in these rounds.
+            self.round += Self::CONFLICT_ROUNDS;
+            self.first_own_round = self.round;
+            known.clear();
+        }
+        self.fingerprints = members
+            .iter()
+            .filter_map(|(node, found)| Some((*node, found.or(known.remove(node))?)))
+            .collect();
     }
 
     fn renew(&mut self, found: Option<u64>, next: u64) {
@@ -198,7 +218,8 @@ impl SetMachine {
                 tier.renew(found, next);
                 tier.renewed_at = self.context.now;
             }
-            TierAction::SetCopy(is_copy) => tier.is_copy = is_copy,
+            TierAction::SetFingerprints(members) => tier.set_fingerprints(&members),
+            TierAction::Claim => tier.first_own_round = 0,
             TierAction::Add(object, first, last) => {
                 if tier.accepts(object) && last < index && tier.chunks(first, last).next().is_none()
                 {

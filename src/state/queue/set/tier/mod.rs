@@ -6,6 +6,7 @@
 //! - Ranges do not overlap. A range's object holds every live message of its entries.
 //! - A range is removed only when it has no live message, so a replica never needs its own copy again.
 //! - An object that has been released is never used again.
+//! - A set whose members all have new fingerprints deletes no earlier object until an operator claims it.
 //! - A queue leases a tiered message only from its [window](windows), so an outage of the bucket leaves its messages untouched.
 
 mod action;
@@ -18,7 +19,7 @@ use super::live_positions::merge;
 use super::stored::{In, Out, Stored, fields};
 use super::{LiveSearchError, SetMachine};
 use leveret_base::coding::Truncated;
-use leveret_base::{LiveRun, Millis, Position, PositionRun};
+use leveret_base::{LiveRun, Millis, NodeId, Position, PositionRun};
 
 pub use action::TierAction;
 pub(super) use object::TieredRange;
@@ -55,8 +56,10 @@ pub struct TierState {
     tokens: VecDeque<u64>,
     /// The time of the newest token.
     pub renewed_at: Millis,
-    /// Whether a member has found its data directory to be a copy, and no operator has claimed the objects since.
-    pub is_copy: bool,
+    /// The last known fingerprint of each member's data directory. A copy of a directory has another.
+    fingerprints: BTreeMap<NodeId, u64>,
+    /// The objects of earlier rounds may belong to a cluster of which this one is a copy.
+    first_own_round: u64,
     objects: BTreeMap<ObjectId, UsedObject>,
     /// By their first entries.
     ranges: BTreeMap<u64, TieredRange>,
@@ -73,7 +76,8 @@ fields!(TierState {
     round,
     tokens,
     renewed_at,
-    is_copy,
+    fingerprints,
+    first_own_round,
     objects,
     ranges,
     in_log,
@@ -82,8 +86,10 @@ fields!(TierState {
 });
 
 impl TierState {
-    /// A released object is deleted after this many rounds. A copy of the cluster is noticed within two.
+    /// A released object is deleted after this many rounds.
     pub const DELETION_ROUNDS: u64 = 24;
+    /// A cluster and its copy notice each other within this many rounds.
+    const CONFLICT_ROUNDS: u64 = 2;
     /// An upload that began this many rounds ago is refused, so older objects that the state does not know are garbage.
     const UPLOAD_ROUNDS: u64 = 12;
 
@@ -139,8 +145,26 @@ impl TierState {
         self.released.len()
     }
 
+    /// Returns the fingerprints of [`TierAction::SetFingerprints`].
+    #[must_use]
+    pub fn fingerprints(&self) -> &BTreeMap<NodeId, u64> {
+        &self.fingerprints
+    }
+
     /// Returns the objects that may be deleted now.
     pub fn deletable(&self) -> impl Iterator<Item = ObjectId> + '_ {
+        self.expired().filter(|id| id.round >= self.first_own_round)
+    }
+
+    /// Returns the number of objects whose deletion waits only for [`TierAction::Claim`].
+    #[must_use]
+    pub fn unclaimed_count(&self) -> usize {
+        self.expired()
+            .filter(|id| id.round < self.first_own_round)
+            .count()
+    }
+
+    fn expired(&self) -> impl Iterator<Item = ObjectId> + '_ {
         self.released
             .iter()
             .filter(|(_, round)| **round + Self::DELETION_ROUNDS <= self.round)

@@ -1,8 +1,6 @@
-//! Two small files in the data directory, which a node reads before it has any replicated state.
+//! The file that names the bucket. A node reads it before it has any replicated state.
 
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
 
 use crate::run::sets::{ClusterOptions, StartError};
 use leveret_base::SetId;
@@ -10,10 +8,8 @@ use leveret_log::{Disk, LogError, read_note, remove_note, write_note};
 
 /// Names the bucket while a replica here has objects in it.
 const LOCATION: &str = "bucket";
-/// Holds the inode and the creation time of its directory, which a copy does not keep.
-const IDENTITY: &str = "bucket-owner";
 
-/// The files are beside the topology's log, so they go when the node leaves its cluster.
+/// The file is beside the topology's log, so it goes when the node leaves its cluster.
 fn directory(options: &ClusterOptions) -> std::path::PathBuf {
     options.set_dir(SetId::TOPOLOGY)
 }
@@ -52,32 +48,4 @@ pub(in crate::run) fn check_location(options: &ClusterOptions) -> Result<(), Sta
     needed_location(options)
         .filter(|needed| configured.as_ref() != Some(needed))
         .map_or(Ok(()), |needed| Err(StartError::WrongBucket(needed)))
-}
-
-fn identity(options: &ClusterOptions) -> String {
-    std::fs::metadata(directory(options)).map_or(String::new(), |sets| {
-        let created = sets
-            .created()
-            .ok()
-            .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        format!("{} {}", sets.ino(), created.unwrap_or_default().as_nanos())
-    })
-}
-
-pub(super) fn record_identity(options: &ClusterOptions) -> Result<(), LogError> {
-    write_note(
-        &*disk(options),
-        &directory(options),
-        IDENTITY,
-        identity(options).as_bytes(),
-    )
-}
-
-/// Returns whether the data directory may be a copy of the one that first used the bucket.
-pub(super) fn is_copy(options: &ClusterOptions) -> bool {
-    match read_note(&*disk(options), &directory(options), IDENTITY) {
-        Ok(Some(recorded)) => recorded != identity(options),
-        Ok(None) => record_identity(options).is_err(),
-        Err(_) => true,
-    }
 }
