@@ -127,7 +127,7 @@ def test_tiered_queues_survive_moves_and_kills_and_leave_an_empty_bucket(tmp_pat
             assert_whole(node, queue)
         succeeds(nodes[0], "rewind", "rewind", "1h")
         assert_whole(nodes[0], "rewind")
-        orphan = s3.keys(prefix, "owner")[0].replace("owner", "00000000-0000000000000001.blk")
+        orphan = s3.keys(prefix)[0].rsplit("-", 1)[0] + "-0000000000000001.blk"
         assert s3.request("PUT", orphan, b"an upload without a commit")[0] == 200
         for queue in queues:
             nodes[0].api("DELETE", f"queues/%2F/{queue}")

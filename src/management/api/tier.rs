@@ -23,20 +23,22 @@ pub async fn handle_local(api: &Api, request: &TierRequest) -> Value {
     if matches!(request, TierRequest::Check) {
         cluster.tier().start_check();
     }
-    let result = match request {
-        TierRequest::Status | TierRequest::Check => {
-            return json!(NodeTierStatus {
-                name: api.names.node.clone(),
-                ..cluster.tier().status()
-            });
-        }
-        TierRequest::Claim => cluster.tier().claim().await.map(|()| None),
-        TierRequest::Discard(key) => cluster.tier().discard(key).await,
+    let named = |status| {
+        json!(NodeTierStatus {
+            name: api.names.node.clone(),
+            ..status
+        })
     };
-    result.map_or_else(
-        |error| json!({"error": error.to_string()}),
-        |messages| json!({"messages": messages}),
-    )
+    let result = match request {
+        TierRequest::Status | TierRequest::Check => Ok(named(cluster.tier().status())),
+        TierRequest::Claim => cluster.tier().claim().await.map(named),
+        TierRequest::Discard(key) => cluster
+            .tier()
+            .discard(key)
+            .await
+            .map(|messages| json!({"messages": messages})),
+    };
+    result.unwrap_or_else(|error| json!({"error": error.to_string()}))
 }
 
 async fn ask_nodes(context: &Context, request: TierRequest) -> Result<Vec<Value>, ApiError> {
@@ -89,8 +91,7 @@ pub async fn start_check(context: &Context) -> HandlerResult {
 }
 
 pub async fn claim(context: &Context) -> HandlerResult {
-    ask_nodes(context, TierRequest::Claim).await?;
-    get_report(context).await
+    report(context, TierRequest::Claim).await
 }
 
 pub async fn discard(context: &Context, key: &str) -> HandlerResult {

@@ -34,11 +34,12 @@ fn describe(directory: &Path) -> Option<String> {
         major(metadata.dev() as _),
         minor(metadata.dev() as _)
     );
-    // Another volume can take over a device number. It then has another sequence number, or another file system ID.
+    // Another volume can take over a device number. A block device then has another sequence number.
+    // File systems with the major number 0, such as ZFS and Btrfs, give each snapshot its own ID instead.
     let sequence = ["diskseq", "../diskseq"]
         .iter()
         .find_map(|file| read_to_string(format!("/sys/dev/block/{device}/{file}")).ok())
-        .unwrap_or_default();
+        .or_else(|| device.starts_with("0:").then(String::new))?;
     let file_system = statvfs(directory).ok()?.f_fsid;
     let created = metadata
         .created()

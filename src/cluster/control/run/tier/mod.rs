@@ -122,8 +122,11 @@ impl TierService {
 
     /// Describes this node, and the broker sets that it leads. O(objects).
     pub fn status(&self) -> NodeTierStatus {
-        let sets = self
-            .leaders()
+        self.status_of(&self.leaders())
+    }
+
+    fn status_of(&self, leaders: &[Arc<TierLeader>]) -> NodeTierStatus {
+        let sets = leaders
             .iter()
             .filter_map(|leader| leader.status().ok())
             .collect();
@@ -143,15 +146,14 @@ impl TierService {
         }
     }
 
-    /// Declares that no other cluster needs the objects of the sets that this node leads.
+    /// Declares that no other cluster needs the objects of the sets that this node leads, and describes those sets.
     ///
     /// # Errors
     /// A set cannot commit, or the bucket cannot be written.
-    pub async fn claim(&self) -> Result<(), TierError> {
+    pub async fn claim(&self) -> Result<NodeTierStatus, TierError> {
         let leaders = self.leaders();
-        futures_util::future::try_join_all(leaders.iter().map(|leader| leader.claim()))
-            .await
-            .map(drop)
+        futures_util::future::try_join_all(leaders.iter().map(|leader| leader.claim())).await?;
+        Ok(self.status_of(&leaders))
     }
 
     /// Gives up a missing or corrupt object. Returns the number of its messages, or `None` if no set that this node leads has it.

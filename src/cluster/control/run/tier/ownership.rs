@@ -5,7 +5,7 @@
 //! so neither an outage nor a wrong clock shortens it. Nothing depends on conditional writes, in which servers differ.
 //!
 //! Tokens cannot reveal an original that is stopped. A set therefore also records the [fingerprints](super::fingerprint) of its members.
-//! If none of them matches, it keeps the objects from before that moment.
+//! If none of them matches, it deletes only the objects that it uploads from then on.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -110,7 +110,8 @@ impl TierLeader {
             .iter()
             .any(|(node, found)| found.is_some() && found.as_ref() != before.get(node))
         {
-            self.commit(TierAction::SetFingerprints(members)).await?;
+            self.commit(TierAction::SetFingerprints(members, rand::random()))
+                .await?;
         }
         Ok(known()?.get(&cluster.node()) == Some(&own))
     }

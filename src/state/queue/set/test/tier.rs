@@ -53,7 +53,10 @@ fn tiered() -> (TestSet, TierObject) {
 }
 
 fn fingerprints(members: [Option<u64>; 2]) -> TierAction {
-    TierAction::SetFingerprints((1..).map(leveret_base::NodeId).zip(members).collect())
+    TierAction::SetFingerprints(
+        (1..).map(leveret_base::NodeId).zip(members).collect(),
+        members.iter().flatten().sum(),
+    )
 }
 
 fn pass_rounds(set: &mut TestSet, count: u64) {
@@ -143,10 +146,11 @@ fn only_a_token_that_has_reached_the_bucket_brings_a_deletion_nearer() {
 #[test]
 fn a_set_without_a_known_data_directory_deletes_only_its_later_objects_until_a_claim() {
     let rolling_reboot = [[Some(1), None], [Some(3), Some(2)], [Some(3), Some(4)]];
-    let copy = [[Some(3), None], [Some(3), Some(4)], [None, Some(4)]];
+    let copy = [[Some(5), None], [Some(5), Some(6)], [None, Some(6)]];
     for (reports, unclaimed) in [(rolling_reboot, 0), (copy, 1)] {
         let mut set = with_bucket();
         act(&mut set, fingerprints([Some(1), Some(2)]));
+        act(&mut set, TierAction::Claim);
         let earlier = object(&set, 1).id;
         for members in reports {
             act(&mut set, fingerprints(members));

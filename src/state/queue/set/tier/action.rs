@@ -37,7 +37,8 @@ pub enum TierAction {
     /// Closes the windows of these queues.
     Close(Vec<QueueId>),
     /// Reports the fingerprint of each member's data directory, or `None` if the member has not responded.
-    SetFingerprints(Vec<(NodeId, Option<u64>)>),
+    /// If none is known, the random number becomes the owner ID.
+    SetFingerprints(Vec<(NodeId, Option<u64>)>, u64),
     /// Records an operator's statement that no other cluster needs the objects.
     Claim,
 }
@@ -53,7 +54,7 @@ variants!(TierAction {
     7 => Forget(ids),
     8 => Fetched(queue, runs),
     9 => Close(queues),
-    10 => SetFingerprints(members),
+    10 => SetFingerprints(members, owner),
     11 => Claim,
 });
 
@@ -80,15 +81,13 @@ impl TierState {
         }
     }
 
-    fn set_fingerprints(&mut self, members: &[(NodeId, Option<u64>)]) {
+    fn set_fingerprints(&mut self, members: &[(NodeId, Option<u64>)], owner: u64) {
         let mut known = std::mem::take(&mut self.fingerprints);
         let is_original = members
             .iter()
             .any(|(node, found)| found.is_some() && found.as_ref() == known.get(node));
         if !is_original {
-            // The original may still upload objects in these rounds.
-            self.round += Self::CONFLICT_ROUNDS;
-            self.first_own_round = self.round;
+            (self.owner, self.is_claimed) = (owner, false);
             known.clear();
         }
         self.fingerprints = members
@@ -218,8 +217,8 @@ impl SetMachine {
                 tier.renew(found, next);
                 tier.renewed_at = self.context.now;
             }
-            TierAction::SetFingerprints(members) => tier.set_fingerprints(&members),
-            TierAction::Claim => tier.first_own_round = 0,
+            TierAction::SetFingerprints(members, owner) => tier.set_fingerprints(&members, owner),
+            TierAction::Claim => tier.is_claimed = true,
             TierAction::Add(object, first, last) => {
                 if tier.accepts(object) && last < index && tier.chunks(first, last).next().is_none()
                 {

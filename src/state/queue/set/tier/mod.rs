@@ -6,7 +6,7 @@
 //! - Ranges do not overlap. A range's object holds every live message of its entries.
 //! - A range is removed only when it has no live message, so a replica never needs its own copy again.
 //! - An object that has been released is never used again.
-//! - A set whose members all have new fingerprints deletes no earlier object until an operator claims it.
+//! - A set whose members all have new fingerprints deletes only its later uploads, until an operator claims the other objects.
 //! - A queue leases a tiered message only from its [window](windows), so an outage of the bucket leaves its messages untouched.
 
 mod action;
@@ -58,8 +58,10 @@ pub struct TierState {
     pub renewed_at: Millis,
     /// The last known fingerprint of each member's data directory. A copy of a directory has another.
     fingerprints: BTreeMap<NodeId, u64>,
-    /// The objects of earlier rounds may belong to a cluster of which this one is a copy.
-    first_own_round: u64,
+    /// The ID in the names of the set's uploads. Objects with another may belong to a cluster of which this one is a copy.
+    owner: u64,
+    /// Whether an operator has claimed those objects too.
+    is_claimed: bool,
     objects: BTreeMap<ObjectId, UsedObject>,
     /// By their first entries.
     ranges: BTreeMap<u64, TieredRange>,
@@ -77,7 +79,8 @@ fields!(TierState {
     tokens,
     renewed_at,
     fingerprints,
-    first_own_round,
+    owner,
+    is_claimed,
     objects,
     ranges,
     in_log,
@@ -86,10 +89,9 @@ fields!(TierState {
 });
 
 impl TierState {
-    /// A released object is deleted after this many rounds.
+    /// A released object is deleted after this many rounds. A running copy of the cluster is noticed within two.
     pub const DELETION_ROUNDS: u64 = 24;
-    /// A cluster and its copy notice each other within this many rounds.
-    const CONFLICT_ROUNDS: u64 = 2;
+
     /// An upload that began this many rounds ago is refused, so older objects that the state does not know are garbage.
     const UPLOAD_ROUNDS: u64 = 12;
 
@@ -104,6 +106,7 @@ impl TierState {
     pub fn new_id(&self, random: u64) -> ObjectId {
         ObjectId {
             round: self.round,
+            owner: self.owner,
             random,
         }
     }
@@ -153,15 +156,17 @@ impl TierState {
 
     /// Returns the objects that may be deleted now.
     pub fn deletable(&self) -> impl Iterator<Item = ObjectId> + '_ {
-        self.expired().filter(|id| id.round >= self.first_own_round)
+        self.expired().filter(|id| self.owns(*id))
     }
 
     /// Returns the number of objects whose deletion waits only for [`TierAction::Claim`].
     #[must_use]
     pub fn unclaimed_count(&self) -> usize {
-        self.expired()
-            .filter(|id| id.round < self.first_own_round)
-            .count()
+        self.expired().filter(|id| !self.owns(*id)).count()
+    }
+
+    fn owns(&self, id: ObjectId) -> bool {
+        self.is_claimed || id.owner == self.owner
     }
 
     fn expired(&self) -> impl Iterator<Item = ObjectId> + '_ {

@@ -12,12 +12,18 @@ use leveret_base::{PositionRun, SetId};
 pub struct ObjectId {
     /// The round in which its upload began.
     pub(super) round: u64,
+    /// The set's owner ID at that time.
+    pub(super) owner: u64,
     pub(super) random: u64,
 }
 
 impl fmt::Display for ObjectId {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{:08}-{:016x}.blk", self.round, self.random)
+        write!(
+            out,
+            "{:08}-{:016x}-{:016x}.blk",
+            self.round, self.owner, self.random
+        )
     }
 }
 
@@ -31,13 +37,15 @@ impl ObjectId {
     /// Reads the end of an object's key.
     #[must_use]
     pub fn from_key(key: &str) -> Option<Self> {
-        let (round, random) = key
+        let (round, rest) = key
             .rsplit('/')
             .next()?
             .strip_suffix(".blk")?
             .split_once('-')?;
+        let (owner, random) = rest.split_once('-')?;
         Some(Self {
             round: round.parse().ok()?,
+            owner: u64::from_str_radix(owner, 16).ok()?,
             random: u64::from_str_radix(random, 16).ok()?,
         })
     }
@@ -146,7 +154,11 @@ pub struct ObjectReference {
     pub(in crate::set) moves: Moves,
 }
 
-fields!(ObjectId { round, random });
+fields!(ObjectId {
+    round,
+    owner,
+    random
+});
 variants!(ObjectPlace { 0 => Bucket, 1 => Log(index), 2 => Discarded });
 fields!(TierObject {
     id,
