@@ -474,6 +474,7 @@ pub enum SendState {
     #[default]
     Sent,
     /// The node waits for the bucket. It may send the message before its next report is committed, so a return sets `redelivered`.
+    /// The report also withdraws a [`Command::AnnounceSend`].
     AwaitsFetch,
     /// It will not reach the client. No later report changes this state.
     Unsent,

@@ -49,6 +49,9 @@ impl SetMachine {
         else {
             return;
         };
+        if state == SendState::AwaitsFetch {
+            consumer.announced = consumer.announced.min(first.saturating_sub(1));
+        }
         let mut taken = TakenLeases::new();
         consumer.leases.take(first, last, &mut taken);
         for (no, mut lease) in taken {

@@ -64,6 +64,11 @@ impl Announcements {
         delivery.last_no() <= self.until
     }
 
+    /// Requires a new announcement for this delivery and the later ones.
+    pub fn withdraw(&mut self, delivery: &Delivery) {
+        self.until = self.until.min(delivery.first_no.saturating_sub(1));
+    }
+
     /// Notes that a delivery is held. Returns whether an announcement must be made, because none is under way.
     pub fn begin_wait(&mut self) -> bool {
         !std::mem::replace(&mut self.is_waiting, true)
@@ -175,6 +180,8 @@ mod test {
             held.map(|run| announcements.covers(&run)),
             [true, true, false]
         );
+        announcements.withdraw(&held[1]);
+        assert!(announcements.covers(&held[0]) && !announcements.covers(&held[1]));
     }
 
     #[test]

@@ -64,7 +64,12 @@ impl LocalConsumer {
     ) -> SentRun {
         let must_wait =
             self.stage == ConsumerStage::Opening || !self.held.is_empty() || io.is_client_gone;
-        if must_wait || (!self.announcements.covers(&delivery) && self.must_announce(io)) {
+        // After a failed read, the announcement waits until the messages are in memory.
+        if must_wait
+            || (!self.announcements.covers(&delivery)
+                && !self.awaits_retry
+                && self.must_announce(io))
+        {
             self.held.push((delivery, body.cloned()));
             if !must_wait && self.announcements.begin_wait() {
                 // The consumer's other deliveries in the work queue are held first, so that one command covers them too.
@@ -86,6 +91,7 @@ impl LocalConsumer {
         };
         if self.awaits_retry {
             self.end_retries(io);
+            return self.send(io, delivery, Some(&payload), credit);
         }
         let (mut rest, mut run) = (delivery, SentRun::default());
         match self.send_messages(io, &mut rest, &payload, credit, &mut run) {

@@ -43,6 +43,7 @@ impl LocalConsumer {
             }
             self.extend_unsent(io, &delivery);
             self.mark_from(io, delivery.first_no, SendState::AwaitsFetch);
+            self.announcements.withdraw(&delivery);
             return self.retry_read(io, delivery);
         }
         tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");

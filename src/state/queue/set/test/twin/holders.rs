@@ -487,6 +487,9 @@ impl ReferenceModel {
     pub(super) fn settle(&mut self, consumer: ConsumerId, first: u64, last: u64, outcome: Outcome) {
         let mine = |l: &ModelLease| l.consumer == consumer && (first..=last).contains(&l.no);
         if let Outcome::Mark(state) = outcome {
+            if let (SendState::AwaitsFetch, Some(c)) = (state, self.consumers.get_mut(&consumer)) {
+                c.announced = c.announced.min(first.saturating_sub(1));
+            }
             let leased = self
                 .leases
                 .iter_mut()
