@@ -300,7 +300,7 @@ fn group_id(properties: &RawProperties) -> Cow<'_, [u8]> {
         .iter_headers()
         .find(|(name, _)| *name == fifo::GROUP.as_bytes());
     let id = header.and_then(|(_, id)| match id.tag {
-        b'S' => Some(id.bytes.into()),
+        b'S' | b'x' => Some(id.bytes.into()),
         _ => Some(as_int(&id.decode()?)?.to_string().into_bytes().into()),
     });
     id.unwrap_or_default()
