@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 
-def certify(name, key, issuer, issuer_key, is_ca=False, list_url=None):
+def certify(name, key, issuer, issuer_key, is_ca=False, list_url=None, list_issuer=None):
     now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
     subject, issuer_name = (x509.Name.from_rfc4514_string(f"CN={text}") for text in (name, issuer))
     builder = x509.CertificateBuilder(issuer_name, subject, key.public_key(), x509.random_serial_number(), now - day, now + day)
@@ -18,8 +18,9 @@ def certify(name, key, issuer, issuer_key, is_ca=False, list_url=None):
     if name == "localhost":
         names = [x509.DNSName(name), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
-    if list_url:
-        point = x509.DistributionPoint([x509.UniformResourceIdentifier(list_url)], None, None, None)
+    if list_url or list_issuer:
+        urls = [x509.UniformResourceIdentifier(list_url)] if list_url else None
+        point = x509.DistributionPoint(urls, None, None, [x509.DirectoryName(list_issuer)] if list_issuer else None)
         builder = builder.add_extension(x509.CRLDistributionPoints([point]), critical=False)
     return builder.sign(issuer_key, hashes.SHA256())
 

@@ -171,7 +171,7 @@ def test_certificate_in_the_trust_store_can_be_revoked(start, listener, folder, 
 
 def test_list_revokes_for_another_authority_or_with_another_spelling(start, listener, folder, tmp_path):
     root, signer = Holder(tmp_path, "root"), Holder(tmp_path, "signer")
-    clients = [Holder(tmp_path, str(number), root) for number in range(4)]
+    clients = [Holder(tmp_path, str(number), root, list_issuer=signer.certificate.subject) for number in range(4)]
     certificates = [client.certificate for client in clients]
     (folder / "same serial").write_bytes(signer.revokes(clients[0]))
     (folder / "spelling").write_bytes(revocation_list("ROOT", root.key, certificates[1:2]))

@@ -2,7 +2,7 @@
 //!
 //! An intended difference must not hide an unintended one. [`NORMALIZATIONS`] are applied before comparison. [`AVOIDED`] lists behaviour
 //! that programs do not exercise. [`EXPLAINED`] differences are recognised by the shrunk program and the first lines that differ. Every
-//! entry has a reason, and those visible to clients are listed in docs/compatibility.md.
+//! entry has a reason, and docs/compatibility.md lists all but the corner cases.
 
 use super::client::sort_headers;
 use super::lockstep::Difference;

@@ -12,6 +12,7 @@ use webpki::{EndEntityCert, KeyUsage, RawPublicKeyEntity};
 use x509_parser::prelude::{X509Certificate, parse_x509_certificate};
 
 use super::files::CHAIN_MAX;
+use super::name::comparable_name;
 use super::version1::{SEQUENCE, Version1Certificate, encode, sequence_elements};
 
 /// A certificate of a verified chain.
@@ -29,10 +30,9 @@ impl ChainLink {
         certificate: &X509Certificate<'_>,
         authorities: &[CertificateDer<'_>],
     ) -> Self {
+        let name = comparable_name(certificate.issuer());
         let issuer_key = parse_all(authorities)
-            .filter(|(_, issuer)| {
-                issuer.subject() == certificate.issuer() && !is_self_issued(certificate)
-            })
+            .filter(|(_, issuer)| comparable_name(issuer.subject()) == name)
             .map(|(_, issuer)| issuer.public_key().raw.to_vec())
             .find(|key| is_signed_by(der, key) != Some(false));
         Self {
@@ -40,10 +40,6 @@ impl ChainLink {
             issuer_key,
         }
     }
-}
-
-pub(super) fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
-    certificate.subject() == certificate.issuer()
 }
 
 fn parse_all<'a>(
@@ -114,7 +110,7 @@ pub(super) fn extend_to_root(chain: &mut Vec<ChainLink>, authorities: &[Certific
     let next = |key: &[u8]| {
         // A CA that has been certified again keeps its key.
         let (der, own) = parse_all(authorities)
-            .filter(|(_, own)| own.public_key().raw == key && !is_self_issued(own))
+            .filter(|(_, own)| own.public_key().raw == key && own.subject() != own.issuer())
             .max_by_key(|(_, own)| own.validity().not_before)?;
         Some(ChainLink::among(der, &own, authorities))
     };

@@ -158,6 +158,11 @@ fn text(part: &AttributeTypeAndValue<'_>) -> Option<String> {
     std::str::from_utf8(part.as_slice()).ok().map(str::to_owned)
 }
 
+/// Returns a name without the differences that RFC 5280 ignores: string types, case and spaces.
+pub(super) fn comparable_name(name: &X509Name<'_>) -> String {
+    name.to_string().to_lowercase().split_whitespace().collect()
+}
+
 /// Formats a name as in RFC 4514, with RabbitMQ's attribute names.
 fn format_name(name: &X509Name<'_>) -> String {
     let parts: Vec<String> = name

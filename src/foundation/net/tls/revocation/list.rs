@@ -7,11 +7,12 @@ use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::oid_registry::OID_X509_EXT_ISSUER;
 use x509_parser::prelude::{
-    CertificateRevocationList, DistributionPointName, FromDer, GeneralName, ParsedExtension,
-    ReasonCode, RevokedCertificate, SubjectAlternativeName, X509Certificate, X509Name,
+    CRLDistributionPoint, CertificateRevocationList, DistributionPointName, FromDer, GeneralName,
+    ParsedExtension, ReasonCode, RevokedCertificate, SubjectAlternativeName, X509Certificate,
 };
 
 use crate::tls::chain::is_signed_by;
+use crate::tls::name::comparable_name;
 
 #[derive(Clone, Debug)]
 pub(super) struct RevocationList {
@@ -29,11 +30,6 @@ pub(super) struct RevocationList {
     urls: Option<Vec<String>>,
 }
 
-/// Returns a name without the differences that RFC 5280 ignores: string types, case and spaces.
-pub(super) fn comparable_name(name: &X509Name<'_>) -> String {
-    name.to_string().to_lowercase().split_whitespace().collect()
-}
-
 /// Returns the CA that an entry of an indirect list names. It also applies to the entries after it.
 fn entry_issuer(entry: &RevokedCertificate<'_>) -> Option<String> {
     let extension = entry
@@ -42,7 +38,11 @@ fn entry_issuer(entry: &RevokedCertificate<'_>) -> Option<String> {
         .find(|extension| extension.oid == OID_X509_EXT_ISSUER)?;
     // Both extensions are a list of general names.
     let (_, names) = SubjectAlternativeName::from_der(extension.value).ok()?;
-    names.general_names.iter().find_map(|name| match name {
+    directory_name(&names.general_names)
+}
+
+fn directory_name(names: &[GeneralName<'_>]) -> Option<String> {
+    names.iter().find_map(|name| match name {
         GeneralName::DirectoryName(name) => Some(comparable_name(name)),
         _ => None,
     })
@@ -76,17 +76,21 @@ fn urls_of(name: &DistributionPointName<'_>) -> Vec<String> {
     names.iter().filter_map(url).collect()
 }
 
+fn points_of<'a>(
+    certificate: &'a X509Certificate<'a>,
+) -> impl Iterator<Item = &'a CRLDistributionPoint<'a>> {
+    certificate
+        .extensions()
+        .iter()
+        .flat_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::CRLDistributionPoints(points) => &points.points[..],
+            _ => &[],
+        })
+}
+
 /// Returns the URLs at which a certificate's issuer publishes its lists.
 pub(super) fn distribution_points(certificate: &X509Certificate<'_>) -> Vec<String> {
-    let points =
-        certificate
-            .extensions()
-            .iter()
-            .flat_map(|extension| match extension.parsed_extension() {
-                ParsedExtension::CRLDistributionPoints(points) => &points.points[..],
-                _ => &[],
-            });
-    points
+    points_of(certificate)
         .flat_map(|point| &point.distribution_point)
         .flat_map(urls_of)
         .collect()
@@ -166,6 +170,11 @@ impl RevocationList {
         now: i64,
     ) -> Option<bool> {
         let serials = self.serials.get(issuer)?;
+        let mut delegates =
+            points_of(certificate).filter_map(|point| directory_name(point.crl_issuer.as_ref()?));
+        if self.issuer != issuer && !delegates.any(|name| name == self.issuer) {
+            return None;
+        }
         let is_signed = issuer_key
             .filter(|_| self.issuer == issuer)
             .and_then(|key| self.is_signed_by(key));

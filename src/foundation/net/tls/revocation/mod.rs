@@ -15,9 +15,10 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, Error};
 
 use self::cache::CachedLists;
-use self::list::{comparable_name, distribution_points};
+use self::list::distribution_points;
 use super::TlsError;
-use super::chain::{ChainLink, extend_to_root, is_self_issued};
+use super::chain::{ChainLink, extend_to_root};
+use super::name::comparable_name;
 
 /// The most distribution points of one certificate that are used.
 const URLS_MAX: usize = 8;
@@ -107,12 +108,22 @@ impl RevocationChecker {
     ) -> Result<(), Error> {
         let (_, certificate) =
             x509_parser::parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
+        // The file may use algorithms that the node cannot verify, so a list needs a valid signature only to clear a certificate.
+        let in_file = std::iter::once(der).chain(issuers.iter().map(|issuer| &issuer[..]));
+        let unverified = Vec::from_iter(in_file.map(|one| ChainLink {
+            certificate: one.to_vec(),
+            issuer_key: None,
+        }));
+        self.check_chain(unverified, &[], now).await?;
+        let is_self_signed = ChainLink::among(der, &certificate, &[der.into()])
+            .issuer_key
+            .is_some();
+        if is_self_signed {
+            return Ok(());
+        }
         issuers.extend_from_slice(&self.authorities);
         let link = ChainLink::among(der, &certificate, &issuers);
-        if link.issuer_key.is_none()
-            && !is_self_issued(&certificate)
-            && self.check != RevocationCheck::BestEffort
-        {
+        if link.issuer_key.is_none() && self.check != RevocationCheck::BestEffort {
             return Err(CertificateError::UnknownRevocationStatus.into());
         }
         self.check_chain(vec![link], &issuers, now).await
