@@ -1,11 +1,10 @@
 // MQTT and STOMP clients: stomp.js in the browser, and the pages that show their connections.
 import assert from 'node:assert/strict';
-import { once } from 'node:events';
-import { connect } from 'node:net';
 import { join } from 'node:path';
 import { after, before, describe, test } from 'node:test';
 import { binary, startCluster, stopCluster } from './cluster.mjs';
-import { assertAccessible, onCleanup, until, visit } from './harness.mjs';
+import { assertAccessible, until, visit } from './harness.mjs';
+import { connectMqtt, MQTT_LISTENER } from './mqtt-client.mjs';
 
 const skip = binary ? false : 'LEVERET_BIN is not set';
 const STOMP_JS = join(import.meta.dirname, 'node_modules/@stomp/stompjs/bundles/stomp.umd.js');
@@ -39,26 +38,10 @@ async function openStompPage(t) {
   return page;
 }
 
-/** Connects an MQTT 3.1.1 client that subscribes with QoS 0 and QoS 1, and retains a message at `state/CLIENT_ID`. */
-async function connectMqtt(t, clientId) {
-  const text = (value) => [0, value.length, ...Buffer.from(value)];
-  const socket = connect(await portOf('mqtt'), '127.0.0.1').on('error', () => {});
-  onCleanup(t, () => socket.destroy());
-  for (const [type, ...body] of [
-    [0x10, ...text('MQTT'), 4, 2, 0, 0, ...text(clientId)],
-    [0x82, 0, 1, ...text('a'), 0, ...text('b/+'), 1],
-    [0x33, ...text(`state/${clientId}`), 0, 2, ...Buffer.from('<b>on</b>')],
-  ]) {
-    // eslint-disable-next-line no-restricted-properties -- The rule is meant for `document.write`.
-    socket.write(Buffer.from([type, body.length, ...body]));
-    await once(socket, 'data');
-  }
-}
-
 describe('clients of other protocols', { skip }, () => {
   before(async () => {
     await stopCluster();
-    [node] = await startCluster(1, { 'mqtt.listeners.tcp.1': '127.0.0.1:0', 'web_stomp.tcp.listener': '127.0.0.1:0' });
+    [node] = await startCluster(1, { ...MQTT_LISTENER, 'web_stomp.tcp.listener': '127.0.0.1:0' });
   });
   after(stopCluster);
 
@@ -106,8 +89,8 @@ describe('clients of other protocols', { skip }, () => {
   });
 
   test('an MQTT client is found by its client ID, and its consumers lead to its connection', async (t) => {
-    await connectMqtt(t, 'boiler');
-    await connectMqtt(t, 'freezer');
+    await connectMqtt(t, node, 'boiler');
+    await connectMqtt(t, node, 'freezer');
     const page = await visit(t, '#/connections', { base: node.base });
     const cell = (name) => page.getByRole('cell', { name, exact: true });
     const link = (name) => page.getByRole('link', { name, exact: true });
@@ -128,8 +111,8 @@ describe('clients of other protocols', { skip }, () => {
   });
 
   test('MQTT sessions, subscriptions and retained messages are found, inspected and deleted', async (t) => {
-    await connectMqtt(t, '<i>oven');
-    await connectMqtt(t, 'kettle');
+    await connectMqtt(t, node, '<i>oven');
+    await connectMqtt(t, node, 'kettle');
     const page = await visit(t, '#/mqtt', { base: node.base });
     const link = (name) => page.getByRole('link', { name, exact: true });
     const remove = async (list, text) => {

@@ -52,12 +52,14 @@ test('the purge of selected queues offers their delayed messages', { skip }, asy
   for (const name of names) await hasCounts(name, 0, 0);
 });
 
-test('counts that the broker omits are shown as unknown', async (t) => {
+test('the counts of a queue that is down are shown as unknown', async (t) => {
   const name = await queue(t);
   const page = await visit(t, '#/exchanges');
+  // Leveret reports zeros for such a queue, and RabbitMQ omits the counts.
+  const counts = { messages: 0, messages_ready: 0 };
   await page.route(
     (url) => url.pathname.endsWith(name),
-    (route) => route.fulfill({ json: { name, vhost: '/', type: 'classic', state: 'down', arguments: {} } }),
+    (route) => route.fulfill({ json: { name, vhost: '/', type: 'classic', state: 'down', arguments: {}, ...counts } }),
   );
   await page.evaluate((to) => (location.hash = to), `#/${at(name)}`);
   const chart = page.getByTestId('chart-lengths');

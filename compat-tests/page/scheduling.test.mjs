@@ -25,7 +25,7 @@ test('a queue that has failed over shows its partitions, and the sets page shows
     .filter({ hasText: `set ${set}` })
     .getByText('active')
     .waitFor();
-  assert.equal(await page.getByTestId('partial').count(), 0);
+  assert.equal(await page.getByText('The message counts are partial.').count(), 0);
 
   const { members } = (await node.api('GET', 'leveret/sets')).find(({ id }) => id === set);
   const lost = nodes.filter((one) => one !== node && members.some((member) => member.node === one.name)).slice(0, 2);

@@ -2,6 +2,8 @@
 import { path } from './api.js';
 import { empty, link, section, to } from './components.js';
 import { h } from './dom.js';
+import { knownQueueFields } from './outage.js';
+import { countsBadge } from './partitions.js';
 import { notLoaded } from './secondary.js';
 import { table } from './table.js';
 
@@ -22,7 +24,7 @@ async function loadSubscriptions(page, vhost, clientId) {
   const prefix = `mqtt-subscription-${clientId}qos`;
   const { items } = await page.api.get(path`queues/${vhost}`, { page: 1, name: prefix });
   const subscriptions = [];
-  for (const queue of items) {
+  for (const queue of items.map(knownQueueFields)) {
     if (![`${prefix}0`, `${prefix}1`].includes(queue.name)) continue;
     for (const binding of await page.api.get(path`queues/${vhost}/${queue.name}/bindings`))
       if (binding.source !== '') subscriptions.push({ ...binding, queue });
@@ -40,7 +42,11 @@ export function mqttSections(page) {
     columns: [
       { id: 'filter', label: 'Topic filter', value: topicFilter, show: (row) => h('code', topicFilter(row)) },
       { id: 'qos', label: 'QoS', value: qos },
-      { id: 'destination', label: 'Queue', show: ({ queue }) => link(to.queue(queue.vhost, queue.name), queue.name) },
+      {
+        id: 'destination',
+        label: 'Queue',
+        show: ({ queue }) => [link(to.queue(queue.vhost, queue.name), queue.name), ' ', countsBadge(queue)],
+      },
       { id: 'queue.messages_ready', label: 'Ready', group: 'Messages in the queue', number: true },
       { id: 'queue.messages_unacknowledged', label: 'Unacked', group: 'Messages in the queue', number: true },
     ],

@@ -1,4 +1,4 @@
-// An outage as one entry: its cause, its effect and the next step.
+// An outage as one entry: its cause, its effect and the next step. Also the notices for data that an outage makes unreliable.
 import { h } from './dom.js';
 import { plural, sum } from './format.js';
 import { facts, link, to } from './components.js';
@@ -171,4 +171,30 @@ export function incompleteList(page) {
       `This list leaves out any clients of these unreachable nodes: ${nodes.join(', ')}.`,
     )
   );
+}
+
+/** Warns about data from a replica whose Raft group has no leader. @param {string} warning @param {Child} reason */
+export const staleNotice = (warning, reason) => h('p', { role: 'status', 'data-testid': 'stale' }, h('strong', warning), ' ', reason);
+
+/** @param {any} queue */
+export const isUnavailable = (queue) => ['down', 'minority'].includes(queue.state);
+
+/** Whether totals would leave out messages. Only the leader of a broker set counts them. @param {Outage | null} found */
+export const hidesMessages = (found) => found !== null && found.sets.some((set) => set.queues > 0);
+
+/** @param {any} object @param {RegExp} names @returns {any} */
+const withoutFields = (object, names) => Object.fromEntries(Object.entries(object).filter(([name]) => !names.test(name)));
+
+/** Removes a virtual host's message counts if the outage makes them unknown. @param {any} vhost @param {Outage | null} found */
+export const knownVhostFields = (vhost, found) => (hidesMessages(found) ? withoutFields(vhost, /^messages/) : vhost);
+
+/**
+ * Removes the placeholders from a queue. The API reports zeros for a queue that is down, and names a node even if the queue has no leader.
+ * @param {any} queue
+ */
+export function knownQueueFields(queue) {
+  if (queue.state === 'minority') return { ...queue, node: undefined };
+  if (queue.state !== 'down') return queue;
+  const known = withoutFields(queue, /^(message|consumers|consumer_capacity|consumer_utilisation|counts_partial)/);
+  return queue.counts_partial ? { ...known, node: undefined } : known;
 }

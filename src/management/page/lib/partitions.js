@@ -1,9 +1,11 @@
 // A queue's partitions, and the notices that apply while one of them is in an unavailable broker set.
 import { h } from './dom.js';
 import { badge, facts, link, section } from './components.js';
+import { staleNotice } from './outage.js';
 import { table } from './table.js';
 
 const PARTIAL = 'A partition is in an unavailable broker set, so its messages are not counted or their count is out of date.';
+const STALE = 'The queue has no leader, so its figures come from a replica that may lack the latest changes.';
 
 /** @type {Record<string, string>} */
 const FAILOVER = {
@@ -15,11 +17,23 @@ const FAILOVER = {
 /** @param {any} move */
 const moveProgress = (move) => `to set ${move.to}, ${Math.floor((100 * move.copied_bytes) / Math.max(move.total_bytes, 1))}% copied`;
 
-/** Marks a queue whose message counts are incomplete. @param {any} queue */
-export const partialBadge = (queue) => queue.counts_partial && badge('partial counts', 'warn', PARTIAL);
+/** Marks a queue whose message counts are incomplete or may be out of date. @param {any} queue */
+export const countsBadge = (queue) =>
+  queue.counts_partial ? badge('partial counts', 'warn', PARTIAL) : queue.state === 'minority' && badge('may be stale', 'warn', STALE);
+
+/** Warns if the figures of any of these queues come from a replica without a leader. @param {any[]} queues */
+export const minorityNotice = (queues) =>
+  queues.some((queue) => queue.state === 'minority') &&
+  staleNotice('The figures may be out of date.', queues.length === 1 ? STALE : 'At least one of the queues has no leader.');
+
+/** Explains why a queue's figures are unknown, incomplete or out of date. @param {any} queue */
+export const countsNotice = (queue) =>
+  queue.state === 'down'
+    ? h('p', { role: 'status' }, h('strong', 'The figures are unknown. '), 'The queue, or one of its partitions, is unavailable.')
+    : partialNotice(queue) || minorityNotice([queue]);
 
 /** Explains incomplete counts and held messages. @param {any} queue */
-export const partialNotice = (queue) =>
+const partialNotice = (queue) =>
   queue.counts_partial &&
   h(
     'p',

@@ -3,6 +3,7 @@ import { Api, path } from './api.js';
 import { confirm } from './dialog.js';
 import { h } from './dom.js';
 import { countOf, plural, sum } from './format.js';
+import { minorityNotice } from './partitions.js';
 
 /** @typedef {import('./page.js').Page} Page */
 
@@ -37,6 +38,7 @@ export async function confirmPurge(queues, { names, ...question }) {
       ` from ${names}.`,
     ),
     queues.some((queue) => queue.counts_partial) && h('p', 'The counts may leave out the messages in unavailable partitions.'),
+    minorityNotice(queues),
     unacked > 0 && h('p', `${plural(unacked, 'unacknowledged message')} will not be purged.`),
     optional > 0 && [
       h(

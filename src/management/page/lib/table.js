@@ -46,6 +46,7 @@ import { choose as chooseView } from './views.js';
  * @property {(row: any) => string} [key] identifies a row; the default is its vhost and name
  * @property {() => string} [path] the API path of the list
  * @property {() => import('./api.js').Query} [query]
+ * @property {(row: any) => any} [prepare] converts each row of a page that the API returns
  * @property {Child} [empty] shown when the list has no rows
  * @property {Action[]} [actions]
  * @property {string[]} [narrow] the columns that a phone shows by default
@@ -122,6 +123,8 @@ export function table(page, options) {
   /** @param {Column} column @param {any} row */
   const valueOf = (column, row) => (column.value ? column.value(row) : pick(row, column.id));
 
+  const { prepare = (row) => row } = options;
+
   /** The conditions in the search, if there are any. */
   const conditions = () => (options.fields && !regex ? filter(pattern, options.fields) : null);
 
@@ -149,11 +152,11 @@ export function table(page, options) {
 
   /** @param {number} from @param {any} response */
   function storePage(from, response) {
-    if (Array.isArray(response)) return void (local = response);
+    if (Array.isArray(response)) return void (local = response.map(prepare));
     local = null;
     total = response.total_count;
     count = response.filtered_count;
-    response.items.forEach((/** @type {any} */ row, /** @type {number} */ at) => (rows[from + at] = row));
+    response.items.forEach((/** @type {any} */ row, /** @type {number} */ at) => (rows[from + at] = prepare(row)));
     rows.length = count;
   }
 
@@ -290,7 +293,7 @@ export function table(page, options) {
     const found = [];
     for (let at = 1; ; at += 1) {
       const response = await fetchPage(at, 500);
-      found.push(...response.items);
+      found.push(...response.items.map(prepare));
       if (at >= response.page_count) return found;
     }
   }

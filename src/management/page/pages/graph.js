@@ -6,6 +6,7 @@ import { path } from '../lib/api.js';
 import { element, h, render } from '../lib/dom.js';
 import { number, plural, queueContents, rate } from '../lib/format.js';
 import { empty, link, to } from '../lib/components.js';
+import { isUnavailable } from '../lib/outage.js';
 import { applicationName } from './connections.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
@@ -168,7 +169,7 @@ function graph(page) {
         page_size: MAX_QUEUES,
         name: total > MAX_QUEUES ? pattern : '',
         columns:
-          'vhost,name,type,messages,messages_delayed,consumers,subscription,arguments,effective_policy_definition,' +
+          'vhost,name,type,state,messages,messages_delayed,consumers,subscription,arguments,effective_policy_definition,' +
           'message_stats.publish_details.rate,message_stats.deliver_get_details.rate',
       }),
       read(
@@ -258,16 +259,11 @@ function model(queues, exchanges, bindings, consumers, connections) {
     if (!bound.has(id)) connect(idOf('exchange', queue.vhost, ''), id, '');
     const dead = queue.arguments?.['x-dead-letter-exchange'] ?? queue.effective_policy_definition?.['dead-letter-exchange'];
     if (dead !== undefined) connect(id, idOf('exchange', queue.vhost, dead), 'dead');
-    const deserted = !queue.consumers && !queue.subscription && queue.messages > 0 && queue.type !== 'stream';
+    const available = !isUnavailable(queue);
+    const deserted = available && !queue.consumers && !queue.subscription && queue.messages > 0 && queue.type !== 'stream';
     const count = deserted ? `${number(queue.messages)} waiting` : queueContents(queue);
-    return vertex(
-      id,
-      'queue',
-      queue.name,
-      queue.consumers ? count : `${count}, ${queue.subscription ? 'subscription' : 'no consumers'}`,
-      deserted ? 'warn' : '',
-      to.queue(queue.vhost, queue.name),
-    );
+    const contents = queue.consumers ? count : `${count}, ${queue.subscription ? 'subscription' : 'no consumers'}`;
+    return vertex(id, 'queue', queue.name, available ? contents : 'unavailable', deserted ? 'warn' : '', to.queue(queue.vhost, queue.name));
   });
   for (const one of exchanges) {
     const other = one.arguments?.['alternate-exchange'];

@@ -4,10 +4,12 @@ import { args, badge, empty, facts, link, section, to } from '../lib/components.
 import { actEach, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { age, bytes, date, number, plural } from '../lib/format.js';
+import { findOutage, staleNotice } from '../lib/outage.js';
 import { payloadView } from '../lib/payload.js';
 import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
+/** @typedef {import('../lib/outage.js').Outage | null} Outage */
 
 /** @type {import('../lib/page.js').PageModule} */
 export default {
@@ -57,11 +59,43 @@ async function remove(page, kind, rows) {
 const deletion = (page, kind) =>
   page.user.can('administrator') ? [{ label: 'Delete', danger: true, run: (rows) => remove(page, kind, rows) }] : [];
 
-/** @param {any} row */
-const state = (row) => badge(row.state, row.state === 'connected' ? 'good' : '');
+/** @param {Page} page */
+async function loadOutage(page) {
+  const [nodes, sets] = await Promise.all([
+    page.secondary('nodes', () => page.api.get('nodes', { columns: 'name,running' })),
+    page.secondary('broker sets', () => page.api.maybe('leveret/sets')),
+  ]);
+  return findOutage(nodes, sets);
+}
+
+/** The broker sets store the sessions and the retained messages. @param {Outage} outage */
+const staleLists = (outage) =>
+  outage !== null &&
+  outage.sets.length > 0 &&
+  staleNotice('The lists on this page may be incomplete or out of date.', [
+    link('#/sets', plural(outage.sets.length, 'broker set')),
+    outage.sets.length > 1 ? ' have' : ' has',
+    ' no leader. Sessions and retained messages that are stored there cannot be opened or deleted.',
+  ]);
+
+/** The topology stores the subscriptions. @param {Outage} outage */
+const staleSubscriptions = (outage) =>
+  outage?.topology && staleNotice('The subscriptions may be out of date.', [link('#/sets', 'The topology'), ' has no leader.']);
+
+/** A session still names its node after that node has become unreachable. @param {any} row @param {Outage} outage */
+const stateName = (row, outage) => (outage?.down.includes(row.node) ? 'unknown' : row.state);
+
+/** @param {any} row @param {Outage} outage */
+function state(row, outage) {
+  const name = stateName(row, outage);
+  if (name === 'unknown') return badge(name, 'warn', 'The client was connected to a node that is now unreachable.');
+  return badge(name, name === 'connected' ? 'good' : '');
+}
 
 /** @param {Page} page */
 function lists(page) {
+  /** @type {Outage} */
+  let outage = null;
   const vhost = { id: 'vhost', label: 'Virtual host', hidden: page.vhosts.length < 2 || page.vhost !== '' };
   const expiry = { id: 'expires_at', label: 'Expires', number: true, format: date };
   const sessions = table(page, {
@@ -73,14 +107,14 @@ function lists(page) {
     columns: [
       vhost,
       { id: 'name', label: 'Client ID', show: (row) => link(to.mqttSession(row.vhost, row.name), row.name) },
-      { id: 'state', label: 'State', show: state },
+      { id: 'state', label: 'State', value: (row) => stateName(row, outage), show: (row) => state(row, outage) },
       { id: 'node', label: 'Node' },
       { id: 'will.topic', label: 'Will topic', sparse: true },
       { id: 'subscription_count', label: 'Subscriptions', number: true },
       expiry,
     ],
     actions: deletion(page, SESSION),
-    empty: empty('There are no MQTT sessions.'),
+    empty: empty('No MQTT sessions were found.'),
   });
   const messages = table(page, {
     id: 'mqtt-retained',
@@ -96,13 +130,17 @@ function lists(page) {
       expiry,
     ],
     actions: deletion(page, RETAINED),
-    empty: empty('There are no retained messages.'),
+    empty: empty('No retained messages were found.'),
   });
-  return async () => [
-    h('h1', 'MQTT'),
-    section('mqtt-sessions', 'Sessions', await sessions.load()),
-    page.user.can('administrator') && section('mqtt-retained', 'Retained messages', await messages.load()),
-  ];
+  return async () => {
+    outage = await loadOutage(page);
+    return [
+      h('h1', 'MQTT'),
+      staleLists(outage) || staleSubscriptions(outage),
+      section('mqtt-sessions', 'Sessions', await sessions.load()),
+      page.user.can('administrator') && section('mqtt-retained', 'Retained messages', await messages.load()),
+    ];
+  };
 }
 
 /** @param {number | null} interval */
@@ -132,13 +170,15 @@ function session(page) {
     empty: empty('This session has no subscriptions.'),
   });
   return async () => {
-    const found = await page.api.get(address);
+    const [found, outage] = await Promise.all([page.api.get(address), loadOutage(page)]);
     const { will } = found;
+    const preposition = stateName(found, outage) === 'unknown' ? ' last connected to ' : ' to ';
     return [
       h('h1', `MQTT session ${found.name}`),
+      staleSubscriptions(outage),
       facts([
         ['Virtual host', found.vhost],
-        ['State', [state(found), found.node && [' to ', link(to.node(found.node), found.node)]]],
+        ['State', [state(found, outage), found.node && [preposition, link(to.node(found.node), found.node)]]],
         ['Expires', found.expires_at ? date(found.expires_at) : lifetime(found.expiry_interval_ms)],
         [
           'Will',

@@ -6,8 +6,9 @@ import { confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { age, bytes, number, plural, rate, singular } from '../lib/format.js';
-import { covers, findOutage, outageEntry } from '../lib/outage.js';
+import { covers, findOutage, hidesMessages, isUnavailable, knownQueueFields, outageEntry } from '../lib/outage.js';
 import { badge, download, facts, link, meter, section, to } from '../lib/components.js';
+import { countsBadge } from '../lib/partitions.js';
 import { pin, pins } from '../lib/pins.js';
 import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
@@ -95,8 +96,7 @@ function overview(page) {
     const queues = down && watched ? withoutUnavailable(watched) : watched;
     const healthy = !down && ![members, sets, doctor, watched, slow].includes(undefined);
     const { queue_totals: totals = {}, message_stats: stats = {}, churn_rates: churn = {} } = now;
-    // Only the leader of a broker set counts its messages.
-    const backlog = down?.sets.some((set) => set.queues > 0) ? {} : totals;
+    const backlog = hidesMessages(down) ? {} : totals;
     return [
       h('div', { class: 'title' }, h('h1', 'Overview'), chart.selector()),
       outageEntry(down, doctor, watched?.unavailable.filter(isUnavailable)),
@@ -162,8 +162,8 @@ const pinnedCharts = (page, chart) =>
         ),
       );
       try {
-        const object = await page.api.get(one.at, chart.query('lengths', 'msg_rates'));
-        return h('div', { key }, about, chart.chart(key, one.title, seriesOf(object, one.figures)));
+        const object = knownQueueFields(await page.api.get(one.at, chart.query('lengths', 'msg_rates')));
+        return h('div', { key }, about, countsBadge(object), chart.chart(key, one.title, seriesOf(object, one.figures)));
       } catch (error) {
         if (/** @type {any} */ (error).status !== 404) throw error;
         return h('div', { key }, about, h('p', { class: 'hint' }, 'This object no longer exists.'));
@@ -197,9 +197,6 @@ const queuesBy = async (page, sort, filter) =>
         'vhost,name,type,state,messages,messages_ready,messages_details.rate,message_stats.redeliver_details.rate,consumers,subscription',
     })
   ).items;
-
-/** @param {any} queue */
-const isUnavailable = (queue) => ['down', 'minority'].includes(queue.state);
 
 /** Removes the queues that an outage's entry accounts for. @param {Record<string, any[]>} watched */
 const withoutUnavailable = (watched) =>

@@ -11,7 +11,8 @@ import { bytes, COUNT_HELP, countOf, date, number, plural, rate, storedMessages,
 import { moveCounterField, trackTransfer } from '../lib/transfer.js';
 import { publishForm, messageCard } from '../lib/message.js';
 import { args, badge, empty, facts, link, section, to } from '../lib/components.js';
-import { partialBadge, partialNotice, partitionsSection } from '../lib/partitions.js';
+import { incompleteList, knownQueueFields } from '../lib/outage.js';
+import { countsBadge, countsNotice, minorityNotice, partitionsSection } from '../lib/partitions.js';
 import { pauseControls } from '../lib/pause.js';
 import { confirmPurge, purge } from '../lib/purge.js';
 import { destinationField, requireQueue, mayPublish, queueTabs, subscriptionNote } from '../lib/queue.js';
@@ -124,6 +125,7 @@ function list(page) {
     const text = [
       h('p', `This deletes ${names}, with `, h('strong', countOf(sum(chosen.map(storedMessages)), 'message')), '.'),
       chosen.some((queue) => queue.counts_partial) && h('p', 'This number may leave out the messages in unavailable partitions.'),
+      minorityNotice(chosen),
     ];
     if (!(await confirm({ ...question, text }))) return false;
     return actEach(
@@ -136,6 +138,7 @@ function list(page) {
     id: 'queues',
     label: 'queues',
     path: () => page.within('queues'),
+    prepare: knownQueueFields,
     fields: FIELDS,
     views: VIEWS,
     narrow: ['name', 'messages_ready', 'messages_unacknowledged', 'messages', 'messages_delayed'],
@@ -152,7 +155,7 @@ function list(page) {
       { id: 'policy', label: 'Policy', show: (queue) => queue.policy && link(to.policy(queue.vhost, queue.policy), queue.policy) },
       { id: 'consumers', label: 'Consumers', number: true },
       { id: 'consumer_capacity', label: 'Consumer capacity', number: true, hidden: true, format: percent },
-      { id: 'state', label: 'State', show: (queue) => [stateOf(queue.state), limitBadge(queue), partialBadge(queue)] },
+      { id: 'state', label: 'State', show: (queue) => [stateOf(queue.state), limitBadge(queue), countsBadge(queue)] },
       { id: 'messages_ready', label: 'Ready', title: COUNT_HELP.ready, group: 'Messages', number: true },
       { id: 'messages_unacknowledged', label: 'Unacked', title: COUNT_HELP.unacked, group: 'Messages', number: true },
       { id: 'messages', label: 'Total', title: COUNT_HELP.total, group: 'Messages', number: true },
@@ -247,20 +250,21 @@ function queuePage(page) {
 
   const purgeQueue = async () => {
     // Load the current counts, because those from the last refresh may be stale.
-    const queue = await page.api.get(at);
+    const queue = knownQueueFields(await page.api.get(at));
     const choice = await confirmPurge([queue], { title: `Purge ${name}?`, names: name, action: 'Purge messages' });
     if (choice) await act(() => purge(page, queue, choice), `Queue ${name} purged.`);
     page.refresh();
   };
   const remove = async () => {
-    const queue = await page.api.get(at);
+    const queue = knownQueueFields(await page.api.get(at));
     const text = [
       h('p', `This deletes ${name}, with its bindings and `, h('strong', countOf(storedMessages(queue), 'message')), '.'),
       queue.counts_partial && h('p', 'The messages in its unavailable partition will also be lost.'),
+      minorityNotice([queue]),
       queue.consumers > 0 && h('p', `${plural(queue.consumers, 'consumer')} will be cancelled.`),
     ];
     // An unknown count calls for the same care as a large one.
-    const type = storedMessages(queue) <= 1000 && !queue.counts_partial ? undefined : name;
+    const type = storedMessages(queue) <= 1000 && !queue.counts_partial && queue.state !== 'minority' ? undefined : name;
     if (
       (await confirm({ title: `Delete ${name}?`, text, action: 'Delete queue', type })) &&
       (await act(() => page.api.delete(at), `Queue ${name} deleted.`))
@@ -270,7 +274,7 @@ function queuePage(page) {
 
   return async () => {
     const [queue, binds, moving] = await Promise.all([
-      page.api.get(at, chart.query('lengths', 'msg_rates')),
+      page.api.get(at, chart.query('lengths', 'msg_rates')).then(knownQueueFields),
       page.secondary('bindings', () => page.api.get(`${at}/bindings`)),
       move && move(),
     ]);
@@ -285,14 +289,14 @@ function queuePage(page) {
       h('div', { class: 'title' }, h('h1', name), ...badges, pause.button, chart.selector()),
       queueTabs(page, queue),
       pause.notice,
-      partialNotice(queue),
+      countsNotice(queue),
       subscriptionNote(queue),
       h('div', { class: 'charts' }, chart.lengths(queue), chart.rates(stats, RATES)),
       section('queue-details', 'Details', details(page, queue)),
       partitions(queue),
       settings(page, queue),
       (!queue.subscription || queue.consumers > 0) &&
-        section('queue-consumers', 'Consumers', consumers.show(queue.consumer_details ?? []), {
+        section('queue-consumers', 'Consumers', [incompleteList(page), consumers.show(queue.consumer_details ?? [])], {
           count: queue.consumer_details?.length ?? 0,
         }),
       stream && supportsStreamProtocol(page) && (await streamClients()),
@@ -336,7 +340,7 @@ const details = (page, queue) =>
         queue.delivery_limit !== undefined && String(queue.delivery_limit),
         'Failed deliveries after which a message is dropped or dead-lettered.',
       ],
-      ['Node', queue.state !== 'minority' && queue.node && link(to.node(queue.node), queue.node)],
+      ['Node', queue.node && link(to.node(queue.node), queue.node)],
       ['Leader', queue.leader !== queue.node && queue.leader],
       ['Online', queue.online?.length > 0 && `${queue.online.length} of ${queue.members?.length}: ${queue.online.join(', ')}`],
       ['Exclusive owner', queue.owner_pid_details?.name && link(to.connection(queue.owner_pid_details.name), queue.owner_pid_details.name)],

@@ -34,6 +34,9 @@ const MODES = {
   off: 'off: the controller does not move queues for load or disk space',
 };
 
+/** A broker set without a quorum is unavailable, whether or not the controller has marked it. @param {string} state */
+const stateName = (state) => (state === 'no_quorum' ? 'unavailable' : state.replace('_', ' '));
+
 /** @param {unknown} value */
 const percent = (value) => (typeof value === 'number' ? `${value}%` : '–');
 
@@ -44,6 +47,9 @@ function lag(set) {
   const lags = followers.map((one) => one.entries_behind);
   return lags.every(Number.isFinite) ? Math.max(0, ...lags) : undefined;
 }
+
+/** A member as a CSV export shows it. @param {any} member */
+const memberText = ({ node, state }) => `${node ?? '(removed node)'} (${state === 'away' ? 'unreachable' : state})`;
 
 /** @param {any} member */
 function member({ node, state, entries_behind: behind, silent_ms: unreachableMs }) {
@@ -72,7 +78,12 @@ function list(page) {
     key: (set) => String(set.id),
     columns: [
       { id: 'id', label: 'Set', show: (set) => (set.id === 0 ? 'Topology' : set.name) },
-      { id: 'state', label: 'State', show: ({ state }) => state && badge(state.replace('_', ' '), ...(STATES[state] ?? [])) },
+      {
+        id: 'state',
+        label: 'State',
+        value: ({ state }) => state && stateName(state),
+        show: ({ state }) => state && badge(stateName(state), ...(STATES[state] ?? [])),
+      },
       {
         id: 'leader',
         label: 'Leader',
@@ -85,7 +96,13 @@ function list(page) {
             set.leader !== set.preferred_leader && [' ', badge('not preferred', '', `The preferred leader is ${set.preferred_leader}.`)],
         ],
       },
-      { id: 'members', label: 'Members', fixed: false, show: (set) => h('ul', set.members.map(member)) },
+      {
+        id: 'members',
+        label: 'Members',
+        fixed: false,
+        value: (set) => set.members.map(memberText).join(', '),
+        show: (set) => h('ul', set.members.map(member)),
+      },
       {
         id: 'behind',
         label: 'Lag',

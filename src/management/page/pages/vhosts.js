@@ -7,6 +7,7 @@ import { form } from '../lib/form.js';
 import { bytes, countOf, number, plural, rate, storedMessages } from '../lib/format.js';
 import { describeLimits, limitsForm } from '../lib/limits.js';
 import { badge, facts, link, section } from '../lib/components.js';
+import { findOutage, knownVhostFields } from '../lib/outage.js';
 import { permissionsEditor } from '../lib/permissions.js';
 import { table } from '../lib/table.js';
 
@@ -66,8 +67,20 @@ const toRequestBody = ({ description, tags, default_queue_type: type }) => ({
   ...(type ? { default_queue_type: type } : {}),
 });
 
+/** The message counts cannot be shown without this, so it is not a secondary request. @param {Page} page */
+const loadOutage = async (page) =>
+  findOutage([], page.leveret && page.user.can('monitoring') ? await page.api.maybe('leveret/sets') : null);
+
+/** @param {Page} page @param {string} at @param {import('../lib/api.js').Query} [query] */
+async function loadVhost(page, at, query) {
+  const [vhost, outage] = await Promise.all([page.api.get(at, query), loadOutage(page)]);
+  return knownVhostFields(vhost, outage);
+}
+
 /** @param {Page} page */
 function list(page) {
+  /** @type {import('../lib/outage.js').Outage | null} */
+  let outage = null;
   /** @type {Map<string, string[]>} */
   let users = new Map();
   /** @param {any} vhost */
@@ -76,6 +89,7 @@ function list(page) {
     id: 'vhosts',
     label: 'virtual hosts',
     path: () => 'vhosts',
+    prepare: (vhost) => knownVhostFields(vhost, outage),
     key: (vhost) => vhost.name,
     columns: [
       { id: 'name', label: 'Name', show: (vhost) => link(address(vhost.name), vhost.name) },
@@ -116,6 +130,7 @@ function list(page) {
     },
   });
   return async () => {
+    outage = await loadOutage(page);
     users = new Map();
     for (const { user, vhost } of await page.api.get('permissions')) users.set(vhost, [...(users.get(vhost) ?? []), user]);
     return [h('h1', 'Virtual Hosts'), await vhosts.load(), section('add-vhost', 'Add a new virtual host', add, { open: false })];
@@ -159,7 +174,7 @@ function vhostPage(page) {
   };
   const remove = async () => {
     const [vhost, queues] = await Promise.all([
-      page.api.get(at),
+      loadVhost(page, at),
       page.api.get(path`queues/${name}`, { page: 1, page_size: 1, columns: 'name' }),
     ]);
     const text = [
@@ -180,7 +195,7 @@ function vhostPage(page) {
 
   return async () => {
     const [vhost, set, rows, topicRows] = await Promise.all([
-      page.api.get(at, chart.query('lengths', 'msg_rates')),
+      loadVhost(page, at, chart.query('lengths', 'msg_rates')),
       page.api.get(path`vhost-limits/${name}`),
       page.api.get(`${at}/permissions`),
       page.api.get(`${at}/topic-permissions`),
