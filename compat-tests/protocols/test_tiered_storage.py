@@ -2,7 +2,9 @@
 
 import contextlib
 import itertools
+import platform
 import random
+import re
 import shutil
 import time
 import uuid
@@ -21,6 +23,8 @@ SMALL_FILES |= {"leveret.cluster.failover_after": 0}
 COUNT, STREAM = 300, {"x-queue-type": "stream"}
 # A deletion takes 24 rounds of several requests each.
 DELETION_DEADLINE = 5 * DEADLINE
+# On an older kernel, a restarted node may be unable to tell its data directory from a copy.
+RECOGNISES_VOLUMES = tuple(map(int, re.findall(r"\d+", platform.release())[:2])) >= (6, 8)
 
 
 @pytest.fixture(scope="module")
@@ -127,6 +131,7 @@ def test_tiered_queues_survive_moves_and_kills_and_leave_an_empty_bucket(tmp_pat
             assert_whole(node, queue)
         succeeds(nodes[0], "rewind", "rewind", "1h")
         assert_whole(nodes[0], "rewind")
+        wait_for(lambda: RECOGNISES_VOLUMES or nodes[0].cli("tier", "claim")[0] == 0, "the claim")
         orphan = s3.keys(prefix)[0].rsplit("-", 1)[0] + "-0000000000000001.blk"
         assert s3.request("PUT", orphan, b"an upload without a commit")[0] == 200
         for queue in queues:

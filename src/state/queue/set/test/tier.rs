@@ -165,6 +165,8 @@ fn a_set_without_a_known_data_directory_deletes_only_its_later_objects_until_a_c
         );
         assert_eq!(set.machine.tier().unclaimed_count(), unclaimed);
         act(&mut set, TierAction::Claim);
+        assert_eq!(set.machine.tier().deletable().next(), None);
+        pass_rounds(&mut set, TierState::DELETION_ROUNDS);
         assert!(set.machine.tier().deletable().eq(all));
     }
 }
