@@ -205,6 +205,7 @@ fn cell_text(name: &str, field: &str) -> String {
         },
         ("time", Ok(millis)) => date_and_time(millis / 1000),
         ("here", _) if field == "away" => "unreachable".to_owned(),
+        ("state", _) if field == "no_quorum" => "unavailable".to_owned(),
         ("mode", _) if field.is_empty() => "unknown".to_owned(),
         ("waiting", _) if field.is_empty() => "no".to_owned(),
         _ => {

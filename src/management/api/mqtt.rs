@@ -70,7 +70,7 @@ fn check_quorum(context: &Context, vhost: &str, name: &str) -> Result<(), ApiErr
                 .home,
         )
     });
-    set.and_then(|set| node.quorum_error(set))
+    set.and_then(|set| node.quorum_error(set, "MQTT session or retained message"))
         .map_or(Ok(()), |error| Err(error.into()))
 }
 

@@ -160,7 +160,7 @@ pub(super) fn check_available(
             record.title()
         )));
     }
-    node.quorum_error(set)
+    node.quorum_error(set, "queue")
         .map_or(Ok(()), |error| Err(error.into()))
 }
 

@@ -149,13 +149,13 @@ impl Broker {
 
     /// Returns an error if too many members of a set are unreachable. A read-only request uses it to fail without waiting.
     #[must_use]
-    pub fn quorum_error(&self, set: SetId) -> Option<BrokerError> {
+    pub fn quorum_error(&self, set: SetId, subject: &str) -> Option<BrokerError> {
         let (unreachable, topology) = (self.cluster.unreachable_nodes(), self.cluster.topology());
         let members =
             topology.read(|topology| Some(topology.members().set(set)?.members.clone()))?;
         lacks_quorum(&members, &unreachable).then(|| {
             let text = format!(
-                "The queue is unavailable: {}. Retry when the cluster has recovered.",
+                "The {subject} is unavailable: {}. Retry when the cluster has recovered.",
                 self.stall_cause()
             );
             BrokerError::new(ErrorCode::ResourceError, text)

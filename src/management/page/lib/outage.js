@@ -4,6 +4,7 @@ import { plural, sum } from './format.js';
 import { facts, link, to } from './components.js';
 
 /** @typedef {import('./dom.js').Child} Child */
+/** @typedef {import('./page.js').Page} Page */
 
 /** A follower still names a leader that has just become unreachable. @param {any} set */
 export const leaderless = (set) =>
@@ -197,4 +198,14 @@ export function knownQueueFields(queue) {
   if (queue.state !== 'down') return queue;
   const known = withoutFields(queue, /^(message|consumers|consumer_capacity|consumer_utilisation|counts_partial)/);
   return queue.counts_partial ? { ...known, node: undefined } : known;
+}
+
+/** The message counts cannot be shown without this, so it is not a secondary request. @param {Page} page */
+export const loadOutage = async (page) =>
+  findOutage([], page.leveret && page.user.can('monitoring') ? await page.api.maybe('leveret/sets') : null);
+
+/** @param {Page} page @param {string} at @param {import('./api.js').Query} [query] */
+export async function loadVhost(page, at, query) {
+  const [vhost, outage] = await Promise.all([page.api.get(at, query), loadOutage(page)]);
+  return knownVhostFields(vhost, outage);
 }

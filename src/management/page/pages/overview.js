@@ -6,7 +6,7 @@ import { confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { age, bytes, number, plural, rate, singular } from '../lib/format.js';
-import { covers, findOutage, hidesMessages, isUnavailable, knownQueueFields, outageEntry } from '../lib/outage.js';
+import { covers, findOutage, hidesMessages, isUnavailable, knownQueueFields, loadVhost, outageEntry } from '../lib/outage.js';
 import { badge, download, facts, link, meter, section, to } from '../lib/components.js';
 import { countsBadge } from '../lib/partitions.js';
 import { pin, pins } from '../lib/pins.js';
@@ -162,7 +162,10 @@ const pinnedCharts = (page, chart) =>
         ),
       );
       try {
-        const object = knownQueueFields(await page.api.get(one.at, chart.query('lengths', 'msg_rates')));
+        const query = chart.query('lengths', 'msg_rates');
+        const object = one.at.startsWith('vhosts/')
+          ? await loadVhost(page, one.at, query)
+          : knownQueueFields(await page.api.get(one.at, query));
         return h('div', { key }, about, countsBadge(object), chart.chart(key, one.title, seriesOf(object, one.figures)));
       } catch (error) {
         if (/** @type {any} */ (error).status !== 404) throw error;

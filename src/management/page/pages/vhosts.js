@@ -7,7 +7,7 @@ import { form } from '../lib/form.js';
 import { bytes, countOf, number, plural, rate, storedMessages } from '../lib/format.js';
 import { describeLimits, limitsForm } from '../lib/limits.js';
 import { badge, facts, link, section } from '../lib/components.js';
-import { findOutage, knownVhostFields } from '../lib/outage.js';
+import { knownVhostFields, loadOutage, loadVhost } from '../lib/outage.js';
 import { permissionsEditor } from '../lib/permissions.js';
 import { table } from '../lib/table.js';
 
@@ -66,16 +66,6 @@ const toRequestBody = ({ description, tags, default_queue_type: type }) => ({
   tags: tags.replaceAll(' ', ''),
   ...(type ? { default_queue_type: type } : {}),
 });
-
-/** The message counts cannot be shown without this, so it is not a secondary request. @param {Page} page */
-const loadOutage = async (page) =>
-  findOutage([], page.leveret && page.user.can('monitoring') ? await page.api.maybe('leveret/sets') : null);
-
-/** @param {Page} page @param {string} at @param {import('../lib/api.js').Query} [query] */
-async function loadVhost(page, at, query) {
-  const [vhost, outage] = await Promise.all([page.api.get(at, query), loadOutage(page)]);
-  return knownVhostFields(vhost, outage);
-}
 
 /** @param {Page} page */
 function list(page) {
