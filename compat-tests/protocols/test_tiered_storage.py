@@ -142,7 +142,9 @@ def test_tiered_queues_survive_moves_and_kills_and_leave_an_empty_bucket(tmp_pat
 def test_an_outage_costs_time_and_nothing_else(node, s3):
     fragile = {"x-queue-type": "quorum", "x-delivery-limit": 0, "x-visibility-timeout": 1000}
     fill([node], {"cold": fragile, "stream": STREAM, "dying": {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}})
-    with channel_of(node) as channel, s3.proxy.failing("refuse"):
+    # The restart empties the caches, from which the node could deliver without the bucket.
+    node.stop()
+    with s3.proxy.failing("refuse"), channel_of(node.start()) as channel:
         received = []
         for queue in ("hot", "dead"):
             channel.queue_declare(queue, durable=True)
