@@ -7,11 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use x509_parser::prelude::X509Certificate;
 
 use leveret_runtime::Supervisor;
 
 use super::list::RevocationList;
+use super::replaced::ReplacedRevocations;
 use crate::http_client::{HttpClient, connect_tcp};
+use crate::tls::name::comparable_name;
 use crate::tls::reloaded::{Reloaded, files_in};
 use crate::tls::{TlsError, files};
 
@@ -26,13 +29,14 @@ const LOCATIONS_MAX: usize = 256;
 static LOCATIONS: Mutex<BTreeMap<PathBuf, Arc<CachedLists>>> = Mutex::new(BTreeMap::new());
 
 /// The lists of one file.
-pub(super) type FileLists = Arc<[RevocationList]>;
+type FileLists = Arc<[RevocationList]>;
 
 /// The lists of one location. Those of a file stay in use while it cannot be read.
 #[derive(Debug, Default)]
 pub(super) struct CachedLists {
     location: PathBuf,
     files: Mutex<BTreeMap<PathBuf, FileLists>>,
+    replaced: ReplacedRevocations,
     reload: Reloaded<()>,
     /// Whether a download has ended, with or without a list.
     has_tried: AtomicBool,
@@ -98,6 +102,12 @@ impl CachedLists {
                         .cloned()
                         .collect(),
                 );
+                for list in previous
+                    .iter()
+                    .filter(|list| list.is_replaced_unverified(&lists))
+                {
+                    self.replaced.add(list);
+                }
                 self.files.lock().insert(path.to_owned(), lists.into());
             }
             Err(error) => {
@@ -106,8 +116,29 @@ impl CachedLists {
         }
     }
 
+    /// Like [`RevocationList::revokes`], for all lists of this location.
+    pub fn revokes(
+        &self,
+        certificate: &X509Certificate<'_>,
+        issuer_key: Option<&[u8]>,
+        now: i64,
+    ) -> Option<bool> {
+        let (files, issuer) = (self.lists(), comparable_name(certificate.issuer()));
+        let lists = files.iter().flat_map(|lists| lists.iter());
+        let is_revoked = lists
+            .filter_map(|list| list.revokes(certificate, &issuer, issuer_key, now))
+            .max();
+        if is_revoked == Some(false) {
+            self.replaced.clear(certificate, &issuer);
+        }
+        self.replaced
+            .contains(certificate, &issuer)
+            .then_some(true)
+            .or(is_revoked)
+    }
+
     /// Returns the current lists of a directory.
-    pub async fn stored(self: &Arc<Self>) -> Vec<FileLists> {
+    pub async fn stored(self: &Arc<Self>) -> Arc<Self> {
         let cached = Arc::clone(self);
         let read = move || {
             if let Err(error) = cached.read_directory() {
@@ -115,11 +146,11 @@ impl CachedLists {
             }
         };
         self.reload.get(READ_INTERVAL, read).await;
-        self.lists()
+        Arc::clone(self)
     }
 
     /// Returns the current lists at a URL.
-    pub async fn downloaded(url: String, timeout: Duration) -> Vec<FileLists> {
+    pub async fn downloaded(url: String, timeout: Duration) -> Arc<Self> {
         let cached = Self::at(Path::new(&url));
         let age_max = if cached.lists().is_empty() {
             READ_INTERVAL
@@ -147,6 +178,93 @@ impl CachedLists {
             timeout
         };
         drop(tokio::time::timeout(wait, cached.reload.get(age_max, download)).await);
-        cached.lists()
+        cached
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use rcgen::{
+        CertificateParams, CertificateRevocationListParams, CrlDistributionPoint,
+        CrlIssuingDistributionPoint, KeyIdMethod, KeyPair, PublicKeyData, RevokedCertParams,
+        date_time_ymd,
+    };
+
+    use super::*;
+    use crate::tls::test::{Authority, authority};
+
+    const SERIAL: u64 = 7;
+
+    fn list(signer: &Authority, day: u8, revokes: bool, url: Option<&str>) -> Vec<u8> {
+        let this_update = date_time_ymd(2020, 1, day);
+        let entry = RevokedCertParams {
+            serial_number: SERIAL.into(),
+            revocation_time: this_update,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let params = CertificateRevocationListParams {
+            this_update,
+            next_update: date_time_ymd(2021, 1, 1),
+            crl_number: u64::from(day).into(),
+            issuing_distribution_point: url.map(|url| CrlIssuingDistributionPoint {
+                distribution_point: CrlDistributionPoint {
+                    uris: vec![url.into()],
+                },
+                scope: None,
+            }),
+            revoked_certs: Vec::from_iter(revokes.then_some(entry)),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        params.signed_by(signer).unwrap().der().to_vec()
+    }
+
+    /// Stores a download, and checks a certificate of `ca`.
+    fn after(
+        cached: &CachedLists,
+        download: &[u8],
+        ca: &Authority,
+        knows_key: bool,
+    ) -> Option<bool> {
+        let mut params = CertificateParams::default();
+        params.serial_number = Some(SERIAL.into());
+        let issued = params.signed_by(&KeyPair::generate().unwrap(), ca).unwrap();
+        let (_, certificate) = x509_parser::parse_x509_certificate(issued.der()).unwrap();
+        let key = knows_key.then(|| ca.key().subject_public_key_info());
+        cached.store(&cached.location, Ok(download));
+        cached.revokes(&certificate, key.as_deref(), 0)
+    }
+
+    #[test]
+    fn only_a_verified_later_list_undoes_a_revocation() {
+        let (ca, forger) = (authority("ca"), authority("ca"));
+        for knows_key in [true, false] {
+            let cached = CachedLists::default();
+            for download in [
+                list(&ca, 2, true, None),
+                list(&ca, 1, false, None),
+                list(&forger, 3, false, None),
+                list(&ca, 3, false, Some("http://other")),
+                b"not a list".to_vec(),
+            ] {
+                assert_eq!(after(&cached, &download, &ca, knows_key), Some(true));
+            }
+            assert_eq!(
+                after(&cached, &list(&ca, 4, false, None), &ca, true),
+                Some(false)
+            );
+        }
+    }
+
+    #[test]
+    fn a_forged_list_does_not_override_a_verified_one() {
+        let (ca, forger, cached) = (authority("ca"), authority("ca"), CachedLists::default());
+        for download in [
+            list(&ca, 1, false, None),
+            list(&forger, 2, true, None),
+            list(&forger, 3, false, None),
+        ] {
+            assert_eq!(after(&cached, &download, &ca, true), Some(false));
+        }
     }
 }

@@ -88,6 +88,13 @@ fn points_of<'a>(
         })
 }
 
+/// Returns the issuers of the indirect lists that apply to a certificate.
+pub(super) fn delegates<'a>(
+    certificate: &'a X509Certificate<'a>,
+) -> impl Iterator<Item = String> + 'a {
+    points_of(certificate).filter_map(|point| directory_name(point.crl_issuer.as_ref()?))
+}
+
 /// Returns the URLs at which a certificate's issuer publishes its lists.
 pub(super) fn distribution_points(certificate: &X509Certificate<'_>) -> Vec<String> {
     points_of(certificate)
@@ -151,11 +158,35 @@ impl RevocationList {
         is_signed
     }
 
-    /// Returns whether this list has been verified, and its issuer has signed none of `others` at the same time or later.
+    pub fn issuer(&self) -> &str {
+        &self.issuer
+    }
+
+    /// Returns the CA and the serial number of each revoked certificate.
+    pub fn entries(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        self.serials.iter().flat_map(|(issuer, serials)| {
+            serials.iter().map(move |serial| (&issuer[..], &serial[..]))
+        })
+    }
+
+    /// Returns whether this list has not been verified, and is none of `others`.
+    pub fn is_replaced_unverified(&self, others: &[Self]) -> bool {
+        self.signer.get().is_none() && others.iter().all(|other| other.der != self.der)
+    }
+
+    /// Returns whether this list has all revocations of the certificates that `other` is about, or else is of the same kind.
+    fn covers(&self, other: &Self) -> bool {
+        (self.is_complete_for == [true; 2] || self.is_complete_for == other.is_complete_for)
+            && (self.urls.is_none() || self.urls == other.urls)
+    }
+
+    /// Returns whether this list has been verified, and its issuer has not replaced it with one of `others`.
     pub fn outlasts(&self, others: &[Self]) -> bool {
         self.signer.get().is_some_and(|key| {
             !others.iter().any(|other| {
-                other.this_update >= self.this_update && other.is_signed_by(key) == Some(true)
+                other.this_update >= self.this_update
+                    && other.covers(self)
+                    && other.is_signed_by(key) == Some(true)
             })
         })
     }
@@ -170,9 +201,8 @@ impl RevocationList {
         now: i64,
     ) -> Option<bool> {
         let serials = self.serials.get(issuer)?;
-        let mut delegates =
-            points_of(certificate).filter_map(|point| directory_name(point.crl_issuer.as_ref()?));
-        if self.issuer != issuer && !delegates.any(|name| name == self.issuer) {
+
+        if self.issuer != issuer && !delegates(certificate).any(|name| name == self.issuer) {
             return None;
         }
         let is_signed = issuer_key

@@ -4,6 +4,7 @@
 
 mod cache;
 mod list;
+mod replaced;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,7 +19,6 @@ use self::cache::CachedLists;
 use self::list::distribution_points;
 use super::TlsError;
 use super::chain::{ChainLink, extend_to_root};
-use super::name::comparable_name;
 
 /// The most distribution points of one certificate that are used.
 const URLS_MAX: usize = 8;
@@ -114,19 +114,22 @@ impl RevocationChecker {
             certificate: one.to_vec(),
             issuer_key: None,
         }));
-        self.check_chain(unverified, &[], now).await?;
+
         let is_self_signed = ChainLink::among(der, &certificate, &[der.into()])
             .issuer_key
             .is_some();
-        if is_self_signed {
-            return Ok(());
-        }
+
         issuers.extend_from_slice(&self.authorities);
         let link = ChainLink::among(der, &certificate, &issuers);
-        if link.issuer_key.is_none() && self.check != RevocationCheck::BestEffort {
-            return Err(CertificateError::UnknownRevocationStatus.into());
-        }
-        self.check_chain(vec![link], &issuers, now).await
+        // This check comes first, because a verified list can clear what an unverified one has revoked.
+        let verified = if is_self_signed {
+            Ok(())
+        } else if link.issuer_key.is_none() && self.check != RevocationCheck::BestEffort {
+            Err(CertificateError::UnknownRevocationStatus.into())
+        } else {
+            self.check_chain(vec![link], &issuers, now).await
+        };
+        self.check_chain(unverified, &[], now).await.and(verified)
     }
 
     async fn check_chain(
@@ -165,17 +168,10 @@ impl RevocationChecker {
         for directory in &self.directories {
             locations.push(directory.stored().await);
         }
-        let lists = locations.iter().flatten().flat_map(|lists| lists.iter());
-        let issuer = comparable_name(certificate.issuer());
-        match lists
-            .filter_map(|list| {
-                list.revokes(
-                    &certificate,
-                    &issuer,
-                    issuer_key,
-                    now.as_secs().cast_signed(),
-                )
-            })
+        let now = now.as_secs().cast_signed();
+        match locations
+            .iter()
+            .filter_map(|lists| lists.revokes(&certificate, issuer_key, now))
             .max()
         {
             Some(true) => Err(CertificateError::Revoked.into()),
