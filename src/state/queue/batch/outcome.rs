@@ -18,7 +18,7 @@ pub(crate) fn encode_outcome(out: &mut impl BufMut, outcome: Outcome) {
         }
         Outcome::Delete => out.put_u8(5),
         Outcome::Mark(SendState::Unsent) => out.put_u8(6),
-        Outcome::Mark(SendState::AwaitsFetch) => out.put_u8(7),
+        Outcome::Mark(SendState::Uncertain) => out.put_u8(7),
         Outcome::Mark(SendState::Sent) => out.put_u8(8),
     }
 }
@@ -34,7 +34,7 @@ pub(crate) fn decode_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Truncat
         },
         5 => Outcome::Delete,
         6 => Outcome::Mark(SendState::Unsent),
-        7 => Outcome::Mark(SendState::AwaitsFetch),
+        7 => Outcome::Mark(SendState::Uncertain),
         8 => Outcome::Mark(SendState::Sent),
         _ => return Err(Truncated),
     })

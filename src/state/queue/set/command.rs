@@ -473,9 +473,9 @@ pub enum SendState {
     /// The client may have received it.
     #[default]
     Sent,
-    /// The node waits for the bucket. It may send the message before its next report is committed, so a return sets `redelivered`.
+    /// The node waits for the bucket, or was lost. It may have sent the message since its last report, so a return sets `redelivered`.
     /// The report also withdraws a [`Command::AnnounceSend`].
-    AwaitsFetch,
+    Uncertain,
     /// It will not reach the client. No later report changes this state.
     Unsent,
 }

@@ -19,6 +19,8 @@ use leveret_base::{ConsumerId, Millis, PipeId, Position, QueueId, SessionId, lim
 pub(super) struct Piece {
     pub run: Run,
     pub acquired: u32,
+    /// Whether `acquired` is 1 only to mark it as redelivered.
+    pub is_uncounted: bool,
     pub failed: u32,
     pub level: u8,
     /// Whether it joins no lane when it becomes visible, although it has a group.
@@ -47,6 +49,7 @@ impl Piece {
         Self {
             run,
             acquired: 0,
+            is_uncounted: false,
             failed: 0,
             level,
             keeps_level: false,
@@ -67,9 +70,13 @@ impl Piece {
         state == SendState::Unsent
     }
 
+    pub fn counted_returns(&self) -> u32 {
+        self.acquired.saturating_sub(self.is_uncounted.into())
+    }
+
     pub fn is_continued_by(&self, next: &Self) -> bool {
         self.run.is_continued_by(&next.run)
-            && self.acquired == next.acquired
+            && (self.acquired, self.is_uncounted) == (next.acquired, next.is_uncounted)
             && self.failed == next.failed
             && self.level == next.level
             && self.send_state == next.send_state
@@ -86,7 +93,7 @@ impl Piece {
             count: self.run.count,
             size: self.run.size,
             redelivered: self.acquired > 0,
-            acquired: self.acquired,
+            acquired: self.counted_returns(),
             failed: self.failed,
             read_ahead: false,
             offset: None,

@@ -5,7 +5,7 @@
 //!
 //! The message of a get counts as announced. Its node reports it as sent once it has read it.
 
-use super::command::Outcome;
+use super::command::{Outcome, SendState};
 use super::effect::{Effects, Reply};
 use super::legacy::OldRule;
 use super::machine::SetMachine;
@@ -25,7 +25,7 @@ impl SetMachine {
         Reply::Done
     }
 
-    /// Keeps the announced deliveries of a lost consumer from returning to the queue.
+    /// Keeps the announced deliveries of a lost consumer from returning to the queue, and the others from counting as delivered.
     pub(super) fn give_up_announced(&mut self, id: ConsumerId, effects: &mut Effects) {
         let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
@@ -41,6 +41,7 @@ impl SetMachine {
         if until > 0 {
             self.settle(id, 1, until, Outcome::Ack, effects);
             self.context.totals.late_settles = late_settles;
+            self.mark_leases(id, until.saturating_add(1), u64::MAX, SendState::Uncertain);
         }
     }
 

@@ -154,6 +154,7 @@ impl SetMachine {
                 .include(OldRule::NoAckDeliveriesMayRepeat)
             {
                 self.give_up_announced(id, effects);
+                self.mark_tiered_deliveries(id);
             }
             match deletion {
                 AutoDeletion::AfterNextConsumer if keeps_queues => _ = self.detach(id),

@@ -447,11 +447,12 @@ impl Queue {
             }
             // Other consumers may have received later messages, so these are out of order.
             let competes = !self.config.single_active && !self.subscribers.attached().is_empty();
-            let is_redelivery = competes || send_state == SendState::AwaitsFetch;
-            piece.acquired = piece.acquired.max(is_redelivery.into());
+            if piece.acquired == 0 && (competes || send_state == SendState::Uncertain) {
+                (piece.acquired, piece.is_uncounted) = (1, true);
+            }
             return self.put_back_unsent(piece, context);
         }
-        piece.acquired = piece.acquired.saturating_add(1);
+        (piece.acquired, piece.is_uncounted) = (piece.counted_returns().saturating_add(1), false);
         piece.failed = piece.failed.saturating_add(u32::from(failed));
         let counted = if self.config.count_every_return {
             piece.acquired

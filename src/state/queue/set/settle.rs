@@ -40,7 +40,7 @@ impl SetMachine {
         self.apply_outcome(id, &taken, outcome, effects);
     }
 
-    fn mark_leases(&mut self, id: ConsumerId, first: u64, last: u64, state: SendState) {
+    pub(super) fn mark_leases(&mut self, id: ConsumerId, first: u64, last: u64, state: SendState) {
         let Some(consumer) = self
             .context
             .consumers
@@ -49,7 +49,7 @@ impl SetMachine {
         else {
             return;
         };
-        if state == SendState::AwaitsFetch {
+        if state == SendState::Uncertain {
             consumer.announced = consumer.announced.min(first.saturating_sub(1));
         }
         let mut taken = TakenLeases::new();

@@ -33,7 +33,8 @@ const HAS_RECEIVES: u16 = 512;
 const KEEPS_LEVEL: u16 = 1024;
 const IS_POSTPONED: u16 = 2048;
 const IS_UNSENT: u16 = 4096;
-const AWAITS_FETCH: u16 = 8192;
+const IS_UNCERTAIN: u16 = 8192;
+const IS_UNCOUNTED: u16 = 16384;
 
 pub(super) type Out = Vec<u8>;
 pub(super) type In<'a, 'b> = &'a mut Decoder<'b>;
@@ -229,8 +230,9 @@ impl Piece {
             + u16::from(received) * HAS_RECEIVES
             + u16::from(self.keeps_level) * KEEPS_LEVEL
             + u16::from(self.is_postponed) * IS_POSTPONED
+            + u16::from(self.is_uncounted) * IS_UNCOUNTED
             + u16::from(self.send_state == SendState::Unsent) * IS_UNSENT
-            + u16::from(self.send_state == SendState::AwaitsFetch) * AWAITS_FETCH;
+            + u16::from(self.send_state == SendState::Uncertain) * IS_UNCERTAIN;
         (u16::from(self.level) + flags).put(out);
         if has_offset {
             self.history_offset.put(out);
@@ -258,9 +260,10 @@ impl Piece {
             failed,
             keeps_level: level & KEEPS_LEVEL != 0,
             is_postponed: level & IS_POSTPONED != 0,
-            send_state: match level & (IS_UNSENT | AWAITS_FETCH) {
+            is_uncounted: level & IS_UNCOUNTED != 0,
+            send_state: match level & (IS_UNSENT | IS_UNCERTAIN) {
                 0 => SendState::Sent,
-                AWAITS_FETCH => SendState::AwaitsFetch,
+                IS_UNCERTAIN => SendState::Uncertain,
                 _ => SendState::Unsent,
             },
             level: u8::try_from(level % HAS_HISTORY_OFFSET).map_err(|_| Truncated)?,

@@ -42,7 +42,7 @@ impl LocalConsumer {
                 return self.requeue(io, &delivery);
             }
             self.extend_unsent(io, &delivery);
-            self.mark_from(io, delivery.first_no, SendState::AwaitsFetch);
+            self.mark_from(io, delivery.first_no, SendState::Uncertain);
             self.announcements.withdraw(&delivery);
             return self.retry_read(io, delivery);
         }

@@ -337,10 +337,11 @@ impl Queue {
                     consumer.next_no = consumer.next_no.max(pool.next_no);
                 }
             }
-            while let Some(piece) = pool.take(u32::MAX, &mut context.totals) {
+            while let Some(mut piece) = pool.take(u32::MAX, &mut context.totals) {
                 if pool.conditions.is_purged && !may_be_sent {
                     self.discard(&piece, context);
                 } else if may_be_sent || pool.conditions.is_overtaken {
+                    context.tier.mark_if_tiered(&mut piece);
                     self.requeue(piece, false, context, effects);
                 } else {
                     self.put_back(piece, context);

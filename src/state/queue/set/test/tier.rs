@@ -30,7 +30,11 @@ fn object(set: &TestSet, random: u64) -> TierObject {
 }
 
 fn with_bucket() -> TestSet {
-    let mut set = newest(plain());
+    with_bucket_for(plain())
+}
+
+fn with_bucket_for(config: QueueConfig) -> TestSet {
+    let mut set = newest(config);
     act(
         &mut set,
         TierAction::SetHome(Some(TierHome {
@@ -84,9 +88,9 @@ fn unsent_messages_do_not_count_towards_the_delivery_limit() {
     use SendState::*;
     for (reports, expected) in [
         ([Unsent, Sent], Some((1, false, 1))),
-        ([AwaitsFetch, Unsent], Some((1, false, 1))),
-        ([Sent, AwaitsFetch], Some((1, true, 1))),
-        ([AwaitsFetch, Sent], None),
+        ([Uncertain, Unsent], Some((1, false, 1))),
+        ([Sent, Uncertain], Some((1, true, 1))),
+        ([Uncertain, Sent], None),
     ] {
         let mut set = newest(QueueConfig {
             delivery_limit: Some(0),
@@ -109,6 +113,53 @@ fn unsent_messages_do_not_count_towards_the_delivery_limit() {
             _ => None,
         };
         assert_eq!(next, expected, "{reports:?}");
+    }
+}
+
+#[test]
+fn a_lost_node_uses_up_no_attempt_of_a_message_that_it_may_not_have_sent() {
+    for (is_tiered, announced, expected) in [
+        (false, 0, [1].as_slice()),
+        (true, 0, &[0, 1]),
+        (false, 1, &[0, 1]),
+    ] {
+        let mut set = with_bucket_for(QueueConfig {
+            delivery_limit: Some(1),
+            count_every_return: true,
+            ..plain()
+        });
+        set.publish(1 + announced);
+        set.on(2).consume(1, 9);
+        set.run(Command::AnnounceSend {
+            consumer: leveret_base::ConsumerId(1),
+            until: announced.into(),
+        });
+        if is_tiered {
+            let (object, last) = (object(&set, 1), set.index);
+            act(&mut set, TierAction::Add(object, 0, last));
+        }
+        set.on(1).run(Command::NodeFailed {
+            node: leveret_base::NodeId(2),
+            incarnation: 1,
+            failure: NodeFailure::Dead,
+        });
+        if is_tiered {
+            assert_eq!(get(&mut set), Reply::GotNothing);
+            let portion = set.machine.next_portion(Q, 0).unwrap();
+            act(&mut set, TierAction::Fetched(Q, portion));
+        }
+        let mut counts = Vec::new();
+        while let Reply::Got { delivery, .. } = get(&mut set) {
+            assert!(delivery.redelivered && counts.len() < 2);
+            counts.push(delivery.acquired);
+            set.settle(
+                delivery.consumer.0,
+                delivery.first_no,
+                delivery.first_no,
+                Outcome::Requeue { failed: true },
+            );
+        }
+        assert_eq!(counts, expected);
     }
 }
 

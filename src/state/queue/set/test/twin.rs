@@ -42,6 +42,7 @@ struct Message {
     is_retained: bool,
     is_postponed: bool,
     send_state: SendState,
+    is_uncounted: bool,
     size: u32,
     expires: Option<u64>,
     level: u8,
@@ -75,7 +76,7 @@ impl Message {
             count: 1,
             size: self.size,
             redelivered: self.acquired > 0,
-            acquired: self.acquired,
+            acquired: self.acquired - u32::from(self.is_uncounted),
             failed: self.failed,
             read_ahead: false,
             offset: None,
@@ -415,13 +416,13 @@ impl ReferenceModel {
         }
         let state = std::mem::take(&mut message.send_state);
         if state != SendState::Sent {
-            message.acquired = message
-                .acquired
-                .max((state == SendState::AwaitsFetch).into())
-                .max((!q.config.single_active && !q.attached.is_empty()).into());
+            let competes = !q.config.single_active && !q.attached.is_empty();
+            if message.acquired == 0 && (competes || state == SendState::Uncertain) {
+                (message.acquired, message.is_uncounted) = (1, true);
+            }
             return q.make_visible(message, now);
         }
-        message.acquired += 1;
+        message.acquired += u32::from(!std::mem::take(&mut message.is_uncounted));
         message.failed += u32::from(failed);
         let every = q.config.count_every_return;
         let count = if every {

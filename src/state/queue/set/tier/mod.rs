@@ -10,6 +10,7 @@
 //! - A queue leases a tiered message only from its [window](windows), so an outage of the bucket leaves its messages untouched.
 
 mod action;
+mod lost_node;
 mod object;
 mod windows;
 

@@ -36,6 +36,7 @@ impl ReferenceModel {
                 expires: ttl.map(|ttl| self.now + delay + ttl.0),
                 level: level.min(q.config.max_priority.unwrap_or(0)),
                 acquired: 0,
+                is_uncounted: false,
                 failed: 0,
                 delivered: false,
                 offset: 0,

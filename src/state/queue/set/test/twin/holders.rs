@@ -103,6 +103,12 @@ impl ReferenceModel {
                 let announced = c.announced;
                 if announced > 0 {
                     self.settle(id, 1, announced, Outcome::Ack);
+                    self.settle(
+                        id,
+                        announced + 1,
+                        u64::MAX,
+                        Outcome::Mark(SendState::Uncertain),
+                    );
                 }
                 if self.seventh {
                     before_close(self, id);
@@ -430,7 +436,7 @@ impl ReferenceModel {
                     count: 1,
                     size: message.size,
                     redelivered: message.acquired > 0,
-                    acquired: message.acquired,
+                    acquired: message.acquired - u32::from(message.is_uncounted),
                     failed: message.failed,
                     read_ahead: false,
                     offset: None,
@@ -487,7 +493,7 @@ impl ReferenceModel {
     pub(super) fn settle(&mut self, consumer: ConsumerId, first: u64, last: u64, outcome: Outcome) {
         let mine = |l: &ModelLease| l.consumer == consumer && (first..=last).contains(&l.no);
         if let Outcome::Mark(state) = outcome {
-            if let (SendState::AwaitsFetch, Some(c)) = (state, self.consumers.get_mut(&consumer)) {
+            if let (SendState::Uncertain, Some(c)) = (state, self.consumers.get_mut(&consumer)) {
                 c.announced = c.announced.min(first.saturating_sub(1));
             }
             let leased = self

@@ -168,6 +168,7 @@ impl ModelQueue {
                     Message {
                         replayed: true,
                         acquired: 1,
+                        is_uncounted: false,
                         failed: 0,
                         expires: None,
                         ..message

@@ -108,7 +108,7 @@ pub(super) fn backlog_step() -> impl Strategy<Value = Command> {
             Command::Subscribe { consumer, queue, config }
         }),
         1 => consumer().prop_map(|consumer| Command::Detach { consumer }),
-        2 => (consumer(), 0..9u64, prop::sample::select(vec![SendState::Sent, SendState::AwaitsFetch, SendState::Unsent]))
+        2 => (consumer(), 0..9u64, prop::sample::select(vec![SendState::Sent, SendState::Uncertain, SendState::Unsent]))
             .prop_map(|(consumer, first, state)| Command::Settle { consumer, first, last: u64::MAX, outcome: Outcome::Mark(state) }),
         2 => (consumer(), 0..60u64, outcome()).prop_map(|(consumer, last, outcome)| Command::Settle { consumer, first: 0, last, outcome }),
     ]
