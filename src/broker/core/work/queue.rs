@@ -313,6 +313,35 @@ impl WorkQueue {
         in_memory
     }
 
+    /// Lets a consumer's next deliveries hold their payloads, as long as they are wanted and in memory.
+    pub fn attach_payloads(
+        &mut self,
+        node: &Broker,
+        consumer: ConsumerId,
+        mut is_wanted: impl FnMut(&Delivery) -> bool,
+    ) {
+        let (parked, loader) = self.reads.parts_of(self.main_of(consumer));
+        for work in parked.into_iter().flatten().chain(&mut self.items) {
+            let Work::Deliver(set, delivery, payload) = work else {
+                continue;
+            };
+            if delivery.consumer != consumer {
+                continue;
+            }
+            if !is_wanted(delivery) {
+                return;
+            }
+            let run = delivery.run();
+            *payload = payload
+                .take()
+                .or_else(|| loader?.loaded((*set, run)).cloned())
+                .or_else(|| node.cluster.set(*set)?.cached(run));
+            if payload.is_none() {
+                return;
+            }
+        }
+    }
+
     /// Parks the queued work of all parked consumers now, so that a read can include it.
     fn park_queued(&mut self) {
         for _ in 0..self.items.len() {

@@ -41,6 +41,18 @@ impl ConsumerReads {
         self.parked.get_mut(&consumer)
     }
 
+    /// Returns a consumer's parked work together with its loader.
+    pub fn parts_of(
+        &mut self,
+        consumer: ConsumerId,
+    ) -> (Option<&mut VecDeque<Work>>, Option<&BodyLoader>) {
+        let reader = self.readers.iter().find(|(id, _)| *id == consumer);
+        (
+            self.parked.get_mut(&consumer),
+            reader.map(|(_, loader)| loader),
+        )
+    }
+
     pub fn lists(&self) -> impl Iterator<Item = &VecDeque<Work>> {
         self.parked.values()
     }

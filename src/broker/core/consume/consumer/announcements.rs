@@ -2,17 +2,18 @@
 //!
 //! A delivery from a replicated queue is held until its broker set has applied [`Command::AnnounceSend`] for it. The message then cannot
 //! return to the queue after a crash of this node. Deliveries are announced only while the client's socket takes more, so a crash loses
-//! little more than the socket holds.
+//! little more than the socket holds. A tiered message is announced only with its payload in memory, because the bucket may be down.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
 
-use leveret_base::{ConsumerId, SetId};
+use leveret_base::{ConsumerId, PositionRun, SetId};
 use leveret_client::CreditReport;
 use leveret_queue::set::{Command, Delivery, Reply};
 
+use super::HeldDelivery;
 use crate::consume::leases::HeldLeases;
 use crate::work::{ClientIo, ConsumerResult, CreditReply, Posted};
 
@@ -27,6 +28,38 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The longest time that a cancellation waits to learn whether the queue was deleted.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Counts the runs of one announcement.
+#[derive(Default)]
+pub(super) struct AnnouncementRoom {
+    used_bytes: u64,
+}
+
+impl AnnouncementRoom {
+    /// Returns whether the announcement takes this run too.
+    pub fn take(&mut self, run: &Delivery) -> bool {
+        let has_room = self.used_bytes < ANNOUNCED_BYTES_MAX;
+        self.used_bytes += u64::from(run.count) * (u64::from(run.size) + MESSAGE_OVERHEAD_BYTES);
+        has_room
+    }
+}
+
+pub(super) fn first_maybe_tiered<'a>(
+    io: &ClientIo,
+    leases: &HeldLeases,
+    runs: impl IntoIterator<Item = &'a Delivery>,
+) -> Option<PositionRun> {
+    io.node
+        .cluster
+        .set(leases.set())?
+        .first_maybe_tiered(runs.into_iter().map(Delivery::run))
+}
+
+/// Returns the deliveries that fit into the next announcement.
+fn next_batch(held: &[HeldDelivery]) -> &[HeldDelivery] {
+    let mut room = AnnouncementRoom::default();
+    &held[..held.iter().take_while(|(run, _)| room.take(run)).count()]
+}
 
 /// A no-ack consumer's progress in announcing its deliveries.
 #[derive(Debug, Default)]
@@ -81,13 +114,17 @@ impl Announcements {
     }
 
     /// Announces the first of the held deliveries.
-    pub fn announce<'a>(
-        &self,
-        io: &mut ClientIo,
-        leases: &HeldLeases,
-        held: impl Iterator<Item = &'a Delivery>,
-    ) {
-        let (consumer, until) = (leases.id(), self.next_end(held));
+    pub fn announce(&self, io: &mut ClientIo, leases: &HeldLeases, held: &[HeldDelivery]) {
+        let batch = next_batch(held).iter();
+        let unread = batch.clone().filter(|(_, payload)| payload.is_none());
+        let end = first_maybe_tiered(io, leases, unread.map(|(run, _)| run));
+        let last = batch
+            .take_while(|(run, payload)| payload.is_some() || Some(run.run()) != end)
+            .last();
+        let (consumer, until) = (
+            leases.id(),
+            last.map_or(self.until, |(run, _)| run.last_no()),
+        );
         let Some(reply) = io.send_request(leases.set(), &Command::AnnounceSend { consumer, until })
         else {
             return;
@@ -100,18 +137,6 @@ impl Announcements {
                 _ => retry(consumer).await,
             }
         });
-    }
-
-    fn next_end<'a>(&self, held: impl Iterator<Item = &'a Delivery>) -> u64 {
-        let (mut until, mut bytes) = (self.until, 0);
-        for run in held {
-            until = run.last_no();
-            bytes += u64::from(run.count) * (u64::from(run.size) + MESSAGE_OVERHEAD_BYTES);
-            if bytes >= ANNOUNCED_BYTES_MAX {
-                break;
-            }
-        }
-        until
     }
 
     /// Ends the wait, and returns the report that was postponed during it.
@@ -175,7 +200,8 @@ mod test {
         });
         let mut announcements = Announcements::default();
         assert!(announcements.begin_wait() && !announcements.begin_wait());
-        announcements.end_wait(announcements.next_end(held.iter()));
+        let count = next_batch(&held.map(|run| (run, None))).len();
+        announcements.end_wait(held[count - 1].last_no());
         assert_eq!(
             held.map(|run| announcements.covers(&run)),
             [true, true, false]

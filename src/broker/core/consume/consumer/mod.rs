@@ -379,8 +379,7 @@ impl LocalConsumer {
     }
 
     pub fn announce(&self, io: &mut ClientIo) {
-        let held = self.held.iter().map(|(run, _)| run);
-        self.announcements.announce(io, &self.leases, held);
+        self.announcements.announce(io, &self.leases, &self.held);
     }
 
     /// Moves the held deliveries to the front of the work queue. Those after `until` are then held again.

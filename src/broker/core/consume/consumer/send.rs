@@ -11,6 +11,7 @@ use leveret_queue::batch;
 use leveret_queue::batch::MessageView;
 use leveret_queue::set::{Annotations, Delivery};
 
+use crate::consume::consumer::announcements::{AnnouncementRoom, first_maybe_tiered};
 use crate::consume::consumer::{ConsumerStage, Flow, LocalConsumer};
 use crate::consume::leases::{TraceSubject, TracedDeliveries};
 use crate::observe::stats::QueueType;
@@ -64,11 +65,11 @@ impl LocalConsumer {
     ) -> SentRun {
         let must_wait =
             self.stage == ConsumerStage::Opening || !self.held.is_empty() || io.is_client_gone;
-        // After a failed read, the announcement waits until the messages are in memory.
+        let is_unannounced = !self.announcements.covers(&delivery) && self.must_announce(io);
+        // A tiered message is read before its announcement.
         if must_wait
-            || (!self.announcements.covers(&delivery)
-                && !self.awaits_retry
-                && self.must_announce(io))
+            || (is_unannounced
+                && (body.is_some() || first_maybe_tiered(io, &self.leases, [&delivery]).is_none()))
         {
             self.held.push((delivery, body.cloned()));
             if !must_wait && self.announcements.begin_wait() {
@@ -90,7 +91,13 @@ impl LocalConsumer {
             };
         };
         if self.awaits_retry {
-            self.end_retries(io);
+            self.end_retries(io, &delivery);
+        }
+        if is_unannounced {
+            let mut room = AnnouncementRoom::default();
+            room.take(&delivery);
+            io.work
+                .attach_payloads(&io.node, delivery.consumer, |later| room.take(later));
             return self.send(io, delivery, Some(&payload), credit);
         }
         let (mut rest, mut run) = (delivery, SentRun::default());

@@ -106,9 +106,9 @@ impl LocalConsumer {
 
     /// Lets the deliveries count again, once a repeated read has succeeded.
     #[cold]
-    pub(super) fn end_retries(&mut self, io: &mut ClientIo) {
+    pub(super) fn end_retries(&mut self, io: &mut ClientIo, first: &Delivery) {
         self.awaits_retry = false;
-        self.mark_from(io, 0, SendState::Sent);
+        self.mark_from(io, first.first_no, SendState::Sent);
     }
 
     fn mark_from(&self, io: &mut ClientIo, first: u64, state: SendState) {
