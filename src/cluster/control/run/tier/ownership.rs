@@ -94,16 +94,16 @@ impl TierLeader {
     /// Commits the members' fingerprints if one has changed. Returns whether the applied state has that of this node.
     async fn record_fingerprints(&self) -> Result<bool, TierError> {
         let (cluster, own) = (&self.cluster, self.cluster.tier().fingerprint);
-        let ask = |node| async move {
-            if node == cluster.node() {
-                return (node, Some(own));
-            }
-            match cluster.ask_set_member(node, PeerRequest::Fingerprint).await {
+        let own_response = || async move { PeerResponse::Text(own.to_string()) };
+        let responses = cluster
+            .ask_set_members(self.set, &PeerRequest::Fingerprint, own_response)
+            .await;
+        let members = Vec::from_iter(responses.into_iter().map(
+            |(node, response)| match response {
                 Some(PeerResponse::Text(text)) => (node, text.parse().ok()),
                 _ => (node, None),
-            }
-        };
-        let members = join_all(self.members().into_iter().map(ask)).await;
+            },
+        ));
         let known = || self.read(|machine| machine.tier().fingerprints().clone());
         let before = known()?;
         if members
@@ -250,34 +250,36 @@ impl Cluster {
         }
     }
 
-    async fn ask_set_member(&self, node: NodeId, request: PeerRequest) -> Option<PeerResponse> {
-        let links = &self.options().links;
-        let response = timeout(
-            MEMBER_TIMEOUT,
-            links.control(&links.address(node)?, request.encode()),
-        )
-        .await;
-        PeerResponse::decode(&response.ok()?.ok()?).ok()
-    }
-
-    async fn ask_members_to_read(&self, set: SetId) -> Vec<(NodeId, Option<PeerResponse>)> {
+    /// Returns each member's response, if it has come in time. `respond` gives that of this node.
+    async fn ask_set_members<F: Future<Output = PeerResponse>>(
+        &self,
+        set: SetId,
+        request: &PeerRequest,
+        respond: impl Fn() -> F,
+    ) -> Vec<(NodeId, Option<PeerResponse>)> {
         let members = self
             .topology()
             .read(|topology| Some(topology.members().set(set)?.members.clone()));
+        let (links, respond) = (&self.options().links, &respond);
         let ask = |node| async move {
             if node == self.node() {
-                return (
-                    node,
-                    timeout(MEMBER_TIMEOUT, self.read_bucket(set)).await.ok(),
-                );
+                return Some(respond().await);
             }
+            let response = links.control(&links.address(node)?, request.encode()).await;
+            PeerResponse::decode(&response.ok()?).ok()
+        };
+        let ask_in_time = |node| async move {
             (
                 node,
-                self.ask_set_member(node, PeerRequest::ReadBucket(set))
-                    .await,
+                timeout(MEMBER_TIMEOUT, ask(node)).await.ok().flatten(),
             )
         };
-        join_all(members.unwrap_or_default().into_iter().map(ask)).await
+        join_all(members.unwrap_or_default().into_iter().map(ask_in_time)).await
+    }
+
+    async fn ask_members_to_read(&self, set: SetId) -> Vec<(NodeId, Option<PeerResponse>)> {
+        self.ask_set_members(set, &PeerRequest::ReadBucket(set), || self.read_bucket(set))
+            .await
     }
 
     /// Returns whether a set has deleted all its objects, so that its removal leaves nothing in the bucket.
