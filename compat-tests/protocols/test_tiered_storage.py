@@ -116,6 +116,19 @@ def assert_whole(node, queue):
     assert drain(node, queue, {"x-stream-offset": "first"} if queue == "stream" else None) == list(range(COUNT))
 
 
+def assert_whole_without_acknowledgements(node, queue):
+    with channel_of(node) as channel:
+        deliveries = itertools.islice(channel.consume(queue, auto_ack=True, inactivity_timeout=DEADLINE), COUNT)
+        assert [(method.redelivered, body) for method, _, body in deliveries] == [(False, body_of(number)) for number in range(COUNT)]
+
+
+def test_every_member_delivers_tiered_messages_without_acknowledgements(tmp_path, s3, prefix):
+    with cluster(tmp_path, 3, SMALL_FILES | s3.settings(prefix)) as nodes:
+        fill(nodes, dict.fromkeys("abc"))
+        for node, queue in zip(nodes, "abc", strict=True):
+            assert_whole_without_acknowledgements(node, queue)
+
+
 def test_tiered_queues_survive_moves_and_kills_and_leave_an_empty_bucket(tmp_path, s3, prefix):
     queues = {"plain": None, "stream": STREAM, "rewind": {"x-rewind": 3_600_000}, "groups": {"x-message-groups": True}}
     with cluster(tmp_path, 3, SMALL_FILES | s3.settings(prefix)) as nodes:
@@ -167,9 +180,7 @@ def test_an_outage_costs_time_and_nothing_else(node, s3):
         assert received == [b"hot"] * 2
         for tag in tags:
             channel.basic_cancel(tag)
-    with channel_of(node) as channel:
-        deliveries = itertools.islice(channel.consume("cold", auto_ack=True, inactivity_timeout=DEADLINE), COUNT)
-        assert [(method.redelivered, body) for method, _, body in deliveries] == [(False, body_of(number)) for number in range(COUNT)]
+    assert_whole_without_acknowledgements(node, "cold")
     assert_whole(node, "stream")
     assert_whole(node, "dead")
 

@@ -192,7 +192,7 @@ fn with_backlog(config: QueueConfig) -> TestSet {
 
 impl TestSet {
     /// Lets this node send the next commands.
-    fn on(&mut self, node: u64) -> &mut Self {
+    pub fn on(&mut self, node: u64) -> &mut Self {
         self.pipe.node = NodeId(node);
         self.seq = self.machine.pipe(self.pipe).map_or(0, |pipe| pipe.last_seq);
         if self.seq == 0 {
