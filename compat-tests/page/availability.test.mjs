@@ -47,6 +47,13 @@ async function checkQueueFigures(page, name) {
   await open(page, '#/queues');
   const row = page.getByRole('row').filter({ hasText: name });
   await row.getByText(/may be stale|partial counts/).waitFor();
+  await open(page, '#/top');
+  await page
+    .getByTestId('table-busiest-largest')
+    .getByText(/may be stale|partial counts/)
+    .first()
+    .waitFor();
+  await page.getByTestId('section-busiest-sent').getByTestId('partial').waitFor();
   await open(page, '#/vhosts/%2F');
   await page.getByTestId('chart-lengths').getByText('Unknown').waitFor();
 }
@@ -58,6 +65,9 @@ async function checkMqttWithoutQuorum(page, node) {
   // On a busy host, the client may have lost its connection before its node was killed.
   const row = page.getByTestId('table-mqtt-sessions').getByRole('row').filter({ hasText: 'remote' });
   await row.getByText(/^(unknown|disconnected)$/).waitFor();
+  const state = await row.getByText(/^(unknown|disconnected)$/).innerText();
+  await page.getByTestId('search-mqtt-sessions').fill(`state=${state} remote`);
+  await page.getByText('1 of 2 sessions').waitFor();
   // A request that waits for a quorum also ends with 503, but its reason says that it timed out.
   for (const object of ['sessions/%2F/offline', 'retained/%2F/state%2Foffline']) {
     const outcome = () => node.api('GET', `leveret/mqtt/${object}`).catch((error) => error.message);

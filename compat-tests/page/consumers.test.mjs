@@ -33,6 +33,15 @@ test('consumers are listed with their arguments, and tags are not interpreted as
   await row.getByText(tag, { exact: true }).waitFor();
 });
 
+test('the list fits 1,280 pixels with a generated consumer tag and arguments', async (t) => {
+  const name = await queue(t, 'wide');
+  await consume(t, name, undefined, { 'x-priority': 7 });
+  const page = await visit(t, '#/consumers');
+  const list = page.getByTestId('table-all-consumers').locator('.scroller');
+  await list.getByRole('link', { name }).waitFor();
+  assert.equal(await list.evaluate((one) => one.scrollWidth - one.clientWidth), 0);
+});
+
 test('users without the monitoring tag see only their own consumers', async (t) => {
   const name = await queue(t, 'shared');
   const reader = await user(t, 'management');

@@ -226,3 +226,17 @@ test('on a phone the queue list shows its counts, and long names do not overflow
   await page.getByRole('heading', { name }).waitFor();
   assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= 390));
 });
+
+test('a user without the monitoring tag sees no claim about alarms, and sees an outage as one entry', async (t) => {
+  if (!(await isLeveret())) return t.skip('this broker cannot list queues by state');
+  const page = await visit(t, '#/', { as: await user(t, 'management'), refresh: 1 });
+  let items = [];
+  await page.route(/\/api\/queues\?/, (route) => route.fulfill({ json: { items } }));
+  await page
+    .getByTestId('attention')
+    .getByText(/OK No growing queues/)
+    .waitFor();
+  items = ['first', 'second'].map((name) => ({ vhost: '/', name, state: 'minority', messages_ready: 1, consumers: 0 }));
+  for (const { name } of items) await page.getByTestId('outage').getByRole('link', { name }).waitFor();
+  assert.equal(await page.getByTestId('attention').count(), 0);
+});

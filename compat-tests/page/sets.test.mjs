@@ -16,7 +16,7 @@ test('a broker set shows the leader and members from the API', { skip }, async (
 
 test('the lag of a broker set without a leader is shown as unknown', { skip }, async (t) => {
   const [set] = await api('GET', 'leveret/sets');
-  const members = set.members.map((one) => ({ ...one, state: 'follower', entries_behind: null }));
+  const members = set.members.map((one) => ({ ...one, state: 'follower', entries_behind: 0 }));
   const page = await visit(t, '#/exchanges');
   await page.route('**/api/leveret/sets', (route) => route.fulfill({ json: [{ ...set, leader: null, members }] }));
   await page.evaluate(() => (location.hash = '#/sets'));

@@ -83,6 +83,17 @@ function cause(found) {
   ];
 }
 
+/** @param {any[]} queues */
+const affectedQueues = (queues) =>
+  queues.length > 0 &&
+  h(
+    'p',
+    { 'data-testid': 'queues-unavailable' },
+    'The affected queues include ',
+    commaSeparated(queues.map((queue) => link(to.queue(queue.vhost, queue.name), queue.name))),
+    '.',
+  );
+
 /** @param {Outage} found @param {any[]} queues */
 function effect(found, queues) {
   const { down, sets, topology, setsKnown } = found;
@@ -98,17 +109,7 @@ function effect(found, queues) {
     down.length > 0 && 'Queues that exist only on an unreachable node are unavailable.',
     down.length > 0 && setsKnown && 'Totals and charts leave out unreachable nodes, even for the time before the outage.',
   ];
-  return [
-    h('p', sentences.filter(Boolean).join(' ')),
-    queues.length > 0 &&
-      h(
-        'p',
-        { 'data-testid': 'queues-unavailable' },
-        'The affected queues include ',
-        commaSeparated(queues.map((queue) => link(to.queue(queue.vhost, queue.name), queue.name))),
-        '.',
-      ),
-  ];
+  return [h('p', sentences.filter(Boolean).join(' ')), affectedQueues(queues)];
 }
 
 /** Prefers the advice of the health checks, which is more specific. @param {Outage} found @param {any} doctor */
@@ -138,6 +139,22 @@ const details = (findings) =>
     ),
   );
 
+/** @param {string} title @param {...Child} content */
+const entry = (title, ...content) =>
+  h('section', { class: 'attention outage', 'aria-label': 'Outage', 'data-testid': 'outage' }, h('h2', title), content);
+
+/** Renders an outage for a user who can see queues, but not nodes or broker sets. @param {any[]} queues some of the unavailable queues */
+export const queueOutageEntry = (queues) =>
+  queues.length > 0 &&
+  entry(
+    'Outage',
+    facts([
+      ['Cause', 'At least one queue has no reachable leader.'],
+      ['Effect', [h('p', 'The messages in such a queue are unavailable.'), affectedQueues(queues)]],
+      ['Next step', 'If this persists, tell an administrator. Users with the monitoring tag can see which nodes are unreachable.'],
+    ]),
+  );
+
 /**
  * Renders an outage that `findOutage` returned.
  * @param {Outage | null} found
@@ -146,10 +163,8 @@ const details = (findings) =>
  */
 export const outageEntry = (found, doctor, queues = []) =>
   found !== null &&
-  h(
-    'section',
-    { class: 'attention outage', 'aria-label': 'Outage', 'data-testid': 'outage' },
-    h('h2', lacksLeader(found) ? 'Outage' : 'The cluster is degraded'),
+  entry(
+    lacksLeader(found) ? 'Outage' : 'The cluster is degraded',
     facts([
       ['Cause', cause(found)],
       ['Effect', effect(found, queues)],
@@ -200,11 +215,14 @@ export function knownQueueFields(queue) {
   return queue.counts_partial ? { ...known, node: undefined } : known;
 }
 
-/** The message counts cannot be shown without this, so it is not a secondary request. @param {Page} page */
+/** Finds an outage from the state of the broker sets. @param {Page} page */
 export const loadOutage = async (page) =>
   findOutage([], page.leveret && page.user.can('monitoring') ? await page.api.maybe('leveret/sets') : null);
 
-/** @param {Page} page @param {string} at @param {import('./api.js').Query} [query] */
+/**
+ * The message counts cannot be shown without the outage, so it is not a secondary request.
+ * @param {Page} page @param {string} at @param {import('./api.js').Query} [query]
+ */
 export async function loadVhost(page, at, query) {
   const [vhost, outage] = await Promise.all([page.api.get(at, query), loadOutage(page)]);
   return knownVhostFields(vhost, outage);

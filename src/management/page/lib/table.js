@@ -52,6 +52,7 @@ import { choose as chooseView } from './views.js';
  * @property {string[]} [narrow] the columns that a phone shows by default
  * @property {boolean} [search] false hides the search field
  * @property {boolean} [searchCells] plain words match every text column, although the server matches only names
+ * @property {() => boolean} [localConditions] whether the browser evaluates search conditions, because `prepare` changes their fields
  * @property {import('./filter.js').Fields} [fields] the fields that search conditions can use, as in `ready>1000`
  * @property {import('./views.js').SavedView[]} [views] built-in views, offered alongside the user's saved views
  */
@@ -171,12 +172,13 @@ export function table(page, options) {
   async function load() {
     const startedAs = (generation += 1);
     const parsed = conditions();
-    const searchesCells = options.searchCells && pattern && !parsed && (await fetchPage(1, 1)).total_count <= MAX_CELL_SEARCH;
+    const prefersLocal = parsed ? options.localConditions?.() : options.searchCells && pattern;
+    const searchesCells = prefersLocal && (await fetchPage(1, 1)).total_count <= MAX_CELL_SEARCH;
     if (startedAs !== generation) return root;
     if (searchesCells || (parsed && !page.leveret)) {
-      const all = await fetchAll(parsed);
+      const all = await fetchAll(searchesCells ? null : parsed);
       if (startedAs !== generation) return root;
-      [local, filteredLocally] = [all, true];
+      [local, filteredLocally] = [all.map(prepare), true];
       arrange();
       draw();
       return root;

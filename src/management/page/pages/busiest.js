@@ -4,6 +4,8 @@ import { path } from '../lib/api.js';
 import { h } from '../lib/dom.js';
 import { bytes, rate } from '../lib/format.js';
 import { empty, link, section, to } from '../lib/components.js';
+import { incompleteList } from '../lib/outage.js';
+import { countsBadge } from '../lib/partitions.js';
 import { notLoaded } from '../lib/secondary.js';
 import { table } from '../lib/table.js';
 import { wrappedName } from './channels.js';
@@ -27,7 +29,11 @@ const byteRate = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '
 const numberColumn = (id, label, format) => ({ id, label, number: true, format });
 
 /** @type {Column} */
-const QUEUE = { id: 'name', label: 'Queue', show: (queue) => link(to.queue(queue.vhost, queue.name), queue.name) };
+const QUEUE = {
+  id: 'name',
+  label: 'Queue',
+  show: (queue) => [link(to.queue(queue.vhost, queue.name), queue.name), ' ', countsBadge(queue)],
+};
 /** @type {Column} */
 const CONNECTION = {
   id: 'name',
@@ -98,9 +104,13 @@ function busiest(page) {
         link('#/consumers', 'Consumers'),
         '.',
       ),
-      LISTS.map(({ id, title, sort }, at) => {
+      LISTS.map(({ id, title, list, sort }, at) => {
         const rows = responses[at]?.items.filter((/** @type {any} */ row) => Number(valueAt(row, sort)) > 0);
-        return section(`busiest-${id}`, title, rows ? tables[at].show(rows) : notLoaded());
+        return section(
+          `busiest-${id}`,
+          title,
+          rows ? [tables[at].show(rows), list === 'connections' && incompleteList(page)] : notLoaded(),
+        );
       }),
     ];
   };

@@ -4,7 +4,7 @@ import { args, badge, empty, facts, link, section, to } from '../lib/components.
 import { actEach, confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { age, bytes, date, number, plural } from '../lib/format.js';
-import { findOutage, staleNotice } from '../lib/outage.js';
+import { loadOutage, staleNotice } from '../lib/outage.js';
 import { payloadView } from '../lib/payload.js';
 import { table } from '../lib/table.js';
 
@@ -59,14 +59,8 @@ async function remove(page, kind, rows) {
 const deletion = (page, kind) =>
   page.user.can('administrator') ? [{ label: 'Delete', danger: true, run: (rows) => remove(page, kind, rows) }] : [];
 
-/** @param {Page} page */
-async function loadOutage(page) {
-  const [nodes, sets] = await Promise.all([
-    page.secondary('nodes', () => page.api.get('nodes', { columns: 'name,running' })),
-    page.secondary('broker sets', () => page.api.maybe('leveret/sets')),
-  ]);
-  return findOutage(nodes, sets);
-}
+/** The MQTT pages are useful even if the state of the cluster fails to load. @param {Page} page @returns {Promise<Outage>} */
+const outageIfKnown = async (page) => (await page.secondary('broker sets', () => loadOutage(page))) ?? null;
 
 /** The broker sets store the sessions and the retained messages. @param {Outage} outage */
 const staleLists = (outage) =>
@@ -102,12 +96,14 @@ function lists(page) {
     id: 'mqtt-sessions',
     label: 'sessions',
     path: () => page.within('leveret/mqtt/sessions'),
+    prepare: (row) => ({ ...row, state: stateName(row, outage) }),
+    localConditions: () => outage !== null,
     searchCells: true,
     fields: { vhost: 'vhost', state: 'state', node: 'node', subscriptions: 'subscription_count', will: 'will.topic' },
     columns: [
       vhost,
       { id: 'name', label: 'Client ID', show: (row) => link(to.mqttSession(row.vhost, row.name), row.name) },
-      { id: 'state', label: 'State', value: (row) => stateName(row, outage), show: (row) => state(row, outage) },
+      { id: 'state', label: 'State', show: (row) => state(row, outage) },
       { id: 'node', label: 'Node' },
       { id: 'will.topic', label: 'Will topic', sparse: true },
       { id: 'subscription_count', label: 'Subscriptions', number: true },
@@ -133,7 +129,7 @@ function lists(page) {
     empty: empty('No retained messages were found.'),
   });
   return async () => {
-    outage = await loadOutage(page);
+    outage = await outageIfKnown(page);
     return [
       h('h1', 'MQTT'),
       staleLists(outage) || staleSubscriptions(outage),
@@ -170,7 +166,7 @@ function session(page) {
     empty: empty('This session has no subscriptions.'),
   });
   return async () => {
-    const [found, outage] = await Promise.all([page.api.get(address), loadOutage(page)]);
+    const [found, outage] = await Promise.all([page.api.get(address), outageIfKnown(page)]);
     const { will } = found;
     const preposition = stateName(found, outage) === 'unknown' ? ' last connected to ' : ' to ';
     return [

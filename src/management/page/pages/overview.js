@@ -6,7 +6,16 @@ import { confirm } from '../lib/dialog.js';
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { age, bytes, number, plural, rate, singular } from '../lib/format.js';
-import { covers, findOutage, hidesMessages, isUnavailable, knownQueueFields, loadVhost, outageEntry } from '../lib/outage.js';
+import {
+  covers,
+  findOutage,
+  hidesMessages,
+  isUnavailable,
+  knownQueueFields,
+  loadVhost,
+  outageEntry,
+  queueOutageEntry,
+} from '../lib/outage.js';
 import { badge, download, facts, link, meter, section, to } from '../lib/components.js';
 import { countsBadge } from '../lib/partitions.js';
 import { pin, pins } from '../lib/pins.js';
@@ -93,13 +102,15 @@ function overview(page) {
     const down = findOutage(members, sets);
     const findings = doctor ? doctor.findings : alarms(members ?? []);
     const remaining = findings.filter((/** @type {any} */ finding) => !covers(down, finding));
-    const queues = down && watched ? withoutUnavailable(watched) : watched;
-    const healthy = !down && ![members, sets, doctor, watched, slow].includes(undefined);
+    const unavailable = watched?.unavailable.filter(isUnavailable) ?? [];
+    const outage = canMonitor ? outageEntry(down, doctor, unavailable) : queueOutageEntry(unavailable);
+    const queues = outage && watched ? withoutUnavailable(watched) : watched;
+    const healthy = !outage && ![members, sets, doctor, watched, slow].includes(undefined);
     const { queue_totals: totals = {}, message_stats: stats = {}, churn_rates: churn = {} } = now;
     const backlog = hidesMessages(down) ? {} : totals;
     return [
       h('div', { class: 'title' }, h('h1', 'Overview'), chart.selector()),
-      outageEntry(down, doctor, watched?.unavailable.filter(isUnavailable)),
+      outage,
       attention(remaining, { ...queues, slow }, members ?? [], dead.has, healthy),
       h(
         'ul',
@@ -314,7 +325,14 @@ function attention(findings, { fullest = [], growing = [], redelivering = [], un
     'section',
     { class: `attention ${fine ? 'fine' : ''}`, 'aria-label': 'Needs attention', 'data-testid': 'attention' },
     !fine && h('h2', 'Needs attention'),
-    fine && h('p', badge('OK', 'good'), ' No alarms, no growing queues, and no messages waiting without a consumer.'),
+    // A user who cannot see the nodes cannot see their alarms.
+    fine &&
+      h(
+        'p',
+        badge('OK', 'good'),
+        nodes.length > 0 ? ' No alarms, no' : ' No',
+        ' growing queues, and no messages waiting without a consumer.',
+      ),
     findings.length > 0 &&
       h(
         'ul',

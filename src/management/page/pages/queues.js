@@ -297,7 +297,7 @@ function queuePage(page) {
       settings(page, queue),
       (!queue.subscription || queue.consumers > 0) &&
         section('queue-consumers', 'Consumers', [incompleteList(page), consumers.show(queue.consumer_details ?? [])], {
-          count: queue.consumer_details?.length ?? 0,
+          count: incompleteList(page) ? undefined : (queue.consumer_details?.length ?? 0),
         }),
       stream && supportsStreamProtocol(page) && (await streamClients()),
       section('queue-bindings', 'Bindings', binds ? bound.show(binds) : notLoaded(), { open: false, count: binds?.length }),
@@ -405,7 +405,7 @@ const consumerTable = (page) =>
       { id: 'arguments', label: 'Arguments', fixed: false, show: (one) => args(one.arguments) },
     ],
     empty: empty(
-      'This queue has no consumers.',
+      'No consumers were found.',
       h('p', { class: 'hint' }, 'Clients that poll, with basic.get or over HTTP, are not listed here.'),
     ),
   });

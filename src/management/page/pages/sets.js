@@ -42,6 +42,8 @@ const percent = (value) => (typeof value === 'number' ? `${value}%` : '–');
 
 /** The lag of the slowest member, or undefined unless a leader reports the lag of all others. @param {any} set */
 function lag(set) {
+  // A former leader still reports the lag from its own term.
+  if (!set.leader) return undefined;
   /** @type {any[]} */
   const followers = set.members.filter((/** @type {any} */ one) => one.state !== 'leader');
   const lags = followers.map((one) => one.entries_behind);
