@@ -102,10 +102,7 @@ impl CachedLists {
                         .cloned()
                         .collect(),
                 );
-                for list in previous
-                    .iter()
-                    .filter(|list| list.is_replaced_unverified(&lists))
-                {
+                for list in previous.iter().filter(|list| list.is_missing_from(&lists)) {
                     self.replaced.add(list);
                 }
                 self.files.lock().insert(path.to_owned(), lists.into());
@@ -116,23 +113,29 @@ impl CachedLists {
         }
     }
 
-    /// Like [`RevocationList::revokes`], for all lists of this location.
+    /// Like [`RevocationList::revokes`], for all lists of these locations.
     pub fn revokes(
-        &self,
+        locations: &[Arc<Self>],
         certificate: &X509Certificate<'_>,
         issuer_key: Option<&[u8]>,
         now: i64,
     ) -> Option<bool> {
-        let (files, issuer) = (self.lists(), comparable_name(certificate.issuer()));
-        let lists = files.iter().flat_map(|lists| lists.iter());
-        let is_revoked = lists
-            .filter_map(|list| list.revokes(certificate, &issuer, issuer_key, now))
-            .max();
-        if is_revoked == Some(false) {
-            self.replaced.clear(certificate, &issuer);
-        }
-        self.replaced
-            .contains(certificate, &issuer)
+        let files = Vec::from_iter(locations.iter().flat_map(|one| one.lists()));
+        let issuer = comparable_name(certificate.issuer());
+        let status = |list: &RevocationList| {
+            Some((
+                list.revokes(certificate, &issuer, issuer_key, now)?,
+                list.version(),
+            ))
+        };
+        let (is_revoked, version) = files
+            .iter()
+            .flat_map(|lists| lists.iter())
+            .filter_map(status)
+            .max()
+            .unzip();
+        let was_revoked = |one: &Arc<Self>| one.replaced.revokes(certificate, &issuer, version);
+        (is_revoked == Some(true) || locations.iter().any(was_revoked))
             .then_some(true)
             .or(is_revoked)
     }
@@ -221,7 +224,7 @@ mod test {
 
     /// Stores a download, and checks a certificate of `ca`.
     fn after(
-        cached: &CachedLists,
+        cached: &Arc<CachedLists>,
         download: &[u8],
         ca: &Authority,
         knows_key: bool,
@@ -232,14 +235,19 @@ mod test {
         let (_, certificate) = x509_parser::parse_x509_certificate(issued.der()).unwrap();
         let key = knows_key.then(|| ca.key().subject_public_key_info());
         cached.store(&cached.location, Ok(download));
-        cached.revokes(&certificate, key.as_deref(), 0)
+        CachedLists::revokes(
+            std::slice::from_ref(cached),
+            &certificate,
+            key.as_deref(),
+            0,
+        )
     }
 
     #[test]
     fn only_a_verified_later_list_undoes_a_revocation() {
         let (ca, forger) = (authority("ca"), authority("ca"));
         for knows_key in [true, false] {
-            let cached = CachedLists::default();
+            let cached = Arc::default();
             for download in [
                 list(&ca, 2, true, None),
                 list(&ca, 1, false, None),
@@ -250,6 +258,10 @@ mod test {
                 assert_eq!(after(&cached, &download, &ca, knows_key), Some(true));
             }
             assert_eq!(
+                after(&cached, &list(&ca, 1, false, None), &ca, true),
+                Some(true)
+            );
+            assert_eq!(
                 after(&cached, &list(&ca, 4, false, None), &ca, true),
                 Some(false)
             );
@@ -258,7 +270,7 @@ mod test {
 
     #[test]
     fn a_forged_list_does_not_override_a_verified_one() {
-        let (ca, forger, cached) = (authority("ca"), authority("ca"), CachedLists::default());
+        let (ca, forger, cached) = (authority("ca"), authority("ca"), Arc::default());
         for download in [
             list(&ca, 1, false, None),
             list(&forger, 2, true, None),

@@ -14,13 +14,18 @@ use x509_parser::prelude::{
 use crate::tls::chain::is_signed_by;
 use crate::tls::name::comparable_name;
 
+/// The time and the number of a list, which order the lists of one issuer.
+pub(super) type ListVersion = (i64, u64);
+
 #[derive(Clone, Debug)]
 pub(super) struct RevocationList {
     der: Vec<u8>,
     issuer: String,
     /// The key that has verified the signature.
     signer: OnceLock<Vec<u8>>,
-    this_update: i64,
+    /// Set once a key of its issuer has failed to verify it.
+    mismatch: OnceLock<()>,
+    version: ListVersion,
     next_update: i64,
     /// The revoked serial numbers by CA. Only an indirect list has those of other CAs.
     serials: BTreeMap<String, BTreeSet<Vec<u8>>>,
@@ -122,7 +127,13 @@ impl RevocationList {
             der: der[..der.len() - rest.len()].to_vec(),
             issuer: comparable_name(parsed.issuer()),
             signer: OnceLock::new(),
-            this_update: parsed.last_update().timestamp(),
+            mismatch: OnceLock::new(),
+            version: (
+                parsed.last_update().timestamp(),
+                parsed
+                    .crl_number()
+                    .map_or(0, |number| number.try_into().unwrap_or(u64::MAX)),
+            ),
             next_update: parsed
                 .next_update()
                 .map_or(i64::MAX, |time| time.timestamp()),
@@ -162,32 +173,26 @@ impl RevocationList {
         &self.issuer
     }
 
-    /// Returns the CA and the serial number of each revoked certificate.
-    pub fn entries(&self) -> impl Iterator<Item = (&str, &[u8])> {
-        self.serials.iter().flat_map(|(issuer, serials)| {
-            serials.iter().map(move |serial| (&issuer[..], &serial[..]))
-        })
+    pub fn version(&self) -> ListVersion {
+        self.version
     }
 
-    /// Returns whether this list has not been verified, and is none of `others`.
-    pub fn is_replaced_unverified(&self, others: &[Self]) -> bool {
-        self.signer.get().is_none() && others.iter().all(|other| other.der != self.der)
+    pub fn serials(&self) -> &BTreeMap<String, BTreeSet<Vec<u8>>> {
+        &self.serials
     }
 
-    /// Returns whether this list has all revocations of the certificates that `other` is about, or else is of the same kind.
-    fn covers(&self, other: &Self) -> bool {
-        (self.is_complete_for == [true; 2] || self.is_complete_for == other.is_complete_for)
-            && (self.urls.is_none() || self.urls == other.urls)
+    /// Returns whether this list may be genuine, and is none of `others`.
+    pub fn is_missing_from(&self, others: &[Self]) -> bool {
+        (self.signer.get().is_some() || self.mismatch.get().is_none())
+            && others.iter().all(|other| other.der != self.der)
     }
 
-    /// Returns whether this list has been verified, and its issuer has not replaced it with one of `others`.
+    /// Returns whether this list has been verified, and its issuer has signed none of `others` at the same time or later.
     pub fn outlasts(&self, others: &[Self]) -> bool {
         self.signer.get().is_some_and(|key| {
-            !others.iter().any(|other| {
-                other.this_update >= self.this_update
-                    && other.covers(self)
-                    && other.is_signed_by(key) == Some(true)
-            })
+            !others
+                .iter()
+                .any(|other| other.version >= self.version && other.is_signed_by(key) == Some(true))
         })
     }
 
@@ -208,7 +213,9 @@ impl RevocationList {
         let is_signed = issuer_key
             .filter(|_| self.issuer == issuer)
             .and_then(|key| self.is_signed_by(key));
-        if is_signed != Some(false) && serials.contains(&certificate.serial.to_bytes_be()) {
+        if is_signed == Some(false) {
+            self.mismatch.get_or_init(|| ());
+        } else if serials.contains(&certificate.serial.to_bytes_be()) {
             return Some(true);
         }
         let names_list = |urls: &Vec<String>| {

@@ -169,11 +169,7 @@ impl RevocationChecker {
             locations.push(directory.stored().await);
         }
         let now = now.as_secs().cast_signed();
-        match locations
-            .iter()
-            .filter_map(|lists| lists.revokes(&certificate, issuer_key, now))
-            .max()
-        {
+        match CachedLists::revokes(&locations, &certificate, issuer_key, now) {
             Some(true) => Err(CertificateError::Revoked.into()),
             None if issuer_key.is_some() && self.check != RevocationCheck::BestEffort => {
                 Err(CertificateError::UnknownRevocationStatus.into())
