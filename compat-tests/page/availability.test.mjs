@@ -142,6 +142,8 @@ test('without quorum the outage is one entry, and the other pages show what is m
     .getByTestId('leaderless')
     .getByText(/^The topology and \d+ broker sets? have no leader\. An election needs/)
     .waitFor();
+  const stateOn = async (other) => (await node.api('GET', 'vhosts/%2F')).cluster_state[other.name];
+  await until(async () => (await stateOn(others[0])) === 'nodedown', 'the vhost reports the stopped node');
   await page.getByTestId('queues-unavailable').getByRole('link', { name }).waitFor();
   await page
     .getByTestId('outage')

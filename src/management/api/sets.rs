@@ -126,7 +126,7 @@ fn row(
     members.dedup();
     let members = members.into_iter().map(|node| {
         let replica = replicas.get(&node);
-        let progress = newest.progress.iter().find(|one| one.node == node.0);
+        let progress = leader.and(newest.progress.iter().find(|one| one.node == node.0));
         let state = match replica {
             None if responses.contains_key(&node) => "starting",
             None => "away",

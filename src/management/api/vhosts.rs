@@ -164,7 +164,15 @@ pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Valu
 
 fn row(context: &Context, name: &str, settings: &VhostSettings, stats: &Value) -> Value {
     let nodes = super::queues::node_names(&context.api);
-    let states = nodes.into_iter().map(|(_, name)| (name, json!("running")));
+    let unreachable = context.api.node.cluster.unreachable_nodes();
+    let state = |id| {
+        if unreachable.contains_key(&id) {
+            "nodedown"
+        } else {
+            "running"
+        }
+    };
+    let states = nodes.into_iter().map(|(id, name)| (name, json!(state(id))));
     let mut row = json!({
         "name": name,
         "description": settings.description,

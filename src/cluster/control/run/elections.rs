@@ -138,7 +138,7 @@ fn log_elections(cluster: &Cluster, to_log: &LeaderChanges) {
             sets.flat_map(|set| set.members.clone()).collect()
         });
         tracing::warn!(
-            "sets {} have no leader and are unavailable until a quorum of their members can reach each other ({}){}",
+            "these broker sets have no leader: {}; they are unavailable until a quorum of their members can reach each other ({}){}",
             format_sets(&to_log.leaderless),
             cluster.names_of(&members),
             cluster.neighbours().unreachable_suffix()

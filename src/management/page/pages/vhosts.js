@@ -30,10 +30,10 @@ const TYPES = [
 /** @param {string} name */
 const address = (name) => `#/${path`vhosts/${name}`}`;
 
-/** The nodes on which the virtual host is not running. @param {any} vhost */
+/** The reachable nodes on which the virtual host is not running. @param {any} vhost */
 const stoppedNodes = (vhost) =>
   Object.entries(vhost.cluster_state ?? {})
-    .filter(([, state]) => state !== 'running')
+    .filter(([, state]) => state !== 'running' && state !== 'nodedown')
     .map(([node]) => node);
 
 /** @param {any} vhost */

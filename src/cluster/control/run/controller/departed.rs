@@ -132,10 +132,10 @@ impl Controller {
                 {
                     match failure {
                         NodeFailure::Dead => {
-                            tracing::info!(%set, %node, "requeueing the messages that a dead node held")
+                            tracing::info!(%set, %node, name = self.cluster.name_of(node), "requeueing the messages that a dead node held")
                         }
                         NodeFailure::Silent => {
-                            tracing::info!(%set, %node, "cancelling the exclusive consumers of a silent node")
+                            tracing::info!(%set, %node, name = self.cluster.name_of(node), "cancelling the exclusive consumers of a silent node")
                         }
                     }
                     handle.push(&Command::NodeFailed {
@@ -166,9 +166,9 @@ impl Controller {
                     if since.elapsed() < lease_timeout {
                         continue;
                     }
-                    tracing::info!(%set, %node, "forgetting a removed node, and requeueing any messages that it held");
+                    tracing::info!(%set, %node, name = self.cluster.name_of(node), "forgetting a removed node, and requeueing any messages that it held");
                 } else if restarted {
-                    tracing::info!(%set, %node, "requeueing the messages that a node held before its restart");
+                    tracing::info!(%set, %node, name = self.cluster.name_of(node), "requeueing the messages that a node held before its restart");
                 } else if set.is_local()
                     && self
                         .cluster
@@ -176,7 +176,7 @@ impl Controller {
                         .get(&node)
                         .is_some_and(|age| *age >= lease_timeout)
                 {
-                    tracing::info!(%node, "requeueing the messages of non-durable queues that an unreachable node held");
+                    tracing::info!(%node, name = self.cluster.name_of(node), "requeueing the messages of non-durable queues that an unreachable node held");
                 } else {
                     continue;
                 }
