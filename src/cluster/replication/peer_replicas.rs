@@ -14,9 +14,10 @@ use super::topology_replica::SharedTopology;
 
 /// A replica that does not respond within this time is skipped, because a consumer is waiting for the message.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// One fetch gets at most this many further runs, and about this many bytes if they are as large as the first.
+/// A fetch requests at most this many runs at a time, until it has about this many bytes or has taken this long.
 const FETCHED_RUNS_MAX: usize = 16;
 const FETCHED_BYTES: usize = 1 << 20;
+const FETCH_DURATION: Duration = Duration::from_millis(50);
 
 /// A reader of messages from the replicas on other nodes.
 #[derive(Clone)]
@@ -69,21 +70,29 @@ impl PeerReplicas {
         owner: Option<u64>,
         leader: Option<NodeId>,
     ) -> Result<Vec<Bytes>, ReadError> {
-        let Some((first, later)) = runs.split_first() else {
+        let Some(first) = runs.first() else {
             return Ok(Vec::new());
         };
-        let first = self.messages(set, *first, owner, leader).await?;
-        let later = later
-            .iter()
-            .take(FETCHED_RUNS_MAX.min(FETCHED_BYTES / first.len().max(1)));
-        let later: Vec<_> = later
-            .map(|run| self.messages(set, *run, owner, leader))
-            .collect();
-        let later = futures_util::future::join_all(later)
-            .await
-            .into_iter()
-            .map_while(Result::ok);
-        Ok(std::iter::once(first).chain(later).collect())
+        let mut payloads = vec![self.messages(set, *first, owner, leader).await?];
+        let began = tokio::time::Instant::now();
+        loop {
+            let (count, bytes) = (
+                payloads.len(),
+                payloads.iter().map(Bytes::len).sum::<usize>(),
+            );
+            let room = FETCHED_BYTES.saturating_sub(bytes) * count / bytes.max(1);
+            let later = runs[count..].iter().take(room.min(FETCHED_RUNS_MAX));
+            let requests = Vec::from_iter(later.map(|run| self.messages(set, *run, owner, leader)));
+            payloads.extend(
+                futures_util::future::join_all(requests)
+                    .await
+                    .into_iter()
+                    .map_while(Result::ok),
+            );
+            if payloads.len() < count + FETCHED_RUNS_MAX || began.elapsed() >= FETCH_DURATION {
+                return Ok(payloads);
+            }
+        }
     }
 
     /// Fetches a payload that holds these messages from the first node with an intact copy. `owner` is the incarnation of a local set.

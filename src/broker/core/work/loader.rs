@@ -79,6 +79,8 @@ pub(super) struct BodyLoader {
     loaded: LoadedRuns,
     /// The body size of the delivery that the consumer last had to wait for, if it is known.
     pub wanted_bytes: u64,
+    /// Whether deliveries hold its result while they wait for their announcement. It keeps its place among the readers meanwhile.
+    pub is_held: bool,
 }
 
 impl BodyLoader {

@@ -68,6 +68,7 @@ impl WorkQueue {
     }
 
     pub fn remove_part(&mut self, part: ConsumerId) {
+        self.set_reader_held(part, false);
         self.mains.remove(&part);
     }
 
@@ -313,6 +314,19 @@ impl WorkQueue {
         in_memory
     }
 
+    /// Returns whether a consumer keeps its place among the readers for the sake of [attached payloads](Self::attach_payloads).
+    pub fn is_reader_held(&mut self, consumer: ConsumerId) -> bool {
+        self.reads
+            .loader(self.main_of(consumer))
+            .is_some_and(|loader| loader.is_held)
+    }
+
+    pub fn set_reader_held(&mut self, consumer: ConsumerId, is_held: bool) {
+        if let Some(loader) = self.reads.loader(self.main_of(consumer)) {
+            loader.is_held = is_held;
+        }
+    }
+
     /// Lets a consumer's next deliveries hold their payloads, as long as they are wanted and in memory.
     pub fn attach_payloads(
         &mut self,
@@ -320,6 +334,7 @@ impl WorkQueue {
         consumer: ConsumerId,
         mut is_wanted: impl FnMut(&Delivery) -> bool,
     ) {
+        self.set_reader_held(consumer, true);
         let (parked, loader) = self.reads.parts_of(self.main_of(consumer));
         for work in parked.into_iter().flatten().chain(&mut self.items) {
             let Work::Deliver(set, delivery, payload) = work else {
@@ -537,6 +552,19 @@ pub(crate) mod test {
             [1, 2, 3].map(|id| reads.park(ConsumerId(id), 8 << 20).is_some()),
             [true, true, false]
         );
+    }
+
+    #[test]
+    fn held_payloads_count_as_reads() {
+        let mut queue = WorkQueue::default();
+        for id in [1, 2].map(ConsumerId) {
+            queue.reads.park(id, 8 << 20);
+            queue.set_reader_held(id, true);
+        }
+        assert_eq!(pop_all(&mut queue), []);
+        assert!(queue.reads.park(ConsumerId(3), 1).is_none() && !queue.has_output());
+        queue.remove_part(ConsumerId(1));
+        assert!(queue.has_output());
     }
 
     #[test]

@@ -21,7 +21,7 @@ const WANTED_BYTES_MAX: u64 = 4 << 20;
 pub(super) struct ConsumerReads {
     /// Each of these consumers is either in `readers` or in `waiting`.
     parked: BTreeMap<ConsumerId, VecDeque<Work>>,
-    /// A reader without parked work is idle. It keeps its last result until another consumer needs its place.
+    /// A reader without parked or held work is idle. It keeps its last result until another consumer needs its place.
     readers: Vec<(ConsumerId, BodyLoader)>,
     /// The consumers that wait for their turn, with the bytes that they want.
     waiting: VecDeque<(ConsumerId, u64)>,
@@ -106,7 +106,7 @@ impl ConsumerReads {
         unused.or_else(|| {
             self.readers
                 .iter()
-                .position(|(id, _)| !self.parked.contains_key(id))
+                .position(|(id, loader)| !loader.is_held && !self.parked.contains_key(id))
         })
     }
 
@@ -170,7 +170,8 @@ impl ConsumerReads {
 
     /// Frees the results of the selected readers, if they are idle.
     pub fn free_idle(&mut self, is_selected: impl Fn(ConsumerId) -> bool) {
-        self.readers
-            .retain(|(id, _)| !is_selected(*id) || self.parked.contains_key(id));
+        self.readers.retain(|(id, loader)| {
+            !is_selected(*id) || loader.is_held || self.parked.contains_key(id)
+        });
     }
 }

@@ -26,6 +26,9 @@ const MESSAGE_OVERHEAD_BYTES: u64 = 256;
 /// The pause before a failed announcement or read is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// The longest time that an announcement keeps the connection's other consumers from reading. It is then repeated.
+const HELD_READER_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The longest time that a cancellation waits to learn whether the queue was deleted.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -129,9 +132,14 @@ impl Announcements {
         else {
             return;
         };
+        let holds_reader = io.work.is_reader_held(consumer);
         io.tasks.wait_for(async move {
-            match reply.reply().await {
-                Ok(Reply::Done) => {
+            let reply = match holds_reader {
+                true => timeout(HELD_READER_TIMEOUT, reply.reply()).await,
+                false => Ok(reply.reply().await),
+            };
+            match reply {
+                Ok(Ok(Reply::Done)) => {
                     Some(Posted::Consumer(consumer, ConsumerResult::Announced(until)))
                 }
                 _ => retry(consumer).await,

@@ -384,6 +384,7 @@ impl LocalConsumer {
 
     /// Moves the held deliveries to the front of the work queue. Those after `until` are then held again.
     pub fn on_announced(&mut self, work: &mut WorkQueue, until: u64) {
+        work.set_reader_held(self.leases.id(), false);
         if let Some(reply) = self.announcements.end_wait(until) {
             let report = Posted::Consumer(self.main, ConsumerResult::CreditSet(reply));
             work.push_front(Work::Posted(report));

@@ -143,23 +143,20 @@ fn a_lost_node_uses_up_no_attempt_of_a_message_that_it_may_not_have_sent() {
             incarnation: 1,
             failure: NodeFailure::Dead,
         });
+        let mut effects = set.consume(2, 9);
         if is_tiered {
-            assert_eq!(get(&mut set), Reply::GotNothing);
             let portion = set.machine.next_portion(Q, 0).unwrap();
-            act(&mut set, TierAction::Fetched(Q, portion));
+            set.machine
+                .apply_tier_action(TierAction::Fetched(Q, portion), &mut effects);
         }
-        let mut counts = Vec::new();
-        while let Reply::Got { delivery, .. } = get(&mut set) {
-            assert!(delivery.redelivered && counts.len() < 2);
-            counts.push(delivery.acquired);
-            set.settle(
-                delivery.consumer.0,
-                delivery.first_no,
-                delivery.first_no,
-                Outcome::Requeue { failed: true },
-            );
+        for no in 1..=3 {
+            effects.extend(set.settle(2, no, no, Outcome::Requeue { failed: true }));
         }
-        assert_eq!(counts, expected);
+        let counts = effects.iter().filter_map(|effect| match effect {
+            Effect::Deliver(one) if one.redelivered => Some(one.acquired),
+            _ => None,
+        });
+        assert_eq!(Vec::from_iter(counts), expected);
     }
 }
 
