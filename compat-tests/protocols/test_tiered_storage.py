@@ -94,7 +94,7 @@ def fill(nodes, queues):
             time.sleep(0.2)
             return not any(path.exists() for path in segments) and not any(any(directory.glob("*.blk")) for directory in files)
 
-        wait_for(is_tiered, "the local copies to be deleted")
+        wait_for(is_tiered, "the local copies to be deleted", DELETION_DEADLINE)
 
 
 def drain(node, queue, arguments=None):
