@@ -132,10 +132,12 @@ impl Controller {
                 {
                     match failure {
                         NodeFailure::Dead => {
-                            tracing::info!(%set, %node, name = self.cluster.name_of(node), "requeueing the messages that a dead node held")
+                            let name = self.cluster.name_of(node);
+                            tracing::info!(%set, %node, name, "requeueing the messages that a dead node held")
                         }
                         NodeFailure::Silent => {
-                            tracing::info!(%set, %node, name = self.cluster.name_of(node), "cancelling the exclusive consumers of a silent node")
+                            let name = self.cluster.name_of(node);
+                            tracing::info!(%set, %node, name, "cancelling the exclusive consumers of a silent node")
                         }
                     }
                     handle.push(&Command::NodeFailed {
@@ -166,9 +168,11 @@ impl Controller {
                     if since.elapsed() < lease_timeout {
                         continue;
                     }
-                    tracing::info!(%set, %node, name = self.cluster.name_of(node), "forgetting a removed node, and requeueing any messages that it held");
+                    let name = self.cluster.name_of(node);
+                    tracing::info!(%set, %node, name, "forgetting a removed node, and requeueing any messages that it held");
                 } else if restarted {
-                    tracing::info!(%set, %node, name = self.cluster.name_of(node), "requeueing the messages that a node held before its restart");
+                    let name = self.cluster.name_of(node);
+                    tracing::info!(%set, %node, name, "requeueing the messages that a node held before its restart");
                 } else if set.is_local()
                     && self
                         .cluster
@@ -176,7 +180,8 @@ impl Controller {
                         .get(&node)
                         .is_some_and(|age| *age >= lease_timeout)
                 {
-                    tracing::info!(%node, name = self.cluster.name_of(node), "requeueing the messages of non-durable queues that an unreachable node held");
+                    let name = self.cluster.name_of(node);
+                    tracing::info!(%node, name, "requeueing the messages of non-durable queues that an unreachable node held");
                 } else {
                     continue;
                 }
