@@ -38,6 +38,8 @@ test('the list fits 1,280 pixels with a generated consumer tag and arguments', a
   await consume(t, name, undefined, { 'x-priority': 7 });
   const page = await visit(t, '#/consumers');
   const list = page.getByTestId('table-all-consumers').locator('.scroller');
+  await page.getByTestId('search-all-consumers').fill(name);
+  await list.getByRole('row').nth(2).waitFor({ state: 'detached' });
   await list.getByRole('link', { name }).waitFor();
   assert.equal(await list.evaluate((one) => one.scrollWidth - one.clientWidth), 0);
 });
