@@ -10,16 +10,12 @@ use std::time::Duration;
 use leveret::base::QueueId;
 
 use crate::plan::{DISCONNECTED_TIMEOUT, Plan};
+use crate::stall::StallWatch;
 
 /// The broker's clock counts whole milliseconds, and simulated hosts differ by a tick.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(5);
 /// The broker's tolerance when it compares two clocks, plus a round trip.
 const COMPARISON_ERROR: Duration = Duration::from_millis(50);
-
-/// Maximum number of confirms that a node may send for a queue while its own consumer of that queue receives nothing.
-const CONFIRMS_WITHOUT_DELIVERY: u32 = 50;
-/// Time for which the confirms must go on after that. When a quorum returns, the publishes that waited for it are confirmed in one burst.
-const STALL_DURATION_MIN: Duration = Duration::from_secs(1);
 
 /// Identifies a message. Its text form is the message id and the start of the body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -157,7 +153,7 @@ pub struct History {
     overlaps: BTreeMap<u64, String>,
     /// Consumers that must keep receiving: their node and queue, the node's confirms for it since their last delivery, and
     /// the time at which those reached the maximum.
-    watched: BTreeMap<u64, ((usize, usize), u32, Duration)>,
+    watched: BTreeMap<u64, ((usize, usize), StallWatch)>,
     removals: Vec<Removal>,
     /// For each queue, the last time at which a consumer without acks ended without having cancelled. It may have lost earlier messages.
     pub interrupted: BTreeMap<usize, Duration>,
@@ -238,13 +234,11 @@ impl History {
             record.confirmed.get_or_insert(now);
         }
         let watched = self.watched.iter_mut();
-        for (consumer, (_, confirms, since)) in watched.filter(|(_, one)| one.0 == (at, id.queue)) {
-            *confirms = if holds { 0 } else { *confirms + 1 };
-            if *confirms == CONFIRMS_WITHOUT_DELIVERY {
-                *since = now;
-            }
-            if *confirms >= CONFIRMS_WITHOUT_DELIVERY && now >= *since + STALL_DURATION_MIN {
-                *confirms = 0;
+        for (consumer, (_, watch)) in watched.filter(|(_, one)| one.0 == (at, id.queue)) {
+            if holds {
+                *watch = StallWatch::default();
+            } else if watch.on_confirm(now) {
+                *watch = StallWatch::default();
                 return Err(format!(
                     "stall: n{} confirms {id} but delivers nothing to consumer {consumer}",
                     at + 1
@@ -258,7 +252,7 @@ impl History {
         self.consumers.insert(consumer, at);
         if self.plan.only_outage && self.plan.queues[queue].serves_all() {
             self.watched
-                .insert(consumer, ((at, queue), 0, Duration::ZERO));
+                .insert(consumer, ((at, queue), StallWatch::default()));
         }
     }
 
@@ -343,8 +337,8 @@ impl History {
             return Err(format!("{id} was delivered but never published"));
         };
         record.deliveries += 1;
-        if let Some((_, confirms, _)) = self.watched.get_mut(&delivery.consumer) {
-            *confirms = 0;
+        if let Some((_, watch)) = self.watched.get_mut(&delivery.consumer) {
+            *watch = StallWatch::default();
         }
         let queue = &plan.queues[id.queue];
         if delivery.queue != id.queue {

@@ -41,6 +41,7 @@ mod routing;
 mod run;
 mod socket;
 mod sqs;
+mod stall;
 mod stream;
 mod transactions;
 mod world;
