@@ -151,8 +151,7 @@ pub struct History {
     /// Overlapping deliveries, by the consumer that was first. An overlap is legal if the broker had ended that consumer, so it
     /// becomes a violation when that consumer receives another message.
     overlaps: BTreeMap<u64, String>,
-    /// Consumers that must keep receiving: their node and queue, the node's confirms for it since their last delivery, and
-    /// the time at which those reached the maximum.
+    /// Consumers that must keep receiving, with their nodes and queues.
     watched: BTreeMap<u64, ((usize, usize), StallWatch)>,
     removals: Vec<Removal>,
     /// For each queue, the last time at which a consumer without acks ended without having cancelled. It may have lost earlier messages.
