@@ -24,9 +24,36 @@ const DOWNLOAD_INTERVAL: Duration = Duration::from_secs(60);
 /// A handshake waits this long for any download but the first. This leaves it time to go on with the previous list.
 const DOWNLOAD_WAIT: Duration = Duration::from_secs(3);
 const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
-const LOCATIONS_MAX: usize = 256;
+pub(super) const LOCATIONS_MAX: usize = 256;
 
-static LOCATIONS: Mutex<BTreeMap<PathBuf, Arc<CachedLists>>> = Mutex::new(BTreeMap::new());
+static LOCATIONS: Mutex<ListLocations> = Mutex::new(ListLocations(BTreeMap::new()));
+
+#[derive(Default)]
+struct ListLocations(BTreeMap<PathBuf, Arc<CachedLists>>);
+
+impl ListLocations {
+    fn at(&mut self, location: &Path) -> Arc<CachedLists> {
+        let new = || {
+            Arc::new(CachedLists {
+                location: location.to_owned(),
+                ..CachedLists::default()
+            })
+        };
+        Arc::clone(self.0.entry(location.to_owned()).or_insert_with(new))
+    }
+
+    /// Returns `None` if there is no room. Only a location that is not in use and has no revocations makes room for another.
+    fn at_url(&mut self, url: &str) -> Option<Arc<CachedLists>> {
+        let location = Path::new(url);
+        if self.0.len() >= LOCATIONS_MAX && !self.0.contains_key(location) {
+            let is_spare =
+                |one: &&Arc<CachedLists>| Arc::strong_count(one) == 1 && !one.has_revocations();
+            let spare = self.0.values().find(is_spare)?.location.clone();
+            self.0.remove(&spare);
+        }
+        Some(self.at(location))
+    }
+}
 
 /// The lists of one file.
 type FileLists = Arc<[RevocationList]>;
@@ -43,27 +70,23 @@ pub(super) struct CachedLists {
 }
 
 impl CachedLists {
-    fn at(location: &Path) -> Arc<Self> {
-        let mut all = LOCATIONS.lock();
-        if all.len() >= LOCATIONS_MAX && !all.contains_key(location) {
-            all.pop_last();
-        }
-        let new = || {
-            Arc::new(Self {
-                location: location.to_owned(),
-                ..Self::default()
-            })
-        };
-        Arc::clone(all.entry(location.to_owned()).or_insert_with(new))
-    }
-
     pub fn open_directory(directory: &Path) -> Result<Arc<Self>, TlsError> {
-        let cached = Self::at(directory);
+        let cached = LOCATIONS.lock().at(directory);
         cached.read_directory().map(|()| cached)
     }
 
     fn lists(&self) -> Vec<FileLists> {
         self.files.lock().values().cloned().collect()
+    }
+
+    fn has_revocations(&self) -> bool {
+        let has_entries =
+            |list: &RevocationList| list.serials().values().any(|serials| !serials.is_empty());
+        !self.replaced.is_empty()
+            || self
+                .lists()
+                .iter()
+                .any(|lists| lists.iter().any(has_entries))
     }
 
     fn read_directory(&self) -> Result<(), TlsError> {
@@ -103,7 +126,12 @@ impl CachedLists {
                         .collect(),
                 );
                 for list in previous.iter().filter(|list| list.is_missing_from(&lists)) {
-                    self.replaced.add(list);
+                    if !self.replaced.add(list) {
+                        tracing::warn!(
+                            source = %path.display(),
+                            "too many revocations to remember; certificates with this URL are refused unless a current list clears them"
+                        );
+                    }
                 }
                 self.files.lock().insert(path.to_owned(), lists.into());
             }
@@ -152,9 +180,9 @@ impl CachedLists {
         Arc::clone(self)
     }
 
-    /// Returns the current lists at a URL.
-    pub async fn downloaded(url: String, timeout: Duration) -> Arc<Self> {
-        let cached = Self::at(Path::new(&url));
+    /// Returns the current lists at a URL, or `None` if there is no room for them.
+    pub async fn downloaded(url: String, timeout: Duration) -> Option<Arc<Self>> {
+        let cached = LOCATIONS.lock().at_url(&url)?;
         let age_max = if cached.lists().is_empty() {
             READ_INTERVAL
         } else {
@@ -181,7 +209,7 @@ impl CachedLists {
             timeout
         };
         drop(tokio::time::timeout(wait, cached.reload.get(age_max, download)).await);
-        cached
+        Some(cached)
     }
 }
 
@@ -266,6 +294,46 @@ mod test {
                 Some(false)
             );
         }
+    }
+
+    #[test]
+    fn a_revocation_that_does_not_fit_is_not_undone() {
+        let (ca, forger) = (authority("ca"), authority("ca"));
+        let cached = Arc::new(CachedLists {
+            replaced: ReplacedRevocations::with_limit(0),
+            ..CachedLists::default()
+        });
+        cached.store(&cached.location, Ok(&list(&ca, 2, true, None)));
+        for download in [list(&forger, 3, false, None), list(&ca, 1, false, None)] {
+            assert_eq!(after(&cached, &download, &ca, true), Some(true));
+        }
+        assert_eq!(
+            after(&cached, &list(&ca, 3, false, None), &ca, true),
+            Some(false)
+        );
+    }
+
+    #[test]
+    fn a_new_url_displaces_no_revocation_and_no_download() {
+        let (mut locations, download) = (
+            ListLocations::default(),
+            list(&authority("ca"), 1, true, None),
+        );
+        for number in 1..LOCATIONS_MAX {
+            let cached = locations.at_url(&format!("http://{number}")).unwrap();
+            cached.store(&cached.location, Ok(&download));
+        }
+        let in_use = locations.at_url("http://empty").unwrap();
+        assert!(locations.at_url("http://new").is_none());
+        drop(in_use);
+        assert!(locations.at_url("http://new").is_some());
+        assert_eq!(locations.0.len(), LOCATIONS_MAX);
+        assert!((1..LOCATIONS_MAX).all(|number| {
+            locations
+                .at_url(&format!("http://{number}"))
+                .unwrap()
+                .has_revocations()
+        }));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, Error};
 
-use self::cache::CachedLists;
+use self::cache::{CachedLists, LOCATIONS_MAX};
 use self::list::distribution_points;
 use super::TlsError;
 use super::chain::{ChainLink, extend_to_root};
@@ -161,10 +161,18 @@ impl RevocationChecker {
             .into_iter()
             .filter(|url| url.starts_with("http://"))
             .take(URLS_MAX);
-        let mut locations = join_all(
-            urls.filter_map(|url| Some(CachedLists::downloaded(url, self.download_timeout?))),
-        )
-        .await;
+        let downloads =
+            urls.filter_map(|url| Some(CachedLists::downloaded(url, self.download_timeout?)));
+        let Some(mut locations) = join_all(downloads)
+            .await
+            .into_iter()
+            .collect::<Option<Vec<_>>>()
+        else {
+            let advice = "put the lists into a directory, and remove the http source";
+            return Err(Error::General(format!(
+                "the node cannot keep the revocation lists of more than {LOCATIONS_MAX} URLs; {advice}"
+            )));
+        };
         for directory in &self.directories {
             locations.push(directory.stored().await);
         }

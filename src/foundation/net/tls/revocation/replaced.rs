@@ -12,7 +12,7 @@ use x509_parser::prelude::X509Certificate;
 
 use super::list::{ListVersion, RevocationList, delegates};
 
-/// A download of the largest size has fewer entries. Beyond this number the earliest stay, so that forged ones cannot displace them.
+/// A download of the largest size has fewer entries.
 const REVOCATIONS_MAX: usize = 2_000_000;
 
 /// The digest of a list's issuer, a CA and a serial number.
@@ -27,29 +27,71 @@ fn extended(mut digest: RevocationDigest, part: &[u8]) -> RevocationDigest {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ReplacedRevocations(Mutex<BTreeMap<RevocationDigest, ListVersion>>);
+struct RevocationTable {
+    versions: BTreeMap<RevocationDigest, ListVersion>,
+    /// The newest list whose revocations did not all fit. It may have revoked any certificate.
+    overflow: Option<ListVersion>,
+}
+
+impl RevocationTable {
+    /// Returns whether the revocation has fitted.
+    fn insert(&mut self, digest: RevocationDigest, version: ListVersion, limit: usize) -> bool {
+        let fits = self.versions.len() < limit || self.versions.contains_key(&digest);
+        if fits {
+            let known = self.versions.entry(digest).or_insert(version);
+            *known = version.max(*known);
+        } else {
+            self.overflow = self.overflow.max(Some(version));
+        }
+        fits
+    }
+
+    /// Returns the newest list that may have this revocation.
+    fn revoked_by(&self, digest: RevocationDigest) -> Option<ListVersion> {
+        self.versions.get(&digest).copied().max(self.overflow)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct ReplacedRevocations {
+    table: Mutex<RevocationTable>,
+    limit: usize,
+}
+
+impl Default for ReplacedRevocations {
+    fn default() -> Self {
+        Self::with_limit(REVOCATIONS_MAX)
+    }
+}
 
 impl ReplacedRevocations {
-    pub fn add(&self, list: &RevocationList) {
+    pub fn with_limit(limit: usize) -> Self {
+        Self {
+            table: Mutex::default(),
+            limit,
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        let table = self.table.lock();
+        table.versions.is_empty() && table.overflow.is_none()
+    }
+
+    /// Returns whether all revocations of the list have fitted.
+    pub fn add(&self, list: &RevocationList) -> bool {
         // A forged date must not outrank the lists that the CA has yet to issue.
         let version = list
             .version()
             .min((UnixTime::now().as_secs().cast_signed(), u64::MAX));
         let of_list = extended(RevocationDigest::default(), list.issuer().as_bytes());
-        for (issuer, serials) in list.serials() {
+        list.serials().iter().all(|(issuer, serials)| {
             let of_issuer = extended(of_list, issuer.as_bytes());
-            for digest in serials.iter().map(|serial| extended(of_issuer, serial)) {
-                let mut all = self.0.lock();
-                if let Some(known) = all.get_mut(&digest) {
-                    *known = version.max(*known);
-                } else if all.len() < REVOCATIONS_MAX {
-                    all.insert(digest, version);
-                }
-            }
-        }
+            let mut digests = serials.iter().map(|serial| extended(of_issuer, serial));
+            digests.all(|digest| self.table.lock().insert(digest, version, self.limit))
+        })
     }
 
-    /// Returns whether a certificate is still revoked. `cleared_by` is the newest list in which its own CA clears it.
+    /// Returns whether a certificate may still be revoked. `cleared_by` is the newest list in which its own CA clears it.
     pub fn revokes(
         &self,
         certificate: &X509Certificate<'_>,
@@ -62,11 +104,11 @@ impl ReplacedRevocations {
                 .into_iter()
                 .fold(RevocationDigest::default(), extended)
         };
-        let (own, mut all) = (digest(issuer), self.0.lock());
-        if all.get(&own).copied() <= cleared_by {
-            all.remove(&own);
+        let (own, mut table) = (digest(issuer), self.table.lock());
+        if table.revoked_by(own) > cleared_by {
+            return true;
         }
-        all.contains_key(&own)
-            || delegates(certificate).any(|name| all.contains_key(&digest(&name)))
+        table.versions.remove(&own);
+        delegates(certificate).any(|name| table.revoked_by(digest(&name)).is_some())
     }
 }
