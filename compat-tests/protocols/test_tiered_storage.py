@@ -261,6 +261,19 @@ def test_a_copy_of_the_data_directory_deletes_nothing(node, s3, prefix, tmp_path
     assert_whole(node, "plain")
 
 
+def test_too_many_unclaimed_objects_stop_uploads_until_a_claim(node, s3, prefix, tmp_path):
+    fill([node], {"plain": None})
+    node.stop()
+    copy = Leveret(tmp_path / "copy", SMALL_FILES | s3.settings(prefix) | {"leveret.tier.unclaimed_limit": 0})
+    shutil.copytree(node.directory / "data", copy.directory / "data", ignore=shutil.ignore_patterns("*.sock"))
+    with copy.start():
+        copy.api("DELETE", "queues/%2F/plain")
+        wait_for(lambda: time.sleep(1) or "its uploads have stopped" in copy.cli("doctor")[1], "the limit", DELETION_DEADLINE)
+        wait_for(lambda: copy.cli("tier", "claim")[0] == 0, "the claim")
+        fill([copy], {"later": None})
+        assert_whole(copy, "later")
+
+
 def test_a_leader_does_not_adopt_a_server_that_lacks_its_objects(node, s3, prefix):
     fill([node], {"plain": None})
     node.stop()

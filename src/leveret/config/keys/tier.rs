@@ -183,4 +183,14 @@ pub(super) const KEYS: &[ConfigKey] = &[
             Ok(None)
         },
     ),
+    set(
+        "leveret.tier.unclaimed_limit",
+        "objects",
+        "100000",
+        "unused objects that may wait for `leveret tier claim` before a broker set stops uploading",
+        |d, _, v| {
+            d.config.tier.unclaimed_limit = value::number(v, 0, 10_000_000)? as usize;
+            Ok(None)
+        },
+    ),
 ];

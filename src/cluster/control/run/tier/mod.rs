@@ -55,6 +55,8 @@ pub struct TierOptions {
     pub upload_rate: u64,
     /// The time for which an unused object stays in the bucket.
     pub delete_after: Duration,
+    /// The number of unused objects that a broker set keeps for a possible original before it stops uploading.
+    pub unclaimed_limit: usize,
 }
 
 impl Default for TierOptions {
@@ -65,6 +67,7 @@ impl Default for TierOptions {
             cache_bytes: 256 << 20,
             upload_rate: 100 << 20,
             delete_after: Duration::from_secs(86_400),
+            unclaimed_limit: 100_000,
         }
     }
 }

@@ -5,7 +5,8 @@
 //! so neither an outage nor a wrong clock shortens it. Nothing depends on conditional writes, in which servers differ.
 //!
 //! Tokens cannot reveal an original that is stopped. A set therefore also records the [fingerprints](super::fingerprint) of its members.
-//! If none of them matches, it deletes only the objects that it uploads from then on.
+//! If none of them matches, it deletes only the objects that it uploads from then on. The others wait for an operator's claim, and uploads
+//! stop if they become too many.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -29,6 +30,8 @@ const OTHER_CLUSTER: &str = "another cluster uses the broker set's directory in 
     once only this cluster needs the objects, run `leveret tier claim`";
 const OTHER_SERVER: &str =
     "its bucket lacks the objects of the broker set; check leveret.tier.endpoint on all nodes";
+const TOO_MANY_UNCLAIMED: &str = "a broker set keeps more unused objects than leveret.tier.unclaimed_limit, so its uploads have stopped; \
+    if no other cluster needs the objects, run `leveret tier claim`";
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns `None` if the object does not exist.
@@ -180,6 +183,9 @@ impl TierLeader {
                 .await?;
             self.commit(TierAction::Forget(released)).await?;
         }
+        if self.read(|machine| machine.tier().unclaimed_count())? > self.options().unclaimed_limit {
+            return Err(TierError::failed(TOO_MANY_UNCLAIMED));
+        }
         Ok(may_write)
     }
 
@@ -262,19 +268,17 @@ impl Cluster {
             .read(|topology| Some(topology.members().set(set)?.members.clone()));
         let (links, respond) = (&self.options().links, &respond);
         let ask = |node| async move {
-            if node == self.node() {
-                return Some(respond().await);
-            }
-            let response = links.control(&links.address(node)?, request.encode()).await;
-            PeerResponse::decode(&response.ok()?).ok()
+            let response = match links.address(node) {
+                _ if node == self.node() => timeout(MEMBER_TIMEOUT, respond()).await.ok(),
+                Some(address) => links
+                    .ask(&address, request.clone(), MEMBER_TIMEOUT)
+                    .await
+                    .ok(),
+                None => None,
+            };
+            (node, response)
         };
-        let ask_in_time = |node| async move {
-            (
-                node,
-                timeout(MEMBER_TIMEOUT, ask(node)).await.ok().flatten(),
-            )
-        };
-        join_all(members.unwrap_or_default().into_iter().map(ask_in_time)).await
+        join_all(members.unwrap_or_default().into_iter().map(ask)).await
     }
 
     async fn ask_members_to_read(&self, set: SetId) -> Vec<(NodeId, Option<PeerResponse>)> {
