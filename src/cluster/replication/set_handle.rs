@@ -480,10 +480,10 @@ impl SetHandle {
         &self,
         runs: impl IntoIterator<Item = PositionRun>,
     ) -> Option<PositionRun> {
-        if self.outbox().set().is_local() {
+        let mut runs = runs.into_iter().peekable();
+        if self.outbox().set().is_local() || runs.peek().is_none() {
             return None;
         }
-        let mut runs = runs.into_iter();
         self.with(|replica| {
             runs.find(|run| {
                 replica

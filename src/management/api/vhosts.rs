@@ -24,7 +24,7 @@ pub async fn get(context: &Context, name: &str) -> HandlerResult {
     let known = topology.read(|topology| topology.vhost_table().settings(name).cloned());
     let settings = known.ok_or_else(ApiError::not_found)?;
     let stats = cluster_stats(context, Some(name)).await;
-    context.object_response(row(context, name, &settings, &stats))
+    context.object_response(row(name, &settings, &stats, &node_states(context)))
 }
 
 /// Protects a virtual host from deletion.
@@ -88,7 +88,8 @@ pub async fn list_all(context: &Context) -> HandlerResult {
     let selection = list::select(&context.request, visible.collect(), name)?;
     let rows = selection.rows.iter();
     let stats = cluster_stats(context, None).await;
-    let rows = rows.map(|(name, settings)| row(context, name, settings, &stats));
+    let states = node_states(context);
+    let rows = rows.map(|(name, settings)| row(name, settings, &stats, &states));
     let rows = selection.pending.finish(&context.request, rows.collect())?;
     Ok(ApiResponse::Json(rows))
 }
@@ -162,7 +163,7 @@ pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Valu
     Value::Object(rows)
 }
 
-fn row(context: &Context, name: &str, settings: &VhostSettings, stats: &Value) -> Value {
+fn node_states(context: &Context) -> Map<String, Value> {
     let nodes = super::queues::node_names(&context.api);
     let unreachable = context.api.node.cluster.unreachable_nodes();
     let state = |id| {
@@ -172,7 +173,13 @@ fn row(context: &Context, name: &str, settings: &VhostSettings, stats: &Value) -
             "running"
         }
     };
-    let states = nodes.into_iter().map(|(id, name)| (name, json!(state(id))));
+    nodes
+        .into_iter()
+        .map(|(id, name)| (name, json!(state(id))))
+        .collect()
+}
+
+fn row(name: &str, settings: &VhostSettings, stats: &Value, states: &Map<String, Value>) -> Value {
     let mut row = json!({
         "name": name,
         "description": settings.description,
@@ -182,7 +189,7 @@ fn row(context: &Context, name: &str, settings: &VhostSettings, stats: &Value) -
         "protected_from_deletion": settings.protected,
         "account": queue_settings::account(settings.account),
         "metadata": metadata(name, settings),
-        "cluster_state": states.collect::<Map<_, _>>(),
+        "cluster_state": states,
     });
     if let (Some(row), Some(Value::Object(stats))) = (row.as_object_mut(), stats.get(name)) {
         row.extend(stats.clone());

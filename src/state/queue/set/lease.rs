@@ -157,6 +157,16 @@ impl Leases {
         self.extended.insert(no, lease);
     }
 
+    /// Changes the messages of the leases with these delivery numbers.
+    pub fn change_pieces(&mut self, first: u64, last: u64, mut change: impl FnMut(&mut Piece)) {
+        let mut taken = TakenLeases::new();
+        self.take(first, last, &mut taken);
+        for (no, mut lease) in taken {
+            change(&mut lease.piece);
+            self.push_extended(no, lease);
+        }
+    }
+
     /// The earliest deadline.
     pub fn earliest(&self) -> Option<Millis> {
         let plain = self.plain.first().map(|(_, l)| l.deadline);

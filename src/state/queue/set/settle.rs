@@ -52,17 +52,15 @@ impl SetMachine {
         if state == SendState::Uncertain {
             consumer.announced = consumer.announced.min(first.saturating_sub(1));
         }
-        let mut taken = TakenLeases::new();
-        consumer.leases.take(first, last, &mut taken);
-        for (no, mut lease) in taken {
-            if lease.piece.mark(state) && id == super::receive::receiver_of(consumer.queue) {
-                lease.piece.receives = lease.piece.receives.saturating_sub(1);
-                if lease.piece.receives == 0 {
-                    lease.piece.received = Millis(0);
+        let is_receiver = id == super::receive::receiver_of(consumer.queue);
+        consumer.leases.change_pieces(first, last, |piece| {
+            if piece.mark(state) && is_receiver {
+                piece.receives = piece.receives.saturating_sub(1);
+                if piece.receives == 0 {
+                    piece.received = Millis(0);
                 }
             }
-            consumer.leases.push_extended(no, lease);
-        }
+        });
         for piece in &mut consumer.in_flight.0 {
             piece.mark(state);
         }

@@ -1,7 +1,7 @@
 //! A node may be lost before it can report that it waits for the bucket. Its deliveries of tiered messages therefore do not count.
 
 use super::TierState;
-use crate::set::lease::{Piece, TakenLeases};
+use crate::set::lease::Piece;
 use crate::set::{SendState, SetMachine};
 use leveret_base::ConsumerId;
 
@@ -33,12 +33,9 @@ impl SetMachine {
             true => consumer.next_no.saturating_sub(UNSENT_MESSAGES_MAX),
             false => 0,
         };
-        let mut taken = TakenLeases::new();
-        consumer.leases.take(first, u64::MAX, &mut taken);
-        for (no, mut lease) in taken {
-            tier.mark_if_tiered(&mut lease.piece);
-            consumer.leases.push_extended(no, lease);
-        }
+        consumer
+            .leases
+            .change_pieces(first, u64::MAX, |piece| tier.mark_if_tiered(piece));
         for piece in &mut consumer.in_flight.0 {
             tier.mark_if_tiered(piece);
         }
