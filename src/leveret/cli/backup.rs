@@ -112,7 +112,7 @@ fn save(config: &Config, out: impl Write) -> Result<u64, String> {
             "permission denied for {}: run the command as the user that runs the node",
             client.socket().display()
         ),
-        ControlError::Unreachable(_) => format!("no node is running in {dir}: start it, or name its data directory with --data-dir"),
+        ControlError::Unreachable(_) => format!("no node is running in {dir}: start it, or select another with --config or --data-dir"),
         _ => format!("the node in {dir} did not start a backup: check its log, and try again when it is ready"),
     })?;
     let bytes = out.bytes;

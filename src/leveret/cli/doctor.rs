@@ -31,7 +31,7 @@ fn get(data_dir: &Path, path: &str) -> Result<ControlResponse, String> {
     let socket = client.socket().display().to_string();
     client.request("GET", path, b"").map_err(|error| match error {
         ControlError::Unreachable(error) => format!(
-            "{socket}: {error}: no node is running there; pass the data directory of a running node with --data-dir"
+            "{socket}: {error}: no node is running there; select a running node with --config or --data-dir"
         ),
         ControlError::Forbidden => {
             format!("{socket}: permission denied; run this command as the broker's user or as root")
@@ -73,8 +73,8 @@ fn not_serving_report(phase: Phase) -> DoctorReport {
              If they are permanently lost: leveret cluster recover 0 --node HOST:PORT, with this node's inter-node address",
         ),
         Phase::Stopped => (
-            "it was stopped with rabbitmqctl stop_app",
-            "To start it: rabbitmqctl start_app",
+            "it was stopped with leveret ctl stop_app",
+            "To start it: leveret ctl start_app",
         ),
         _ => ("it is shutting down", "Start it again after it has exited"),
     };

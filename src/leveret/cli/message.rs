@@ -32,7 +32,7 @@ pub fn api_request(
     };
     let reply = client.request(method, path, body.as_bytes());
     let directory = config.data_dir.display();
-    reply.map_err(|_| format!("no response from a node with the data directory {directory}; start it, or check --data-dir"))
+    reply.map_err(|_| format!("no response from a node with the data directory {directory}; start it, or check --config and --data-dir"))
 }
 
 /// Returns the body of a successful response.

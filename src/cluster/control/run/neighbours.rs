@@ -283,6 +283,14 @@ impl Neighbours {
                 .entry(identity.node)
                 .or_default()
                 .record_identity(identity);
+            // The cluster keeps the name with which the node has joined.
+            let member_name = self
+                .topology
+                .read(|topology| Some(topology.members().node(identity.node)?.name.clone()));
+            let name = member_name
+                .as_ref()
+                .filter(|name| !name.is_empty())
+                .unwrap_or(name);
             match change {
                 Some(StatusChange::Recovered) => {
                     tracing::info!(node = name, "a node is reachable again")

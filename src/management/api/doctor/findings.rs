@@ -168,7 +168,7 @@ fn subscription(one: &FailingSubscription) -> Finding {
 fn shovel(one: &FailedShovel) -> Finding {
     let subject = format!("shovel '{}' in vhost '{}'", one.name, one.vhost);
     let problem = format!("it is not running and moves no messages: {}", one.reason);
-    let action = "Check its URIs, credentials and queues, then correct or delete it. To see its state: rabbitmqctl shovel_status";
+    let action = "Check its URIs, credentials and queues, then correct or delete it. To see its state: leveret ctl shovel_status";
     Finding::new(Severity::Warning, FindingKind::Shovel, subject, problem).with_action(action)
 }
 
@@ -206,7 +206,7 @@ fn disk(facts: &NodeFacts) -> Option<Finding> {
     let (free, limit) = (mib(free), mib(limit));
     let problem = format!("{free} of disk space is free and the limit is {limit}: {consequence}");
     let action = format!(
-        "Free space on the disk that holds {}, or enlarge it. To find large queues: rabbitmqctl list_queues name messages message_bytes",
+        "Free space on the disk that holds {}, or enlarge it. To find large queues: leveret ctl list_queues name messages message_bytes",
         facts.data_dir
     );
     Some(Finding::new(severity, FindingKind::Disk, &facts.node, problem).with_action(action))
@@ -267,7 +267,7 @@ fn stuck(node: &str, one: &StuckChannel) -> Finding {
         format_duration(one.idle_for)
     );
     let action = format!(
-        "Check why the client does not acknowledge. To requeue its messages: rabbitmqctl close_connection \"{}\" stuck",
+        "Check why the client does not acknowledge. To requeue its messages: leveret ctl close_connection \"{}\" stuck",
         one.connection
     );
     Finding::new(Severity::Warning, FindingKind::Consumer, node, problem).with_action(action)

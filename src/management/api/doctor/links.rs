@@ -13,7 +13,7 @@ pub fn link_findings(api: &Api) -> Vec<Finding> {
             _ => view.warning()?.to_owned(),
         };
         let finding = Finding::new(Severity::Warning, FindingKind::Federation, format!("link of {}", view.definition.key), problem);
-        Some(finding.with_action("Check the upstream's URI, credentials and queues. To see all links: rabbitmqctl federation_status"))
+        Some(finding.with_action("Check the upstream's URI, credentials and queues. To see all links: leveret ctl federation_status"))
     });
     findings.take(FINDINGS_PER_KIND_MAX).collect()
 }

@@ -99,7 +99,7 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
         check.to_owned()
     } else {
         format!(
-            "{check}. If it will not return: rabbitmqctl forget_cluster_node {}",
+            "{check}. If it will not return: leveret ctl forget_cluster_node {}",
             member.name
         )
     };
@@ -341,6 +341,6 @@ fn release(facts: &ClusterFacts) -> Option<Finding> {
     }
     let problem =
         format!("it is at feature level {level}, although all its nodes support level {lowest}");
-    let action = "The level increases automatically within minutes. To increase it now: rabbitmqctl enable_feature_flag all";
+    let action = "The level increases automatically within minutes. To increase it now: leveret ctl enable_feature_flag all";
     Some(finding(problem).with_action(action))
 }
