@@ -1,7 +1,7 @@
 //! One certificate revocation list (RFC 5280). webpki's own type is not used, because it refuses the version 1 lists that OpenSSL creates.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
@@ -17,14 +17,33 @@ use crate::tls::name::comparable_name;
 /// The time and the number of a list, which order the lists of one issuer.
 pub(super) type ListVersion = (i64, u64);
 
-#[derive(Clone, Debug)]
+/// The lists of one file or download.
+pub(super) type FileLists = Arc<[RevocationList]>;
+
+/// The CA of a certificate that is being checked.
+#[derive(Clone)]
+pub(super) struct ListIssuer {
+    /// Its [`comparable_name`].
+    pub name: String,
+    /// Its `SubjectPublicKeyInfo`, if the node knows that.
+    pub key: Option<Vec<u8>>,
+}
+
+impl ListIssuer {
+    pub fn of(certificate: &X509Certificate<'_>, key: Option<Vec<u8>>) -> Self {
+        Self {
+            name: comparable_name(certificate.issuer()),
+            key,
+        }
+    }
+}
+
+#[derive(Debug)]
 pub(super) struct RevocationList {
-    der: Vec<u8>,
+    pub der: Vec<u8>,
     issuer: String,
     /// The key that has verified the signature.
     signer: OnceLock<Vec<u8>>,
-    /// Set once a key of its issuer has failed to verify it.
-    mismatch: OnceLock<()>,
     version: ListVersion,
     next_update: i64,
     /// The revoked serial numbers by CA. Only an indirect list has those of other CAs.
@@ -109,11 +128,15 @@ pub(super) fn distribution_points(certificate: &X509Certificate<'_>) -> Vec<Stri
 }
 
 impl RevocationList {
-    /// Parses one list in DER, or any number in PEM. Returns `None` if one is malformed, or the bytes are in neither format.
-    pub fn parse_all(bytes: &[u8]) -> Option<Vec<Self>> {
-        if let Some(list) = Self::parse(bytes) {
-            return Some(vec![list]);
-        }
+    /// Parses one list in DER, or any number in PEM. Fails if one is malformed, or the bytes are in neither format.
+    pub fn parse_all(bytes: &[u8]) -> Result<Vec<Self>, String> {
+        let lists = Self::parse(bytes)
+            .map(|list| vec![list])
+            .or_else(|| Self::parse_pem(bytes));
+        lists.ok_or_else(|| "it is not a list in PEM or DER".to_owned())
+    }
+
+    fn parse_pem(bytes: &[u8]) -> Option<Vec<Self>> {
         let text = String::from_utf8_lossy(bytes);
         let blocks = CertificateRevocationListDer::pem_slice_iter(
             text.get(text.find("-----BEGIN ")?..)?.as_bytes(),
@@ -127,7 +150,6 @@ impl RevocationList {
             der: der[..der.len() - rest.len()].to_vec(),
             issuer: comparable_name(parsed.issuer()),
             signer: OnceLock::new(),
-            mismatch: OnceLock::new(),
             version: (
                 parsed.last_update().timestamp(),
                 parsed
@@ -158,7 +180,12 @@ impl RevocationList {
         Some(list)
     }
 
-    fn is_signed_by(&self, issuer_key: &[u8]) -> Option<bool> {
+    /// Returns `None` if the list is indirect, the key is unknown or the algorithm is unsupported.
+    pub fn is_signed_by(&self, issuer: &ListIssuer) -> Option<bool> {
+        let issuer_key = issuer
+            .key
+            .as_deref()
+            .filter(|_| self.issuer == issuer.name)?;
         let is_signed = match self.signer.get() {
             Some(signer) => Some(signer == issuer_key),
             None => is_signed_by(&self.der, issuer_key),
@@ -177,45 +204,25 @@ impl RevocationList {
         self.version
     }
 
-    pub fn serials(&self) -> &BTreeMap<String, BTreeSet<Vec<u8>>> {
-        &self.serials
-    }
-
-    /// Returns whether this list may be genuine, and is none of `others`.
-    pub fn is_missing_from(&self, others: &[Self]) -> bool {
-        (self.signer.get().is_some() || self.mismatch.get().is_none())
-            && others.iter().all(|other| other.der != self.der)
-    }
-
-    /// Returns whether this list has been verified, and its issuer has signed none of `others` at the same time or later.
-    pub fn outlasts(&self, others: &[Self]) -> bool {
-        self.signer.get().is_some_and(|key| {
-            !others
-                .iter()
-                .any(|other| other.version >= self.version && other.is_signed_by(key) == Some(true))
-        })
+    /// Returns `None` if the list does not concern this CA.
+    pub fn serials_of(&self, issuer: &ListIssuer) -> Option<&BTreeSet<Vec<u8>>> {
+        self.serials.get(&issuer.name)
     }
 
     /// Returns whether the certificate is revoked, or `None` if this list does not tell. A list that is outdated, incomplete or indirect,
-    /// or whose signature algorithm is unsupported, can revoke a certificate but cannot clear it. `issuer` is a [`comparable_name`].
+    /// or whose signature algorithm is unsupported, can revoke a certificate but cannot clear it.
     pub fn revokes(
         &self,
         certificate: &X509Certificate<'_>,
-        issuer: &str,
-        issuer_key: Option<&[u8]>,
+        issuer: &ListIssuer,
         now: i64,
     ) -> Option<bool> {
-        let serials = self.serials.get(issuer)?;
-
-        if self.issuer != issuer && !delegates(certificate).any(|name| name == self.issuer) {
+        let serials = self.serials_of(issuer)?;
+        if self.issuer != issuer.name && !delegates(certificate).any(|name| name == self.issuer) {
             return None;
         }
-        let is_signed = issuer_key
-            .filter(|_| self.issuer == issuer)
-            .and_then(|key| self.is_signed_by(key));
-        if is_signed == Some(false) {
-            self.mismatch.get_or_init(|| ());
-        } else if serials.contains(&certificate.serial.to_bytes_be()) {
+        let is_signed = self.is_signed_by(issuer);
+        if is_signed != Some(false) && serials.contains(&certificate.serial.to_bytes_be()) {
             return Some(true);
         }
         let names_list = |urls: &Vec<String>| {

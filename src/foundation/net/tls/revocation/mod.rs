@@ -2,9 +2,10 @@
 //!
 //! The node requests only the URLs in certificates that it has verified.
 
-mod cache;
+mod directory;
+mod download;
 mod list;
-mod replaced;
+mod received;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,14 +15,18 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, Error};
+use x509_parser::prelude::X509Certificate;
 
-use self::cache::{CachedLists, LOCATIONS_MAX};
-use self::list::distribution_points;
+use self::directory::ListDirectory;
+use self::download::DownloadedLists;
+use self::list::{FileLists, ListIssuer, RevocationList, distribution_points};
 use super::TlsError;
-use super::chain::{ChainLink, extend_to_root};
+use super::chain::{ChainLink, extend_to_root, is_signed_by};
 
 /// The most distribution points of one certificate that are used.
 const URLS_MAX: usize = 8;
+/// The age at which a directory is read again, and a failed first download is repeated.
+const READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The certificates of a chain that are checked (`crl_check`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +61,7 @@ pub struct RevocationOptions {
 pub(super) struct RevocationChecker {
     check: RevocationCheck,
     authorities: Vec<CertificateDer<'static>>,
-    directories: Vec<Arc<CachedLists>>,
+    directories: Vec<Arc<ListDirectory>>,
     download_timeout: Option<Duration>,
 }
 
@@ -81,9 +86,7 @@ impl RevocationChecker {
                 RevocationSource::Directory(path) if path.as_os_str().is_empty() => {
                     return Err(TlsError::Missing("crl_sources.$n.path"));
                 }
-                RevocationSource::Directory(path) => {
-                    directories.push(CachedLists::open_directory(path)?)
-                }
+                RevocationSource::Directory(path) => directories.push(ListDirectory::open(path)?),
                 RevocationSource::Http(timeout) => download_timeout = Some(*timeout),
             }
         }
@@ -96,46 +99,56 @@ impl RevocationChecker {
     }
 
     pub async fn check(self: Arc<Self>, chain: Vec<ChainLink>, now: UnixTime) -> Result<(), Error> {
-        self.check_chain(chain, &self.authorities, now).await
+        self.check_chain(chain, &self.authorities, self.needs_lists(), now)
+            .await
+    }
+
+    fn needs_lists(&self) -> bool {
+        self.check != RevocationCheck::BestEffort
     }
 
     /// Checks a certificate of the trust store. `issuers` are the further certificates in its file.
     pub async fn check_listed(
         &self,
         der: &[u8],
-        mut issuers: Vec<CertificateDer<'static>>,
+        issuers: Vec<CertificateDer<'static>>,
         now: UnixTime,
     ) -> Result<(), Error> {
-        let (_, certificate) =
-            x509_parser::parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
-        // The file may use algorithms that the node cannot verify, so a list needs a valid signature only to clear a certificate.
-        let in_file = std::iter::once(der).chain(issuers.iter().map(|issuer| &issuer[..]));
-        let unverified = Vec::from_iter(in_file.map(|one| ChainLink {
-            certificate: one.to_vec(),
-            issuer_key: None,
-        }));
+        let known = [&issuers[..], &self.authorities].concat();
+        // Every certificate in the file can be revoked. A key that cannot verify its certificate cannot prove a list forged either.
+        let mut in_file = Vec::new();
+        for one in std::iter::once(der).chain(issuers.iter().map(|issuer| &issuer[..])) {
+            let key = parse(one)
+                .ok()
+                .and_then(|parsed| ChainLink::among(one, &parsed, &known).issuer_key);
+            let issuer_key = key.filter(|key| is_signed_by(one, key) == Some(true));
+            in_file.push(ChainLink {
+                certificate: one.to_vec(),
+                issuer_key,
+            });
+        }
+        self.check_chain(in_file, &[], false, now).await?;
 
+        let certificate = parse(der)?;
         let is_self_signed = ChainLink::among(der, &certificate, &[der.into()])
             .issuer_key
             .is_some();
-
-        issuers.extend_from_slice(&self.authorities);
-        let link = ChainLink::among(der, &certificate, &issuers);
-        // This check comes first, because a verified list can clear what an unverified one has revoked.
-        let verified = if is_self_signed {
+        let link = ChainLink::among(der, &certificate, &known);
+        if is_self_signed {
             Ok(())
-        } else if link.issuer_key.is_none() && self.check != RevocationCheck::BestEffort {
+        } else if link.issuer_key.is_none() && self.needs_lists() {
             Err(CertificateError::UnknownRevocationStatus.into())
         } else {
-            self.check_chain(vec![link], &issuers, now).await
-        };
-        self.check_chain(unverified, &[], now).await.and(verified)
+            self.check_chain(vec![link], &known, self.needs_lists(), now)
+                .await
+        }
     }
 
     async fn check_chain(
         &self,
         mut chain: Vec<ChainLink>,
         authorities: &[CertificateDer<'static>],
+        needs_lists: bool,
         now: UnixTime,
     ) -> Result<(), Error> {
         match self.check {
@@ -143,46 +156,78 @@ impl RevocationChecker {
             _ => extend_to_root(&mut chain, authorities),
         }
         let checks = chain
-            .iter()
-            .map(|link| self.check_certificate(&link.certificate, link.issuer_key.as_deref(), now));
+            .into_iter()
+            .map(|link| self.check_certificate(link, needs_lists, now));
         join_all(checks).await.into_iter().collect()
     }
 
     /// A trusted certificate without an `issuer_key` needs no list, but any list in its issuer's name can revoke it.
     async fn check_certificate(
         &self,
-        der: &[u8],
-        issuer_key: Option<&[u8]>,
+        link: ChainLink,
+        needs_list: bool,
         now: UnixTime,
     ) -> Result<(), Error> {
-        let (_, certificate) =
-            x509_parser::parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
+        let certificate = parse(&link.certificate)?;
+        let issuer = ListIssuer::of(&certificate, link.issuer_key);
         let urls = distribution_points(&certificate)
             .into_iter()
             .filter(|url| url.starts_with("http://"))
             .take(URLS_MAX);
-        let downloads =
-            urls.filter_map(|url| Some(CachedLists::downloaded(url, self.download_timeout?)));
-        let Some(mut locations) = join_all(downloads)
-            .await
-            .into_iter()
-            .collect::<Option<Vec<_>>>()
-        else {
-            let advice = "put the lists into a directory, and remove the http source";
-            return Err(Error::General(format!(
-                "the node cannot keep the revocation lists of more than {LOCATIONS_MAX} URLs; {advice}"
-            )));
-        };
+        let downloads = join_all(urls.filter_map(|url| {
+            Some(DownloadedLists::current(
+                url,
+                &issuer,
+                self.download_timeout?,
+            ))
+        }))
+        .await;
+        let mut files = Vec::new();
         for directory in &self.directories {
-            locations.push(directory.stored().await);
+            files.extend(directory.current_lists().await);
         }
-        let now = now.as_secs().cast_signed();
-        match CachedLists::revokes(&locations, &certificate, issuer_key, now) {
+        match is_revoked(
+            &certificate,
+            &issuer,
+            &downloads,
+            files,
+            now.as_secs().cast_signed(),
+        ) {
             Some(true) => Err(CertificateError::Revoked.into()),
-            None if issuer_key.is_some() && self.check != RevocationCheck::BestEffort => {
+            None if needs_list && issuer.key.is_some() => {
                 Err(CertificateError::UnknownRevocationStatus.into())
             }
             _ => Ok(()),
         }
     }
+}
+
+fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
+    let (_, certificate) =
+        x509_parser::parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
+    Ok(certificate)
+}
+
+/// Like [`RevocationList::revokes`], for all these downloads and files.
+fn is_revoked(
+    certificate: &X509Certificate<'_>,
+    issuer: &ListIssuer,
+    downloads: &[Arc<DownloadedLists>],
+    mut files: Vec<FileLists>,
+    now: i64,
+) -> Option<bool> {
+    files.extend(downloads.iter().flat_map(|one| one.lists()));
+    let status =
+        |list: &RevocationList| Some((list.revokes(certificate, issuer, now)?, list.version()));
+    let (is_listed, version) = files
+        .iter()
+        .flat_map(|lists| lists.iter())
+        .filter_map(status)
+        .max()
+        .unzip();
+    let was_listed =
+        |one: &Arc<DownloadedLists>| one.revocations.revokes(certificate, issuer, version);
+    (is_listed == Some(true) || downloads.iter().any(was_listed))
+        .then_some(true)
+        .or(is_listed)
 }

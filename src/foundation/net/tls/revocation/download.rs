@@ -1,0 +1,271 @@
+//! The downloaded revocation lists, which all listeners and links share.
+//!
+//! A download is for one CA, so its signatures are checked once and its forged lists are dropped at once.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use leveret_runtime::Supervisor;
+
+use super::READ_INTERVAL;
+use super::list::{FileLists, ListIssuer, RevocationList};
+use super::received::ReceivedRevocations;
+use crate::http_client::{HttpClient, connect_tcp};
+use crate::tls::reloaded::Reloaded;
+
+const DOWNLOAD_INTERVAL: Duration = Duration::from_secs(60);
+/// A handshake waits this long for any download but the first. This leaves it time to go on with the previous list.
+const DOWNLOAD_WAIT: Duration = Duration::from_secs(3);
+const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
+/// The most lists of one download that concern its CA.
+const LISTS_MAX: usize = 64;
+const CACHED_MAX: usize = 256;
+
+/// Each entry has the time of its last use.
+static CACHE: Mutex<BTreeMap<ReceivedRevocations, (Instant, Arc<DownloadedLists>)>> =
+    Mutex::new(BTreeMap::new());
+
+/// One CA's lists at one URL.
+pub(super) struct DownloadedLists {
+    pub revocations: ReceivedRevocations,
+    url: String,
+    issuer: ListIssuer,
+    /// The last download, followed by an earlier one if that has a newer verified list.
+    downloads: Mutex<Vec<FileLists>>,
+    reload: Reloaded<()>,
+    /// Whether a download has ended, with or without a list.
+    has_tried: AtomicBool,
+}
+
+impl DownloadedLists {
+    fn new(url: String, issuer: &ListIssuer) -> Self {
+        Self {
+            revocations: ReceivedRevocations::of(&url, issuer),
+            url,
+            issuer: issuer.clone(),
+            downloads: Mutex::default(),
+            reload: Reloaded::default(),
+            has_tried: false.into(),
+        }
+    }
+
+    fn cached(url: String, issuer: &ListIssuer) -> Arc<Self> {
+        let (key, mut cache) = (ReceivedRevocations::of(&url, issuer), CACHE.lock());
+        let entry = cache
+            .remove(&key)
+            .map_or_else(|| Arc::new(Self::new(url, issuer)), |(_, entry)| entry);
+        if cache.len() >= CACHED_MAX
+            && let Some((&oldest, _)) = cache.iter().min_by_key(|(_, (used_at, _))| *used_at)
+        {
+            cache.remove(&oldest);
+        }
+        cache.insert(key, (Instant::now(), Arc::clone(&entry)));
+        entry
+    }
+
+    /// Returns the lists at a URL, after a download if that is due.
+    pub async fn current(url: String, issuer: &ListIssuer, timeout: Duration) -> Arc<Self> {
+        let entry = Self::cached(url, issuer);
+        let age_max = if entry.downloads.lock().is_empty() {
+            READ_INTERVAL
+        } else {
+            DOWNLOAD_INTERVAL
+        };
+        let wait = if entry.has_tried.load(Ordering::Acquire) {
+            DOWNLOAD_WAIT
+        } else {
+            timeout
+        };
+        let target = Arc::clone(&entry);
+        let download = move || {
+            if let Err(error) = target.download(timeout) {
+                tracing::warn!(source = %target.url, error, "failed to load a certificate revocation list");
+            }
+            target.has_tried.store(true, Ordering::Release);
+        };
+        drop(tokio::time::timeout(wait, entry.reload.get(age_max, download)).await);
+        entry
+    }
+
+    pub fn lists(&self) -> Vec<FileLists> {
+        self.downloads.lock().clone()
+    }
+
+    /// Blocks.
+    fn download(&self, timeout: Duration) -> Result<(), String> {
+        let client = HttpClient::new(&Supervisor::default(), timeout, |url| async move {
+            connect_tcp(&url).await
+        });
+        match tokio::runtime::Handle::current()
+            .block_on(client.download(&self.url, DOWNLOAD_BYTES_MAX))
+        {
+            Ok((200, body)) => self.store(&body),
+            Ok((status, _)) => Err(format!("HTTP status {status}")),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    fn store(&self, bytes: &[u8]) -> Result<(), String> {
+        let (issuer, mut lists) = (&self.issuer, RevocationList::parse_all(bytes)?);
+        lists.retain(|list| list.serials_of(issuer).is_some());
+        if lists.len() > LISTS_MAX {
+            return Err(format!("it has more than {LISTS_MAX} lists for one CA"));
+        }
+        lists.retain(|list| list.is_signed_by(issuer) != Some(false));
+
+        let (previous, lists) = (self.lists(), FileLists::from(lists));
+        let newest_verified = |lists: &FileLists| {
+            let verified = lists
+                .iter()
+                .filter(|list| list.is_signed_by(issuer) == Some(true));
+            verified.map(RevocationList::version).max()
+        };
+        let newer = previous
+            .last()
+            .filter(|earlier| newest_verified(earlier) > newest_verified(&lists));
+        // The lists apply at once, because recording their revocations can take seconds.
+        *self.downloads.lock() = Vec::from_iter([&lists].into_iter().chain(newer).cloned());
+
+        let is_known = |list: &RevocationList| {
+            previous
+                .iter()
+                .flat_map(|lists| lists.iter())
+                .any(|other| other.der == list.der)
+        };
+        for list in lists.iter().filter(|list| !is_known(list)) {
+            if !self.revocations.add(list, issuer) {
+                tracing::warn!(
+                    source = %self.url,
+                    "too many revocations to remember; until a restart, the node may refuse certificates that no newer list clears"
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use rcgen::{
+        CertificateParams, CertificateRevocationListParams, CrlDistributionPoint,
+        CrlIssuingDistributionPoint, KeyIdMethod, KeyPair, PublicKeyData, RevokedCertParams,
+        date_time_ymd,
+    };
+
+    use super::super::is_revoked;
+    use super::*;
+    use crate::tls::test::{Authority, authority};
+
+    const SERIAL: u64 = 7;
+
+    fn list(signer: &Authority, day: u8, revokes: bool, url: Option<&str>) -> Vec<u8> {
+        let this_update = date_time_ymd(2020, 1, day);
+        let entry = RevokedCertParams {
+            serial_number: SERIAL.into(),
+            revocation_time: this_update,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let params = CertificateRevocationListParams {
+            this_update,
+            next_update: date_time_ymd(2021, 1, 1),
+            crl_number: u64::from(day).into(),
+            issuing_distribution_point: url.map(|url| CrlIssuingDistributionPoint {
+                distribution_point: CrlDistributionPoint {
+                    uris: vec![url.into()],
+                },
+                scope: None,
+            }),
+            revoked_certs: Vec::from_iter(revokes.then_some(entry)),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        params.signed_by(signer).unwrap().der().to_vec()
+    }
+
+    fn certificate_of(ca: &Authority) -> rcgen::Certificate {
+        let mut params = CertificateParams::default();
+        params.serial_number = Some(SERIAL.into());
+        params.signed_by(&KeyPair::generate().unwrap(), ca).unwrap()
+    }
+
+    fn entry(url: &str, ca: &Authority, knows_key: bool) -> Arc<DownloadedLists> {
+        let issued = certificate_of(ca);
+        let (_, certificate) = x509_parser::parse_x509_certificate(issued.der()).unwrap();
+        let key = knows_key.then(|| ca.key().subject_public_key_info());
+        Arc::new(DownloadedLists::new(
+            url.into(),
+            &ListIssuer::of(&certificate, key),
+        ))
+    }
+
+    /// Stores a download, and checks a certificate of `ca`.
+    fn after(entry: &Arc<DownloadedLists>, download: &[u8], ca: &Authority) -> Option<bool> {
+        let issued = certificate_of(ca);
+        let (_, certificate) = x509_parser::parse_x509_certificate(issued.der()).unwrap();
+        drop(entry.store(download));
+        is_revoked(
+            &certificate,
+            &entry.issuer,
+            std::slice::from_ref(entry),
+            Vec::new(),
+            0,
+        )
+    }
+
+    #[test]
+    fn only_a_verified_later_list_undoes_a_revocation() {
+        let (ca, forger) = (authority("ca"), authority("ca"));
+        for knows_key in [true, false] {
+            let entry = entry("http://later", &ca, knows_key);
+            for download in [
+                list(&ca, 2, true, None),
+                list(&ca, 1, false, None),
+                list(&forger, 3, false, None),
+                list(&ca, 3, false, Some("http://other")),
+                b"not a list".to_vec(),
+                list(&ca, 1, false, None),
+            ] {
+                assert_eq!(after(&entry, &download, &ca), Some(true));
+                assert!(entry.lists().len() <= 2);
+            }
+            assert_eq!(
+                after(&entry, &list(&ca, 4, false, None), &ca),
+                Some(!knows_key)
+            );
+        }
+    }
+
+    #[test]
+    fn a_revocation_outlasts_the_cache_and_a_ca_of_the_same_name() {
+        let (ca, namesake, url) = (authority("ca"), authority("ca"), "http://shared");
+        let revoking = list(&ca, 2, true, None);
+        assert_eq!(
+            after(&entry(url, &namesake, true), &revoking, &namesake),
+            None
+        );
+        for download in [
+            revoking,
+            list(&namesake, 3, false, None),
+            list(&ca, 1, false, None),
+        ] {
+            assert_eq!(after(&entry(url, &ca, true), &download, &ca), Some(true));
+        }
+    }
+
+    #[test]
+    fn a_forged_list_does_not_override_a_verified_one() {
+        let (ca, forger) = (authority("ca"), authority("ca"));
+        let entry = entry("http://forged", &ca, true);
+        for download in [
+            list(&ca, 1, false, None),
+            list(&forger, 2, true, None),
+            list(&forger, 3, false, None),
+        ] {
+            assert_eq!(after(&entry, &download, &ca), Some(false));
+        }
+    }
+}

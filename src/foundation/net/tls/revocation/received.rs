@@ -1,0 +1,135 @@
+//! Every revocation that the node has downloaded. It stays here when its list is replaced or leaves the cache.
+//!
+//! A download uses plain HTTP, so it may return an old, partial or forged list. A revocation therefore ends only when a verified list
+//! clears the certificate, and is at least as new as the list that revoked it.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use ring::digest::{Context, SHA256};
+use rustls::pki_types::UnixTime;
+use x509_parser::prelude::X509Certificate;
+
+use super::list::{ListIssuer, ListVersion, RevocationList, delegates};
+
+/// The size of a table. A download of the largest size has fewer entries.
+const REVOCATIONS_MAX: usize = 2_000_000;
+
+/// Each URL uses one of these, so that its overflow affects few others.
+static TABLES: [Mutex<RevocationTable>; 16] =
+    [const { Mutex::new(RevocationTable::new(REVOCATIONS_MAX)) }; _];
+
+type RevocationDigest = [u8; 16];
+
+fn extended(mut digest: RevocationDigest, part: &[u8]) -> RevocationDigest {
+    let mut context = Context::new(&SHA256);
+    context.update(&digest);
+    context.update(part);
+    digest.copy_from_slice(&context.finish().as_ref()[..size_of::<RevocationDigest>()]);
+    digest
+}
+
+struct RevocationTable {
+    versions: BTreeMap<RevocationDigest, ListVersion>,
+    limit: usize,
+    /// The newest list whose revocations did not all fit. It may have revoked any certificate.
+    overflow: Option<ListVersion>,
+}
+
+impl RevocationTable {
+    const fn new(limit: usize) -> Self {
+        Self {
+            versions: BTreeMap::new(),
+            limit,
+            overflow: None,
+        }
+    }
+
+    /// Returns whether the revocation has fitted.
+    fn insert(&mut self, digest: RevocationDigest, version: ListVersion) -> bool {
+        let fits = self.versions.len() < self.limit || self.versions.contains_key(&digest);
+        if fits {
+            let known = self.versions.entry(digest).or_insert(version);
+            *known = version.max(*known);
+        } else {
+            self.overflow = self.overflow.max(Some(version));
+        }
+        fits
+    }
+
+    /// Returns the newest list that may have this revocation.
+    fn revoked_by(&self, digest: RevocationDigest) -> Option<ListVersion> {
+        self.versions.get(&digest).copied().max(self.overflow)
+    }
+}
+
+/// Identifies the revocations of one CA's certificates that came from one URL.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ReceivedRevocations(RevocationDigest);
+
+impl ReceivedRevocations {
+    pub fn of(url: &str, issuer: &ListIssuer) -> Self {
+        let parts = [
+            url.as_bytes(),
+            issuer.name.as_bytes(),
+            issuer.key.as_deref().unwrap_or_default(),
+        ];
+        Self(
+            parts
+                .into_iter()
+                .fold(RevocationDigest::default(), extended),
+        )
+    }
+
+    fn table(self) -> &'static Mutex<RevocationTable> {
+        &TABLES[usize::from(self.0[0]) % TABLES.len()]
+    }
+
+    /// Returns whether all revocations of the list have fitted.
+    pub fn add(self, list: &RevocationList, issuer: &ListIssuer) -> bool {
+        // A forged date must not outrank the lists that the CA has yet to issue.
+        let version = list
+            .version()
+            .min((UnixTime::now().as_secs().cast_signed(), u64::MAX));
+        let of_list = extended(self.0, list.issuer().as_bytes());
+        let serials = list.serials_of(issuer).into_iter().flatten();
+        serials
+            .map(|serial| extended(of_list, serial))
+            .all(|digest| self.table().lock().insert(digest, version))
+    }
+
+    /// Returns whether a certificate may still be revoked. `cleared_by` is the newest list in which its own CA clears it.
+    pub fn revokes(
+        self,
+        certificate: &X509Certificate<'_>,
+        issuer: &ListIssuer,
+        cleared_by: Option<ListVersion>,
+    ) -> bool {
+        let serial = certificate.serial.to_bytes_be();
+        let digest =
+            |list_issuer: &str| extended(extended(self.0, list_issuer.as_bytes()), &serial);
+        let (own, mut table) = (digest(&issuer.name), self.table().lock());
+        if table.revoked_by(own) > cleared_by {
+            return true;
+        }
+        table.versions.remove(&own);
+        delegates(certificate).any(|name| table.revoked_by(digest(&name)).is_some())
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_revocation_that_does_not_fit_is_not_forgotten() {
+        let (mut table, [first, second]) = (RevocationTable::new(1), [[1; 16], [2; 16]]);
+        assert!(table.insert(first, (1, 0)) && table.insert(first, (4, 0)));
+        assert_eq!(table.revoked_by(second), None);
+        assert!(!table.insert(second, (3, 0)) && !table.insert(second, (2, 0)));
+        assert_eq!(
+            [first, second].map(|digest| table.revoked_by(digest)),
+            [Some((4, 0)), Some((3, 0))]
+        );
+    }
+}
