@@ -79,6 +79,8 @@ pub(crate) enum ConsumerResult {
     StreamRead(u32, Option<Box<StreamView>>),
     /// Its no-ack deliveries up to this number may be sent.
     Announced(u64),
+    /// Its announcement has kept other consumers from reading for too long.
+    AnnouncementOverdue,
     /// It is a no-ack consumer, and its queue was deleted.
     QueueDeleted,
     /// It is a no-ack consumer, its broker set has cancelled it, and nothing more may be sent to it.

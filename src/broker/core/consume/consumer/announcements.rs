@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use leveret_base::{ConsumerId, PositionRun, SetId};
@@ -26,7 +27,7 @@ const MESSAGE_OVERHEAD_BYTES: u64 = 256;
 /// The pause before a failed announcement or read is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The longest time that an announcement keeps the connection's other consumers from reading. It is then repeated.
+/// The longest time that an announcement keeps the connection's other consumers from reading. Its consumer keeps the payloads.
 const HELD_READER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The longest time that a cancellation waits to learn whether the queue was deleted.
@@ -132,14 +133,23 @@ impl Announcements {
         else {
             return;
         };
-        let holds_reader = io.work.is_reader_held(consumer);
+        let ends_timer = io.work.is_reader_held(consumer).then(|| {
+            let (sender, dropped) = oneshot::channel::<()>();
+            io.tasks.wait_for(async move {
+                let is_overdue = timeout(HELD_READER_TIMEOUT, dropped).await.is_err();
+                is_overdue.then_some(Posted::Consumer(
+                    consumer,
+                    ConsumerResult::AnnouncementOverdue,
+                ))
+            });
+            sender
+        });
+        // Even a late reply counts, because the broker set does not requeue the messages of a committed announcement.
         io.tasks.wait_for(async move {
-            let reply = match holds_reader {
-                true => timeout(HELD_READER_TIMEOUT, reply.reply()).await,
-                false => Ok(reply.reply().await),
-            };
+            let reply = reply.reply().await;
+            drop(ends_timer);
             match reply {
-                Ok(Ok(Reply::Done)) => {
+                Ok(Reply::Done) => {
                     Some(Posted::Consumer(consumer, ConsumerResult::Announced(until)))
                 }
                 _ => retry(consumer).await,

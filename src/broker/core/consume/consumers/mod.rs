@@ -316,6 +316,7 @@ impl Consumers {
             (ConsumerResult::Announced(until), Some(consumer)) => {
                 consumer.on_announced(&mut io.work, until)
             }
+            (ConsumerResult::AnnouncementOverdue, Some(_)) => io.work.set_reader_held(id, false),
             (ConsumerResult::QueueDeleted, Some(consumer)) => {
                 // The held deliveries are sent before the cancellation.
                 let cancelled = Posted::Consumer(id, ConsumerResult::Cancelled);
