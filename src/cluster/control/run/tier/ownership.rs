@@ -233,7 +233,12 @@ impl TierLeader {
         let Ok((home, bucket)) = self.home() else {
             return Ok(());
         };
-        bucket.delete(&[home.key(OWNER)]).await?;
+        // The set's own token stays, because a round passes only when the leader finds it.
+        if let Some(token) = read_token(bucket, &home.key(OWNER)).await?
+            && !self.read(|machine| machine.tier().knows_token(token))?
+        {
+            bucket.delete(&[home.key(OWNER)]).await?;
+        }
         Ok(bucket.delete(&[home.key(CONFLICT)]).await?)
     }
 }

@@ -212,9 +212,14 @@ fn a_set_without_a_known_data_directory_deletes_only_its_later_objects_until_a_c
             all[unclaimed..]
         );
         assert_eq!(set.machine.tier().unclaimed_count(), unclaimed);
-        act(&mut set, TierAction::Claim);
-        assert_eq!(set.machine.tier().deletable().next(), None);
-        pass_rounds(&mut set, TierState::DELETION_ROUNDS);
+        for _ in 0..TierState::CLAIM_ROUNDS {
+            act(&mut set, TierAction::Claim);
+            assert_eq!(
+                Vec::from_iter(set.machine.tier().deletable()),
+                all[unclaimed..]
+            );
+            pass_rounds(&mut set, 1);
+        }
         assert!(set.machine.tier().deletable().eq(all));
     }
 }

@@ -39,7 +39,7 @@ pub enum TierAction {
     /// Reports the fingerprint of each member's data directory, or `None` if the member has not responded.
     /// If none is known, the random number becomes the owner ID.
     SetFingerprints(Vec<(NodeId, Option<u64>)>, u64),
-    /// Records an operator's statement that no other cluster needs the objects. The delay of each deletion begins again.
+    /// Records an operator's statement that no other cluster needs the objects.
     Claim,
 }
 
@@ -218,12 +218,7 @@ impl SetMachine {
                 tier.renewed_at = self.context.now;
             }
             TierAction::SetFingerprints(members, owner) => tier.set_fingerprints(&members, owner),
-            TierAction::Claim => {
-                tier.is_claimed = true;
-                tier.released
-                    .values_mut()
-                    .for_each(|round| *round = tier.round);
-            }
+            TierAction::Claim => tier.claim(),
             TierAction::Add(object, first, last) => {
                 if tier.accepts(object) && last < index && tier.chunks(first, last).next().is_none()
                 {

@@ -93,6 +93,9 @@ impl TierState {
     /// A released object is deleted after this many rounds. A running copy of the cluster is noticed within two.
     pub const DELETION_ROUNDS: u64 = 24;
 
+    /// A claimed object stays for at least this many rounds, so that a running original is noticed first.
+    pub const CLAIM_ROUNDS: u64 = 4;
+
     /// An upload that began this many rounds ago is refused, so older objects that the state does not know are garbage.
     const UPLOAD_ROUNDS: u64 = 12;
 
@@ -164,6 +167,21 @@ impl TierState {
     #[must_use]
     pub fn unclaimed_count(&self) -> usize {
         self.expired().filter(|id| !self.owns(*id)).count()
+    }
+
+    /// A repeated claim delays no deletion.
+    fn claim(&mut self) {
+        if std::mem::replace(&mut self.is_claimed, true) {
+            return;
+        }
+        let earliest = (self.round + Self::CLAIM_ROUNDS).saturating_sub(Self::DELETION_ROUNDS);
+        for (_, round) in self
+            .released
+            .iter_mut()
+            .filter(|(id, _)| id.owner != self.owner)
+        {
+            *round = earliest.max(*round);
+        }
     }
 
     fn owns(&self, id: ObjectId) -> bool {
