@@ -1,5 +1,9 @@
 #!/bin/bash
 # Builds the Docker image with buildah and tests it without a container engine. See "The Docker image" in docs/testing.md.
+#
+#   --binary FILE     Uses an existing binary in place of the first stage. The binary must run on Debian 12.
+#   --unoptimised     Builds the first stage without optimisation. CARGO_BUILD_JOBS limits its parallel jobs.
+#   --base DIRECTORY  Keeps the output of debootstrap in this directory, or reuses the directory if it exists.
 set -euo pipefail
 
 usage="usage: $0 [--binary FILE | --unoptimised] [--base DIRECTORY]"
