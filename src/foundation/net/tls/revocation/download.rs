@@ -163,7 +163,8 @@ mod test {
     const SERIAL: u64 = 7;
 
     fn list(signer: &Authority, day: u8, revokes: bool, url: Option<&str>) -> Vec<u8> {
-        let this_update = date_time_ymd(2020, 1, day);
+        // The lists are dated ahead of the node's clock, which must not change their order.
+        let this_update = date_time_ymd(2220, 1, day);
         let entry = RevokedCertParams {
             serial_number: SERIAL.into(),
             revocation_time: this_update,
@@ -172,7 +173,7 @@ mod test {
         };
         let params = CertificateRevocationListParams {
             this_update,
-            next_update: date_time_ymd(2021, 1, 1),
+            next_update: date_time_ymd(2221, 1, 1),
             crl_number: u64::from(day).into(),
             issuing_distribution_point: url.map(|url| CrlIssuingDistributionPoint {
                 distribution_point: CrlDistributionPoint {

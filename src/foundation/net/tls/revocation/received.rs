@@ -88,9 +88,12 @@ impl ReceivedRevocations {
     /// Returns whether all revocations of the list have fitted.
     pub fn add(self, list: &RevocationList, issuer: &ListIssuer) -> bool {
         // A forged date must not outrank the lists that the CA has yet to issue.
-        let version = list
-            .version()
-            .min((UnixTime::now().as_secs().cast_signed(), u64::MAX));
+        let version = match list.is_signed_by(issuer) {
+            Some(true) => list.version(),
+            _ => list
+                .version()
+                .min((UnixTime::now().as_secs().cast_signed(), u64::MAX)),
+        };
         let of_list = extended(self.0, list.issuer().as_bytes());
         let serials = list.serials_of(issuer).into_iter().flatten();
         serials
