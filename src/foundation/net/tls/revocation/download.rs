@@ -2,10 +2,10 @@
 //!
 //! A download is for one CA, so its signatures are checked once and its forged lists are dropped at once.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -25,16 +25,15 @@ const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
 const LISTS_MAX: usize = 64;
 const CACHED_MAX: usize = 256;
 
-/// Each entry has the time of its last use.
-static CACHE: Mutex<BTreeMap<ReceivedRevocations, (Instant, Arc<DownloadedLists>)>> =
-    Mutex::new(BTreeMap::new());
+/// The most recently used entry is first.
+static CACHE: Mutex<VecDeque<Arc<DownloadedLists>>> = Mutex::new(VecDeque::new());
 
 /// One CA's lists at one URL.
 pub(super) struct DownloadedLists {
     pub revocations: ReceivedRevocations,
     url: String,
     issuer: ListIssuer,
-    /// The last download, followed by an earlier one if that has a newer verified list.
+    /// The last download, followed by an earlier one if that has a newer list that is complete and verified.
     downloads: Mutex<Vec<FileLists>>,
     reload: Reloaded<()>,
     /// Whether a download has ended, with or without a list.
@@ -54,16 +53,15 @@ impl DownloadedLists {
     }
 
     fn cached(url: String, issuer: &ListIssuer) -> Arc<Self> {
-        let (key, mut cache) = (ReceivedRevocations::of(&url, issuer), CACHE.lock());
-        let entry = cache
-            .remove(&key)
-            .map_or_else(|| Arc::new(Self::new(url, issuer)), |(_, entry)| entry);
-        if cache.len() >= CACHED_MAX
-            && let Some((&oldest, _)) = cache.iter().min_by_key(|(_, (used_at, _))| *used_at)
-        {
-            cache.remove(&oldest);
-        }
-        cache.insert(key, (Instant::now(), Arc::clone(&entry)));
+        let mut cache = CACHE.lock();
+        let place = cache
+            .iter()
+            .position(|one| one.url == url && one.issuer == *issuer);
+        let entry = place
+            .and_then(|place| cache.remove(place))
+            .unwrap_or_else(|| Arc::new(Self::new(url, issuer)));
+        cache.truncate(CACHED_MAX - 1);
+        cache.push_front(Arc::clone(&entry));
         entry
     }
 
@@ -116,12 +114,17 @@ impl DownloadedLists {
             return Err(format!("it has more than {LISTS_MAX} lists for one CA"));
         }
         lists.retain(|list| list.is_signed_by(issuer) != Some(false));
+        if lists.is_empty() {
+            return Err(
+                "it has no list that the key of the certificate's CA has signed".to_owned(),
+            );
+        }
 
         let (previous, lists) = (self.lists(), FileLists::from(lists));
         let newest_verified = |lists: &FileLists| {
             let verified = lists
                 .iter()
-                .filter(|list| list.is_signed_by(issuer) == Some(true));
+                .filter(|list| list.is_complete() && list.is_signed_by(issuer) == Some(true));
             verified.map(RevocationList::version).max()
         };
         let newer = previous
@@ -163,6 +166,16 @@ mod test {
     const SERIAL: u64 = 7;
 
     fn list(signer: &Authority, day: u8, revokes: bool, url: Option<&str>) -> Vec<u8> {
+        numbered_list(signer, day, day, revokes, url)
+    }
+
+    fn numbered_list(
+        signer: &Authority,
+        day: u8,
+        number: u8,
+        revokes: bool,
+        url: Option<&str>,
+    ) -> Vec<u8> {
         // The lists are dated ahead of the node's clock, which must not change their order.
         let this_update = date_time_ymd(2220, 1, day);
         let entry = RevokedCertParams {
@@ -174,7 +187,7 @@ mod test {
         let params = CertificateRevocationListParams {
             this_update,
             next_update: date_time_ymd(2221, 1, 1),
-            crl_number: u64::from(day).into(),
+            crl_number: u64::from(number).into(),
             issuing_distribution_point: url.map(|url| CrlIssuingDistributionPoint {
                 distribution_point: CrlDistributionPoint {
                     uris: vec![url.into()],
@@ -258,9 +271,33 @@ mod test {
     }
 
     #[test]
+    fn a_list_with_a_later_date_and_a_lower_number_undoes_no_revocation() {
+        let ca = authority("ca");
+        let entry = entry("http://misdated", &ca, true);
+        for download in [
+            list(&ca, 2, true, None),
+            numbered_list(&ca, 9, 1, false, None),
+        ] {
+            assert_eq!(after(&entry, &download, &ca), Some(true));
+        }
+    }
+
+    #[test]
+    fn a_revocation_stays_when_the_node_learns_or_loses_the_key_of_its_ca() {
+        let ca = authority("ca");
+        for (url, knows_key) in [("http://learns", false), ("http://loses", true)] {
+            entry(url, &ca, knows_key)
+                .store(&list(&ca, 1, true, None))
+                .unwrap();
+            assert_eq!(after(&entry(url, &ca, !knows_key), b"", &ca), Some(true));
+        }
+    }
+
+    #[test]
     fn a_forged_list_does_not_override_a_verified_one() {
         let (ca, forger) = (authority("ca"), authority("ca"));
         let entry = entry("http://forged", &ca, true);
+        assert!(entry.store(&list(&forger, 1, true, None)).is_err());
         for download in [
             list(&ca, 1, false, None),
             list(&forger, 2, true, None),

@@ -21,7 +21,7 @@ pub(super) type ListVersion = (i64, u64);
 pub(super) type FileLists = Arc<[RevocationList]>;
 
 /// The CA of a certificate that is being checked.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct ListIssuer {
     /// Its [`comparable_name`].
     pub name: String,
@@ -198,6 +198,10 @@ impl RevocationList {
 
     pub fn issuer(&self) -> &str {
         &self.issuer
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.is_complete_for.contains(&true)
     }
 
     pub fn version(&self) -> ListVersion {

@@ -127,21 +127,24 @@ impl RevocationChecker {
                 issuer_key,
             });
         }
-        self.check_chain(in_file, &[], false, now).await?;
 
         let certificate = parse(der)?;
         let is_self_signed = ChainLink::among(der, &certificate, &[der.into()])
             .issuer_key
             .is_some();
         let link = ChainLink::among(der, &certificate, &known);
-        if is_self_signed {
+        // This check comes first, because a verified list can clear what an unverified one has revoked.
+        let verified = if is_self_signed {
             Ok(())
         } else if link.issuer_key.is_none() && self.needs_lists() {
             Err(CertificateError::UnknownRevocationStatus.into())
         } else {
             self.check_chain(vec![link], &known, self.needs_lists(), now)
                 .await
-        }
+        };
+        self.check_chain(in_file, &[], false, now)
+            .await
+            .and(verified)
     }
 
     async fn check_chain(

@@ -1,7 +1,7 @@
 //! Every revocation that the node has downloaded. It stays here when its list is replaced or leaves the cache.
 //!
 //! A download uses plain HTTP, so it may return an old, partial or forged list. A revocation therefore ends only when a verified list
-//! clears the certificate, and is at least as new as the list that revoked it.
+//! clears the certificate, and is at least as new as the list that revoked it, by both its time and its number.
 
 use std::collections::BTreeMap;
 
@@ -29,6 +29,11 @@ fn extended(mut digest: RevocationDigest, part: &[u8]) -> RevocationDigest {
     digest
 }
 
+/// Returns the later time with the higher number.
+fn newest(one: ListVersion, other: Option<ListVersion>) -> ListVersion {
+    other.map_or(one, |other| (one.0.max(other.0), one.1.max(other.1)))
+}
+
 struct RevocationTable {
     versions: BTreeMap<RevocationDigest, ListVersion>,
     limit: usize,
@@ -50,30 +55,29 @@ impl RevocationTable {
         let fits = self.versions.len() < self.limit || self.versions.contains_key(&digest);
         if fits {
             let known = self.versions.entry(digest).or_insert(version);
-            *known = version.max(*known);
+            *known = newest(version, Some(*known));
         } else {
-            self.overflow = self.overflow.max(Some(version));
+            self.overflow = Some(newest(version, self.overflow));
         }
         fits
     }
 
     /// Returns the newest list that may have this revocation.
     fn revoked_by(&self, digest: RevocationDigest) -> Option<ListVersion> {
-        self.versions.get(&digest).copied().max(self.overflow)
+        self.versions
+            .get(&digest)
+            .map(|known| newest(*known, self.overflow))
+            .or(self.overflow)
     }
 }
 
-/// Identifies the revocations of one CA's certificates that came from one URL.
+/// Identifies the revocations of one CA's certificates that came from one URL. They apply whether or not the node knows the CA's key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ReceivedRevocations(RevocationDigest);
 
 impl ReceivedRevocations {
     pub fn of(url: &str, issuer: &ListIssuer) -> Self {
-        let parts = [
-            url.as_bytes(),
-            issuer.name.as_bytes(),
-            issuer.key.as_deref().unwrap_or_default(),
-        ];
+        let parts = [url.as_bytes(), issuer.name.as_bytes()];
         Self(
             parts
                 .into_iter()
@@ -87,12 +91,16 @@ impl ReceivedRevocations {
 
     /// Returns whether all revocations of the list have fitted.
     pub fn add(self, list: &RevocationList, issuer: &ListIssuer) -> bool {
-        // A forged date must not outrank the lists that the CA has yet to issue.
+        // A forged date or number must not outrank the lists that the CA has yet to issue.
         let version = match list.is_signed_by(issuer) {
             Some(true) => list.version(),
-            _ => list
-                .version()
-                .min((UnixTime::now().as_secs().cast_signed(), u64::MAX)),
+            _ => (
+                list.version()
+                    .0
+                    .min(UnixTime::now().as_secs().cast_signed())
+                    + 1,
+                0,
+            ),
         };
         let of_list = extended(self.0, list.issuer().as_bytes());
         let serials = list.serials_of(issuer).into_iter().flatten();
@@ -112,7 +120,10 @@ impl ReceivedRevocations {
         let digest =
             |list_issuer: &str| extended(extended(self.0, list_issuer.as_bytes()), &serial);
         let (own, mut table) = (digest(&issuer.name), self.table().lock());
-        if table.revoked_by(own) > cleared_by {
+        if table
+            .revoked_by(own)
+            .is_some_and(|version| Some(newest(version, cleared_by)) != cleared_by)
+        {
             return true;
         }
         table.versions.remove(&own);
