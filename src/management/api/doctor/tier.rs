@@ -30,7 +30,7 @@ pub fn tier_findings(api: &Api) -> Vec<Finding> {
             Severity::Warning,
             FindingKind::Bucket,
             node,
-            format!("tiered storage on {node}: {problem}"),
+            format!("tiered storage: {problem}"),
         )
         .with_action(EFFECT)
     });

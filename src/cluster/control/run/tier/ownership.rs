@@ -229,17 +229,21 @@ impl TierLeader {
     pub(super) async fn claim(&self) -> Result<(), TierError> {
         // A later first report would undo the claim.
         self.record_fingerprints().await?;
-        self.commit(TierAction::Claim).await?;
         let Ok((home, bucket)) = self.home() else {
-            return Ok(());
+            return self.commit(TierAction::Claim(false)).await;
         };
-        // The set's own token stays, because a round passes only when the leader finds it.
-        if let Some(token) = read_token(bucket, &home.key(OWNER)).await?
-            && !self.read(|machine| machine.tier().knows_token(token))?
-        {
-            bucket.delete(&[home.key(OWNER)]).await?;
+        let [owner, conflict] = [OWNER, CONFLICT].map(|name| home.key(name));
+        let token = read_token(bucket, &owner).await?;
+        let has_conflict = read_token(bucket, &conflict).await?.is_some()
+            || self
+                .read(|machine| token.is_some_and(|token| !machine.tier().knows_token(token)))?;
+        self.commit(TierAction::Claim(has_conflict)).await?;
+        // Otherwise the token stays, because a round passes only when the leader finds it.
+        if has_conflict {
+            bucket.delete(&[owner]).await?;
+            bucket.delete(&[conflict]).await?;
         }
-        Ok(bucket.delete(&[home.key(CONFLICT)]).await?)
+        Ok(())
     }
 }
 

@@ -198,7 +198,7 @@ fn a_set_without_a_known_data_directory_deletes_only_its_later_objects_until_a_c
     for (reports, unclaimed) in [(rolling_reboot, 0), (copy, 1)] {
         let mut set = with_bucket();
         act(&mut set, fingerprints([Some(1), Some(2)]));
-        act(&mut set, TierAction::Claim);
+        act(&mut set, TierAction::Claim(false));
         let earlier = object(&set, 1).id;
         for members in reports {
             act(&mut set, fingerprints(members));
@@ -213,7 +213,7 @@ fn a_set_without_a_known_data_directory_deletes_only_its_later_objects_until_a_c
         );
         assert_eq!(set.machine.tier().unclaimed_count(), unclaimed);
         for _ in 0..TierState::CLAIM_ROUNDS {
-            act(&mut set, TierAction::Claim);
+            act(&mut set, TierAction::Claim(false));
             assert_eq!(
                 Vec::from_iter(set.machine.tier().deletable()),
                 all[unclaimed..]
@@ -221,6 +221,8 @@ fn a_set_without_a_known_data_directory_deletes_only_its_later_objects_until_a_c
             pass_rounds(&mut set, 1);
         }
         assert!(set.machine.tier().deletable().eq(all));
+        act(&mut set, TierAction::Claim(true));
+        assert_eq!(set.machine.tier().deletable().next(), None);
     }
 }
 
@@ -292,7 +294,7 @@ impl TierModel {
                 [
                     TierAction::Close(vec![Q]),
                     TierAction::Fetched(Q, Vec::new()),
-                    TierAction::Claim,
+                    TierAction::Claim(false),
                     fingerprints([Some(choice as u64), None]),
                 ][choice % 4]
                     .clone(),

@@ -39,8 +39,8 @@ pub enum TierAction {
     /// Reports the fingerprint of each member's data directory, or `None` if the member has not responded.
     /// If none is known, the random number becomes the owner ID.
     SetFingerprints(Vec<(NodeId, Option<u64>)>, u64),
-    /// Records an operator's statement that no other cluster needs the objects.
-    Claim,
+    /// Records an operator's statement that no other cluster needs the objects, and whether the leader has found signs of one.
+    Claim(bool),
 }
 
 variants!(TierAction {
@@ -55,7 +55,7 @@ variants!(TierAction {
     8 => Fetched(queue, runs),
     9 => Close(queues),
     10 => SetFingerprints(members, owner),
-    11 => Claim,
+    11 => Claim(has_conflict),
 });
 
 impl TierAction {
@@ -218,7 +218,7 @@ impl SetMachine {
                 tier.renewed_at = self.context.now;
             }
             TierAction::SetFingerprints(members, owner) => tier.set_fingerprints(&members, owner),
-            TierAction::Claim => tier.claim(),
+            TierAction::Claim(has_conflict) => tier.claim(has_conflict),
             TierAction::Add(object, first, last) => {
                 if tier.accepts(object) && last < index && tier.chunks(first, last).next().is_none()
                 {

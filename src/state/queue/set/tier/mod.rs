@@ -169,18 +169,14 @@ impl TierState {
         self.expired().filter(|id| !self.owns(*id)).count()
     }
 
-    /// A repeated claim delays no deletion.
-    fn claim(&mut self) {
-        if std::mem::replace(&mut self.is_claimed, true) {
-            return;
-        }
+    /// A repeated claim delays deletions only if another cluster has been running.
+    fn claim(&mut self, has_conflict: bool) {
+        let was_claimed = std::mem::replace(&mut self.is_claimed, true);
         let earliest = (self.round + Self::CLAIM_ROUNDS).saturating_sub(Self::DELETION_ROUNDS);
-        for (_, round) in self
-            .released
-            .iter_mut()
-            .filter(|(id, _)| id.owner != self.owner)
-        {
-            *round = earliest.max(*round);
+        for (id, round) in &mut self.released {
+            if has_conflict || (!was_claimed && id.owner != self.owner) {
+                *round = earliest.max(*round);
+            }
         }
     }
 
