@@ -1,4 +1,4 @@
-//! Build script that embeds the management UI in the binary. Each file in `src/management/page` is compressed and named by its relative
+//! Build script that embeds the web UI in the binary. Each file in `src/management/page` is compressed and named by its relative
 //! path.
 //!
 //! `index.html` refers to the other files through a directory named after a checksum of all content, so that browsers cache them until any

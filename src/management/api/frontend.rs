@@ -33,7 +33,7 @@ pub struct FrontendOptions {
     pub operator_policies_fixed: bool,
     /// HTTP Basic authentication is disabled.
     pub without_basic: bool,
-    /// The management UI's login session timeout, in minutes.
+    /// The web UI's login session timeout, in minutes.
     pub session_minutes: Option<u32>,
 }
 
@@ -68,7 +68,7 @@ impl FrontendOptions {
         unprefixed.ok_or_else(ApiError::not_found)
     }
 
-    /// Serves a file of the management UI, if the request is for one. Also handles `OPTIONS /`, which HAProxy uses as a health check.
+    /// Serves a file of the web UI, if the request is for one. Also handles `OPTIONS /`, which HAProxy uses as a health check.
     pub fn page(&self, request: &Request<Body>) -> Option<Response<Body>> {
         let path = self.unprefixed(request.uri().path()).ok()?;
         match *request.method() {

@@ -196,7 +196,7 @@ fn counters(api: &Api) -> [(&'static str, [&IntCounter; 3]); 2] {
     ]
 }
 
-/// The management UI's login. Returns the credentials that the UI sends with every later request.
+/// The web UI's login. Returns the credentials that the UI sends with every later request.
 pub async fn login(context: &Context) -> HandlerResult {
     let form = super::request::parameters(&String::from_utf8_lossy(&context.request.body));
     let text = |key: &str| form.get(key).cloned().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Serves the management UI from files embedded in the binary, at the root of the API's port.
+//! Serves the web UI from files embedded in the binary, at the root of the API's port.
 //!
 //! The files in `src/management/page` are compressed at build time. `pages.json` lists the `pages` directory, so adding a file there adds a
 //! page. `index.html` loads the other files from a directory named after a hash of their content. Those URLs never change their content, so

@@ -1,4 +1,4 @@
-// Entry point of the management UI. `pages.json` lists the modules in `pages/`, and the top of `lib/page.js` describes their format.
+// Entry point of the web UI. `pages.json` lists the modules in `pages/`, and the top of `lib/page.js` describes their format.
 import { start } from './lib/shell.js';
 import { route } from './lib/router.js';
 

@@ -153,7 +153,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "metadata_store_status",
         "",
         "",
-        "Reports whether the metadata store has a leader",
+        "Reports whether the topology (metadata store) has a leader",
         metadata_store_status,
     ),
 ];
@@ -581,7 +581,7 @@ fn metadata_store_status(call: &Invocation) -> Result<CommandOutput, CommandFail
         call,
         "metadata-store/initialized",
         success,
-        "The topology has no leader",
+        "Health check failed",
     )
 }
 

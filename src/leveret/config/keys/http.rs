@@ -183,7 +183,7 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "management.login_session_timeout",
         "minutes",
         "",
-        "lifetime of a login session in the management UI",
+        "lifetime of a login session in the web UI",
         |d, _, v| {
             d.config.api.front.session_minutes = Some(value::number_u32(v, 1)?);
             Ok(None)

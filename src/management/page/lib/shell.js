@@ -70,7 +70,7 @@ export async function start(nav) {
 function showRefusedToken(error, isNewToken) {
   const logoutUrl = providerLogoutUrl();
   login.forget();
-  if (error.kind === 'not_authorised') showLogin(`This account may not use the management UI: ${error.message}.`, logoutUrl);
+  if (error.kind === 'not_authorised') showLogin(`This account may not use the web UI: ${error.message}.`, logoutUrl);
   else if (isNewToken) showLogin('The broker refused the token of the identity provider. The broker’s log has the reason.', logoutUrl);
   else showLogin(SESSION_EXPIRED);
 }
@@ -369,7 +369,7 @@ async function visit() {
   /** @type {import('./page.js').View} */
   let view = () => [
     h('h1', 'Page not found'),
-    h('p', 'This address does not match any page of the management UI. ', h('a', { href: '#/' }, 'Go to the overview')),
+    h('p', 'This address does not match any page of the web UI. ', h('a', { href: '#/' }, 'Go to the overview')),
   ];
 
   const secondary = secondaryRequests(controller.signal, draw);

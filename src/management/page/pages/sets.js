@@ -150,7 +150,7 @@ function list(page) {
         'p',
         { class: 'hint' },
         'A broker set is a Raft group that replicates many queues. ' +
-          'The topology set stores the definitions: exchanges, queues, users and policies.',
+          'The topology stores the definitions: exchanges, queues, users and policies.',
       ),
       outage([], all),
       sets.show(all),

@@ -21,10 +21,10 @@ export default {
 
 /** @type {[string, string][]} */
 const TAGS = [
-  ['administrator', 'full access to the management UI and API'],
+  ['administrator', 'full access to the web UI and the HTTP API'],
   ['monitoring', 'can view all nodes, connections and channels'],
   ['policymaker', 'can manage policies and shovels'],
-  ['management', 'can use the management UI in the user’s own virtual hosts'],
+  ['management', 'can use the web UI in the user’s own virtual hosts'],
   ['impersonator', 'can publish with another user’s user_id'],
 ];
 
@@ -194,7 +194,7 @@ const tagField = (value) => ({
   hint: h(
     'span',
     { class: 'hints' },
-    'Access to the management UI and API:',
+    'Access to the web UI and the HTTP API:',
     TAGS.map(([tag, help]) =>
       h('button', { type: 'button', key: tag, title: help, onclick: (/** @type {Event} */ event) => toggle(event, tag) }, tag),
     ),
@@ -251,7 +251,7 @@ function userPage(page) {
         'user-details',
         'Details',
         facts([
-          ['Tags', tagsOf(user).join(', ') || 'None: this user cannot log in to the management UI'],
+          ['Tags', tagsOf(user).join(', ') || 'None: this user cannot log in to the web UI'],
           ['Can log in with password', hasPassword(user)],
           ['Limits', describeLimits('user', user.limits) || 'None'],
         ]),
@@ -308,7 +308,7 @@ const updateForm = (page, user) =>
         now.password_hash &&
         !(await confirm({
           title: 'Remove the password?',
-          text: `${user.name} will no longer be able to log in with a password, in the management UI or as a client.`,
+          text: `${user.name} will no longer be able to log in with a password, in the web UI or as a client.`,
           action: 'Remove password',
         }))
       )
