@@ -161,6 +161,7 @@ mod test {
 
     use super::super::is_revoked;
     use super::*;
+    use crate::tls::name::comparable_name;
     use crate::tls::test::{Authority, authority};
 
     const SERIAL: u64 = 7;
@@ -207,12 +208,25 @@ mod test {
     }
 
     fn entry(url: &str, ca: &Authority, knows_key: bool) -> Arc<DownloadedLists> {
+        entry_trusting(url, ca, knows_key, Vec::new())
+    }
+
+    fn entry_trusting(
+        url: &str,
+        ca: &Authority,
+        knows_key: bool,
+        keys: Vec<Vec<u8>>,
+    ) -> Arc<DownloadedLists> {
         let issued = certificate_of(ca);
         let (_, certificate) = x509_parser::parse_x509_certificate(issued.der()).unwrap();
         let key = knows_key.then(|| ca.key().subject_public_key_info());
         Arc::new(DownloadedLists::new(
             url.into(),
-            &ListIssuer::of(&certificate, key),
+            &ListIssuer::of(
+                &certificate,
+                key,
+                &[(comparable_name(certificate.issuer()), keys)].into(),
+            ),
         ))
     }
 
@@ -291,6 +305,19 @@ mod test {
                 .unwrap();
             assert_eq!(after(&entry(url, &ca, !knows_key), b"", &ca), Some(true));
         }
+    }
+
+    #[test]
+    fn a_new_trusted_key_revokes_but_does_not_clear_a_certificate_of_the_old_key() {
+        let (old, new) = (authority("ca"), authority("ca"));
+        let entry = entry_trusting(
+            "http://rollover",
+            &old,
+            true,
+            vec![new.key().subject_public_key_info()],
+        );
+        assert_eq!(after(&entry, &list(&new, 1, false, None), &old), None);
+        assert_eq!(after(&entry, &list(&new, 2, true, None), &old), Some(true));
     }
 
     #[test]

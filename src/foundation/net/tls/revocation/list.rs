@@ -20,6 +20,9 @@ pub(super) type ListVersion = (i64, u64);
 /// The lists of one file or download.
 pub(super) type FileLists = Arc<[RevocationList]>;
 
+/// The keys of the CAs in `cacertfile`, by their [`comparable_name`].
+pub(super) type KeysByName = BTreeMap<String, Vec<Vec<u8>>>;
+
 /// The CA of a certificate that is being checked.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct ListIssuer {
@@ -27,12 +30,20 @@ pub(super) struct ListIssuer {
     pub name: String,
     /// Its `SubjectPublicKeyInfo`, if the node knows that.
     pub key: Option<Vec<u8>>,
+    /// The keys of the trusted CAs of this name. After a key rollover, the new key can revoke the certificates of the old one.
+    trusted_keys: Vec<Vec<u8>>,
 }
 
 impl ListIssuer {
-    pub fn of(certificate: &X509Certificate<'_>, key: Option<Vec<u8>>) -> Self {
+    pub fn of(
+        certificate: &X509Certificate<'_>,
+        key: Option<Vec<u8>>,
+        trusted: &KeysByName,
+    ) -> Self {
+        let name = comparable_name(certificate.issuer());
         Self {
-            name: comparable_name(certificate.issuer()),
+            trusted_keys: trusted.get(&name).cloned().unwrap_or_default(),
+            name,
             key,
         }
     }
@@ -180,12 +191,18 @@ impl RevocationList {
         Some(list)
     }
 
-    /// Returns `None` if the list is indirect, the key is unknown or the algorithm is unsupported.
+    /// Returns `None` if the list is indirect, the key is unknown, the algorithm is unsupported, or the CA has used another trusted key.
     pub fn is_signed_by(&self, issuer: &ListIssuer) -> Option<bool> {
         let issuer_key = issuer
             .key
             .as_deref()
             .filter(|_| self.issuer == issuer.name)?;
+        let is_signer = |key: &Vec<u8>| self.verify(key) == Some(true);
+        self.verify(issuer_key)
+            .filter(|is_signed| *is_signed || !issuer.trusted_keys.iter().any(is_signer))
+    }
+
+    fn verify(&self, issuer_key: &[u8]) -> Option<bool> {
         let is_signed = match self.signer.get() {
             Some(signer) => Some(signer == issuer_key),
             None => is_signed_by(&self.der, issuer_key),

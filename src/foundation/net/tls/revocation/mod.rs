@@ -19,9 +19,10 @@ use x509_parser::prelude::X509Certificate;
 
 use self::directory::ListDirectory;
 use self::download::DownloadedLists;
-use self::list::{FileLists, ListIssuer, RevocationList, distribution_points};
+use self::list::{FileLists, KeysByName, ListIssuer, RevocationList, distribution_points};
 use super::TlsError;
 use super::chain::{ChainLink, extend_to_root, is_signed_by};
+use super::name::comparable_name;
 
 /// The most distribution points of one certificate that are used.
 const URLS_MAX: usize = 8;
@@ -61,6 +62,7 @@ pub struct RevocationOptions {
 pub(super) struct RevocationChecker {
     check: RevocationCheck,
     authorities: Vec<CertificateDer<'static>>,
+    trusted_keys: KeysByName,
     directories: Vec<Arc<ListDirectory>>,
     download_timeout: Option<Duration>,
 }
@@ -90,8 +92,16 @@ impl RevocationChecker {
                 RevocationSource::Http(timeout) => download_timeout = Some(*timeout),
             }
         }
+        let mut trusted_keys = KeysByName::new();
+        for authority in authorities.iter().filter_map(|der| parse(der).ok()) {
+            trusted_keys
+                .entry(comparable_name(authority.subject()))
+                .or_default()
+                .push(authority.public_key().raw.to_vec());
+        }
         Ok(Some(Arc::new(Self {
             check,
+            trusted_keys,
             authorities: authorities.to_vec(),
             directories,
             download_timeout,
@@ -172,7 +182,7 @@ impl RevocationChecker {
         now: UnixTime,
     ) -> Result<(), Error> {
         let certificate = parse(&link.certificate)?;
-        let issuer = ListIssuer::of(&certificate, link.issuer_key);
+        let issuer = ListIssuer::of(&certificate, link.issuer_key, &self.trusted_keys);
         let urls = distribution_points(&certificate)
             .into_iter()
             .filter(|url| url.starts_with("http://"))
