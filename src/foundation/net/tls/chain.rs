@@ -42,7 +42,8 @@ impl ChainLink {
     }
 }
 
-fn parse_all<'a>(
+/// Skips malformed certificates.
+pub(super) fn parse_all<'a>(
     all: &'a [CertificateDer<'_>],
 ) -> impl Iterator<Item = (&'a [u8], X509Certificate<'a>)> {
     all.iter()

@@ -1,6 +1,7 @@
 //! The downloaded revocation lists, which all listeners and links share.
 //!
-//! A download is for one CA, so its signatures are checked once and its forged lists are dropped at once.
+//! A download is for one CA, so its signatures are checked once and its forged lists are dropped at once. If it also has the lists of
+//! other CAs, the node keeps only their revocations.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use parking_lot::Mutex;
 use leveret_runtime::Supervisor;
 
 use super::READ_INTERVAL;
-use super::list::{FileLists, ListIssuer, RevocationList};
+use super::list::{FileLists, KeysByName, ListIssuer, RevocationList};
 use super::received::ReceivedRevocations;
 use crate::http_client::{HttpClient, connect_tcp};
 use crate::tls::reloaded::Reloaded;
@@ -21,7 +22,7 @@ const DOWNLOAD_INTERVAL: Duration = Duration::from_secs(60);
 /// A handshake waits this long for any download but the first. This leaves it time to go on with the previous list.
 const DOWNLOAD_WAIT: Duration = Duration::from_secs(3);
 const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
-/// The most lists of one download that concern its CA.
+/// The most lists of one download that concern its CA, and the most other lists whose signatures are checked.
 const LISTS_MAX: usize = 64;
 const CACHED_MAX: usize = 256;
 
@@ -43,7 +44,7 @@ pub(super) struct DownloadedLists {
 impl DownloadedLists {
     fn new(url: String, issuer: &ListIssuer) -> Self {
         Self {
-            revocations: ReceivedRevocations::of(&url, issuer),
+            revocations: ReceivedRevocations::of(&url),
             url,
             issuer: issuer.clone(),
             downloads: Mutex::default(),
@@ -66,7 +67,12 @@ impl DownloadedLists {
     }
 
     /// Returns the lists at a URL, after a download if that is due.
-    pub async fn current(url: String, issuer: &ListIssuer, timeout: Duration) -> Arc<Self> {
+    pub async fn current(
+        url: String,
+        issuer: &ListIssuer,
+        trusted: &Arc<KeysByName>,
+        timeout: Duration,
+    ) -> Arc<Self> {
         let entry = Self::cached(url, issuer);
         let age_max = if entry.downloads.lock().is_empty() {
             READ_INTERVAL
@@ -78,9 +84,9 @@ impl DownloadedLists {
         } else {
             timeout
         };
-        let target = Arc::clone(&entry);
+        let (target, trusted) = (Arc::clone(&entry), Arc::clone(trusted));
         let download = move || {
-            if let Err(error) = target.download(timeout) {
+            if let Err(error) = target.download(&trusted, timeout) {
                 tracing::warn!(source = %target.url, error, "failed to load a certificate revocation list");
             }
             target.has_tried.store(true, Ordering::Release);
@@ -94,22 +100,47 @@ impl DownloadedLists {
     }
 
     /// Blocks.
-    fn download(&self, timeout: Duration) -> Result<(), String> {
+    fn download(&self, trusted: &KeysByName, timeout: Duration) -> Result<(), String> {
         let client = HttpClient::new(&Supervisor::default(), timeout, |url| async move {
             connect_tcp(&url).await
         });
         match tokio::runtime::Handle::current()
             .block_on(client.download(&self.url, DOWNLOAD_BYTES_MAX))
         {
-            Ok((200, body)) => self.store(&body),
+            Ok((200, body)) => self.store(&body, trusted),
             Ok((status, _)) => Err(format!("HTTP status {status}")),
             Err(error) => Err(error.to_string()),
         }
     }
 
-    fn store(&self, bytes: &[u8]) -> Result<(), String> {
-        let (issuer, mut lists) = (&self.issuer, RevocationList::parse_all(bytes)?);
-        lists.retain(|list| list.serials_of(issuer).is_some());
+    fn store(&self, bytes: &[u8], trusted: &KeysByName) -> Result<(), String> {
+        let lists = RevocationList::parse_all(bytes)?.into_iter();
+        let (own, others): (Vec<_>, Vec<_>) =
+            lists.partition(|list| list.serials_of(&self.issuer).is_some());
+        let result = self.replace_lists(own);
+        self.remember(others.iter().enumerate().map(|(place, list)| {
+            let is_signed = (place < LISTS_MAX).then(|| list.is_signed_by_any(trusted));
+            (list, is_signed.flatten())
+        }));
+        result
+    }
+
+    /// Records the revocations of the lists that are not proven forged. Each list comes with the result of its signature check.
+    fn remember<'a>(&self, lists: impl Iterator<Item = (&'a RevocationList, Option<bool>)>) {
+        let mut have_fitted = true;
+        for (list, is_signed) in lists.filter(|(_, is_signed)| *is_signed != Some(false)) {
+            have_fitted &= self.revocations.add(list, is_signed.is_some());
+        }
+        if !have_fitted {
+            tracing::warn!(
+                source = %self.url,
+                "too many revocations to remember; until a restart, the node may refuse certificates that no newer list clears"
+            );
+        }
+    }
+
+    fn replace_lists(&self, mut lists: Vec<RevocationList>) -> Result<(), String> {
+        let issuer = &self.issuer;
         if lists.len() > LISTS_MAX {
             return Err(format!("it has more than {LISTS_MAX} lists for one CA"));
         }
@@ -139,14 +170,8 @@ impl DownloadedLists {
                 .flat_map(|lists| lists.iter())
                 .any(|other| other.der == list.der)
         };
-        for list in lists.iter().filter(|list| !is_known(list)) {
-            if !self.revocations.add(list, issuer) {
-                tracing::warn!(
-                    source = %self.url,
-                    "too many revocations to remember; until a restart, the node may refuse certificates that no newer list clears"
-                );
-            }
-        }
+        let new = lists.iter().filter(|list| !is_known(list));
+        self.remember(new.map(|list| (list, list.is_signed_by(issuer))));
         Ok(())
     }
 }
@@ -234,7 +259,7 @@ mod test {
     fn after(entry: &Arc<DownloadedLists>, download: &[u8], ca: &Authority) -> Option<bool> {
         let issued = certificate_of(ca);
         let (_, certificate) = x509_parser::parse_x509_certificate(issued.der()).unwrap();
-        drop(entry.store(download));
+        drop(entry.store(download, &KeysByName::new()));
         is_revoked(
             &certificate,
             &entry.issuer,
@@ -285,6 +310,52 @@ mod test {
     }
 
     #[test]
+    fn a_ca_does_not_clear_the_revocation_of_another_ca_of_the_same_name() {
+        let (ca, namesake, url) = (authority("ca"), authority("ca"), "http://namesakes");
+        for (signer, day, revokes, expected) in [
+            (&ca, 2, true, true),
+            (&namesake, 3, false, false),
+            (&ca, 1, false, true),
+        ] {
+            let download = list(signer, day, revokes, None);
+            assert_eq!(
+                after(&entry(url, signer, true), &download, signer),
+                Some(expected)
+            );
+        }
+    }
+
+    #[test]
+    fn a_download_for_one_ca_records_the_revocations_of_another() {
+        let (first, second, forger) =
+            (authority("first"), authority("second"), authority("second"));
+        for (url, signer, is_trusted, expected) in [
+            ("http://trusted", &second, true, Some(true)),
+            ("http://intermediate", &second, false, Some(true)),
+            ("http://forged-second", &forger, true, None),
+        ] {
+            let of_second = entry(url, &second, true);
+            let keys = (
+                of_second.issuer.name.clone(),
+                vec![second.key().subject_public_key_info()],
+            );
+            let trusted = KeysByName::from_iter(is_trusted.then_some(keys));
+            let of_first = entry(url, &first, true);
+            assert!(
+                of_first
+                    .store(&list(signer, 2, true, None), &trusted)
+                    .is_err()
+            );
+            assert_eq!(after(&of_first, b"", &first), None);
+            assert_eq!(after(&of_second, b"", &second), expected, "{url}");
+            assert_eq!(
+                after(&of_second, &list(&second, 3, false, None), &second),
+                Some(false)
+            );
+        }
+    }
+
+    #[test]
     fn a_list_with_a_later_date_and_a_lower_number_undoes_no_revocation() {
         let ca = authority("ca");
         let entry = entry("http://misdated", &ca, true);
@@ -301,9 +372,13 @@ mod test {
         let ca = authority("ca");
         for (url, knows_key) in [("http://learns", false), ("http://loses", true)] {
             entry(url, &ca, knows_key)
-                .store(&list(&ca, 1, true, None))
+                .store(&list(&ca, 1, true, None), &KeysByName::new())
                 .unwrap();
             assert_eq!(after(&entry(url, &ca, !knows_key), b"", &ca), Some(true));
+            assert_eq!(
+                after(&entry(url, &ca, true), &list(&ca, 2, false, None), &ca),
+                Some(false)
+            );
         }
     }
 
@@ -324,7 +399,11 @@ mod test {
     fn a_forged_list_does_not_override_a_verified_one() {
         let (ca, forger) = (authority("ca"), authority("ca"));
         let entry = entry("http://forged", &ca, true);
-        assert!(entry.store(&list(&forger, 1, true, None)).is_err());
+        assert!(
+            entry
+                .store(&list(&forger, 1, true, None), &KeysByName::new())
+                .is_err()
+        );
         for download in [
             list(&ca, 1, false, None),
             list(&forger, 2, true, None),

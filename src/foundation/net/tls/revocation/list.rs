@@ -58,7 +58,7 @@ pub(super) struct RevocationList {
     version: ListVersion,
     next_update: i64,
     /// The revoked serial numbers by CA. Only an indirect list has those of other CAs.
-    serials: BTreeMap<String, BTreeSet<Vec<u8>>>,
+    pub serials: BTreeMap<String, BTreeSet<Vec<u8>>>,
     /// Whether the list has all revocations of end entities, and of CAs. A delta list has neither.
     is_complete_for: [bool; 2],
     /// If set, the list covers only certificates that name one of these distribution points.
@@ -200,6 +200,15 @@ impl RevocationList {
         let is_signer = |key: &Vec<u8>| self.verify(key) == Some(true);
         self.verify(issuer_key)
             .filter(|is_signed| *is_signed || !issuer.trusted_keys.iter().any(is_signer))
+    }
+
+    /// Returns `None` if no trusted CA has the name of the list's issuer, or the algorithm is unsupported.
+    pub fn is_signed_by_any(&self, trusted: &KeysByName) -> Option<bool> {
+        trusted
+            .get(&self.issuer)?
+            .iter()
+            .filter_map(|key| self.verify(key))
+            .max()
     }
 
     fn verify(&self, issuer_key: &[u8]) -> Option<bool> {

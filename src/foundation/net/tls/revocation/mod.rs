@@ -21,7 +21,7 @@ use self::directory::ListDirectory;
 use self::download::DownloadedLists;
 use self::list::{FileLists, KeysByName, ListIssuer, RevocationList, distribution_points};
 use super::TlsError;
-use super::chain::{ChainLink, extend_to_root, is_signed_by};
+use super::chain::{ChainLink, extend_to_root, is_signed_by, parse_all};
 use super::name::comparable_name;
 
 /// The most distribution points of one certificate that are used.
@@ -62,7 +62,7 @@ pub struct RevocationOptions {
 pub(super) struct RevocationChecker {
     check: RevocationCheck,
     authorities: Vec<CertificateDer<'static>>,
-    trusted_keys: KeysByName,
+    trusted_keys: Arc<KeysByName>,
     directories: Vec<Arc<ListDirectory>>,
     download_timeout: Option<Duration>,
 }
@@ -93,7 +93,7 @@ impl RevocationChecker {
             }
         }
         let mut trusted_keys = KeysByName::new();
-        for authority in authorities.iter().filter_map(|der| parse(der).ok()) {
+        for (_, authority) in parse_all(authorities) {
             trusted_keys
                 .entry(comparable_name(authority.subject()))
                 .or_default()
@@ -101,7 +101,7 @@ impl RevocationChecker {
         }
         Ok(Some(Arc::new(Self {
             check,
-            trusted_keys,
+            trusted_keys: Arc::new(trusted_keys),
             authorities: authorities.to_vec(),
             directories,
             download_timeout,
@@ -125,25 +125,22 @@ impl RevocationChecker {
         now: UnixTime,
     ) -> Result<(), Error> {
         let known = [&issuers[..], &self.authorities].concat();
+        let certificate = parse(der)?;
+        let link = ChainLink::among(der, &certificate, &known);
+
         // Every certificate in the file can be revoked. A key that cannot verify its certificate cannot prove a list forged either.
-        let mut in_file = Vec::new();
-        for one in std::iter::once(der).chain(issuers.iter().map(|issuer| &issuer[..])) {
-            let key = parse(one)
-                .ok()
-                .and_then(|parsed| ChainLink::among(one, &parsed, &known).issuer_key);
-            let issuer_key = key.filter(|key| is_signed_by(one, key) == Some(true));
-            in_file.push(ChainLink {
-                certificate: one.to_vec(),
-                issuer_key,
-            });
+        let mut in_file = vec![link.clone()];
+        for issuer in &issuers {
+            in_file.push(ChainLink::among(issuer, &parse(issuer)?, &known));
+        }
+        for one in &mut in_file {
+            one.issuer_key
+                .take_if(|key| is_signed_by(&one.certificate, key) != Some(true));
         }
 
-        let certificate = parse(der)?;
         let is_self_signed = ChainLink::among(der, &certificate, &[der.into()])
             .issuer_key
             .is_some();
-        let link = ChainLink::among(der, &certificate, &known);
-        // This check comes first, because a verified list can clear what an unverified one has revoked.
         let verified = if is_self_signed {
             Ok(())
         } else if link.issuer_key.is_none() && self.needs_lists() {
@@ -191,6 +188,7 @@ impl RevocationChecker {
             Some(DownloadedLists::current(
                 url,
                 &issuer,
+                &self.trusted_keys,
                 self.download_timeout?,
             ))
         }))

@@ -1,6 +1,6 @@
 //! Every revocation that the node has downloaded. It stays here when its list is replaced or leaves the cache.
 //!
-//! A download uses plain HTTP, so it may return an old, partial or forged list. A revocation therefore ends only when a verified list
+//! A download uses plain HTTP, so it may return an old, partial or forged list. A revocation therefore applies unless a current, verified list
 //! clears the certificate, and is at least as new as the list that revoked it, by both its time and its number.
 
 use std::collections::BTreeMap;
@@ -71,17 +71,20 @@ impl RevocationTable {
     }
 }
 
-/// Identifies the revocations of one CA's certificates that came from one URL. They apply whether or not the node knows the CA's key.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// Identifies the revocations that came from one URL. They apply whether or not the node knows the key of their CA.
+#[derive(Clone, Copy)]
 pub(super) struct ReceivedRevocations(RevocationDigest);
 
 impl ReceivedRevocations {
-    pub fn of(url: &str, issuer: &ListIssuer) -> Self {
-        let parts = [url.as_bytes(), issuer.name.as_bytes()];
-        Self(
-            parts
-                .into_iter()
-                .fold(RevocationDigest::default(), extended),
+    pub fn of(url: &str) -> Self {
+        Self(extended(RevocationDigest::default(), url.as_bytes()))
+    }
+
+    /// The two names differ only for an indirect list.
+    fn scope(self, list_issuer: &str, certificate_issuer: &str) -> RevocationDigest {
+        extended(
+            extended(self.0, list_issuer.as_bytes()),
+            certificate_issuer.as_bytes(),
         )
     }
 
@@ -90,23 +93,23 @@ impl ReceivedRevocations {
     }
 
     /// Returns whether all revocations of the list have fitted.
-    pub fn add(self, list: &RevocationList, issuer: &ListIssuer) -> bool {
-        // A forged date or number must not outrank the lists that the CA has yet to issue.
-        let version = match list.is_signed_by(issuer) {
-            Some(true) => list.version(),
-            _ => (
-                list.version()
-                    .0
-                    .min(UnixTime::now().as_secs().cast_signed())
-                    + 1,
+    pub fn add(self, list: &RevocationList, is_verified: bool) -> bool {
+        let mut version = list.version();
+        if !is_verified {
+            // A forged date or number must not outrank the lists that the CA has yet to issue.
+            // Without a number, only a list from a later second is known to be newer.
+            version = (
+                version.0.min(UnixTime::now().as_secs().cast_signed()) + 1,
                 0,
-            ),
-        };
-        let of_list = extended(self.0, list.issuer().as_bytes());
-        let serials = list.serials_of(issuer).into_iter().flatten();
-        serials
-            .map(|serial| extended(of_list, serial))
-            .all(|digest| self.table().lock().insert(digest, version))
+            );
+        }
+        list.serials.iter().all(|(name, serials)| {
+            let scope = self.scope(list.issuer(), name);
+            serials
+                .iter()
+                .map(|serial| extended(scope, serial))
+                .all(|digest| self.table().lock().insert(digest, version))
+        })
     }
 
     /// Returns whether a certificate may still be revoked. `cleared_by` is the newest list in which its own CA clears it.
@@ -117,17 +120,14 @@ impl ReceivedRevocations {
         cleared_by: Option<ListVersion>,
     ) -> bool {
         let serial = certificate.serial.to_bytes_be();
-        let digest =
-            |list_issuer: &str| extended(extended(self.0, list_issuer.as_bytes()), &serial);
-        let (own, mut table) = (digest(&issuer.name), self.table().lock());
-        if table
-            .revoked_by(own)
+        let revoked_by = |list_issuer: &str| {
+            let digest = extended(self.scope(list_issuer, &issuer.name), &serial);
+            self.table().lock().revoked_by(digest)
+        };
+        // A cleared revocation stays in the table, because it may belong to another CA of the same name.
+        revoked_by(&issuer.name)
             .is_some_and(|version| Some(newest(version, cleared_by)) != cleared_by)
-        {
-            return true;
-        }
-        table.versions.remove(&own);
-        delegates(certificate).any(|name| table.revoked_by(digest(&name)).is_some())
+            || delegates(certificate).any(|name| revoked_by(&name).is_some())
     }
 }
 
