@@ -269,6 +269,15 @@ def test_too_many_unclaimed_objects_stop_uploads_until_a_claim(node, s3, prefix,
     with copy.start():
         copy.api("DELETE", "queues/%2F/plain")
         wait_for(lambda: time.sleep(1) or "its uploads have stopped" in copy.cli("doctor")[1], "the limit", DELETION_DEADLINE)
+        objects, [owner], tokens = set(s3.keys(prefix)), [key for key in s3.keys(prefix, "/owner") if "/1-" in key], set()
+        with channel_of(copy) as channel:
+            channel.queue_declare("waiting", durable=True)
+            move(copy, "waiting", 1)
+            channel.confirm_delivery()
+            for _ in range(8):
+                channel.basic_publish("", "waiting", random.randbytes(1 << 20))
+        wait_for(lambda: tokens.add(s3.request("GET", owner)) or len(tokens) > 8, "several rounds", DELETION_DEADLINE)
+        assert set(s3.keys(prefix)) <= objects
         wait_for(lambda: copy.cli("tier", "claim")[0] == 0, "the claim")
         fill([copy], {"later": None})
         assert_whole(copy, "later")
