@@ -286,11 +286,8 @@ impl Neighbours {
             // The cluster keeps the name with which the node has joined.
             let member_name = self
                 .topology
-                .read(|topology| Some(topology.members().node(identity.node)?.name.clone()));
-            let name = member_name
-                .as_ref()
-                .filter(|name| !name.is_empty())
-                .unwrap_or(name);
+                .read(|topology| topology.members().name_of(identity.node));
+            let name = member_name.as_ref().unwrap_or(name);
             match change {
                 Some(StatusChange::Recovered) => {
                     tracing::info!(node = name, "a node is reachable again")

@@ -45,6 +45,12 @@ impl MemberTable {
         self.nodes.get(&id)
     }
 
+    /// Returns the name with which a member has joined, if it has one.
+    #[must_use]
+    pub fn name_of(&self, id: NodeId) -> Option<String> {
+        Some(self.node(id)?.name.clone()).filter(|name| !name.is_empty())
+    }
+
     /// Whether a node was a member and has been removed. False for a node that has not joined yet.
     #[must_use]
     pub fn has_left(&self, id: NodeId) -> bool {

@@ -224,8 +224,7 @@ impl Cluster {
     pub fn name_of(&self, node: NodeId) -> String {
         let name = self
             .topology
-            .read(|topology| Some(topology.members().node(node)?.name.clone()));
-        let name = name.filter(|name| !name.is_empty());
+            .read(|topology| topology.members().name_of(node));
         name.unwrap_or_else(|| match self.options().links.address(node) {
             Some(address) if !self.lifecycle().is_serving() => format!("node {node} at {address}"),
             _ => format!("node {node}"),
