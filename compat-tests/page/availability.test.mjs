@@ -94,7 +94,7 @@ test('when one of three nodes is killed, the UI shows it as unreachable and the 
   await node.api('PUT', path`queues/${'/'}/${name}`, { durable: true, arguments: { 'x-queue-type': 'quorum' } });
   const page = await visit(t, '#/nodes', { base: node.base, expected, refresh: 1 });
   const row = page.getByTestId('section-members').getByRole('row').filter({ hasText: dead.name });
-  await row.getByText('running', { exact: true }).waitFor();
+  await row.getByText('up', { exact: true }).waitFor();
   await dead.stop('SIGKILL');
   await row.getByText('unreachable').waitFor();
   await row.getByRole('link', { name: dead.name }).click();
@@ -119,7 +119,7 @@ test('when one of three nodes is killed, the UI shows it as unreachable and the 
   await until(async () => (await node.api('GET', path`queues/${'/'}/${name}`).catch(() => null))?.messages === 1, 'the message is queued');
   dead.start();
   await page.evaluate(() => (location.hash = '#/nodes'));
-  await row.getByText('running', { exact: true }).waitFor();
+  await row.getByText('up', { exact: true }).waitFor();
   await node.waitForNodes(3);
 });
 

@@ -314,7 +314,7 @@ impl Process<'_> {
                     }
                     _ => self.handle_common_command(
                         command,
-                        "this command requires a stopped broker; stop it with 'rabbitmqctl stop_app'",
+                        "this command requires a stopped broker; stop it with `leveret ctl stop_app`",
                     ),
                 },
             }
@@ -405,7 +405,7 @@ impl Process<'_> {
                 | ProcessCommand::ApplyPlugins => {
                     self.handle_common_command(
                         command,
-                        "the broker is stopped; start it with 'rabbitmqctl start_app'",
+                        "the broker is stopped; start it with `leveret ctl start_app`",
                     );
                 }
                 _ if reset.is_some() => {

@@ -257,7 +257,7 @@ impl BoundListeners {
         front.spawn("statistics", api::run_background_tasks(Arc::clone(&api)));
         let tls = [None, self.tls.management.clone()];
         for ((address, listener), tls) in bound_with_tls(self.management, tls) {
-            tracing::info!("started the management listener on {address}");
+            tracing::info!("started the HTTP API listener on {address}");
             let listener = listening(listener, tls, ListenerKind::Management);
             front.spawn("management", api::serve(Arc::clone(&api), listener));
         }

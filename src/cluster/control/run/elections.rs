@@ -89,14 +89,14 @@ impl LeaderTracker {
     }
 }
 
-/// Formats a list of broker sets for a log line, truncated to [`LISTED_MAX`].
+/// Formats a list of Raft groups for a log line, truncated to [`LISTED_MAX`].
 pub(super) fn format_sets(sets: &[SetId]) -> String {
     let names = sets
         .iter()
         .take(LISTED_MAX)
         .map(|set| match *set == SetId::TOPOLOGY {
-            true => format!("{set} (the topology)"),
-            false => set.to_string(),
+            true => "the topology".to_owned(),
+            false => format!("set {set}"),
         });
     let names = names.collect::<Vec<_>>().join(", ");
     match sets.len().checked_sub(LISTED_MAX) {
@@ -119,13 +119,7 @@ fn log_elections(cluster: &Cluster, to_log: &LeaderChanges) {
     if !to_log.new_leaders.is_empty() {
         let new_leaders = to_log.new_leaders.iter();
         let new_leaders: Vec<String> = new_leaders
-            .map(|(node, sets)| {
-                format!(
-                    "{} leads sets {}",
-                    cluster.name_of(*node),
-                    format_sets(sets)
-                )
-            })
+            .map(|(node, sets)| format!("{} leads {}", cluster.name_of(*node), format_sets(sets)))
             .collect();
         tracing::info!("new leaders: {}", new_leaders.join("; "));
     }
@@ -138,7 +132,7 @@ fn log_elections(cluster: &Cluster, to_log: &LeaderChanges) {
             sets.flat_map(|set| set.members.clone()).collect()
         });
         tracing::warn!(
-            "these broker sets have no leader: {}; they are unavailable until a quorum of their members can reach each other ({}){}",
+            "these Raft groups have no leader: {}; they are unavailable until a quorum of their members can reach each other ({}){}",
             format_sets(&to_log.leaderless),
             cluster.names_of(&members),
             cluster.neighbours().unreachable_suffix()
@@ -217,6 +211,6 @@ mod test {
         });
         assert_eq!(lines.count(), 2);
         let all: Vec<SetId> = (1..=22).map(SetId).collect();
-        assert!(format_sets(&all).ends_with("19, 20 and 2 more"));
+        assert!(format_sets(&all).ends_with("set 19, set 20 and 2 more"));
     }
 }

@@ -70,7 +70,7 @@ fn evaluate(call: &Invocation, expression: &str) -> Result<CommandOutput, Comman
 fn check_login(call: &Invocation, expression: &str) -> Result<String, CommandFailure> {
     let Some((user, password)) = parse_login_check(expression) else {
         return Err(CommandFailure::usage(
-            "this node is not written in Erlang and cannot evaluate this expression. `rabbitmqctl help` lists the commands; \
+            "this node is not written in Erlang and cannot evaluate this expression. `leveret ctl help` lists the commands; \
              scripts can read data with --formatter json or from the HTTP API.",
         ));
     };

@@ -190,7 +190,7 @@ pub static NO_EFFECT: &[(&str, &str)] = &[
     ("the node has one log", "SASL_LOGS UPGRADE_LOG"),
     ("SIGINT always stops the node cleanly", "IGNORE_SIGINT"),
     (
-        "the broker always starts with its process; use `rabbitmqctl stop_app`",
+        "the broker always starts with its process; use `leveret ctl stop_app`",
         "NODE_ONLY",
     ),
 ];

@@ -40,7 +40,7 @@ function cluster(page) {
               ? badge(node.mem_alarm ? 'memory alarm' : 'disk alarm', 'bad')
               : node.being_drained
                 ? badge('maintenance', 'warn')
-                : badge('running', 'good'),
+                : badge('up', 'good'),
       },
       { id: 'zone', label: 'Zone', sparse: true },
       { id: 'uptime', label: 'Uptime', number: true, format: age },
@@ -70,7 +70,7 @@ function cluster(page) {
         h('h1', name),
         loaded &&
           (running === members.length
-            ? badge('all nodes running', 'good')
+            ? badge('all nodes up', 'good')
             : badge(`${plural(members.length - running, 'node')} unreachable`, 'bad')),
       ),
       outageEntry(outage, doctor),
@@ -96,7 +96,7 @@ function cluster(page) {
         'cluster-details',
         'Details',
         facts([
-          ['Nodes', loaded && `${number(running)} of ${number(members.length)} running`],
+          ['Nodes', loaded && `${number(running)} of ${number(members.length)} up`],
           ['Broker sets', doctor && link('#/sets', number(doctor.sets))],
           ['Versions', versions.length > 1 && `${versions.join(', ')} (rolling upgrade in progress)`],
           ['Tags', args(overview?.cluster_tags)],

@@ -189,7 +189,7 @@ function nodePage(page) {
       ? badge('unreachable', 'bad')
       : node.being_drained
         ? badge('maintenance', 'warn', 'The node accepts no new connections and hosts no queue leaders')
-        : badge('running', 'good');
+        : badge('up', 'good');
     return [
       h('p', { class: 'crumbs' }, link('#/nodes', 'Nodes')),
       h('div', { class: 'title' }, h('h1', name), state, node.running && chart.selector()),

@@ -385,7 +385,7 @@ export const nodeTable = (page) =>
         label: 'State',
         show: (node) =>
           node.running
-            ? badge(node.being_drained ? 'maintenance' : 'running', node.being_drained ? 'warn' : 'good')
+            ? badge(node.being_drained ? 'maintenance' : 'up', node.being_drained ? 'warn' : 'good')
             : badge('unreachable', 'bad'),
       },
       { id: 'zone', label: 'Zone', sparse: true },

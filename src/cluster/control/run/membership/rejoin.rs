@@ -114,7 +114,7 @@ pub enum MembershipError {
     /// The node has other members.
     #[error(
         "the node is already in a cluster with other nodes; remove it from that cluster first with \
-         'rabbitmqctl stop_app' and 'rabbitmqctl reset'"
+         `leveret ctl stop_app` and `leveret ctl reset`"
     )]
     AlreadyClustered,
     /// The node has this many queues.
