@@ -1,7 +1,7 @@
 //! The downloaded revocation lists, which all listeners and links share.
 //!
-//! A download is for one CA, so its signatures are checked once and its forged lists are dropped at once. If it also has the lists of
-//! other CAs, the node keeps only their revocations.
+//! A download is for one CA, so its signatures are checked once and a forged list replaces nothing. The other lists in it
+//! are [deferred](super::deferred).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,11 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
 
 use leveret_runtime::Supervisor;
 
 use super::READ_INTERVAL;
-use super::list::{FileLists, KeysByName, ListIssuer, RevocationList};
+use super::deferred::DEFERRED;
+use super::list::{FileLists, ListIssuer, RevocationList};
 use super::received::ReceivedRevocations;
 use crate::http_client::{HttpClient, connect_tcp};
 use crate::tls::reloaded::Reloaded;
@@ -22,7 +24,7 @@ const DOWNLOAD_INTERVAL: Duration = Duration::from_secs(60);
 /// A handshake waits this long for any download but the first. This leaves it time to go on with the previous list.
 const DOWNLOAD_WAIT: Duration = Duration::from_secs(3);
 const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
-/// The most lists of one download that concern its CA, and the most other lists whose signatures are checked.
+/// The most lists of one download that concern its CA.
 const LISTS_MAX: usize = 64;
 const CACHED_MAX: usize = 256;
 
@@ -36,6 +38,10 @@ pub(super) struct DownloadedLists {
     issuer: ListIssuer,
     /// The last download, followed by an earlier one if that has a newer list that is complete and verified.
     downloads: Mutex<Vec<FileLists>>,
+    /// The digest of the last download that could be parsed.
+    last_digest: Mutex<Option<Vec<u8>>>,
+    /// The sequence number up to which this CA has verified the deferred lists.
+    deferred_seen: Mutex<u64>,
     reload: Reloaded<()>,
     /// Whether a download has ended, with or without a list.
     has_tried: AtomicBool,
@@ -48,6 +54,8 @@ impl DownloadedLists {
             url,
             issuer: issuer.clone(),
             downloads: Mutex::default(),
+            last_digest: Mutex::default(),
+            deferred_seen: Mutex::default(),
             reload: Reloaded::default(),
             has_tried: false.into(),
         }
@@ -67,14 +75,9 @@ impl DownloadedLists {
     }
 
     /// Returns the lists at a URL, after a download if that is due.
-    pub async fn current(
-        url: String,
-        issuer: &ListIssuer,
-        trusted: &Arc<KeysByName>,
-        timeout: Duration,
-    ) -> Arc<Self> {
+    pub async fn current(url: String, issuer: &ListIssuer, timeout: Duration) -> Arc<Self> {
         let entry = Self::cached(url, issuer);
-        let age_max = if entry.downloads.lock().is_empty() {
+        let age_max = if entry.last_digest.lock().is_none() {
             READ_INTERVAL
         } else {
             DOWNLOAD_INTERVAL
@@ -84,9 +87,10 @@ impl DownloadedLists {
         } else {
             timeout
         };
-        let (target, trusted) = (Arc::clone(&entry), Arc::clone(trusted));
+        let target = Arc::clone(&entry);
         let download = move || {
-            if let Err(error) = target.download(&trusted, timeout) {
+            target.verify_deferred();
+            if let Err(error) = target.download(timeout) {
                 tracing::warn!(source = %target.url, error, "failed to load a certificate revocation list");
             }
             target.has_tried.store(true, Ordering::Release);
@@ -100,51 +104,49 @@ impl DownloadedLists {
     }
 
     /// Blocks.
-    fn download(&self, trusted: &KeysByName, timeout: Duration) -> Result<(), String> {
+    fn verify_deferred(&self) {
+        let mut seen = self.deferred_seen.lock();
+        *seen = DEFERRED.verify(&self.url, &self.issuer, *seen);
+    }
+
+    /// Blocks.
+    fn download(&self, timeout: Duration) -> Result<(), String> {
         let client = HttpClient::new(&Supervisor::default(), timeout, |url| async move {
             connect_tcp(&url).await
         });
         match tokio::runtime::Handle::current()
             .block_on(client.download(&self.url, DOWNLOAD_BYTES_MAX))
         {
-            Ok((200, body)) => self.store(&body, trusted),
+            Ok((200, body)) => self.store(&body),
             Ok((status, _)) => Err(format!("HTTP status {status}")),
             Err(error) => Err(error.to_string()),
         }
     }
 
-    fn store(&self, bytes: &[u8], trusted: &KeysByName) -> Result<(), String> {
-        let lists = RevocationList::parse_all(bytes)?.into_iter();
-        let (own, others): (Vec<_>, Vec<_>) =
-            lists.partition(|list| list.serials_of(&self.issuer).is_some());
+    fn store(&self, bytes: &[u8]) -> Result<(), String> {
+        let digest = Some(digest(&SHA256, bytes).as_ref().to_vec());
+        if *self.last_digest.lock() == digest {
+            return Ok(());
+        }
+        let lists = RevocationList::parse_all(bytes)?;
+        *self.last_digest.lock() = digest;
+
+        let concerns_ca = |list: &RevocationList| list.serials_of(&self.issuer).is_some();
+        if lists.iter().filter(|list| concerns_ca(list)).count() > LISTS_MAX {
+            return Err(format!("it has more than {LISTS_MAX} lists for one CA"));
+        }
+        let (own, others): (Vec<_>, Vec<_>) = lists
+            .into_iter()
+            .partition(|list| concerns_ca(list) && list.is_signed_by(&self.issuer) != Some(false));
         let result = self.replace_lists(own);
-        self.remember(others.iter().enumerate().map(|(place, list)| {
-            let is_signed = (place < LISTS_MAX).then(|| list.is_signed_by_any(trusted));
-            (list, is_signed.flatten())
-        }));
+        for list in others {
+            DEFERRED.add(&self.url, list);
+        }
         result
     }
 
-    /// Records the revocations of the lists that are not proven forged. Each list comes with the result of its signature check.
-    fn remember<'a>(&self, lists: impl Iterator<Item = (&'a RevocationList, Option<bool>)>) {
-        let mut have_fitted = true;
-        for (list, is_signed) in lists.filter(|(_, is_signed)| *is_signed != Some(false)) {
-            have_fitted &= self.revocations.add(list, is_signed.is_some());
-        }
-        if !have_fitted {
-            tracing::warn!(
-                source = %self.url,
-                "too many revocations to remember; until a restart, the node may refuse certificates that no newer list clears"
-            );
-        }
-    }
-
-    fn replace_lists(&self, mut lists: Vec<RevocationList>) -> Result<(), String> {
+    fn replace_lists(&self, lists: Vec<RevocationList>) -> Result<(), String> {
         let issuer = &self.issuer;
-        if lists.len() > LISTS_MAX {
-            return Err(format!("it has more than {LISTS_MAX} lists for one CA"));
-        }
-        lists.retain(|list| list.is_signed_by(issuer) != Some(false));
         if lists.is_empty() {
             return Err(
                 "it has no list that the key of the certificate's CA has signed".to_owned(),
@@ -170,8 +172,9 @@ impl DownloadedLists {
                 .flat_map(|lists| lists.iter())
                 .any(|other| other.der == list.der)
         };
-        let new = lists.iter().filter(|list| !is_known(list));
-        self.remember(new.map(|list| (list, list.is_signed_by(issuer))));
+        for list in lists.iter().filter(|list| !is_known(list)) {
+            ReceivedRevocations::record(&self.url, list, list.is_signed_by(issuer) == Some(true));
+        }
         Ok(())
     }
 }
@@ -184,6 +187,7 @@ mod test {
         date_time_ymd,
     };
 
+    use super::super::deferred::DeferredLists;
     use super::super::is_revoked;
     use super::*;
     use crate::tls::name::comparable_name;
@@ -259,7 +263,8 @@ mod test {
     fn after(entry: &Arc<DownloadedLists>, download: &[u8], ca: &Authority) -> Option<bool> {
         let issued = certificate_of(ca);
         let (_, certificate) = x509_parser::parse_x509_certificate(issued.der()).unwrap();
-        drop(entry.store(download, &KeysByName::new()));
+        entry.verify_deferred();
+        drop(entry.store(download));
         is_revoked(
             &certificate,
             &entry.issuer,
@@ -326,32 +331,44 @@ mod test {
     }
 
     #[test]
-    fn a_download_for_one_ca_records_the_revocations_of_another() {
-        let (first, second, forger) =
-            (authority("first"), authority("second"), authority("second"));
-        for (url, signer, is_trusted, expected) in [
-            ("http://trusted", &second, true, Some(true)),
-            ("http://intermediate", &second, false, Some(true)),
-            ("http://forged-second", &forger, true, None),
+    fn a_download_for_one_ca_keeps_the_revocations_of_another() {
+        let (ca, namesake, other) = (authority("ca"), authority("ca"), authority("other"));
+        for (url, first, signer, expected) in [
+            ("http://other-name", &other, &ca, true),
+            ("http://other-key", &namesake, &ca, true),
+            ("http://other-forged", &other, &namesake, false),
         ] {
-            let of_second = entry(url, &second, true);
-            let keys = (
-                of_second.issuer.name.clone(),
-                vec![second.key().subject_public_key_info()],
-            );
-            let trusted = KeysByName::from_iter(is_trusted.then_some(keys));
-            let of_first = entry(url, &first, true);
-            assert!(
-                of_first
-                    .store(&list(signer, 2, true, None), &trusted)
-                    .is_err()
-            );
-            assert_eq!(after(&of_first, b"", &first), None);
-            assert_eq!(after(&of_second, b"", &second), expected, "{url}");
             assert_eq!(
-                after(&of_second, &list(&second, 3, false, None), &second),
-                Some(false)
+                after(
+                    &entry(url, first, true),
+                    &list(signer, 2, true, None),
+                    first
+                ),
+                None
             );
+            let entry = entry(url, &ca, true);
+            assert_eq!(
+                after(&entry, &list(&ca, 1, false, None), &ca),
+                Some(expected),
+                "{url}"
+            );
+            assert_eq!(after(&entry, &list(&ca, 3, false, None), &ca), Some(false));
+        }
+    }
+
+    #[test]
+    fn a_deferred_list_that_makes_room_is_not_forgotten() {
+        let (ca, url, deferred) = (
+            authority("ca"),
+            "http://evicted",
+            DeferredLists::new(1, 1 << 20),
+        );
+        for (day, revokes, expected) in [(2, true, None), (1, false, Some(true))] {
+            deferred.add(
+                url,
+                RevocationList::parse(&list(&ca, day, revokes, None)).unwrap(),
+            );
+            assert_eq!(after(&entry(url, &ca, true), b"", &ca), expected);
         }
     }
 
@@ -365,6 +382,7 @@ mod test {
         ] {
             assert_eq!(after(&entry, &download, &ca), Some(true));
         }
+        assert_eq!(after(&entry, &list(&ca, 3, false, None), &ca), Some(false));
     }
 
     #[test]
@@ -372,7 +390,7 @@ mod test {
         let ca = authority("ca");
         for (url, knows_key) in [("http://learns", false), ("http://loses", true)] {
             entry(url, &ca, knows_key)
-                .store(&list(&ca, 1, true, None), &KeysByName::new())
+                .store(&list(&ca, 1, true, None))
                 .unwrap();
             assert_eq!(after(&entry(url, &ca, !knows_key), b"", &ca), Some(true));
             assert_eq!(
@@ -399,11 +417,7 @@ mod test {
     fn a_forged_list_does_not_override_a_verified_one() {
         let (ca, forger) = (authority("ca"), authority("ca"));
         let entry = entry("http://forged", &ca, true);
-        assert!(
-            entry
-                .store(&list(&forger, 1, true, None), &KeysByName::new())
-                .is_err()
-        );
+        assert!(entry.store(&list(&forger, 1, true, None)).is_err());
         for download in [
             list(&ca, 1, false, None),
             list(&forger, 2, true, None),

@@ -155,7 +155,8 @@ impl RevocationList {
         blocks.map(|der| Self::parse(&der.ok()?)).collect()
     }
 
-    fn parse(der: &[u8]) -> Option<Self> {
+    /// Parses one list in DER.
+    pub fn parse(der: &[u8]) -> Option<Self> {
         let (rest, parsed) = x509_parser::parse_x509_crl(der).ok()?;
         let mut list = Self {
             der: der[..der.len() - rest.len()].to_vec(),
@@ -200,15 +201,6 @@ impl RevocationList {
         let is_signer = |key: &Vec<u8>| self.verify(key) == Some(true);
         self.verify(issuer_key)
             .filter(|is_signed| *is_signed || !issuer.trusted_keys.iter().any(is_signer))
-    }
-
-    /// Returns `None` if no trusted CA has the name of the list's issuer, or the algorithm is unsupported.
-    pub fn is_signed_by_any(&self, trusted: &KeysByName) -> Option<bool> {
-        trusted
-            .get(&self.issuer)?
-            .iter()
-            .filter_map(|key| self.verify(key))
-            .max()
     }
 
     fn verify(&self, issuer_key: &[u8]) -> Option<bool> {

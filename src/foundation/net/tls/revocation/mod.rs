@@ -2,6 +2,7 @@
 //!
 //! The node requests only the URLs in certificates that it has verified.
 
+mod deferred;
 mod directory;
 mod download;
 mod list;
@@ -19,7 +20,7 @@ use x509_parser::prelude::X509Certificate;
 
 use self::directory::ListDirectory;
 use self::download::DownloadedLists;
-use self::list::{FileLists, KeysByName, ListIssuer, RevocationList, distribution_points};
+use self::list::{FileLists, KeysByName, ListIssuer, distribution_points};
 use super::TlsError;
 use super::chain::{ChainLink, extend_to_root, is_signed_by, parse_all};
 use super::name::comparable_name;
@@ -62,7 +63,7 @@ pub struct RevocationOptions {
 pub(super) struct RevocationChecker {
     check: RevocationCheck,
     authorities: Vec<CertificateDer<'static>>,
-    trusted_keys: Arc<KeysByName>,
+    trusted_keys: KeysByName,
     directories: Vec<Arc<ListDirectory>>,
     download_timeout: Option<Duration>,
 }
@@ -101,7 +102,7 @@ impl RevocationChecker {
         }
         Ok(Some(Arc::new(Self {
             check,
-            trusted_keys: Arc::new(trusted_keys),
+            trusted_keys,
             authorities: authorities.to_vec(),
             directories,
             download_timeout,
@@ -188,7 +189,6 @@ impl RevocationChecker {
             Some(DownloadedLists::current(
                 url,
                 &issuer,
-                &self.trusted_keys,
                 self.download_timeout?,
             ))
         }))
@@ -219,7 +219,7 @@ fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
     Ok(certificate)
 }
 
-/// Like [`RevocationList::revokes`], for all these downloads and files.
+/// Like [`list::RevocationList::revokes`], for all these downloads and files.
 fn is_revoked(
     certificate: &X509Certificate<'_>,
     issuer: &ListIssuer,
@@ -228,17 +228,16 @@ fn is_revoked(
     now: i64,
 ) -> Option<bool> {
     files.extend(downloads.iter().flat_map(|one| one.lists()));
-    let status =
-        |list: &RevocationList| Some((list.revokes(certificate, issuer, now)?, list.version()));
-    let (is_listed, version) = files
+    let mut cleared_by = Vec::new();
+    for list in files.iter().flat_map(|lists| lists.iter()) {
+        match list.revokes(certificate, issuer, now) {
+            Some(true) => return Some(true),
+            Some(false) => cleared_by.push(list.version()),
+            None => {}
+        }
+    }
+    let was_listed = downloads
         .iter()
-        .flat_map(|lists| lists.iter())
-        .filter_map(status)
-        .max()
-        .unzip();
-    let was_listed =
-        |one: &Arc<DownloadedLists>| one.revocations.revokes(certificate, issuer, version);
-    (is_listed == Some(true) || downloads.iter().any(was_listed))
-        .then_some(true)
-        .or(is_listed)
+        .any(|one| one.revocations.revokes(certificate, issuer, &cleared_by));
+    (was_listed || !cleared_by.is_empty()).then_some(was_listed)
 }

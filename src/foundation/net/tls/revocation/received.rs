@@ -37,8 +37,9 @@ fn newest(one: ListVersion, other: Option<ListVersion>) -> ListVersion {
 struct RevocationTable {
     versions: BTreeMap<RevocationDigest, ListVersion>,
     limit: usize,
-    /// The newest list whose revocations did not all fit. It may have revoked any certificate.
-    overflow: Option<ListVersion>,
+    /// The newest list whose revocations did not all fit. It may have revoked any certificate of its scope.
+    /// The index is the first byte of the scope, so that few other CAs are affected.
+    overflows: [Option<ListVersion>; 256],
 }
 
 impl RevocationTable {
@@ -46,28 +47,40 @@ impl RevocationTable {
         Self {
             versions: BTreeMap::new(),
             limit,
-            overflow: None,
+            overflows: [None; _],
         }
     }
 
     /// Returns whether the revocation has fitted.
-    fn insert(&mut self, digest: RevocationDigest, version: ListVersion) -> bool {
+    fn insert(
+        &mut self,
+        scope: RevocationDigest,
+        digest: RevocationDigest,
+        version: ListVersion,
+    ) -> bool {
         let fits = self.versions.len() < self.limit || self.versions.contains_key(&digest);
         if fits {
             let known = self.versions.entry(digest).or_insert(version);
             *known = newest(version, Some(*known));
         } else {
-            self.overflow = Some(newest(version, self.overflow));
+            let overflow = &mut self.overflows[usize::from(scope[0])];
+            if overflow.is_none() {
+                tracing::warn!(
+                    "too many downloaded revocations to remember; until a restart, the node may refuse certificates that no list clears"
+                );
+            }
+            *overflow = Some(newest(version, *overflow));
         }
         fits
     }
 
     /// Returns the newest list that may have this revocation.
-    fn revoked_by(&self, digest: RevocationDigest) -> Option<ListVersion> {
+    fn revoked_by(&self, scope: RevocationDigest, digest: RevocationDigest) -> Option<ListVersion> {
+        let overflow = self.overflows[usize::from(scope[0])];
         self.versions
             .get(&digest)
-            .map(|known| newest(*known, self.overflow))
-            .or(self.overflow)
+            .map(|known| newest(*known, overflow))
+            .or(overflow)
     }
 }
 
@@ -92,8 +105,8 @@ impl ReceivedRevocations {
         &TABLES[usize::from(self.0[0]) % TABLES.len()]
     }
 
-    /// Returns whether all revocations of the list have fitted.
-    pub fn add(self, list: &RevocationList, is_verified: bool) -> bool {
+    /// Records all revocations of a list.
+    pub fn record(url: &str, list: &RevocationList, is_verified: bool) {
         let mut version = list.version();
         if !is_verified {
             // A forged date or number must not outrank the lists that the CA has yet to issue.
@@ -103,30 +116,38 @@ impl ReceivedRevocations {
                 0,
             );
         }
-        list.serials.iter().all(|(name, serials)| {
-            let scope = self.scope(list.issuer(), name);
-            serials
-                .iter()
-                .map(|serial| extended(scope, serial))
-                .all(|digest| self.table().lock().insert(digest, version))
-        })
+        let revocations = Self::of(url);
+        for (name, serials) in &list.serials {
+            let scope = revocations.scope(list.issuer(), name);
+            for digest in serials.iter().map(|serial| extended(scope, serial)) {
+                if !revocations.table().lock().insert(scope, digest, version) {
+                    break;
+                }
+            }
+        }
     }
 
-    /// Returns whether a certificate may still be revoked. `cleared_by` is the newest list in which its own CA clears it.
+    /// Returns whether a certificate may still be revoked. `cleared_by` are the lists in which its own CA clears it.
     pub fn revokes(
         self,
         certificate: &X509Certificate<'_>,
         issuer: &ListIssuer,
-        cleared_by: Option<ListVersion>,
+        cleared_by: &[ListVersion],
     ) -> bool {
         let serial = certificate.serial.to_bytes_be();
         let revoked_by = |list_issuer: &str| {
-            let digest = extended(self.scope(list_issuer, &issuer.name), &serial);
-            self.table().lock().revoked_by(digest)
+            let scope = self.scope(list_issuer, &issuer.name);
+            self.table()
+                .lock()
+                .revoked_by(scope, extended(scope, &serial))
+        };
+        let is_cleared = |(time, number): ListVersion| {
+            cleared_by
+                .iter()
+                .any(|list| list.0 >= time && list.1 >= number)
         };
         // A cleared revocation stays in the table, because it may belong to another CA of the same name.
-        revoked_by(&issuer.name)
-            .is_some_and(|version| Some(newest(version, cleared_by)) != cleared_by)
+        revoked_by(&issuer.name).is_some_and(|version| !is_cleared(version))
             || delegates(certificate).any(|name| revoked_by(&name).is_some())
     }
 }
@@ -138,12 +159,14 @@ mod test {
     #[test]
     fn a_revocation_that_does_not_fit_is_not_forgotten() {
         let (mut table, [first, second]) = (RevocationTable::new(1), [[1; 16], [2; 16]]);
-        assert!(table.insert(first, (1, 0)) && table.insert(first, (4, 0)));
-        assert_eq!(table.revoked_by(second), None);
-        assert!(!table.insert(second, (3, 0)) && !table.insert(second, (2, 0)));
+        let [scope, other_scope] = [[3; 16], [4; 16]];
+        assert!(table.insert(scope, first, (1, 0)) && table.insert(scope, first, (4, 0)));
+        assert_eq!(table.revoked_by(scope, second), None);
+        assert!(!table.insert(scope, second, (3, 0)) && !table.insert(scope, second, (2, 0)));
         assert_eq!(
-            [first, second].map(|digest| table.revoked_by(digest)),
+            [first, second].map(|digest| table.revoked_by(scope, digest)),
             [Some((4, 0)), Some((3, 0))]
         );
+        assert_eq!(table.revoked_by(other_scope, second), None);
     }
 }
