@@ -222,7 +222,10 @@ fn a_set_without_a_known_data_directory_deletes_only_its_later_objects_until_a_c
         }
         assert!(set.machine.tier().deletable().eq(all));
         act(&mut set, TierAction::Claim(true));
+        pass_rounds(&mut set, TierState::DELETION_ROUNDS - 1);
         assert_eq!(set.machine.tier().deletable().next(), None);
+        pass_rounds(&mut set, 1);
+        assert!(set.machine.tier().deletable().eq(all));
     }
 }
 

@@ -169,10 +169,14 @@ impl TierState {
         self.expired().filter(|id| !self.owns(*id)).count()
     }
 
-    /// A repeated claim delays deletions only if another cluster has been running.
+    /// A repeated claim delays deletions only if another cluster has been running. That cluster then gets the full delay to object.
     fn claim(&mut self, has_conflict: bool) {
         let was_claimed = std::mem::replace(&mut self.is_claimed, true);
-        let earliest = (self.round + Self::CLAIM_ROUNDS).saturating_sub(Self::DELETION_ROUNDS);
+        let earliest = if has_conflict {
+            self.round
+        } else {
+            (self.round + Self::CLAIM_ROUNDS).saturating_sub(Self::DELETION_ROUNDS)
+        };
         for (id, round) in &mut self.released {
             if has_conflict || (!was_claimed && id.owner != self.owner) {
                 *round = earliest.max(*round);
