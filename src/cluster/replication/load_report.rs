@@ -20,6 +20,14 @@ pub struct NodeResources {
     pub disk_alarm: bool,
 }
 
+impl NodeResources {
+    /// Returns `false` until a starting node has taken its first measurement.
+    #[must_use]
+    pub fn is_measured(&self) -> bool {
+        *self != Self::default()
+    }
+}
+
 /// The load of a broker set, as its leader measures it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SetLoad {

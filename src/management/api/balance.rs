@@ -19,7 +19,8 @@ pub async fn get_report(context: &Context) -> HandlerResult {
         cluster.load().summary().unwrap_or_default(),
     );
     let (nodes, pinned) = cluster.topology().read(|topology| {
-        let nodes = load.nodes.iter().filter_map(|(id, resources)| {
+        let measured = load.nodes.iter().filter(|(_, one)| one.is_measured());
+        let nodes = measured.filter_map(|(id, resources)| {
             Some(NodeLoad {
                 name: topology.members().node(*id)?.name.clone(),
                 cpu: resources.cpu,

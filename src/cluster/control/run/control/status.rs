@@ -158,7 +158,8 @@ impl StatusReport {
         let (mode, waiting) = (mode.unwrap_or_default(), waiting.unwrap_or_default());
         let mut text = format!("balance\t{mode}\t{waiting}\n");
         text.extend(self.cluster.set_conditions().iter().map(load_line));
-        for (node, used) in &self.cluster.load().summary().unwrap_or_default().nodes {
+        let summary = self.cluster.load().summary().unwrap_or_default();
+        for (node, used) in summary.nodes.iter().filter(|(_, used)| used.is_measured()) {
             text += &format!(
                 "resource\t{node}\t{}\t{}\t{}\n",
                 used.cpu, used.disk_used, used.disk_free

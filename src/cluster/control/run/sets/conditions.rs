@@ -81,7 +81,8 @@ impl Cluster {
                     used if used > DISK_FULL => SetState::DiskFull,
                     _ => SetState::Normal,
                 };
-                let is_reported = set.members.iter().any(|node| load.node(*node).is_some());
+                let mut reports = set.members.iter().filter_map(|node| load.node(*node));
+                let is_reported = reports.any(|node| node.is_measured());
                 let average = load.set(set.id).copied();
                 SetCondition {
                     set: set.id,
