@@ -142,7 +142,7 @@ impl TestCluster {
         &mut self.net
     }
 
-    /// The address of a node's listener for peers.
+    /// The address of a node's inter-node listener.
     #[must_use]
     pub fn peer_address(&self, node: usize) -> String {
         format!("{}:25672", self.net.host(node))

@@ -84,7 +84,7 @@ fn a_cluster_forms_in_any_order_of_starts() {
             eventually(RESPONSE_TIMEOUT, || {
                 cluster
                     .log(node)
-                    .contains("started the listener for peers")
+                    .contains("started the inter-node listener")
                     .then_some(())
             });
             let all = (0..3).all(|node| cluster.is_running(node));

@@ -78,7 +78,7 @@ pub struct Options {
     /// Address of the HTTP API and web UI, or `off` [default: 0.0.0.0:15672]
     #[arg(long, global = true, value_name = "ADDR:PORT", value_parser = value::listener_override)]
     pub management: Option<ListenerOverride>,
-    /// Address of the Prometheus endpoint, or `off` [default: 0.0.0.0:15692]
+    /// Address of the metrics listener, or `off` [default: 0.0.0.0:15692]
     #[arg(long, global = true, value_name = "ADDR:PORT", value_parser = value::listener_override)]
     pub prometheus: Option<ListenerOverride>,
     /// Address of the SQS, SNS and CMQ endpoint, or `off` [default: 0.0.0.0:9324]

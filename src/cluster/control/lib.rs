@@ -22,6 +22,7 @@ pub use run::backup::{BACKUP_END, BackupWriter};
 pub use run::balance::{BalanceMode, BalanceOptions};
 pub use run::control::status::{listed_queues_in, part_state_name, unescape_status_field};
 pub use run::controller::FailureTimeouts;
+pub use run::elections::format_sets;
 pub use run::level::{FeatureLevels, LevelError, UpgradeOptions};
 pub use run::load::LoadMonitor;
 pub use run::membership::formation::{

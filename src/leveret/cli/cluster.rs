@@ -79,7 +79,7 @@ pub enum ClusterCommand {
         #[arg(long, requires = "confirm")]
         give_up: bool,
     },
-    /// Move a queue with its messages to another broker set, and keep it there until it is released
+    /// Move a queue with its messages to another broker set, and pin it there until it is released
     Move {
         /// The queue name
         queue: String,
@@ -95,7 +95,7 @@ pub enum ClusterCommand {
         #[arg(short = 'p', long, default_value = "/")]
         vhost: String,
     },
-    /// Spread a queue over several broker sets, or gather it into one, and keep it there until it is released
+    /// Spread a queue over several broker sets, or gather it into one, and pin it there until it is released
     Spread {
         /// The queue name
         queue: String,

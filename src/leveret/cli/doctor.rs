@@ -69,7 +69,7 @@ fn not_serving_report(phase: Phase) -> DoctorReport {
     let (problem, action) = match phase {
         Phase::Booting => (
             "it is starting and may be waiting for a quorum",
-            "Start the other nodes too. To see which ones it waits for: rabbitmq-diagnostics log_tail. \
+            "Start the other nodes too. To see which ones it waits for: leveret diagnostics log_tail. \
              If they are permanently lost: leveret cluster recover 0 --node HOST:PORT, with this node's inter-node address",
         ),
         Phase::Stopped => (

@@ -120,7 +120,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         |d, name, v| {
             let host = host(v)?;
             if host.contains(':') && host.parse::<IpAddr>().is_err() {
-                return Err("a node name without a port, such as rabbit@host1; all listed nodes use the same cluster port".to_owned());
+                return Err("a node name without a port, such as rabbit@host1; all listed nodes use the same inter-node port".to_owned());
             }
             d.cluster.nodes.push((name.to_owned(), v.to_owned()));
             Ok(None)

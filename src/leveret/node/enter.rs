@@ -28,7 +28,7 @@ pub(super) async fn enter_cluster(
     }
     if let Some(address) = config.cluster.listener {
         let socket = bind(address, &SocketOptions::default())?;
-        tracing::info!(%address, "started the listener for peers");
+        tracing::info!(%address, "started the inter-node listener");
         let (hub, own) = (Arc::clone(&hub), Arc::clone(&own));
         let security = security.clone();
         let served = peer::serve(socket, hub, own, security, peer_tasks.clone());

@@ -409,7 +409,7 @@ impl Running {
             .await;
         self.cluster.return_lease().await;
         if !self.peers.stop(PEERS_STOP_LIMIT).await {
-            tracing::warn!("the listener for peers did not close in time");
+            tracing::warn!("the inter-node listener did not close in time");
         }
         let closing = tokio::time::timeout(STOP_LIMIT, self.cluster.stop());
         if closing.await.is_err() {

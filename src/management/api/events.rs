@@ -21,6 +21,7 @@ use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult};
 use crate::recent::{RecentBuffer, RecentCursor, RecentItems};
 use leveret_base::{Clock, Millis, NodeId, SetId, WallClock};
+use leveret_cluster::format_sets;
 use leveret_core::deadline::allow_wait;
 use leveret_topology::PolicyScope;
 
@@ -33,8 +34,6 @@ const WAIT_MAX: u64 = 30;
 const STREAM_MAX: Duration = Duration::from_secs(600);
 /// Interval of keep-alive comments, which detect clients that have disconnected.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// Maximum number of broker sets listed in one event.
-const LISTED_SETS_MAX: usize = 20;
 
 /// A change in the cluster's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,18 +93,6 @@ struct ClusterState {
     /// The name of each broker set's leader, or `None` if it has no leader.
     leaders: BTreeMap<SetId, Option<String>>,
     policies: Arc<BTreeMap<PolicyKey, String>>,
-}
-
-fn format_sets(sets: &[SetId]) -> String {
-    let named = sets.iter().take(LISTED_SETS_MAX).map(|set| match *set {
-        SetId::TOPOLOGY => "the topology".to_owned(),
-        set => format!("set {set}"),
-    });
-    let named = named.collect::<Vec<_>>().join(", ");
-    match sets.len().saturating_sub(LISTED_SETS_MAX) {
-        0 => named,
-        more => format!("{named} and {more} more"),
-    }
 }
 
 impl ClusterState {

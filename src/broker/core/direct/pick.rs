@@ -91,7 +91,7 @@ impl DirectClient {
             return Err(channel_error(ErrorCode::PreconditionFailed, text));
         }
         if let Some((set, _)) = locations.iter().find(|(set, _)| !record.has_part_in(*set)) {
-            let text = format!("{} has no part in broker set {set}", record.title());
+            let text = format!("{} has no partition in broker set {set}", record.title());
             return Err(channel_error(ErrorCode::PreconditionFailed, text));
         }
         if matches!(action, PickAction::Publish { .. }) {

@@ -89,8 +89,9 @@ impl LeaderTracker {
     }
 }
 
-/// Formats a list of Raft groups for a log line, truncated to [`LISTED_MAX`].
-pub(super) fn format_sets(sets: &[SetId]) -> String {
+/// Formats a list of Raft groups for a log line or an event, truncated to [`LISTED_MAX`].
+#[must_use]
+pub fn format_sets(sets: &[SetId]) -> String {
     let names = sets
         .iter()
         .take(LISTED_MAX)

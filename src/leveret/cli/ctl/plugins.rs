@@ -31,7 +31,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "enable",
         "plugin*",
         "all online offline",
-        "Enables built-in plugins; the management and Prometheus listeners start when the node restarts",
+        "Enables built-in plugins; the HTTP API and metrics listeners start when the node restarts",
         change,
     ),
     spec(
@@ -39,7 +39,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "disable",
         "plugin*",
         "all online offline",
-        "Disables listeners; the management and Prometheus listeners stop when the node restarts",
+        "Disables listeners; the HTTP API and metrics listeners stop when the node restarts",
         change,
     ),
     spec(

@@ -1,4 +1,4 @@
-//! Configuration keys for the HTTP API, the Prometheus endpoint and HTTP time limits.
+//! Configuration keys for the HTTP API, the metrics listener and HTTP time limits.
 //!
 //! As in RabbitMQ, configuring a TLS listener disables the plain one, unless that is configured too.
 

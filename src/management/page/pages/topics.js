@@ -255,7 +255,7 @@ function deliveries(subscription) {
       ]),
       facts(COUNTERS.map(([id, label]) => [label, h('span', { 'data-testid': `count-${id}` }, number(stats[id])), HELP[id]])),
     ),
-    h('p', { class: 'hint' }, 'The counters are summed over all running nodes. A node’s counters restart when it restarts.'),
+    h('p', { class: 'hint' }, 'The counters are summed over all reachable nodes. A node’s counters restart when it restarts.'),
   ];
 }
 

@@ -55,7 +55,7 @@ impl Startup {
         let late: Vec<SetId> = late.collect();
         if !late.is_empty() {
             tracing::warn!(
-                "this node starts without waiting for these Raft groups, which have no leader: {}; their queues are unavailable{}",
+                "this node starts without waiting for these broker sets, which have no leader: {}; their queues are unavailable{}",
                 elections::format_sets(&late),
                 self.cluster.neighbours().unreachable_suffix()
             );

@@ -91,8 +91,7 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
         .sets
         .iter()
         .filter_map(|set| quorum_finding(facts, set));
-    let check =
-        "Check that the node is running and that its cluster port is reachable, and read its log";
+    let check = "Check that the node is running and that its inter-node port is reachable, and read its log";
     let action = if facts.excluded.contains(&member.id) {
         "A recovery has declared it lost, so do not start it. The cluster removes it once all its sets have a leader".to_owned()
     } else if findings.any(|finding| finding.severity == Severity::Critical) {
@@ -181,6 +180,7 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
     let subject = set_title(set.id);
     let impact = match set.id {
         SetId::TOPOLOGY => "nothing can be declared or changed".to_owned(),
+        _ if set.queues == 1 => "the messages of its queue are unavailable".to_owned(),
         _ => format!("the messages of its {} queues are unavailable", set.queues),
     };
     if reachable_members > all / 2 {
