@@ -121,6 +121,19 @@ def test_list_is_downloaded_only_for_a_trusted_certificate(listener, service, tm
     assert {request.path for request in service.requests} == {"root.crl"}
 
 
+def test_download_for_one_authority_revokes_for_another(start, listener, service, tmp_path):
+    first, second, url = Holder(tmp_path, "first"), Holder(tmp_path, "second"), f"{service.url}/shared.crl"
+    good, bad = (Holder(tmp_path, name, second, list_url=url) for name in ["good", "bad"])
+    (tmp_path / "all.pem").write_bytes(first.pem + second.pem)
+    options = {"cacertfile": tmp_path / "all.pem", "verify": "verify_peer", "crl_check": "best_effort"}
+    options |= {"crl_sources.1": "http", "crl_sources.1.timeout": DEADLINE * 1000}
+    node = start(listener | {f"ssl_options.{key}": value for key, value in options.items()})
+    service.answer = lambda *_: (first.revokes() + second.revokes(bad)).decode()
+    assert Holder(tmp_path, "of first", first, list_url=url).connects(node)
+    service.answer = lambda *_: first.revokes().decode()
+    assert [bad.connects(node), good.connects(node)] == [False, True]
+
+
 def test_revoked_directory_server_gets_no_password(start, directory, authority, folder):
     (folder / "list").write_bytes(revocation_list("authority", authority.key))
     options = {"cacertfile": authority.file, "crl_check": "true", "crl_sources.1.path": folder}

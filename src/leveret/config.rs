@@ -141,7 +141,7 @@ pub struct Config {
     pub prometheus_options: MetricsOptions,
     /// Management API listeners, without and with TLS. Default `[::]:15672` and none.
     pub management: [Option<SocketAddr>; 2],
-    /// TLS options of the management listener.
+    /// TLS options of the HTTP API.
     pub management_tls: TlsOptions,
     /// Management API options: HTTP settings, defaults for new vhosts, and password rules.
     pub api: ApiOptions,

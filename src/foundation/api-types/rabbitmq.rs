@@ -120,7 +120,7 @@ pub const EVENT_PLUGIN: &str = "rabbitmq_event_exchange";
 /// The plugin of the trust store. If it is listed, TLS clients must present a certificate.
 pub const TRUST_STORE_PLUGIN: &str = "rabbitmq_trust_store";
 
-/// The plugin that implies both the stream and the management listener.
+/// The plugin that implies both the stream listener and the HTTP API.
 pub const STREAM_MANAGEMENT_PLUGIN: &str = "rabbitmq_stream_management";
 
 /// The plugins whose features are built in, each with the listener that it needs. A plugin without a listener is always enabled.

@@ -1,8 +1,8 @@
-//! The lists that came with a download for another CA. Their own CA verifies them before its next download.
+//! The lists that came with a download for another CA. The node verifies them when a client of their own CA connects.
 //!
 //! The node often cannot do so earlier, because it learns the key of an intermediate CA only from that CA's clients.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -38,8 +38,12 @@ impl DeferredLists {
         }
     }
 
-    /// Adds a list. The revocations of a list that has to make room apply from then on, without a verification.
+    /// Adds a list, unless it is known or revokes nothing.
+    /// The revocations of a list that has to make room apply from then on, without a verification.
     pub fn add(&self, url: &str, list: RevocationList) {
+        if list.serials.values().all(BTreeSet::is_empty) {
+            return;
+        }
         let mut lists = self.lists.lock();
         if lists
             .iter()
@@ -58,7 +62,7 @@ impl DeferredLists {
 
         while let Some(oldest) = self.excess() {
             if let Some(list) = RevocationList::parse(&oldest.der) {
-                ReceivedRevocations::record(&oldest.url, &list, false);
+                ReceivedRevocations::record(&oldest.url, &list);
             }
             self.lists.lock().retain(|one| !Arc::ptr_eq(one, &oldest));
         }
@@ -81,9 +85,8 @@ impl DeferredLists {
             one.sequence > seen && one.url == url && one.names.contains(&issuer.name)
         });
         for list in new.filter_map(|one| RevocationList::parse(&one.der)) {
-            let is_signed = list.is_signed_by(issuer);
-            if is_signed != Some(false) {
-                ReceivedRevocations::record(url, &list, is_signed.is_some());
+            if list.is_signed_by(issuer) != Some(false) {
+                ReceivedRevocations::record(url, &list);
             }
         }
         lists.back().map_or(seen, |last| last.sequence)

@@ -42,6 +42,7 @@ pub(super) struct DownloadedLists {
     last_digest: Mutex<Option<Vec<u8>>>,
     /// The sequence number up to which this CA has verified the deferred lists.
     deferred_seen: Mutex<u64>,
+    verification: Reloaded<()>,
     reload: Reloaded<()>,
     /// Whether a download has ended, with or without a list.
     has_tried: AtomicBool,
@@ -56,6 +57,7 @@ impl DownloadedLists {
             downloads: Mutex::default(),
             last_digest: Mutex::default(),
             deferred_seen: Mutex::default(),
+            verification: Reloaded::default(),
             reload: Reloaded::default(),
             has_tried: false.into(),
         }
@@ -77,7 +79,7 @@ impl DownloadedLists {
     /// Returns the lists at a URL, after a download if that is due.
     pub async fn current(url: String, issuer: &ListIssuer, timeout: Duration) -> Arc<Self> {
         let entry = Self::cached(url, issuer);
-        let age_max = if entry.last_digest.lock().is_none() {
+        let age_max = if entry.downloads.lock().is_empty() {
             READ_INTERVAL
         } else {
             DOWNLOAD_INTERVAL
@@ -89,13 +91,18 @@ impl DownloadedLists {
         };
         let target = Arc::clone(&entry);
         let download = move || {
-            target.verify_deferred();
             if let Err(error) = target.download(timeout) {
                 tracing::warn!(source = %target.url, error, "failed to load a certificate revocation list");
             }
             target.has_tried.store(true, Ordering::Release);
         };
+        // Only the handshake's own time limit ends the wait for the deferred lists, because they may revoke the certificate.
+        let target = Arc::clone(&entry);
+        let verification = entry
+            .verification
+            .get(READ_INTERVAL, move || target.verify_deferred());
         drop(tokio::time::timeout(wait, entry.reload.get(age_max, download)).await);
+        verification.await;
         entry
     }
 
@@ -132,13 +139,15 @@ impl DownloadedLists {
         *self.last_digest.lock() = digest;
 
         let concerns_ca = |list: &RevocationList| list.serials_of(&self.issuer).is_some();
-        if lists.iter().filter(|list| concerns_ca(list)).count() > LISTS_MAX {
-            return Err(format!("it has more than {LISTS_MAX} lists for one CA"));
-        }
-        let (own, others): (Vec<_>, Vec<_>) = lists
-            .into_iter()
-            .partition(|list| concerns_ca(list) && list.is_signed_by(&self.issuer) != Some(false));
-        let result = self.replace_lists(own);
+        let is_within_limit = lists.iter().filter(|list| concerns_ca(list)).count() <= LISTS_MAX;
+        let (own, others): (Vec<_>, Vec<_>) = lists.into_iter().partition(|list| {
+            is_within_limit && concerns_ca(list) && list.is_signed_by(&self.issuer) != Some(false)
+        });
+        let result = if is_within_limit {
+            self.replace_lists(own)
+        } else {
+            Err(format!("it has more than {LISTS_MAX} lists for one CA"))
+        };
         for list in others {
             DEFERRED.add(&self.url, list);
         }
@@ -173,7 +182,7 @@ impl DownloadedLists {
                 .any(|other| other.der == list.der)
         };
         for list in lists.iter().filter(|list| !is_known(list)) {
-            ReceivedRevocations::record(&self.url, list, list.is_signed_by(issuer) == Some(true));
+            ReceivedRevocations::record(&self.url, list);
         }
         Ok(())
     }
@@ -363,12 +372,16 @@ mod test {
             "http://evicted",
             DeferredLists::new(1, 1 << 20),
         );
-        for (day, revokes, expected) in [(2, true, None), (1, false, Some(true))] {
+        for (signer, expected) in [(&ca, false), (&authority("other"), true)] {
             deferred.add(
                 url,
-                RevocationList::parse(&list(&ca, day, revokes, None)).unwrap(),
+                RevocationList::parse(&list(signer, 2, true, None)).unwrap(),
             );
-            assert_eq!(after(&entry(url, &ca, true), b"", &ca), expected);
+            let misdated = numbered_list(&ca, 9, 1, false, None);
+            assert_eq!(
+                after(&entry(url, &ca, true), &misdated, &ca),
+                Some(expected)
+            );
         }
     }
 

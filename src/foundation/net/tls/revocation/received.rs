@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
-use rustls::pki_types::UnixTime;
 use x509_parser::prelude::X509Certificate;
 
 use super::list::{ListIssuer, ListVersion, RevocationList, delegates};
@@ -51,6 +50,10 @@ impl RevocationTable {
         }
     }
 
+    fn overflow(&self, scope: RevocationDigest) -> Option<ListVersion> {
+        self.overflows[usize::from(scope[0])]
+    }
+
     /// Returns whether the revocation has fitted.
     fn insert(
         &mut self,
@@ -63,20 +66,14 @@ impl RevocationTable {
             let known = self.versions.entry(digest).or_insert(version);
             *known = newest(version, Some(*known));
         } else {
-            let overflow = &mut self.overflows[usize::from(scope[0])];
-            if overflow.is_none() {
-                tracing::warn!(
-                    "too many downloaded revocations to remember; until a restart, the node may refuse certificates that no list clears"
-                );
-            }
-            *overflow = Some(newest(version, *overflow));
+            self.overflows[usize::from(scope[0])] = Some(newest(version, self.overflow(scope)));
         }
         fits
     }
 
     /// Returns the newest list that may have this revocation.
     fn revoked_by(&self, scope: RevocationDigest, digest: RevocationDigest) -> Option<ListVersion> {
-        let overflow = self.overflows[usize::from(scope[0])];
+        let overflow = self.overflow(scope);
         self.versions
             .get(&digest)
             .map(|known| newest(*known, overflow))
@@ -105,24 +102,24 @@ impl ReceivedRevocations {
         &TABLES[usize::from(self.0[0]) % TABLES.len()]
     }
 
-    /// Records all revocations of a list.
-    pub fn record(url: &str, list: &RevocationList, is_verified: bool) {
-        let mut version = list.version();
-        if !is_verified {
-            // A forged date or number must not outrank the lists that the CA has yet to issue.
-            // Without a number, only a list from a later second is known to be newer.
-            version = (
-                version.0.min(UnixTime::now().as_secs().cast_signed()) + 1,
-                0,
-            );
-        }
+    /// Records all revocations of a list. The date and number of an unverified list count too, because it may be genuine.
+    pub fn record(url: &str, list: &RevocationList) {
         let revocations = Self::of(url);
         for (name, serials) in &list.serials {
             let scope = revocations.scope(list.issuer(), name);
             for digest in serials.iter().map(|serial| extended(scope, serial)) {
-                if !revocations.table().lock().insert(scope, digest, version) {
-                    break;
+                let mut table = revocations.table().lock();
+                let has_warned = table.overflow(scope).is_some();
+                if table.insert(scope, digest, list.version()) {
+                    continue;
                 }
+                if !has_warned {
+                    tracing::warn!(
+                        source = url,
+                        "too many revocations to remember; until a restart, the node may refuse certificates that no newer list clears"
+                    );
+                }
+                break;
             }
         }
     }

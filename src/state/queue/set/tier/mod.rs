@@ -169,7 +169,7 @@ impl TierState {
         self.expired().filter(|id| !self.owns(*id)).count()
     }
 
-    /// A repeated claim delays deletions only if another cluster has been running. That cluster then gets the full delay to object.
+    /// A repeated claim delays deletions only if another cluster has been running. They then wait in full, in case it still runs.
     fn claim(&mut self, has_conflict: bool) {
         let was_claimed = std::mem::replace(&mut self.is_claimed, true);
         let earliest = if has_conflict {
