@@ -128,6 +128,8 @@ def test_download_for_one_authority_revokes_for_another(start, listener, service
     options = {"cacertfile": tmp_path / "all.pem", "verify": "verify_peer", "crl_check": "best_effort"}
     options |= {"crl_sources.1": "http", "crl_sources.1.timeout": DEADLINE * 1000}
     node = start(listener | {f"ssl_options.{key}": value for key, value in options.items()})
+    service.answer = lambda *_: second.revokes(days_left=-1).decode()
+    assert bad.connects(node)
     service.answer = lambda *_: (first.revokes() + second.revokes(bad)).decode()
     assert Holder(tmp_path, "of first", first, list_url=url).connects(node)
     service.answer = lambda *_: first.revokes().decode()

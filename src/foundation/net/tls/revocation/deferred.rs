@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::list::{ListIssuer, RevocationList};
+use super::list::{FileLists, ListIssuer, RevocationList, has_list};
 use super::received::ReceivedRevocations;
 
 pub(super) static DEFERRED: DeferredLists = DeferredLists::new(1024, 64 << 20);
@@ -78,11 +78,20 @@ impl DeferredLists {
             .cloned()
     }
 
-    /// Records a CA's revocations from the lists after the sequence number `seen`. Returns the number for the next call.
-    pub fn verify(&self, url: &str, issuer: &ListIssuer, seen: u64) -> u64 {
+    /// Returns the sequence number of the newest list.
+    pub fn last_sequence(&self) -> u64 {
+        self.lists.lock().back().map_or(0, |last| last.sequence)
+    }
+
+    /// Records a CA's revocations from the lists after the sequence number `seen`, except those in its `own` downloads.
+    /// Returns the number for the next call.
+    pub fn verify(&self, url: &str, issuer: &ListIssuer, own: &[FileLists], seen: u64) -> u64 {
         let lists = self.lists.lock().clone();
         let new = lists.iter().rev().filter(|one| {
-            one.sequence > seen && one.url == url && one.names.contains(&issuer.name)
+            one.sequence > seen
+                && one.url == url
+                && one.names.contains(&issuer.name)
+                && !has_list(own, &one.der)
         });
         for list in new.filter_map(|one| RevocationList::parse(&one.der)) {
             if list.is_signed_by(issuer) != Some(false) {

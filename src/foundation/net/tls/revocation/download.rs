@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ use leveret_runtime::Supervisor;
 
 use super::READ_INTERVAL;
 use super::deferred::DEFERRED;
-use super::list::{FileLists, ListIssuer, RevocationList};
+use super::list::{FileLists, ListIssuer, RevocationList, has_list};
 use super::received::ReceivedRevocations;
 use crate::http_client::{HttpClient, connect_tcp};
 use crate::tls::reloaded::Reloaded;
@@ -41,7 +41,7 @@ pub(super) struct DownloadedLists {
     /// The digest of the last download that could be parsed.
     last_digest: Mutex<Option<Vec<u8>>>,
     /// The sequence number up to which this CA has verified the deferred lists.
-    deferred_seen: Mutex<u64>,
+    deferred_seen: AtomicU64,
     verification: Reloaded<()>,
     reload: Reloaded<()>,
     /// Whether a download has ended, with or without a list.
@@ -56,7 +56,7 @@ impl DownloadedLists {
             issuer: issuer.clone(),
             downloads: Mutex::default(),
             last_digest: Mutex::default(),
-            deferred_seen: Mutex::default(),
+            deferred_seen: 0.into(),
             verification: Reloaded::default(),
             reload: Reloaded::default(),
             has_tried: false.into(),
@@ -84,11 +84,6 @@ impl DownloadedLists {
         } else {
             DOWNLOAD_INTERVAL
         };
-        let wait = if entry.has_tried.load(Ordering::Acquire) {
-            DOWNLOAD_WAIT
-        } else {
-            timeout
-        };
         let target = Arc::clone(&entry);
         let download = move || {
             if let Err(error) = target.download(timeout) {
@@ -96,13 +91,23 @@ impl DownloadedLists {
             }
             target.has_tried.store(true, Ordering::Release);
         };
-        // Only the handshake's own time limit ends the wait for the deferred lists, because they may revoke the certificate.
-        let target = Arc::clone(&entry);
-        let verification = entry
-            .verification
-            .get(READ_INTERVAL, move || target.verify_deferred());
-        drop(tokio::time::timeout(wait, entry.reload.get(age_max, download)).await);
-        verification.await;
+        let load = entry.reload.get(age_max, download);
+        if entry.has_tried.load(Ordering::Acquire) {
+            drop(tokio::time::timeout(DOWNLOAD_WAIT, load).await);
+        } else {
+            load.await;
+        }
+
+        // Only the handshake's own time limit ends this wait, because a deferred list may revoke the certificate.
+        // A verification that is already running may not include the last list.
+        let last = DEFERRED.last_sequence();
+        while entry.deferred_seen.load(Ordering::Acquire) < last {
+            let target = Arc::clone(&entry);
+            entry
+                .verification
+                .get(Duration::ZERO, move || target.verify_deferred())
+                .await;
+        }
         entry
     }
 
@@ -112,8 +117,9 @@ impl DownloadedLists {
 
     /// Blocks.
     fn verify_deferred(&self) {
-        let mut seen = self.deferred_seen.lock();
-        *seen = DEFERRED.verify(&self.url, &self.issuer, *seen);
+        let seen = self.deferred_seen.load(Ordering::Acquire);
+        let seen = DEFERRED.verify(&self.url, &self.issuer, &self.lists(), seen);
+        self.deferred_seen.store(seen, Ordering::Release);
     }
 
     /// Blocks.
@@ -175,13 +181,7 @@ impl DownloadedLists {
         // The lists apply at once, because recording their revocations can take seconds.
         *self.downloads.lock() = Vec::from_iter([&lists].into_iter().chain(newer).cloned());
 
-        let is_known = |list: &RevocationList| {
-            previous
-                .iter()
-                .flat_map(|lists| lists.iter())
-                .any(|other| other.der == list.der)
-        };
-        for list in lists.iter().filter(|list| !is_known(list)) {
+        for list in lists.iter().filter(|list| !has_list(&previous, &list.der)) {
             ReceivedRevocations::record(&self.url, list);
         }
         Ok(())

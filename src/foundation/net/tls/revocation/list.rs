@@ -65,6 +65,13 @@ pub(super) struct RevocationList {
     urls: Option<Vec<String>>,
 }
 
+pub(super) fn has_list(files: &[FileLists], der: &[u8]) -> bool {
+    files
+        .iter()
+        .flat_map(|lists| lists.iter())
+        .any(|list| list.der == der)
+}
+
 /// Returns the CA that an entry of an indirect list names. It also applies to the entries after it.
 fn entry_issuer(entry: &RevokedCertificate<'_>) -> Option<String> {
     let extension = entry

@@ -27,7 +27,7 @@ use super::name::comparable_name;
 
 /// The most distribution points of one certificate that are used.
 const URLS_MAX: usize = 8;
-/// The age at which a directory and the deferred lists are read again, and a failed first download is repeated.
+/// The age at which a directory is read again, and a failed first download is repeated.
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The certificates of a chain that are checked (`crl_check`).

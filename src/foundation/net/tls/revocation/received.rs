@@ -90,12 +90,11 @@ impl ReceivedRevocations {
         Self(extended(RevocationDigest::default(), url.as_bytes()))
     }
 
-    /// The two names differ only for an indirect list.
-    fn scope(self, list_issuer: &str, certificate_issuer: &str) -> RevocationDigest {
-        extended(
-            extended(self.0, list_issuer.as_bytes()),
-            certificate_issuer.as_bytes(),
-        )
+    /// Returns a function from the name of a CA to its scope. That name differs from `list_issuer` only in an indirect list.
+    /// Such a list can name very many CAs, so its issuer is hashed once.
+    fn scopes(self, list_issuer: &str) -> impl Fn(&str) -> RevocationDigest {
+        let of_list = extended(self.0, list_issuer.as_bytes());
+        move |name| extended(of_list, name.as_bytes())
     }
 
     fn table(self) -> &'static Mutex<RevocationTable> {
@@ -105,8 +104,9 @@ impl ReceivedRevocations {
     /// Records all revocations of a list. The date and number of an unverified list count too, because it may be genuine.
     pub fn record(url: &str, list: &RevocationList) {
         let revocations = Self::of(url);
+        let scope_of = revocations.scopes(list.issuer());
         for (name, serials) in &list.serials {
-            let scope = revocations.scope(list.issuer(), name);
+            let scope = scope_of(name);
             for digest in serials.iter().map(|serial| extended(scope, serial)) {
                 let mut table = revocations.table().lock();
                 let has_warned = table.overflow(scope).is_some();
@@ -133,7 +133,7 @@ impl ReceivedRevocations {
     ) -> bool {
         let serial = certificate.serial.to_bytes_be();
         let revoked_by = |list_issuer: &str| {
-            let scope = self.scope(list_issuer, &issuer.name);
+            let scope = self.scopes(list_issuer)(&issuer.name);
             self.table()
                 .lock()
                 .revoked_by(scope, extended(scope, &serial))
