@@ -1,7 +1,7 @@
 //! Every revocation that the node has downloaded. It stays here when its list is replaced or leaves the cache.
 //!
-//! A download uses plain HTTP, so it may return an old, partial or forged list. A revocation therefore applies unless a current, verified list
-//! clears the certificate, and is at least as new as the list that revoked it, by both its time and its number.
+//! A download uses plain HTTP, so it may return an old, partial or forged list. A revocation therefore applies unless a current,
+//! verified list clears the certificate, and is at least as new as the list that revoked it, by both its time and its number.
 
 use std::collections::BTreeMap;
 
