@@ -24,7 +24,7 @@ impl NodeResources {
     /// Returns `false` until a starting node has taken its first measurement.
     #[must_use]
     pub fn is_measured(&self) -> bool {
-        *self != Self::default()
+        self.disk_used > 0 || self.disk_free > 0
     }
 }
 
@@ -279,6 +279,25 @@ impl<T: LoadCodec> LoadCodec for Vec<T> {
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn the_cpu_average_from_before_a_restart_is_no_measurement() {
+        let restarted = NodeResources {
+            cpu: 7,
+            ..NodeResources::default()
+        };
+        assert!(!restarted.is_measured());
+        for (disk_used, disk_free) in [(100, 0), (0, 1 << 40)] {
+            assert!(
+                NodeResources {
+                    disk_used,
+                    disk_free,
+                    ..restarted
+                }
+                .is_measured()
+            );
+        }
+    }
 
     #[test]
     fn a_report_survives_encoding_and_a_truncated_one_is_an_error() {
