@@ -269,10 +269,20 @@ impl HttpClient {
     }
 
     /// Like [`Self::get`], but follows redirects that keep the scheme and the host. No other request follows redirects.
+    /// The time limit applies to all the requests together.
     ///
     /// # Errors
     /// As for [`Self::get`].
     pub async fn download(
+        &self,
+        url: &str,
+        bytes_max: usize,
+    ) -> Result<(u16, Bytes), HttpClientError> {
+        self.within_timeout(self.follow_redirects(url, bytes_max))
+            .await
+    }
+
+    async fn follow_redirects(
         &self,
         url: &str,
         bytes_max: usize,
@@ -344,7 +354,14 @@ impl HttpClient {
             let body = body.map(|body| body.to_bytes()).ok();
             Ok(Response::from_parts(parts, body))
         };
-        let result = tokio::time::timeout(self.timeout, exchange).await;
+        self.within_timeout(exchange).await
+    }
+
+    async fn within_timeout<T>(
+        &self,
+        work: impl Future<Output = Result<T, HttpClientError>>,
+    ) -> Result<T, HttpClientError> {
+        let result = tokio::time::timeout(self.timeout, work).await;
         result.unwrap_or(Err(HttpClientError::Timeout(self.timeout)))
     }
 }
@@ -374,6 +391,34 @@ mod test {
         let (plain, login) = split_credentials(&url).unwrap();
         assert_eq!(plain, "http://127.0.0.1:8080/x?y");
         assert_eq!(login.unwrap(), "Basic YTpiQGM=");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_redirect_does_not_restart_the_time_limit() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+        const TIMEOUT: Duration = Duration::from_secs(10);
+        const REDIRECT: &[u8] = b"HTTP/1.1 302 Found\r\nlocation: /\r\ncontent-length: 0\r\n\r\n";
+        let supervisor = Supervisor::default();
+        let servers = supervisor.clone();
+        let client = HttpClient::new(&supervisor, TIMEOUT, move |_| {
+            let (socket, mut server) = tokio::io::duplex(1024);
+            servers.spawn_cancellable("slow server", async move {
+                while server
+                    .read(&mut [0; 1024])
+                    .await
+                    .is_ok_and(|count| count > 0)
+                {
+                    tokio::time::sleep(TIMEOUT * 2 / 3).await;
+                    drop(server.write_all(REDIRECT).await);
+                }
+            });
+            async { Ok(socket) }
+        });
+        assert_eq!(
+            client.download("http://id.test/", 1).await,
+            Err(HttpClientError::Timeout(TIMEOUT))
+        );
     }
 
     #[test]

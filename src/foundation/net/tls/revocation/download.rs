@@ -17,7 +17,7 @@ use super::READ_INTERVAL;
 use super::deferred::DEFERRED;
 use super::list::{FileLists, ListIssuer, RevocationList, has_list};
 use super::received::ReceivedRevocations;
-use crate::http_client::{HttpClient, HttpClientError, connect_tcp};
+use crate::http_client::{HttpClient, connect_tcp};
 use crate::tls::reloaded::Reloaded;
 
 const DOWNLOAD_INTERVAL: Duration = Duration::from_secs(60);
@@ -127,11 +127,8 @@ impl DownloadedLists {
         let client = HttpClient::new(&Supervisor::default(), timeout, |url| async move {
             connect_tcp(&url).await
         });
-        // The client's own time limit starts again after a redirect.
-        let download =
-            tokio::time::timeout(timeout, client.download(&self.url, DOWNLOAD_BYTES_MAX));
-        let response = tokio::runtime::Handle::current().block_on(download);
-        match response.unwrap_or(Err(HttpClientError::Timeout(timeout))) {
+        let download = client.download(&self.url, DOWNLOAD_BYTES_MAX);
+        match tokio::runtime::Handle::current().block_on(download) {
             Ok((200, body)) => self.store(&body),
             Ok((status, _)) => Err(format!("HTTP status {status}")),
             Err(error) => Err(error.to_string()),
