@@ -45,6 +45,15 @@ impl SetId {
     /// The topology's set.
     pub const TOPOLOGY: Self = Self(0);
 
+    /// Returns the name of the broker set or the topology in findings and log messages.
+    #[must_use]
+    pub fn title(self) -> String {
+        match self {
+            Self::TOPOLOGY => "the topology".to_owned(),
+            _ => format!("set {self}"),
+        }
+    }
+
     /// Returns the ID of a node's local set, which holds its exclusive and transient queues without Raft or disk.
     #[must_use]
     pub fn local(node: NodeId) -> Self {

@@ -92,13 +92,7 @@ impl LeaderTracker {
 /// Formats a list of Raft groups for a log line or an event, truncated to [`LISTED_MAX`].
 #[must_use]
 pub fn format_sets(sets: &[SetId]) -> String {
-    let names = sets
-        .iter()
-        .take(LISTED_MAX)
-        .map(|set| match *set == SetId::TOPOLOGY {
-            true => "the topology".to_owned(),
-            false => format!("set {set}"),
-        });
+    let names = sets.iter().take(LISTED_MAX).map(|set| set.title());
     let names = names.collect::<Vec<_>>().join(", ");
     match sets.len().checked_sub(LISTED_MAX) {
         Some(more @ 1..) => format!("{names} and {more} more"),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::findings::{Finding, FindingKind, Severity, set_title};
+use super::findings::{Finding, FindingKind, Severity};
 use leveret_base::SetId;
 use leveret_cluster::Cluster;
 
@@ -60,7 +60,7 @@ fn finding(set: SetId, index: u64, groups: impl Iterator<Item = Vec<String>>) ->
     Finding::new(
         Severity::Critical,
         FindingKind::Divergence,
-        set_title(set),
+        set.title(),
         problem,
     )
     .with_action(action)

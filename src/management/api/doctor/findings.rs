@@ -16,7 +16,7 @@ use std::time::Duration;
 pub use leveret_api_types::doctor::{Finding, FindingKind, OutageSummary, Severity};
 
 pub use self::cluster::{
-    ClusterFacts, ClusterMember, MemberFacts, SetFacts, cluster_findings, outage_summary, set_title,
+    ClusterFacts, ClusterMember, MemberFacts, SetFacts, cluster_findings, outage_summary,
 };
 pub use self::layout::{LayoutFacts, UnmetRequest, crowded_zone, layout_findings};
 pub use self::scheduling::{

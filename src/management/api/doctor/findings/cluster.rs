@@ -72,14 +72,6 @@ pub fn cluster_findings(facts: &ClusterFacts) -> Vec<Finding> {
     sets.chain(nodes).chain(release(facts)).collect()
 }
 
-/// Returns the subject of a finding about a broker set or the topology.
-pub fn set_title(set: SetId) -> String {
-    match set {
-        SetId::TOPOLOGY => "the topology".to_owned(),
-        id => format!("set {id}"),
-    }
-}
-
 fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> {
     let MemberFacts::Unreachable(duration) = &member.response else {
         return None;
@@ -177,7 +169,7 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
         return None;
     }
     let (reachable_members, all) = (facts.reachable_members(set), set.members.len());
-    let subject = set_title(set.id);
+    let subject = set.id.title();
     let impact = match set.id {
         SetId::TOPOLOGY => "nothing can be declared or changed".to_owned(),
         _ if set.queues == 1 => "the messages of its queue are unavailable".to_owned(),
@@ -237,7 +229,7 @@ pub fn outage_summary(facts: &ClusterFacts, scheduling: &[Finding]) -> Option<Ou
         .collect();
     // The topology is set 0. No broker set can be recovered before it.
     let first = lost.iter().map(|set| set.id).min()?;
-    let titles: Vec<String> = lost.iter().map(|set| set_title(set.id)).collect();
+    let titles: Vec<String> = lost.iter().map(|set| set.id.title()).collect();
     let nodes = facts.unreachable_names(|_| true);
     let cause = format!(
         "There is no quorum for {}. Unreachable nodes: {nodes}.",
@@ -291,7 +283,7 @@ fn too_few_voters(set: &SetFacts) -> Option<Finding> {
     if voters >= needed {
         return None;
     }
-    let subject = set_title(set.id);
+    let subject = set.id.title();
     let problem = format!(
         "it has {voters} of {needed} voters, so it tolerates fewer node failures than it should"
     );

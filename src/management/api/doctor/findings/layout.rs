@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Finding, FindingKind, SetFacts, Severity, format_duration};
-use leveret_base::{NodeId, SetId};
+use leveret_base::NodeId;
 use leveret_topology::{Layout, NodeRecord, NodeRole, SetRecord, ZONES_MIN};
 
 /// A queue that asks for more replicas than the broker sets have.
@@ -136,10 +136,7 @@ pub fn crowded_zone(facts: &LayoutFacts, set: &SetFacts, duration: Duration) -> 
     if facts.layout.count_by_zone(&facts.storage).len() < ZONES_MIN {
         return None;
     }
-    let subject = match set.id {
-        SetId::TOPOLOGY => "the topology".to_owned(),
-        id => format!("set {id}"),
-    };
+    let subject = set.id.title();
     let problem = format!(
         "zone {zone} has held {held} of its {} voters for {}, so it would not survive the loss of that zone",
         set.members.len(),
@@ -153,6 +150,7 @@ pub fn crowded_zone(facts: &LayoutFacts, set: &SetFacts, duration: Duration) -> 
 #[cfg(test)]
 mod test {
     use super::*;
+    use leveret_base::SetId;
     use leveret_topology::{NodeProfile, NodeState};
 
     /// Each word is a node: its zone or `-`, `s` or `a` for its role, and its setting for the replicas.

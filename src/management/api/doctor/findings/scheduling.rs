@@ -98,7 +98,7 @@ pub fn unavailable_set(id: SetId, set: &UnavailableSet) -> Option<Finding> {
     let finding = Finding::new(
         Severity::Critical,
         FindingKind::Majority,
-        format!("set {id}"),
+        id.title(),
         problem,
     );
     Some(finding.with_action(action))
