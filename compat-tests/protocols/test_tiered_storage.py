@@ -66,6 +66,16 @@ def total(node, field):
     return sum(one[field] for each in report["nodes"] for one in each["sets"])
 
 
+def unused_directories(node):
+    return re.findall(f"no longer uses s3://{BUCKET}/(.*)/$", node.cli("tier", "status")[1], re.MULTILINE)
+
+
+def delete_unused_directories(node, s3):
+    for directory in unused_directories(node):
+        for key in s3.keys(directory):
+            assert s3.request("DELETE", key)[0] == 204
+
+
 def sets_of(node, queue):
     return [partition["set"] for partition in node.request("GET", f"queues/%2F/{queue}")[1].get("partitions", [])]
 
@@ -144,12 +154,18 @@ def test_tiered_queues_survive_moves_and_kills_and_leave_an_empty_bucket(tmp_pat
             assert_whole(node, queue)
         succeeds(nodes[0], "rewind", "rewind", "1h")
         assert_whole(nodes[0], "rewind")
-        wait_for(lambda: RECOGNISES_VOLUMES or nodes[0].cli("tier", "claim")[0] == 0, "the claim")
         orphan = s3.keys(prefix)[0].rsplit("-", 1)[0] + "-0000000000000001.blk"
         assert s3.request("PUT", orphan, b"an upload without a commit")[0] == 200
         for queue in queues:
             nodes[0].api("DELETE", f"queues/%2F/{queue}")
-        wait_for(lambda: time.sleep(1) or not s3.keys(prefix), "the objects to be deleted", DELETION_DEADLINE)
+
+        def is_empty():
+            time.sleep(1)
+            if not RECOGNISES_VOLUMES:
+                delete_unused_directories(nodes[0], s3)
+            return not s3.keys(prefix)
+
+        wait_for(is_empty, "the objects to be deleted", DELETION_DEADLINE)
 
 
 def test_an_outage_costs_time_and_nothing_else(node, s3):
@@ -245,15 +261,16 @@ def test_a_backup_and_a_recall_need_no_bucket_afterwards(node, s3, tmp_path):
         assert_whole(without, "stream")
 
 
-def test_a_copy_of_the_data_directory_deletes_nothing(node, s3, prefix, tmp_path):
+def test_a_copy_of_the_data_directory_deletes_nothing_even_after_a_claim(node, s3, prefix, tmp_path):
     fill([node], {"plain": None})
     node.stop()
     copy = Leveret(tmp_path / "copy", SMALL_FILES | s3.settings(prefix))
     shutil.copytree(node.directory / "data", copy.directory / "data", ignore=shutil.ignore_patterns("*.sock"))
     with copy.start():
         copy.api("DELETE", "queues/%2F/plain")
-        wait_for(lambda: time.sleep(1) or total(copy, "unclaimed_objects"), "the deletion to be due", DELETION_DEADLINE)
-        wait_for(lambda: "unused objects are not being deleted" in copy.cli("doctor")[1], "a finding")
+        wait_for(lambda: copy.cli("tier", "claim")[0] == 0, "the claim")
+        wait_for(lambda: time.sleep(1) or unused_directories(copy), "the deletion to be due", DELETION_DEADLINE)
+        wait_for(lambda: "this cluster no longer uses" in copy.cli("doctor")[1], "a finding")
         node.start()
         for one in (node, copy):
             wait_for(lambda one=one: "another cluster uses" in one.cli("doctor")[1], "the conflict")
@@ -261,13 +278,17 @@ def test_a_copy_of_the_data_directory_deletes_nothing(node, s3, prefix, tmp_path
     assert_whole(node, "plain")
 
 
-def test_too_many_unclaimed_objects_stop_uploads_until_a_claim(node, s3, prefix, tmp_path):
-    fill([node], {"plain": None})
+def test_a_copy_leaves_a_sparse_directory_and_stops_uploading_until_that_is_deleted(node, s3, prefix, tmp_path):
+    fill([node], {"kept": None})
+    count = total(node, "objects")
+    while total(node, "objects") < 6 * count:
+        fill([node], dict.fromkeys("abcdef"))
     node.stop()
-    copy = Leveret(tmp_path / "copy", SMALL_FILES | s3.settings(prefix) | {"leveret.tier.unclaimed_limit": 0})
+    copy = Leveret(tmp_path / "copy", SMALL_FILES | s3.settings(prefix) | {"leveret.tier.unused_limit": 0})
     shutil.copytree(node.directory / "data", copy.directory / "data", ignore=shutil.ignore_patterns("*.sock"))
     with copy.start():
-        copy.api("DELETE", "queues/%2F/plain")
+        for queue in "abcdef":
+            copy.api("DELETE", f"queues/%2F/{queue}")
         wait_for(lambda: time.sleep(1) or "its uploads have stopped" in copy.cli("doctor")[1], "the limit", DELETION_DEADLINE)
         objects, [owner], tokens = set(s3.keys(prefix)), [key for key in s3.keys(prefix, "/owner") if "/1-" in key], set()
         with channel_of(copy) as channel:
@@ -278,8 +299,9 @@ def test_too_many_unclaimed_objects_stop_uploads_until_a_claim(node, s3, prefix,
                 channel.basic_publish("", "waiting", random.randbytes(1 << 20))
         wait_for(lambda: tokens.add(s3.request("GET", owner)) or len(tokens) > 8, "several rounds", DELETION_DEADLINE)
         assert set(s3.keys(prefix)) <= objects
-        wait_for(lambda: copy.cli("tier", "claim")[0] == 0, "the claim")
+        delete_unused_directories(copy, s3)
         fill([copy], {"later": None})
+        assert_whole(copy, "kept")
         assert_whole(copy, "later")
 
 

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 /// While this global parameter exists, the broker sets fetch their objects back and upload none.
 pub const RECALL_PARAMETER: &str = "leveret_tier_recall";
 
-/// The advice for [`SetTierStatus::unclaimed_objects`].
-pub const CLAIM_ADVICE: &str = "After a reboot of all its hosts, a broker set cannot tell itself from a copy. \
-    If no other cluster needs the objects, run: leveret tier claim";
+/// The advice for [`SetTierStatus::unused_directories`].
+pub const UNUSED_ADVICE: &str = "The original or a copy of this cluster may still have messages there, even if it is stopped. \
+    If there is no such cluster, delete the directory with an S3 client, and run: leveret tier check";
 
 /// The state of tiered storage in a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,8 +55,8 @@ pub struct SetTierStatus {
     pub objects: u64,
     /// The number of unused objects that await their deletion.
     pub released_objects: u64,
-    /// The number of those that stay until an operator claims them, because this cluster may be a copy.
-    pub unclaimed_objects: u64,
+    /// The URLs of the directories that it no longer uses. It does not delete them, because another cluster may need them.
+    pub unused_directories: Vec<String>,
     /// Whether a requested check is still running.
     pub checking: bool,
     /// The URLs of the objects that are missing or corrupt.

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::ctl::client::api_path;
 use super::message::{api_request, success_body};
-use leveret_api_types::tier::{CLAIM_ADVICE, RECALL_PARAMETER, SetTierStatus, TierReport};
+use leveret_api_types::tier::{RECALL_PARAMETER, SetTierStatus, TierReport, UNUSED_ADVICE};
 use leveret_bucket::{Bucket, BucketSettings};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -31,7 +31,7 @@ pub enum TierCommand {
         /// The object, as `status` names it
         key: String,
     },
-    /// Declare that no other copy of this cluster needs the objects, so that this one uploads and deletes again
+    /// End a conflict with a copy of this cluster, and upload again. The existing objects stay in the bucket
     Claim,
 }
 
@@ -103,9 +103,8 @@ fn describe(report: &TierReport, location: &str) -> String {
             "{set:>4} {local:>11} {pending:>10} {tiered:>11} {objects:>9} {released_objects:>10}\n"
         );
     }
-    let unclaimed: u64 = sets(report).map(|set| set.unclaimed_objects).sum();
-    if unclaimed > 0 {
-        text += &format!("{unclaimed} unused objects are not being deleted. {CLAIM_ADVICE}\n");
+    for directory in sets(report).flat_map(|set| &set.unused_directories) {
+        text += &format!("This cluster no longer uses {directory}\n  {UNUSED_ADVICE}\n");
     }
     text + &problems(report)
 }
@@ -170,7 +169,7 @@ pub fn tier(config: &Config, command: &TierCommand) -> Result<String, String> {
             Ok("started the recall; `leveret tier status` shows its progress\n".to_owned())
         }
         (TierCommand::Claim, _) => match report(config, "POST", &["claim"])?.unknown_sets.first() {
-            None => Ok("this cluster now owns its objects\n".to_owned()),
+            None => Ok("cleared any conflict; it returns if the other cluster runs\n".to_owned()),
             Some(set) => Err(format!(
                 "broker set {set} has no leader; repeat the command later"
             )),

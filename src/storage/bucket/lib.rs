@@ -205,17 +205,12 @@ impl Bucket {
         )
     }
 
-    /// Returns the name and the size of each object in a directory.
+    /// Returns the full key and the size of each object in a directory and its subdirectories.
     pub fn list(&self, directory: &str) -> BoxFuture<'_, Result<Vec<(String, u64)>, BucketError>> {
         let objects = self.store().list(Some(&self.path(directory)));
         self.request(
             objects
-                .map_ok(|one| {
-                    (
-                        one.location.filename().unwrap_or_default().to_owned(),
-                        one.size,
-                    )
-                })
+                .map_ok(|one| (one.location.into(), one.size))
                 .try_collect(),
         )
     }

@@ -184,12 +184,12 @@ pub(super) const KEYS: &[ConfigKey] = &[
         },
     ),
     set(
-        "leveret.tier.unclaimed_limit",
+        "leveret.tier.unused_limit",
         "objects",
         "100000",
-        "unused objects that may wait for `leveret tier claim` before a broker set stops uploading",
+        "objects in a broker set's unused directories above which it stops uploading",
         |d, _, v| {
-            d.config.tier.unclaimed_limit = value::number(v, 0, 10_000_000)? as usize;
+            d.config.tier.unused_limit = value::number(v, 0, 10_000_000)? as usize;
             Ok(None)
         },
     ),

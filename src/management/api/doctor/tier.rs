@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use super::super::Api;
 use super::FINDINGS_PER_KIND_MAX;
 use super::findings::{Finding, FindingKind, Severity};
-use leveret_api_types::tier::CLAIM_ADVICE;
+use leveret_api_types::tier::UNUSED_ADVICE;
+use leveret_base::SetId;
 
 const EFFECT: &str = "No message is lost meanwhile, but disks may fill up and tiered messages may wait. Details: leveret tier status";
 
@@ -15,7 +16,7 @@ pub fn tier_findings(api: &Api) -> Vec<Finding> {
     let corrupt = status.sets.iter().flat_map(|set| set.corrupt_objects.iter().map(move |key| {
         let problem = format!("the object {key} is missing or corrupt, so the queues with messages in it will stall");
         let action = format!("Restore the object from a copy of the bucket, or give up its messages: leveret tier discard {key}");
-        Finding::new(Severity::Critical, FindingKind::Bucket, format!("set {}", set.set), problem).with_action(action)
+        Finding::new(Severity::Critical, FindingKind::Bucket, SetId(set.set).title(), problem).with_action(action)
     }));
     // A node that cannot use the bucket has the same problem in all its sets.
     let of_sets = status
@@ -34,26 +35,21 @@ pub fn tier_findings(api: &Api) -> Vec<Finding> {
         )
         .with_action(EFFECT)
     });
-    let unclaimed = status
-        .sets
-        .iter()
-        .filter(|set| set.unclaimed_objects > 0)
-        .map(|set| {
-            let problem = format!(
-                "{} unused objects are not being deleted",
-                set.unclaimed_objects
-            );
+    let unused = status.sets.iter().flat_map(|set| {
+        set.unused_directories.iter().map(|directory| {
+            let problem = format!("this cluster no longer uses {directory}");
             Finding::new(
                 Severity::Warning,
                 FindingKind::Bucket,
-                format!("set {}", set.set),
+                SetId(set.set).title(),
                 problem,
             )
-            .with_action(CLAIM_ADVICE)
-        });
+            .with_action(UNUSED_ADVICE)
+        })
+    });
     problems
         .chain(corrupt)
-        .chain(unclaimed)
+        .chain(unused)
         .take(FINDINGS_PER_KIND_MAX)
         .collect()
 }

@@ -23,6 +23,7 @@ use super::pages::{PageRef, Run, get_run, put_run};
 use super::pause::PauseState;
 use super::sorted::{AT_ONCE, SortedRuns};
 use super::stream::{OffsetRun, StreamPage};
+use super::tier::OwnerId;
 use super::transfer::Relocation;
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId, SetId};
@@ -110,7 +111,9 @@ macro_rules! newtype {
         }
     )*};
 }
-newtype!(SetId, QueueId, ConsumerId, SessionId, NodeId, PauseState);
+newtype!(
+    SetId, QueueId, ConsumerId, SessionId, NodeId, PauseState, OwnerId
+);
 
 impl Stored for Millis {
     fn put(&self, out: &mut Out) {

@@ -227,18 +227,22 @@ impl TierLeader {
                     .is_some_and(|object| object.place != ObjectPlace::Discarded)
             });
             let key = |id: &_| {
-                tier.home().map_or_else(
-                    || format!("{id}"),
-                    |home| format!("{}/{}", home.location, home.key(id)),
-                )
+                tier.home()
+                    .map_or_else(|| format!("{id}"), |home| home.url(id))
             };
+            let unused = tier
+                .unused_directories()
+                .into_keys()
+                .take(LISTED_OBJECTS_MAX);
             SetTierStatus {
                 set: self.set.0,
                 local_bytes,
                 tiered_bytes: tier.in_bucket().map(|object| object.bytes).sum(),
                 objects: tier.in_bucket().count() as u64,
                 released_objects: tier.released_count() as u64,
-                unclaimed_objects: tier.unclaimed_count() as u64,
+                unused_directories: unused
+                    .filter_map(|owner| Some(tier.home()?.url(owner)))
+                    .collect(),
                 pending_bytes: self.pending_bytes.load(Relaxed),
                 checking,
                 corrupt_objects: corrupt.iter().take(LISTED_OBJECTS_MAX).map(key).collect(),

@@ -55,8 +55,8 @@ pub struct TierOptions {
     pub upload_rate: u64,
     /// The time for which an unused object stays in the bucket.
     pub delete_after: Duration,
-    /// The number of unused objects that a broker set keeps for a possible original before it stops uploading.
-    pub unclaimed_limit: usize,
+    /// The number of objects in a broker set's unused directories above which it stops uploading.
+    pub unused_limit: usize,
 }
 
 impl Default for TierOptions {
@@ -67,7 +67,7 @@ impl Default for TierOptions {
             cache_bytes: 256 << 20,
             upload_rate: 100 << 20,
             delete_after: Duration::from_secs(86_400),
-            unclaimed_limit: 100_000,
+            unused_limit: 100_000,
         }
     }
 }
@@ -149,7 +149,7 @@ impl TierService {
         }
     }
 
-    /// Declares that no other cluster needs the objects of the sets that this node leads, and describes those sets.
+    /// Ends the conflicts with another cluster in the sets that this node leads, and describes those sets.
     ///
     /// # Errors
     /// A set cannot commit, or the bucket cannot be written.

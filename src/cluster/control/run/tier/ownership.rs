@@ -5,8 +5,8 @@
 //! so neither an outage nor a wrong clock shortens it. Nothing depends on conditional writes, in which servers differ.
 //!
 //! Tokens cannot reveal an original that is stopped. A set therefore also records the [fingerprints](super::fingerprint) of its members.
-//! If none of them matches, it deletes only the objects that it uploads from then on. The others wait for an operator's claim, and uploads
-//! stop if they become too many.
+//! If none of them matches, it takes a new owner ID, and deletes only the objects that it uploads from then on. It does the same when an
+//! operator ends a conflict, so a claim on the wrong cluster deletes nothing that the other needs.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -20,18 +20,18 @@ use super::{CHECK_INTERVAL, PROBE_INTERVAL};
 use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_bucket::{Bucket, BucketError};
-use leveret_queue::set::tier::{TierAction, TierHome};
+use leveret_queue::set::tier::{OwnerId, TierAction, TierHome};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::tier::TierError;
 
 const OWNER: &str = "owner";
 const CONFLICT: &str = "conflict";
 const OTHER_CLUSTER: &str = "another cluster uses the broker set's directory in the bucket, so uploads and deletions have stopped; \
-    once only this cluster needs the objects, run `leveret tier claim`";
+    stop one of the clusters, and run `leveret tier claim` on the other";
 const OTHER_SERVER: &str =
     "its bucket lacks the objects of the broker set; check leveret.tier.endpoint on all nodes";
-const TOO_MANY_UNCLAIMED: &str = "a broker set keeps more unused objects than leveret.tier.unclaimed_limit, so its uploads have stopped; \
-    if no other cluster needs the objects, run `leveret tier claim`";
+const TOO_MANY_UNUSED: &str = "a broker set's unused directories have more objects than leveret.tier.unused_limit, \
+    so its uploads have stopped; `leveret tier status` lists the directories";
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns `None` if the object does not exist.
@@ -113,8 +113,11 @@ impl TierLeader {
             .iter()
             .any(|(node, found)| found.is_some() && found.as_ref() != before.get(node))
         {
-            self.commit(TierAction::SetFingerprints(members, rand::random()))
-                .await?;
+            self.commit(TierAction::SetFingerprints(
+                members,
+                OwnerId(rand::random()),
+            ))
+            .await?;
         }
         Ok(known()?.get(&cluster.node()) == Some(&own))
     }
@@ -183,8 +186,9 @@ impl TierLeader {
                 .await?;
             self.commit(TierAction::Forget(released)).await?;
         }
-        if self.read(|machine| machine.tier().unclaimed_count())? > self.options().unclaimed_limit {
-            return Err(TierError::failed(TOO_MANY_UNCLAIMED));
+        let unused = self.read(|machine| machine.tier().unused_directories())?;
+        if unused.values().sum::<usize>() > self.options().unused_limit {
+            return Err(TierError::failed(TOO_MANY_UNUSED));
         }
         Ok(may_write)
     }
@@ -226,20 +230,19 @@ impl TierLeader {
         Ok(all_can_read || is_used || self.may_write.load(Relaxed))
     }
 
+    /// Ends a conflict, if there is one.
     pub(super) async fn claim(&self) -> Result<(), TierError> {
-        // A later first report would undo the claim.
-        self.record_fingerprints().await?;
         let Ok((home, bucket)) = self.home() else {
-            return self.commit(TierAction::Claim(false)).await;
+            return Ok(());
         };
         let [owner, conflict] = [OWNER, CONFLICT].map(|name| home.key(name));
         let token = read_token(bucket, &owner).await?;
         let has_conflict = read_token(bucket, &conflict).await?.is_some()
             || self
                 .read(|machine| token.is_some_and(|token| !machine.tier().knows_token(token)))?;
-        self.commit(TierAction::Claim(has_conflict)).await?;
-        // Otherwise the token stays, because a round passes only when the leader finds it.
         if has_conflict {
+            self.commit(TierAction::SetOwner(OwnerId(rand::random())))
+                .await?;
             bucket.delete(&[owner]).await?;
             bucket.delete(&[conflict]).await?;
         }

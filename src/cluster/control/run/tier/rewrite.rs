@@ -1,6 +1,7 @@
 //! Frees space in the bucket once in each round, and finds the objects that it lacks or should not have.
 //!
 //! An object is rewritten if less than a quarter of it is live. One that has just lost a quarter of its messages is left to its consumers.
+//! Likewise, the set leaves an inherited subdirectory when it uses less than a quarter of the objects there.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -46,7 +47,7 @@ impl TierLeader {
             self.is_check_due.fetch_and(!is_requested, Relaxed);
             let is_done = is_compared
                 && self
-                    .note(TierJob::Rewrite, self.replace_sparse(&mut counts).await)
+                    .note(TierJob::Rewrite, self.free_space(&mut counts).await)
                     .is_some();
             due = Instant::now()
                 + if is_done {
@@ -75,6 +76,12 @@ impl TierLeader {
                 corrupt.lock().remove(&object.id);
             }
         }
+        let mut deleted: Vec<_> =
+            self.read(|machine| machine.tier().unused_inherited().collect())?;
+        deleted.retain(|id| !listed.contains_key(id));
+        for some in deleted.chunks(IDS_PER_ACTION_MAX) {
+            self.commit(TierAction::Forget(some.to_vec())).await?;
+        }
         let orphans: Vec<_> = self.read(|machine| {
             listed
                 .into_keys()
@@ -87,6 +94,23 @@ impl TierLeader {
             .collect::<Vec<_>>()
         {
             self.commit(TierAction::Sweep(some.to_vec())).await?;
+        }
+        Ok(())
+    }
+
+    async fn free_space(&self, counts: &mut ObjectCounts) -> Result<(), TierError> {
+        self.replace_sparse(counts).await?;
+        for object in self.read(|machine| machine.tier().objects_to_copy())? {
+            let may_copy =
+                self.may_write.load(Relaxed) && self.destination() == ObjectPlace::Bucket;
+            // The copying continues after a requested check.
+            if !may_copy || self.is_check_due.load(Relaxed) {
+                break;
+            }
+            match self.relocate(object, ObjectPlace::Bucket).await {
+                Err(TierError::Corrupt(_)) => {}
+                copied => copied?,
+            }
         }
         Ok(())
     }

@@ -142,7 +142,11 @@ impl TierLeader {
             .map(|()| true)
     }
 
-    async fn relocate(&self, old: TierObject, place: ObjectPlace) -> Result<(), TierError> {
+    pub(super) async fn relocate(
+        &self,
+        old: TierObject,
+        place: ObjectPlace,
+    ) -> Result<(), TierError> {
         let (_permit, (home, _)) = (self.cluster.tier().writes.acquire().await, self.home()?);
         self.store(self.reader.whole(old, Some(&home)).await?, place, |new| {
             TierAction::Relocate(old.id, new)

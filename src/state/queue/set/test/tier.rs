@@ -59,7 +59,7 @@ fn tiered() -> (TestSet, TierObject) {
 fn fingerprints(members: [Option<u64>; 2]) -> TierAction {
     TierAction::SetFingerprints(
         (1..).map(leveret_base::NodeId).zip(members).collect(),
-        members.iter().flatten().sum(),
+        OwnerId(members.iter().flatten().sum()),
     )
 }
 
@@ -192,41 +192,55 @@ fn only_a_token_that_has_reached_the_bucket_brings_a_deletion_nearer() {
 }
 
 #[test]
-fn a_set_without_a_known_data_directory_deletes_only_its_later_objects_until_a_claim() {
+fn a_set_that_may_be_or_have_a_copy_deletes_only_its_later_objects() {
     let rolling_reboot = [[Some(1), None], [Some(3), Some(2)], [Some(3), Some(4)]];
     let copy = [[Some(5), None], [Some(5), Some(6)], [None, Some(6)]];
-    for (reports, unclaimed) in [(rolling_reboot, 0), (copy, 1)] {
+    for (actions, inherited) in [
+        (rolling_reboot.map(fingerprints).to_vec(), 0),
+        (copy.map(fingerprints).to_vec(), 1),
+        (vec![TierAction::SetOwner(OwnerId(9))], 1),
+    ] {
         let mut set = with_bucket();
         act(&mut set, fingerprints([Some(1), Some(2)]));
-        act(&mut set, TierAction::Claim(false));
         let earlier = object(&set, 1).id;
-        for members in reports {
-            act(&mut set, fingerprints(members));
+        for action in actions {
+            act(&mut set, action);
         }
         let all = [earlier, object(&set, 2).id];
         pass_rounds(&mut set, 12);
         act(&mut set, TierAction::Sweep(all.to_vec()));
         pass_rounds(&mut set, TierState::DELETION_ROUNDS);
-        assert_eq!(
-            Vec::from_iter(set.machine.tier().deletable()),
-            all[unclaimed..]
-        );
-        assert_eq!(set.machine.tier().unclaimed_count(), unclaimed);
-        for _ in 0..TierState::CLAIM_ROUNDS {
-            act(&mut set, TierAction::Claim(false));
-            assert_eq!(
-                Vec::from_iter(set.machine.tier().deletable()),
-                all[unclaimed..]
-            );
-            pass_rounds(&mut set, 1);
-        }
-        assert!(set.machine.tier().deletable().eq(all));
-        act(&mut set, TierAction::Claim(true));
-        pass_rounds(&mut set, TierState::DELETION_ROUNDS - 1);
-        assert_eq!(set.machine.tier().deletable().next(), None);
-        pass_rounds(&mut set, 1);
-        assert!(set.machine.tier().deletable().eq(all));
+        let tier = set.machine.tier();
+        assert_eq!(Vec::from_iter(tier.deletable()), all[inherited..]);
+        assert_eq!(Vec::from_iter(tier.unused_inherited()), all[..inherited]);
     }
+}
+
+#[test]
+fn an_inherited_directory_is_unused_only_after_its_last_object_has_been_copied_and_has_expired() {
+    let (mut set, live) = tiered();
+    let [late, orphans @ ..] = [2, 3, 4, 5, 6].map(|random| object(&set, random));
+    act(&mut set, TierAction::SetOwner(OwnerId(9)));
+    act(&mut set, TierAction::Relocate(live.id, late));
+    pass_rounds(&mut set, 12);
+    for orphan in orphans {
+        assert_eq!(set.machine.tier().objects_to_copy(), []);
+        act(&mut set, TierAction::Sweep(vec![orphan.id]));
+        pass_rounds(&mut set, TierState::DELETION_ROUNDS);
+        assert!(set.machine.tier().unused_directories().is_empty());
+    }
+    assert_eq!(set.machine.tier().objects_to_copy(), [live]);
+
+    let copy = object(&set, 7);
+    act(&mut set, TierAction::Relocate(live.id, copy));
+    pass_rounds(&mut set, TierState::DELETION_ROUNDS - 1);
+    assert!(set.machine.tier().unused_directories().is_empty());
+    pass_rounds(&mut set, 1);
+    assert_eq!(
+        set.machine.tier().unused_directories(),
+        [(OwnerId(0), 5)].into()
+    );
+    assert_eq!(set.machine.tier().deletable().next(), None);
 }
 
 #[test]
@@ -297,7 +311,7 @@ impl TierModel {
                 [
                     TierAction::Close(vec![Q]),
                     TierAction::Fetched(Q, Vec::new()),
-                    TierAction::Claim(false),
+                    TierAction::SetOwner(OwnerId(choice as u64)),
                     fingerprints([Some(choice as u64), None]),
                 ][choice % 4]
                     .clone(),

@@ -1,7 +1,7 @@
 //! The changes that a leader makes to the [`TierState`]. An action whose conditions no longer hold changes nothing.
 
 use super::{
-    ObjectId, ObjectPlace, ObjectReference, TierHome, TierObject, TierState, TieredRange,
+    ObjectId, ObjectPlace, ObjectReference, OwnerId, TierHome, TierObject, TierState, TieredRange,
     UsedObject,
 };
 use crate::set::stored::{Decoder, In, Out, Stored, variants};
@@ -37,10 +37,10 @@ pub enum TierAction {
     /// Closes the windows of these queues.
     Close(Vec<QueueId>),
     /// Reports the fingerprint of each member's data directory, or `None` if the member has not responded.
-    /// If none is known, the random number becomes the owner ID.
-    SetFingerprints(Vec<(NodeId, Option<u64>)>, u64),
-    /// Records an operator's statement that no other cluster needs the objects, and whether the leader has found signs of one.
-    Claim(bool),
+    /// If none is known, the set takes the new owner ID.
+    SetFingerprints(Vec<(NodeId, Option<u64>)>, OwnerId),
+    /// Takes a new owner ID, because another cluster has used the set's directory and may have the same one.
+    SetOwner(OwnerId),
 }
 
 variants!(TierAction {
@@ -55,7 +55,7 @@ variants!(TierAction {
     8 => Fetched(queue, runs),
     9 => Close(queues),
     10 => SetFingerprints(members, owner),
-    11 => Claim(has_conflict),
+    11 => SetOwner(owner),
 });
 
 impl TierAction {
@@ -81,13 +81,13 @@ impl TierState {
         }
     }
 
-    fn set_fingerprints(&mut self, members: &[(NodeId, Option<u64>)], owner: u64) {
+    fn set_fingerprints(&mut self, members: &[(NodeId, Option<u64>)], owner: OwnerId) {
         let mut known = std::mem::take(&mut self.fingerprints);
         let is_original = members
             .iter()
             .any(|(node, found)| found.is_some() && found.as_ref() == known.get(node));
         if !is_original {
-            (self.owner, self.is_claimed) = (owner, false);
+            self.owner = owner;
             known.clear();
         }
         self.fingerprints = members
@@ -127,7 +127,9 @@ impl TierState {
     fn accepts(&self, object: TierObject) -> bool {
         !self.knows(object.id)
             && (object.place != ObjectPlace::Bucket
-                || (self.home.is_some() && !self.is_too_old(object.id)))
+                || (self.home.is_some()
+                    && object.id.owner == self.owner
+                    && !self.is_too_old(object.id)))
     }
 
     /// Adds a range, and its object if that is new. `index` is the current entry.
@@ -218,7 +220,7 @@ impl SetMachine {
                 tier.renewed_at = self.context.now;
             }
             TierAction::SetFingerprints(members, owner) => tier.set_fingerprints(&members, owner),
-            TierAction::Claim(has_conflict) => tier.claim(has_conflict),
+            TierAction::SetOwner(owner) => tier.owner = owner,
             TierAction::Add(object, first, last) => {
                 if tier.accepts(object) && last < index && tier.chunks(first, last).next().is_none()
                 {

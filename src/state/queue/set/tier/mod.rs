@@ -6,10 +6,11 @@
 //! - Ranges do not overlap. A range's object holds every live message of its entries.
 //! - A range is removed only when it has no live message, so a replica never needs its own copy again.
 //! - An object that has been released is never used again.
-//! - A set whose members all have new fingerprints deletes only its later uploads, until an operator claims the other objects.
+//! - A set adds and deletes objects only under its current owner ID. It takes a new one whenever it may be a copy, or may have one.
 //! - A queue leases a tiered message only from its [window](windows), so an outage of the bucket leaves its messages untouched.
 
 mod action;
+mod inherited;
 mod lost_node;
 mod object;
 mod windows;
@@ -25,7 +26,7 @@ use leveret_base::{LiveRun, Millis, NodeId, Position, PositionRun};
 pub use action::TierAction;
 pub(super) use object::TieredRange;
 pub use object::{
-    ObjectId, ObjectPlace, ObjectReference, ObjectRuns, TierHome, TierObject, TieredRun,
+    ObjectId, ObjectPlace, ObjectReference, ObjectRuns, OwnerId, TierHome, TierObject, TieredRun,
 };
 pub(super) use windows::Admission;
 pub use windows::FetchWindows;
@@ -59,10 +60,8 @@ pub struct TierState {
     pub renewed_at: Millis,
     /// The last known fingerprint of each member's data directory. A copy of a directory has another.
     fingerprints: BTreeMap<NodeId, u64>,
-    /// The ID in the names of the set's uploads. Objects with another may belong to a cluster of which this one is a copy.
-    owner: u64,
-    /// Whether an operator has claimed those objects too.
-    is_claimed: bool,
+    /// The subdirectory of the set's uploads. The objects in the others are [inherited].
+    owner: OwnerId,
     objects: BTreeMap<ObjectId, UsedObject>,
     /// By their first entries.
     ranges: BTreeMap<u64, TieredRange>,
@@ -81,7 +80,6 @@ fields!(TierState {
     renewed_at,
     fingerprints,
     owner,
-    is_claimed,
     objects,
     ranges,
     in_log,
@@ -92,9 +90,6 @@ fields!(TierState {
 impl TierState {
     /// A released object is deleted after this many rounds. A running copy of the cluster is noticed within two.
     pub const DELETION_ROUNDS: u64 = 24;
-
-    /// A claimed object stays for at least this many rounds, so that a running original is noticed first.
-    pub const CLAIM_ROUNDS: u64 = 4;
 
     /// An upload that began this many rounds ago is refused, so older objects that the state does not know are garbage.
     const UPLOAD_ROUNDS: u64 = 12;
@@ -160,32 +155,7 @@ impl TierState {
 
     /// Returns the objects that may be deleted now.
     pub fn deletable(&self) -> impl Iterator<Item = ObjectId> + '_ {
-        self.expired().filter(|id| self.owns(*id))
-    }
-
-    /// Returns the number of objects whose deletion waits only for [`TierAction::Claim`].
-    #[must_use]
-    pub fn unclaimed_count(&self) -> usize {
-        self.expired().filter(|id| !self.owns(*id)).count()
-    }
-
-    /// A repeated claim delays deletions only if another cluster has been running. They then wait in full, in case it still runs.
-    fn claim(&mut self, has_conflict: bool) {
-        let was_claimed = std::mem::replace(&mut self.is_claimed, true);
-        let earliest = if has_conflict {
-            self.round
-        } else {
-            (self.round + Self::CLAIM_ROUNDS).saturating_sub(Self::DELETION_ROUNDS)
-        };
-        for (id, round) in &mut self.released {
-            if has_conflict || (!was_claimed && id.owner != self.owner) {
-                *round = earliest.max(*round);
-            }
-        }
-    }
-
-    fn owns(&self, id: ObjectId) -> bool {
-        self.is_claimed || id.owner == self.owner
+        self.expired().filter(|id| id.owner == self.owner)
     }
 
     fn expired(&self) -> impl Iterator<Item = ObjectId> + '_ {

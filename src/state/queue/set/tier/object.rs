@@ -7,13 +7,23 @@ use crate::set::transfer::SlotLayout;
 use leveret_base::coding::Truncated;
 use leveret_base::{PositionRun, SetId};
 
+/// A random number that names a subdirectory of a [`TierHome`]. Only the cluster that has chosen it deletes the objects there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OwnerId(pub u64);
+
+impl fmt::Display for OwnerId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{:016x}/", self.0)
+    }
+}
+
 /// The name of an object. It is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ObjectId {
     /// The round in which its upload began.
     pub(super) round: u64,
     /// The set's owner ID at that time.
-    pub(super) owner: u64,
+    pub(super) owner: OwnerId,
     pub(super) random: u64,
 }
 
@@ -21,8 +31,8 @@ impl fmt::Display for ObjectId {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,
-            "{:08}-{:016x}-{:016x}.blk",
-            self.round, self.owner, self.random
+            "{}{:08}-{:016x}.blk",
+            self.owner, self.round, self.random
         )
     }
 }
@@ -37,15 +47,11 @@ impl ObjectId {
     /// Reads the end of an object's key.
     #[must_use]
     pub fn from_key(key: &str) -> Option<Self> {
-        let (round, rest) = key
-            .rsplit('/')
-            .next()?
-            .strip_suffix(".blk")?
-            .split_once('-')?;
-        let (owner, random) = rest.split_once('-')?;
+        let mut parts = key.strip_suffix(".blk")?.rsplit('/');
+        let (round, random) = parts.next()?.split_once('-')?;
         Some(Self {
             round: round.parse().ok()?,
-            owner: u64::from_str_radix(owner, 16).ok()?,
+            owner: OwnerId(u64::from_str_radix(parts.next()?, 16).ok()?),
             random: u64::from_str_radix(random, 16).ok()?,
         })
     }
@@ -95,6 +101,11 @@ impl TierHome {
     /// Returns the key of an object in the directory.
     pub fn key(&self, name: impl fmt::Display) -> String {
         format!("{}/{name}", self.directory)
+    }
+
+    /// Returns the URL of an object or a subdirectory.
+    pub fn url(&self, name: impl fmt::Display) -> String {
+        format!("{}/{}", self.location, self.key(name))
     }
 }
 
