@@ -10,6 +10,7 @@ import re
 import socket
 import threading
 import time
+from urllib.parse import quote
 
 from processes import DEADLINE, Server, clean_environment, free_port, wait_for
 
@@ -98,6 +99,6 @@ class S3Server(Server):
             return response.status, response.read()
 
     def keys(self, prefix, suffix=".blk"):
-        status, listing = self.request("GET", "", query=f"list-type=2&prefix={prefix}%2F")
+        status, listing = self.request("GET", "", query=f"list-type=2&prefix={quote(prefix, safe='')}%2F")
         assert status == 200, listing
         return [key for key in re.findall("<Key>(.*?)</Key>", listing.decode()) if key.endswith(suffix)]

@@ -278,6 +278,34 @@ def test_a_copy_of_the_data_directory_deletes_nothing_even_after_a_claim(node, s
     assert_whole(node, "plain")
 
 
+@pytest.mark.parametrize("cause", ["claim", "rescue"])
+def test_a_set_that_may_share_its_directory_leaves_it(node, s3, prefix, cause):
+    fill([node], {"plain": None})
+    needed = {key for key in s3.keys(prefix) if body_of(0)[9:99] in s3.request("GET", key)[1]}
+    if cause == "claim":
+        assert s3.request("PUT", min(needed).rsplit("/", 2)[0] + "/conflict", b"1")[0] == 200
+        wait_for(lambda: node.cli("tier", "claim")[0] == 0, "the claim")
+    else:
+        node.stop()
+        succeeds(node, "rescue", "--force-new-cluster")
+        node.start()
+    node.api("DELETE", "queues/%2F/plain")
+    wait_for(lambda: time.sleep(1) or unused_directories(node), "the deletion to be due", DELETION_DEADLINE)
+    assert needed & set(s3.keys(prefix))
+
+
+def test_a_copy_from_before_a_restart_is_noticed_within_the_round(s3, prefix, tmp_path):
+    settings = SMALL_FILES | s3.settings(prefix) | {"leveret.tier.delete_after": 86400}
+    node, copy = (Leveret(tmp_path / name, settings) for name in ("node", "copy"))
+    with node.start():
+        fill([node], {"plain": None})
+    shutil.copytree(node.directory / "data", copy.directory / "data", ignore=shutil.ignore_patterns("*.sock"))
+    with node.start():
+        fill([node], {"later": None})
+    with copy.start():
+        wait_for(lambda: "another cluster uses" in copy.cli("doctor")[1], "the conflict")
+
+
 def test_a_copy_leaves_a_sparse_directory_and_stops_uploading_until_that_is_deleted(node, s3, prefix, tmp_path):
     fill([node], {"kept": None})
     count = total(node, "objects")

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 pub const RECALL_PARAMETER: &str = "leveret_tier_recall";
 
 /// The advice for [`SetTierStatus::unused_directories`].
-pub const UNUSED_ADVICE: &str = "The original or a copy of this cluster may still have messages there, even if it is stopped. \
+pub const UNUSED_ADVICE: &str = "A broker set leaves its directory after a copy, a claim, a recovery or a reboot of all its hosts. \
+    The original or a copy of this cluster may still have messages there, even if it is stopped. \
     If there is no such cluster, delete the directory with an S3 client, and run: leveret tier check";
 
 /// The state of tiered storage in a cluster.
@@ -53,7 +54,7 @@ pub struct SetTierStatus {
     pub tiered_bytes: u64,
     /// Their number.
     pub objects: u64,
-    /// The number of unused objects that await their deletion.
+    /// The number of unused objects that are still in the bucket.
     pub released_objects: u64,
     /// The URLs of the directories that it no longer uses. It does not delete them, because another cluster may need them.
     pub unused_directories: Vec<String>,

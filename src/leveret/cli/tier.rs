@@ -86,7 +86,7 @@ fn describe(report: &TierReport, location: &str) -> String {
         true => "recalling",
     };
     let mut text = format!(
-        "{location}: {state}\n set   local MiB  to upload  tiered MiB   objects  to delete\n"
+        "{location}: {state}\n set   local MiB  to upload  tiered MiB   objects     unused\n"
     );
     let mut rows = Vec::from_iter(sets(report));
     rows.sort_by_key(|row| row.set);
@@ -104,7 +104,10 @@ fn describe(report: &TierReport, location: &str) -> String {
         );
     }
     for directory in sets(report).flat_map(|set| &set.unused_directories) {
-        text += &format!("This cluster no longer uses {directory}\n  {UNUSED_ADVICE}\n");
+        text += &format!("This cluster no longer uses {directory}\n");
+    }
+    if sets(report).any(|set| !set.unused_directories.is_empty()) {
+        text += &format!("{UNUSED_ADVICE}\n");
     }
     text + &problems(report)
 }
@@ -169,7 +172,9 @@ pub fn tier(config: &Config, command: &TierCommand) -> Result<String, String> {
             Ok("started the recall; `leveret tier status` shows its progress\n".to_owned())
         }
         (TierCommand::Claim, _) => match report(config, "POST", &["claim"])?.unknown_sets.first() {
-            None => Ok("cleared any conflict; it returns if the other cluster runs\n".to_owned()),
+            None => {
+                Ok("each broker set that had a conflict continues in a new directory\n".to_owned())
+            }
             Some(set) => Err(format!(
                 "broker set {set} has no leader; repeat the command later"
             )),

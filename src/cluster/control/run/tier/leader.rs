@@ -28,6 +28,7 @@ pub(super) enum TierJob {
     Upload,
     Rewrite,
     Ownership,
+    UnusedLimit,
 }
 
 pub(super) struct TierLeader {
@@ -38,12 +39,14 @@ pub(super) struct TierLeader {
     /// Whether the last check has found that the set owns its directory, and that its members can read it.
     pub may_write: AtomicBool,
     pub is_check_due: AtomicBool,
+    /// Whether the leader must write a token before the round ends.
+    pub is_token_due: AtomicBool,
     /// The size of the block files that wait for their upload.
     pub pending_bytes: AtomicU64,
+    pub term: u64,
     handle: SetHandle,
-    term: u64,
     /// The last error of each job.
-    problems: [Mutex<Option<String>>; 4],
+    problems: [Mutex<Option<String>>; 5],
 }
 
 /// Undoes what a term has set up, also when the node stops.
@@ -82,6 +85,7 @@ impl TierLeader {
             reader: handle.object_reader()?,
             may_write: false.into(),
             is_check_due: false.into(),
+            is_token_due: true.into(),
             pending_bytes: 0.into(),
             handle,
             term,
@@ -220,6 +224,8 @@ impl TierLeader {
             .iter()
             .filter_map(|problem| problem.lock().clone())
             .collect();
+        // A backup may still read an unused directory, and a node without the bucket would not notice its deletion.
+        let reports_unused = !self.reader.tier.is_backing_up() && self.home().is_ok();
         self.read(|machine| {
             let (tier, mut corrupt) = (machine.tier(), self.reader.tier.corrupt.lock());
             corrupt.retain(|id| {
@@ -233,6 +239,7 @@ impl TierLeader {
             let unused = tier
                 .unused_directories()
                 .into_keys()
+                .filter(|_| reports_unused)
                 .take(LISTED_OBJECTS_MAX);
             SetTierStatus {
                 set: self.set.0,

@@ -3,10 +3,11 @@
 //! In each round, a leader commits a random token and then writes it to the set's `owner` object. A leader that finds an unknown token
 //! writes the `conflict` object, which stops the uploads and deletions of both clusters. The delay of a deletion is counted in such rounds,
 //! so neither an outage nor a wrong clock shortens it. Nothing depends on conditional writes, in which servers differ.
+//! A leader also writes a token when its term begins or a fingerprint changes, because that is when operators copy data directories.
 //!
 //! Tokens cannot reveal an original that is stopped. A set therefore also records the [fingerprints](super::fingerprint) of its members.
-//! If none of them matches, it takes a new owner ID, and deletes only the objects that it uploads from then on. It does the same when an
-//! operator ends a conflict, so a claim on the wrong cluster deletes nothing that the other needs.
+//! If none of them matches, it takes a new owner ID, and deletes only the objects that it uploads from then on. It does the same
+//! when an operator ends a conflict, so a claim on the wrong cluster deletes nothing that the other needs.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -20,18 +21,20 @@ use super::{CHECK_INTERVAL, PROBE_INTERVAL};
 use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_bucket::{Bucket, BucketError};
-use leveret_queue::set::tier::{OwnerId, TierAction, TierHome};
+use leveret_queue::set::tier::{OwnerId, TierAction, TierHome, TierState};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::tier::TierError;
 
 const OWNER: &str = "owner";
 const CONFLICT: &str = "conflict";
-const OTHER_CLUSTER: &str = "another cluster uses the broker set's directory in the bucket, so uploads and deletions have stopped; \
+const OTHER_CLUSTER: &str = "another cluster uses the broker set's objects in the bucket, so uploads and deletions have stopped; \
     stop one of the clusters, and run `leveret tier claim` on the other";
 const OTHER_SERVER: &str =
     "its bucket lacks the objects of the broker set; check leveret.tier.endpoint on all nodes";
 const TOO_MANY_UNUSED: &str = "a broker set's unused directories have more objects than leveret.tier.unused_limit, \
-    so its uploads have stopped; `leveret tier status` lists the directories";
+    so its uploads have stopped until the directories are deleted";
+const MAY_BE_COPY: &str = "the broker set has been copied or recovered, or all its hosts have rebooted; \
+    it uploads to a new directory, and will not delete its earlier objects";
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns `None` if the object does not exist.
@@ -97,13 +100,15 @@ impl TierLeader {
     /// Commits the members' fingerprints if one has changed. Returns whether the applied state has that of this node.
     async fn record_fingerprints(&self) -> Result<bool, TierError> {
         let (cluster, own) = (&self.cluster, self.cluster.tier().fingerprint);
+        // A recovery changes every fingerprint, because the lost members may return as another cluster.
+        let in_epoch = |fingerprint: u64| fingerprint ^ leveret_raft::epoch_of(self.term);
         let own_response = || async move { PeerResponse::Text(own.to_string()) };
         let responses = cluster
             .ask_set_members(self.set, &PeerRequest::Fingerprint, own_response)
             .await;
         let members = Vec::from_iter(responses.into_iter().map(
             |(node, response)| match response {
-                Some(PeerResponse::Text(text)) => (node, text.parse().ok()),
+                Some(PeerResponse::Text(text)) => (node, text.parse().ok().map(in_epoch)),
                 _ => (node, None),
             },
         ));
@@ -113,13 +118,18 @@ impl TierLeader {
             .iter()
             .any(|(node, found)| found.is_some() && found.as_ref() != before.get(node))
         {
-            self.commit(TierAction::SetFingerprints(
-                members,
-                OwnerId(rand::random()),
-            ))
-            .await?;
+            let owner = OwnerId(rand::random());
+            self.commit(TierAction::SetFingerprints(members, owner))
+                .await?;
+            self.is_token_due.store(true, Relaxed);
+            let has_left_objects = |tier: &TierState| {
+                tier.owner() == owner && tier.in_bucket().count() + tier.released_count() > 0
+            };
+            if self.read(|machine| has_left_objects(machine.tier()))? {
+                tracing::warn!(set = self.set.0, "tiered storage: {MAY_BE_COPY}");
+            }
         }
-        Ok(known()?.get(&cluster.node()) == Some(&own))
+        Ok(known()?.get(&cluster.node()) == Some(&in_epoch(own)))
     }
 
     /// Returns whether the set may write to the bucket.
@@ -162,7 +172,10 @@ impl TierLeader {
                     self.cluster.options().name
                 )));
             }
-            return self.renew(None).await.map(|()| false);
+            return self
+                .write_token(|next| TierAction::Renew(None, next))
+                .await
+                .map(|()| false);
         };
         let may_write = self.check_members(members, token)?;
         if u128::from(
@@ -171,7 +184,11 @@ impl TierLeader {
                 .0,
         ) >= self.options().round().as_millis()
         {
-            self.renew(found).await?;
+            self.write_token(|next| TierAction::Renew(found, next))
+                .await?;
+        } else if self.is_token_due.load(Relaxed) {
+            self.write_token(|next| TierAction::AddToken(found, next))
+                .await?;
         }
         let released: Vec<_> = self.read(|machine| {
             machine
@@ -186,19 +203,27 @@ impl TierLeader {
                 .await?;
             self.commit(TierAction::Forget(released)).await?;
         }
-        let unused = self.read(|machine| machine.tier().unused_directories())?;
-        if unused.values().sum::<usize>() > self.options().unused_limit {
-            return Err(TierError::failed(TOO_MANY_UNUSED));
-        }
-        Ok(may_write)
+        Ok(self.check_unused_limit()? && may_write)
     }
 
-    async fn renew(&self, found: Option<u64>) -> Result<(), TierError> {
+    /// Returns whether the unused directories are within their limit, and reports a problem otherwise.
+    pub(super) fn check_unused_limit(&self) -> Result<bool, TierError> {
+        let unused = self.read(|machine| machine.tier().unused_directories())?;
+        let result = match unused.values().sum::<usize>() > self.options().unused_limit {
+            true => Err(TierError::failed(TOO_MANY_UNUSED)),
+            false => Ok(()),
+        };
+        Ok(self.note(TierJob::UnusedLimit, result).is_some())
+    }
+
+    async fn write_token(&self, action: impl FnOnce(u64) -> TierAction) -> Result<(), TierError> {
         let ((home, bucket), next) = (self.home()?, rand::random::<u64>());
-        self.commit(TierAction::Renew(found, next)).await?;
-        Ok(bucket
+        self.commit(action(next)).await?;
+        bucket
             .put(&home.key(OWNER), next.to_string().into())
-            .await?)
+            .await?;
+        self.is_token_due.store(false, Relaxed);
+        Ok(())
     }
 
     /// Returns whether the members can read the bucket, which any of them may have to. Once the set has objects, a member that does not
@@ -245,6 +270,7 @@ impl TierLeader {
                 .await?;
             bucket.delete(&[owner]).await?;
             bucket.delete(&[conflict]).await?;
+            self.note(TierJob::Ownership, Ok(()));
         }
         Ok(())
     }

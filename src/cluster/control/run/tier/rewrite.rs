@@ -42,6 +42,7 @@ impl TierLeader {
             if !is_requested && Instant::now() < due {
                 continue;
             }
+            let next_round = Instant::now() + self.options().round();
             let compared = self.compare_with_bucket().await;
             let is_compared = compared.is_ok() || self.note(TierJob::Rewrite, compared).is_some();
             self.is_check_due.fetch_and(!is_requested, Relaxed);
@@ -49,12 +50,11 @@ impl TierLeader {
                 && self
                     .note(TierJob::Rewrite, self.free_space(&mut counts).await)
                     .is_some();
-            due = Instant::now()
-                + if is_done {
-                    self.options().round()
-                } else {
-                    self.options().round().min(super::PROBE_INTERVAL)
-                };
+            due = if is_done {
+                next_round
+            } else {
+                next_round.min(Instant::now() + super::PROBE_INTERVAL)
+            };
         }
     }
 
@@ -82,6 +82,7 @@ impl TierLeader {
         for some in deleted.chunks(IDS_PER_ACTION_MAX) {
             self.commit(TierAction::Forget(some.to_vec())).await?;
         }
+        self.check_unused_limit()?;
         let orphans: Vec<_> = self.read(|machine| {
             listed
                 .into_keys()
@@ -100,12 +101,17 @@ impl TierLeader {
 
     async fn free_space(&self, counts: &mut ObjectCounts) -> Result<(), TierError> {
         self.replace_sparse(counts).await?;
+        let deadline = Instant::now() + self.options().round();
         for object in self.read(|machine| machine.tier().objects_to_copy())? {
             let may_copy =
                 self.may_write.load(Relaxed) && self.destination() == ObjectPlace::Bucket;
-            // The copying continues after a requested check.
-            if !may_copy || self.is_check_due.load(Relaxed) {
+            // The next pass continues the copying.
+            if !may_copy || self.is_check_due.load(Relaxed) || Instant::now() > deadline {
                 break;
+            }
+            let is_corrupt = self.reader.tier.corrupt.lock().contains(&object.id);
+            if is_corrupt || self.read(|machine| machine.reduced_count(object.id))? == Some(0) {
+                continue;
             }
             match self.relocate(object, ObjectPlace::Bucket).await {
                 Err(TierError::Corrupt(_)) => {}

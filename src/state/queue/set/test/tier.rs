@@ -192,6 +192,16 @@ fn only_a_token_that_has_reached_the_bucket_brings_a_deletion_nearer() {
 }
 
 #[test]
+fn an_added_token_brings_no_deletion_nearer() {
+    let (mut set, object) = tiered();
+    act(&mut set, TierAction::Discard(object.id));
+    for token in 0..100 {
+        act(&mut set, TierAction::AddToken(Some(token), token + 1));
+    }
+    assert!(set.machine.tier().knows_token(100) && set.machine.tier().deletable().next().is_none());
+}
+
+#[test]
 fn a_set_that_may_be_or_have_a_copy_deletes_only_its_later_objects() {
     let rolling_reboot = [[Some(1), None], [Some(3), Some(2)], [Some(3), Some(4)]];
     let copy = [[Some(5), None], [Some(5), Some(6)], [None, Some(6)]];
@@ -313,7 +323,8 @@ impl TierModel {
                     TierAction::Fetched(Q, Vec::new()),
                     TierAction::SetOwner(OwnerId(choice as u64)),
                     fingerprints([Some(choice as u64), None]),
-                ][choice % 4]
+                    TierAction::AddToken(None, choice as u64),
+                ][choice % 5]
                     .clone(),
                 BTreeSet::new(),
             ),

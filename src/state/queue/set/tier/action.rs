@@ -37,10 +37,12 @@ pub enum TierAction {
     /// Closes the windows of these queues.
     Close(Vec<QueueId>),
     /// Reports the fingerprint of each member's data directory, or `None` if the member has not responded.
-    /// If none is known, the set takes the new owner ID.
+    /// If none is known, the set takes the new owner ID. A rolling reboot may leave only one that is known.
     SetFingerprints(Vec<(NodeId, Option<u64>)>, OwnerId),
     /// Takes a new owner ID, because another cluster has used the set's directory and may have the same one.
     SetOwner(OwnerId),
+    /// Like [`Self::Renew`], but the round continues.
+    AddToken(Option<u64>, u64),
 }
 
 variants!(TierAction {
@@ -56,6 +58,7 @@ variants!(TierAction {
     9 => Close(queues),
     10 => SetFingerprints(members, owner),
     11 => SetOwner(owner),
+    12 => AddToken(found, next),
 });
 
 impl TierAction {
@@ -96,8 +99,7 @@ impl TierState {
             .collect();
     }
 
-    fn renew(&mut self, found: Option<u64>, next: u64) {
-        self.round += u64::from(found.is_some() && found == self.tokens.front().copied());
+    fn add_token(&mut self, found: Option<u64>, next: u64) {
         self.tokens.push_front(next);
         if self.tokens.len() > TOKENS_MAX
             && let Some(oldest) = self.tokens.iter().rposition(|token| Some(*token) != found)
@@ -216,9 +218,11 @@ impl SetMachine {
         match action {
             TierAction::SetHome(home) => tier.set_home(home),
             TierAction::Renew(found, next) => {
-                tier.renew(found, next);
+                tier.round += u64::from(found.is_some() && found == tier.tokens.front().copied());
                 tier.renewed_at = self.context.now;
+                tier.add_token(found, next);
             }
+            TierAction::AddToken(found, next) => tier.add_token(found, next),
             TierAction::SetFingerprints(members, owner) => tier.set_fingerprints(&members, owner),
             TierAction::SetOwner(owner) => tier.owner = owner,
             TierAction::Add(object, first, last) => {

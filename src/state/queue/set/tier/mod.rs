@@ -100,6 +100,12 @@ impl TierState {
         self.home.as_ref()
     }
 
+    /// Returns the subdirectory of the set's uploads.
+    #[must_use]
+    pub fn owner(&self) -> OwnerId {
+        self.owner
+    }
+
     /// Returns the ID for an upload that begins now.
     #[must_use]
     pub fn new_id(&self, random: u64) -> ObjectId {
