@@ -283,8 +283,10 @@ def test_a_set_that_may_share_its_directory_leaves_it(node, s3, prefix, cause):
     fill([node], {"plain": None})
     needed = {key for key in s3.keys(prefix) if body_of(0)[9:99] in s3.request("GET", key)[1]}
     if cause == "claim":
-        assert s3.request("PUT", min(needed).rsplit("/", 2)[0] + "/conflict", b"1")[0] == 200
+        home = min(needed).rsplit("/", 2)[0]
+        assert s3.request("PUT", f"{home}/conflict", b"1")[0] == 200
         wait_for(lambda: node.cli("tier", "claim")[0] == 0, "the claim")
+        assert s3.request("GET", f"{home}/owner")[0] == 200
     else:
         node.stop()
         succeeds(node, "rescue", "--force-new-cluster")

@@ -39,7 +39,7 @@ pub(super) struct TierLeader {
     /// Whether the last check has found that the set owns its directory, and that its members can read it.
     pub may_write: AtomicBool,
     pub is_check_due: AtomicBool,
-    /// Whether the leader must write a token before the round ends.
+    /// Whether the leader must add a token before the round ends.
     pub is_token_due: AtomicBool,
     /// The size of the block files that wait for their upload.
     pub pending_bytes: AtomicU64,

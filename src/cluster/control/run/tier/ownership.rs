@@ -3,10 +3,10 @@
 //! In each round, a leader commits a random token and then writes it to the set's `owner` object. A leader that finds an unknown token
 //! writes the `conflict` object, which stops the uploads and deletions of both clusters. The delay of a deletion is counted in such rounds,
 //! so neither an outage nor a wrong clock shortens it. Nothing depends on conditional writes, in which servers differ.
-//! A leader also writes a token when its term begins or a fingerprint changes, because that is when operators copy data directories.
+//! A leader also adds a token when its term begins, a fingerprint changes or it has uploaded, so that an earlier copy is noticed at once.
 //!
 //! Tokens cannot reveal an original that is stopped. A set therefore also records the [fingerprints](super::fingerprint) of its members.
-//! If none of them matches, it takes a new owner ID, and deletes only the objects that it uploads from then on. It does the same
+//! If most of them have changed, it takes a new owner ID, and deletes only the objects that it uploads from then on. It does the same
 //! when an operator ends a conflict, so a claim on the wrong cluster deletes nothing that the other needs.
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -33,7 +33,7 @@ const OTHER_SERVER: &str =
     "its bucket lacks the objects of the broker set; check leveret.tier.endpoint on all nodes";
 const TOO_MANY_UNUSED: &str = "a broker set's unused directories have more objects than leveret.tier.unused_limit, \
     so its uploads have stopped until the directories are deleted";
-const MAY_BE_COPY: &str = "the broker set has been copied or recovered, or all its hosts have rebooted; \
+const MAY_BE_COPY: &str = "the broker set has been copied or recovered, or most of its hosts have rebooted; \
     it uploads to a new directory, and will not delete its earlier objects";
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -172,24 +172,10 @@ impl TierLeader {
                     self.cluster.options().name
                 )));
             }
-            return self
-                .write_token(|next| TierAction::Renew(None, next))
-                .await
-                .map(|()| false);
+            return self.write_token(None).await.map(|()| false);
         };
+        self.write_token(found).await?;
         let may_write = self.check_members(members, token)?;
-        if u128::from(
-            self.now()?
-                .since(self.read(|machine| machine.tier().renewed_at)?)
-                .0,
-        ) >= self.options().round().as_millis()
-        {
-            self.write_token(|next| TierAction::Renew(found, next))
-                .await?;
-        } else if self.is_token_due.load(Relaxed) {
-            self.write_token(|next| TierAction::AddToken(found, next))
-                .await?;
-        }
         let released: Vec<_> = self.read(|machine| {
             machine
                 .tier()
@@ -216,13 +202,30 @@ impl TierLeader {
         Ok(self.note(TierJob::UnusedLimit, result).is_some())
     }
 
-    async fn write_token(&self, action: impl FnOnce(u64) -> TierAction) -> Result<(), TierError> {
-        let ((home, bucket), next) = (self.home()?, rand::random::<u64>());
-        self.commit(action(next)).await?;
-        bucket
-            .put(&home.key(OWNER), next.to_string().into())
-            .await?;
-        self.is_token_due.store(false, Relaxed);
+    /// Commits a new token if one is due, and writes the newest unless the leader has `found` it in the bucket.
+    async fn write_token(&self, found: Option<u64>) -> Result<(), TierError> {
+        let (renewed_at, newest) =
+            self.read(|machine| (machine.tier().renewed_at, machine.tier().newest_token()))?;
+        let is_round_over =
+            Duration::from_millis(self.now()?.since(renewed_at).0) >= self.options().round();
+        let is_due = self.is_token_due.swap(false, Relaxed) || is_round_over;
+        let token = newest.filter(|_| !is_due).unwrap_or_else(rand::random);
+        if Some(token) != newest {
+            let action = if is_round_over {
+                TierAction::Renew(found, token)
+            } else {
+                TierAction::AddToken(found, token)
+            };
+            self.commit(action)
+                .await
+                .inspect_err(|_| self.is_token_due.store(true, Relaxed))?;
+        }
+        if Some(token) != found {
+            let (home, bucket) = self.home()?;
+            bucket
+                .put(&home.key(OWNER), token.to_string().into())
+                .await?;
+        }
         Ok(())
     }
 
@@ -268,7 +271,8 @@ impl TierLeader {
         if has_conflict {
             self.commit(TierAction::SetOwner(OwnerId(rand::random())))
                 .await?;
-            bucket.delete(&[owner]).await?;
+            self.is_token_due.store(true, Relaxed);
+            self.write_token(token).await?;
             bucket.delete(&[conflict]).await?;
             self.note(TierJob::Ownership, Ok(()));
         }

@@ -196,7 +196,9 @@ impl TierLeader {
         let (home, bucket) = self.home()?;
         bucket.put(&home.key(object.id), bytes).await?;
         self.verify(object).await?;
-        self.commit(action(object)).await
+        self.commit(action(object)).await?;
+        self.is_token_due.store(true, Relaxed);
+        Ok(())
     }
 }
 

@@ -56,7 +56,7 @@ fn tiered() -> (TestSet, TierObject) {
     (set, object)
 }
 
-fn fingerprints(members: [Option<u64>; 2]) -> TierAction {
+fn fingerprints(members: [Option<u64>; 3]) -> TierAction {
     TierAction::SetFingerprints(
         (1..).map(leveret_base::NodeId).zip(members).collect(),
         OwnerId(members.iter().flatten().sum()),
@@ -203,15 +203,20 @@ fn an_added_token_brings_no_deletion_nearer() {
 
 #[test]
 fn a_set_that_may_be_or_have_a_copy_deletes_only_its_later_objects() {
-    let rolling_reboot = [[Some(1), None], [Some(3), Some(2)], [Some(3), Some(4)]];
-    let copy = [[Some(5), None], [Some(5), Some(6)], [None, Some(6)]];
+    let rolling_reboot = [
+        [Some(4), None, Some(3)],
+        [Some(4), Some(5), None],
+        [Some(4), Some(5), Some(6)],
+    ];
+    let copy = [[Some(7), None, None], [Some(7), Some(8), Some(9)]];
     for (actions, inherited) in [
         (rolling_reboot.map(fingerprints).to_vec(), 0),
+        (vec![fingerprints([7, 8, 3].map(Some))], 1),
         (copy.map(fingerprints).to_vec(), 1),
         (vec![TierAction::SetOwner(OwnerId(9))], 1),
     ] {
         let mut set = with_bucket();
-        act(&mut set, fingerprints([Some(1), Some(2)]));
+        act(&mut set, fingerprints([1, 2, 3].map(Some)));
         let earlier = object(&set, 1).id;
         for action in actions {
             act(&mut set, action);
@@ -322,7 +327,7 @@ impl TierModel {
                     TierAction::Close(vec![Q]),
                     TierAction::Fetched(Q, Vec::new()),
                     TierAction::SetOwner(OwnerId(choice as u64)),
-                    fingerprints([Some(choice as u64), None]),
+                    fingerprints([Some(choice as u64), None, None]),
                     TierAction::AddToken(None, choice as u64),
                 ][choice % 5]
                     .clone(),

@@ -37,7 +37,7 @@ pub enum TierAction {
     /// Closes the windows of these queues.
     Close(Vec<QueueId>),
     /// Reports the fingerprint of each member's data directory, or `None` if the member has not responded.
-    /// If none is known, the set takes the new owner ID. A rolling reboot may leave only one that is known.
+    /// The set takes the new owner ID if none matches the known one, or if more have changed than match.
     SetFingerprints(Vec<(NodeId, Option<u64>)>, OwnerId),
     /// Takes a new owner ID, because another cluster has used the set's directory and may have the same one.
     SetOwner(OwnerId),
@@ -86,10 +86,11 @@ impl TierState {
 
     fn set_fingerprints(&mut self, members: &[(NodeId, Option<u64>)], owner: OwnerId) {
         let mut known = std::mem::take(&mut self.fingerprints);
-        let is_original = members
+        let (matching, changed): (Vec<_>, Vec<_>) = members
             .iter()
-            .any(|(node, found)| found.is_some() && found.as_ref() == known.get(node));
-        if !is_original {
+            .filter_map(|(node, found)| found.as_ref().zip(known.get(node)))
+            .partition(|(found, known)| found == known);
+        if matching.is_empty() || changed.len() > matching.len() {
             self.owner = owner;
             known.clear();
         }
@@ -218,7 +219,7 @@ impl SetMachine {
         match action {
             TierAction::SetHome(home) => tier.set_home(home),
             TierAction::Renew(found, next) => {
-                tier.round += u64::from(found.is_some() && found == tier.tokens.front().copied());
+                tier.round += u64::from(found.is_some() && found == tier.newest_token());
                 tier.renewed_at = self.context.now;
                 tier.add_token(found, next);
             }

@@ -116,6 +116,12 @@ impl TierState {
         }
     }
 
+    /// Returns the token that the bucket should have.
+    #[must_use]
+    pub fn newest_token(&self) -> Option<u64> {
+        self.tokens.front().copied()
+    }
+
     /// Returns whether a leader of this set may have written this token.
     #[must_use]
     pub fn knows_token(&self, token: u64) -> bool {
