@@ -278,7 +278,7 @@ def test_a_copy_of_the_data_directory_deletes_nothing_even_after_a_claim(node, s
     assert_whole(node, "plain")
 
 
-@pytest.mark.parametrize("cause", ["claim", "rescue"])
+@pytest.mark.parametrize("cause", ["claim", "rescue", "rollback"])
 def test_a_set_that_may_share_its_directory_leaves_it(node, s3, prefix, cause):
     fill([node], {"plain": None})
     needed = {key for key in s3.keys(prefix) if body_of(0)[9:99] in s3.request("GET", key)[1]}
@@ -287,6 +287,10 @@ def test_a_set_that_may_share_its_directory_leaves_it(node, s3, prefix, cause):
         assert s3.request("PUT", f"{home}/conflict", b"1")[0] == 200
         wait_for(lambda: node.cli("tier", "claim")[0] == 0, "the claim")
         assert s3.request("GET", f"{home}/owner")[0] == 200
+    elif cause == "rollback":
+        node.stop()
+        assert s3.request("PUT", min(needed).rsplit("-", 2)[0] + "-1000000-0000000000000001.blk", b"a later upload")[0] == 200
+        node.start()
     else:
         node.stop()
         succeeds(node, "rescue", "--force-new-cluster")

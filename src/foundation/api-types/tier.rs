@@ -58,7 +58,7 @@ pub struct SetTierStatus {
     pub released_objects: u64,
     /// The URLs of the directories that it no longer uses. It does not delete them, because another cluster may need them.
     pub unused_directories: Vec<String>,
-    /// Whether a requested check is still running.
+    /// Whether a requested check, or the first check of a new leader, is still running.
     pub checking: bool,
     /// The URLs of the objects that are missing or corrupt.
     pub corrupt_objects: Vec<String>,

@@ -38,6 +38,8 @@ pub(super) struct TierLeader {
     pub reader: ObjectReader,
     /// Whether the last check has found that the set owns its directory, and that its members can read it.
     pub may_write: AtomicBool,
+    /// Whether there has been such a check in this term.
+    pub has_checked_ownership: AtomicBool,
     pub is_check_due: AtomicBool,
     /// Whether the leader must add a token before the round ends.
     pub is_token_due: AtomicBool,
@@ -84,6 +86,7 @@ impl TierLeader {
             group,
             reader: handle.object_reader()?,
             may_write: false.into(),
+            has_checked_ownership: false.into(),
             is_check_due: false.into(),
             is_token_due: true.into(),
             pending_bytes: 0.into(),
@@ -216,7 +219,7 @@ impl TierLeader {
 
     pub fn status(&self) -> Result<SetTierStatus, TierError> {
         let (checking, local_bytes) = (
-            self.is_check_due.load(Relaxed),
+            self.is_check_due.load(Relaxed) || !self.has_checked_ownership.load(Relaxed),
             self.group.log().stored_bytes(),
         );
         let problems = self

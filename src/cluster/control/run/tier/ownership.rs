@@ -3,11 +3,12 @@
 //! In each round, a leader commits a random token and then writes it to the set's `owner` object. A leader that finds an unknown token
 //! writes the `conflict` object, which stops the uploads and deletions of both clusters. The delay of a deletion is counted in such rounds,
 //! so neither an outage nor a wrong clock shortens it. Nothing depends on conditional writes, in which servers differ.
-//! A leader also adds a token when its term begins, a fingerprint changes or it has uploaded, so that an earlier copy is noticed at once.
+//! A leader also adds a token when its term begins or a fingerprint changes, so that an earlier copy is noticed at once.
 //!
 //! Tokens cannot reveal an original that is stopped. A set therefore also records the [fingerprints](super::fingerprint) of its members.
 //! If most of them have changed, it takes a new owner ID, and deletes only the objects that it uploads from then on. It does the same
 //! when an operator ends a conflict, so a claim on the wrong cluster deletes nothing that the other needs.
+//! A copy that overwrites the data directories has their fingerprints, but the names of later uploads reveal it.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use super::{CHECK_INTERVAL, PROBE_INTERVAL};
 use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_bucket::{Bucket, BucketError};
-use leveret_queue::set::tier::{OwnerId, TierAction, TierHome, TierState};
+use leveret_queue::set::tier::{ObjectId, OwnerId, TierAction, TierHome, TierState};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::tier::TierError;
 
@@ -47,10 +48,14 @@ async fn read_token(bucket: &Bucket, key: &str) -> Result<Option<u64>, TierError
 
 impl TierLeader {
     pub(super) async fn keep_ownership(&self) {
+        let mut may_be_rolled_back = true;
         loop {
-            let may_write =
-                self.note(TierJob::Ownership, self.check_ownership().await) == Some(true);
+            let may_write = self.note(
+                TierJob::Ownership,
+                self.check_ownership(&mut may_be_rolled_back).await,
+            ) == Some(true);
             self.may_write.store(may_write, Relaxed);
+            self.has_checked_ownership.store(true, Relaxed);
             sleep(if may_write {
                 PROBE_INTERVAL.min(self.options().round())
             } else {
@@ -132,8 +137,21 @@ impl TierLeader {
         Ok(known()?.get(&cluster.node()) == Some(&in_epoch(own)))
     }
 
+    /// Takes a new owner ID if the bucket has an upload that this set has not begun. A term does this before it uploads or deletes.
+    async fn check_for_rollback(&self) -> Result<(), TierError> {
+        let (home, bucket) = self.home()?;
+        let listed = bucket.list(&home.directory).await?;
+        let ids = Vec::from_iter(listed.iter().filter_map(|(key, _)| ObjectId::from_key(key)));
+        if self.read(|machine| ids.iter().any(|id| machine.tier().is_from_later_state(*id)))? {
+            self.commit(TierAction::SetOwner(OwnerId(rand::random())))
+                .await?;
+            tracing::warn!(set = self.set.0, "tiered storage: {MAY_BE_COPY}");
+        }
+        Ok(())
+    }
+
     /// Returns whether the set may write to the bucket.
-    async fn check_ownership(&self) -> Result<bool, TierError> {
+    async fn check_ownership(&self, may_be_rolled_back: &mut bool) -> Result<bool, TierError> {
         let Some(bucket) = self.cluster.tier().bucket() else {
             return Ok(false);
         };
@@ -175,6 +193,10 @@ impl TierLeader {
             return self.write_token(None).await.map(|()| false);
         };
         self.write_token(found).await?;
+        if *may_be_rolled_back {
+            self.check_for_rollback().await?;
+            *may_be_rolled_back = false;
+        }
         let may_write = self.check_members(members, token)?;
         let released: Vec<_> = self.read(|machine| {
             machine

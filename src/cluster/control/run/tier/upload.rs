@@ -154,7 +154,10 @@ impl TierLeader {
         .await
     }
 
-    fn new_id(&self) -> Result<ObjectId, TierError> {
+    async fn new_id(&self, place: ObjectPlace) -> Result<ObjectId, TierError> {
+        if place == ObjectPlace::Bucket {
+            self.commit(TierAction::CountUpload).await?;
+        }
         self.read(|machine| machine.tier().new_id(rand::random()))
     }
 
@@ -184,7 +187,7 @@ impl TierLeader {
         sleep_until(start).await;
         let (index_at, _) = BlockIndex::find(&bytes).map_err(TierError::failed)?;
         let object = TierObject {
-            id: self.new_id()?,
+            id: self.new_id(place).await?,
             place,
             bytes: bytes.len() as u64,
             index_at,
@@ -196,9 +199,7 @@ impl TierLeader {
         let (home, bucket) = self.home()?;
         bucket.put(&home.key(object.id), bytes).await?;
         self.verify(object).await?;
-        self.commit(action(object)).await?;
-        self.is_token_due.store(true, Relaxed);
-        Ok(())
+        self.commit(action(object)).await
     }
 }
 
@@ -234,7 +235,7 @@ impl TierService {
             .home
             .as_ref()
             .ok_or(TierError::Corrupt(original.id))?;
-        reference.object.id = leader.new_id()?;
+        reference.object.id = leader.new_id(ObjectPlace::Bucket).await?;
         self.node
             .bucket_of(source)?
             .copy(

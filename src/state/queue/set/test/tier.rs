@@ -202,6 +202,15 @@ fn an_added_token_brings_no_deletion_nearer() {
 }
 
 #[test]
+fn the_name_of_an_upload_reveals_an_earlier_state() {
+    let (earlier, mut later) = (with_bucket(), with_bucket());
+    act(&mut later, TierAction::CountUpload);
+    let id = ObjectId::from_key(&object(&later, 1).id.to_string()).unwrap();
+    assert!(earlier.machine.tier().is_from_later_state(id));
+    assert!(!later.machine.tier().is_from_later_state(id));
+}
+
+#[test]
 fn a_set_that_may_be_or_have_a_copy_deletes_only_its_later_objects() {
     let rolling_reboot = [
         [Some(4), None, Some(3)],
@@ -329,7 +338,8 @@ impl TierModel {
                     TierAction::SetOwner(OwnerId(choice as u64)),
                     fingerprints([Some(choice as u64), None, None]),
                     TierAction::AddToken(None, choice as u64),
-                ][choice % 5]
+                    TierAction::CountUpload,
+                ][choice % 6]
                     .clone(),
                 BTreeSet::new(),
             ),

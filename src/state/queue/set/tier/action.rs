@@ -43,6 +43,8 @@ pub enum TierAction {
     SetOwner(OwnerId),
     /// Like [`Self::Renew`], but the round continues.
     AddToken(Option<u64>, u64),
+    /// Counts an upload before it begins, so that no object of this set's history has a higher number.
+    CountUpload,
 }
 
 variants!(TierAction {
@@ -59,6 +61,7 @@ variants!(TierAction {
     10 => SetFingerprints(members, owner),
     11 => SetOwner(owner),
     12 => AddToken(found, next),
+    13 => CountUpload,
 });
 
 impl TierAction {
@@ -225,6 +228,7 @@ impl SetMachine {
             }
             TierAction::AddToken(found, next) => tier.add_token(found, next),
             TierAction::SetFingerprints(members, owner) => tier.set_fingerprints(&members, owner),
+            TierAction::CountUpload => tier.uploads += 1,
             TierAction::SetOwner(owner) => tier.owner = owner,
             TierAction::Add(object, first, last) => {
                 if tier.accepts(object) && last < index && tier.chunks(first, last).next().is_none()

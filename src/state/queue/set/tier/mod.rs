@@ -62,6 +62,8 @@ pub struct TierState {
     fingerprints: BTreeMap<NodeId, u64>,
     /// The subdirectory of the set's uploads. The objects in the others are [inherited].
     owner: OwnerId,
+    /// The number of uploads that have begun.
+    uploads: u64,
     objects: BTreeMap<ObjectId, UsedObject>,
     /// By their first entries.
     ranges: BTreeMap<u64, TieredRange>,
@@ -80,6 +82,7 @@ fields!(TierState {
     renewed_at,
     fingerprints,
     owner,
+    uploads,
     objects,
     ranges,
     in_log,
@@ -111,6 +114,7 @@ impl TierState {
     pub fn new_id(&self, random: u64) -> ObjectId {
         ObjectId {
             round: self.round,
+            upload: self.uploads,
             owner: self.owner,
             random,
         }
@@ -181,6 +185,12 @@ impl TierState {
     #[must_use]
     pub fn is_orphan(&self, id: ObjectId) -> bool {
         self.is_too_old(id) && !self.knows(id)
+    }
+
+    /// Returns whether an object shows that the data directories have been rolled back to a time before its upload.
+    #[must_use]
+    pub fn is_from_later_state(&self, id: ObjectId) -> bool {
+        id.owner == self.owner && id.upload > self.uploads
     }
 
     fn is_too_old(&self, id: ObjectId) -> bool {
