@@ -8,7 +8,7 @@ import time
 import pytest
 
 from mqtt_exactly_once import Publisher, Subscriber
-from mqtt_wire import MARKER, PUBCOMP, PUBLISH, PUBREC, PUBREL, V5, V311, Clients, payloads, will
+from mqtt_wire import MARKER, NO_RETAINED, PUBCOMP, PUBLISH, PUBREC, PUBREL, V5, V311, Clients, payloads, will
 from nodes import REPEATED_KILLS, cluster, is_replicated
 from processes import wait_for
 
@@ -94,7 +94,8 @@ def test_a_clean_takeover_on_another_node_publishes_the_will_and_can_subscribe(s
 @pytest.mark.idle_host
 def test_the_will_of_a_displaced_connection_precedes_the_messages_of_the_new_one(sites, topic):
     """A CONNECT waits only a few seconds for the earlier will, so this test needs a host that is not overloaded."""
-    watcher, options = sites[0].subscriber(topic), {"client_id": topic, "will": will(topic, "offline", retain=True)}
+    watcher = sites[0].subscriber(topic, options=1 | NO_RETAINED)
+    options = {"client_id": topic, "will": will(topic, "offline", retain=True)}
     sites[0].connect(**options)
     for number in range(15):
         sites[number % 3].connect(**options).publish(topic, "online", retain=True)

@@ -6,7 +6,21 @@ import json
 
 import pytest
 
-from mqtt_wire import MARKER, PUBACK, PUBLISH, V5, V311, Clients, connect_packet, payloads, publish_packet, unique, variable, will
+from mqtt_wire import (
+    MARKER,
+    NO_RETAINED,
+    PUBACK,
+    PUBLISH,
+    V5,
+    V311,
+    Clients,
+    connect_packet,
+    payloads,
+    publish_packet,
+    unique,
+    variable,
+    will,
+)
 from nodes import Leveret
 from processes import DEADLINE, free_port, wait_for
 
@@ -95,7 +109,7 @@ def test_a_client_that_sends_no_connect_is_closed(start):
 @pytest.mark.parametrize("limit", [{"max_messages": 2}, {"max_size_bytes": 2900}], ids=["messages", "bytes"])
 def test_a_message_beyond_the_retained_limit_is_only_routed(start, limit):
     clients = start({f"mqtt.retained_message_store.{key}": value for key, value in limit.items()})
-    subscriber, publisher = clients.subscriber("+"), clients.connect()
+    subscriber, publisher = clients.subscriber("+", options=1 | NO_RETAINED), clients.connect()
     for name, payload in [("a", "1"), ("b", "2"), ("c", "3"), ("b", "4"), ("a", ""), ("d", "5")]:
         assert publisher.publish(name, payload * 1000, retain=True) == 0
         assert subscriber.receive().topic == name

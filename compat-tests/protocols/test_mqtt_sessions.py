@@ -6,6 +6,7 @@ import pytest
 
 from mqtt_wire import (
     CONNACK,
+    NO_RETAINED,
     PINGREQ,
     PUBLISH,
     SUBACK,
@@ -94,7 +95,7 @@ def test_packets_may_arrive_byte_by_byte(mqtt, topic):
 
 @both_versions
 def test_messages_before_disconnect_are_published(mqtt, topic, version):
-    subscriber, client = mqtt.subscriber(topic), mqtt.connect(version=version)
+    subscriber, client = mqtt.subscriber(topic, options=1 | NO_RETAINED), mqtt.connect(version=version)
     client.send(b"".join(publish_packet(version, topic, number, retain=number == 5) for number in range(50)) + b"\xe0\0")
     client.close()
     assert payloads(subscriber.receive() for _ in range(50)) == [str(number) for number in range(50)]

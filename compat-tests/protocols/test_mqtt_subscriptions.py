@@ -119,7 +119,7 @@ def test_a_resumed_session_keeps_its_subscription_options(mqtt, topic):
 
 
 def test_a_live_message_has_the_retain_flag_only_with_retain_as_published(mqtt, topic):
-    plain, as_published = mqtt.subscriber(topic), mqtt.subscriber(topic, options=1 | RETAIN_AS_PUBLISHED)
+    plain, as_published = mqtt.subscriber(topic, options=1 | NO_RETAINED), mqtt.subscriber(topic, options=1 | RETAIN_AS_PUBLISHED)
     mqtt.publish(topic, "kept", retain=True)
     assert (plain.receive().retain, as_published.receive().retain) == (False, True)
 
