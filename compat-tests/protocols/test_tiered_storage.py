@@ -23,6 +23,7 @@ SMALL_FILES |= {"leveret.cluster.failover_after": 0}
 COUNT, STREAM = 300, {"x-queue-type": "stream"}
 # A deletion takes 24 rounds of several requests each.
 DELETION_DEADLINE = 5 * DEADLINE
+NEW_DIRECTORY = "uploads to a new directory"
 # On an older kernel, a restarted node may be unable to tell its data directory from a copy.
 RECOGNISES_VOLUMES = tuple(map(int, re.findall(r"\d+", platform.release())[:2])) >= (6, 8)
 
@@ -74,6 +75,23 @@ def delete_unused_directories(node, s3):
     for directory in unused_directories(node):
         for key in s3.keys(directory):
             assert s3.request("DELETE", key)[0] == 204
+
+
+def is_bucket_empty(nodes, s3, prefix):
+    time.sleep(1)
+    # A member that is too slow to vouch for a restarted one makes the set leave its directory.
+    if any(NEW_DIRECTORY in node.log() for node in nodes):
+        delete_unused_directories(nodes[0], s3)
+    return not s3.keys(prefix)
+
+
+def shut_down(node):
+    node.process.terminate()
+    assert node.process.wait(DEADLINE) == 0
+
+
+def copy_files(source, target):
+    shutil.copytree(source, target, ignore=shutil.ignore_patterns("*.sock"), dirs_exist_ok=True)
 
 
 def sets_of(node, queue):
@@ -154,18 +172,9 @@ def test_tiered_queues_survive_moves_and_kills_and_leave_an_empty_bucket(tmp_pat
             assert_whole(node, queue)
         succeeds(nodes[0], "rewind", "rewind", "1h")
         assert_whole(nodes[0], "rewind")
-        orphan = s3.keys(prefix)[0].rsplit("-", 1)[0] + "-0000000000000001.blk"
-        assert s3.request("PUT", orphan, b"an upload without a commit")[0] == 200
         for queue in queues:
             nodes[0].api("DELETE", f"queues/%2F/{queue}")
-
-        def is_empty():
-            time.sleep(1)
-            if not RECOGNISES_VOLUMES:
-                delete_unused_directories(nodes[0], s3)
-            return not s3.keys(prefix)
-
-        wait_for(is_empty, "the objects to be deleted", DELETION_DEADLINE)
+        wait_for(lambda: is_bucket_empty(nodes, s3, prefix), "the objects to be deleted", DELETION_DEADLINE)
 
 
 def test_an_outage_costs_time_and_nothing_else(node, s3):
@@ -263,9 +272,9 @@ def test_a_backup_and_a_recall_need_no_bucket_afterwards(node, s3, tmp_path):
 
 def test_a_copy_of_the_data_directory_deletes_nothing_even_after_a_claim(node, s3, prefix, tmp_path):
     fill([node], {"plain": None})
-    node.stop()
+    shut_down(node)
     copy = Leveret(tmp_path / "copy", SMALL_FILES | s3.settings(prefix))
-    shutil.copytree(node.directory / "data", copy.directory / "data", ignore=shutil.ignore_patterns("*.sock"))
+    copy_files(node.directory / "data", copy.directory / "data")
     with copy.start():
         copy.api("DELETE", "queues/%2F/plain")
         wait_for(lambda: copy.cli("tier", "claim")[0] == 0, "the claim")
@@ -278,7 +287,32 @@ def test_a_copy_of_the_data_directory_deletes_nothing_even_after_a_claim(node, s
     assert_whole(node, "plain")
 
 
-@pytest.mark.parametrize("cause", ["claim", "rescue", "rollback"])
+@pytest.mark.skipif(not RECOGNISES_VOLUMES, reason="needs Linux 6.8")
+def test_a_set_deletes_its_objects_after_a_clean_restart(node, s3, prefix):
+    fill([node], {"plain": None})
+    shut_down(node)
+    node.start().api("DELETE", "queues/%2F/plain")
+    wait_for(lambda: time.sleep(1) or not s3.keys(prefix), "the objects to be deleted", DELETION_DEADLINE)
+
+
+@pytest.mark.parametrize("part", ["data", "data/sets/1"])
+def test_a_rollback_that_the_bucket_cannot_reveal_counts_as_a_copy(node, s3, tmp_path, part):
+    fill([node], {"plain": None})
+    with s3.proxy.failing("refuse"):
+        with node.frozen():
+            copy_files(node.directory / part, tmp_path / "snapshot")
+        with channel_of(node) as channel:
+            channel.confirm_delivery()
+            channel.basic_publish("", "plain", b"later")
+        shut_down(node)
+        for path in [path for path in (node.directory / part).rglob("*") if path.is_file()]:
+            path.unlink()
+        copy_files(tmp_path / "snapshot", node.directory / part)
+        node.start()
+        wait_for(lambda: NEW_DIRECTORY in node.log(), "the warning")
+
+
+@pytest.mark.parametrize("cause", ["claim", "rescue", "crash", "unknown upload"])
 def test_a_set_that_may_share_its_directory_leaves_it(node, s3, prefix, cause):
     fill([node], {"plain": None})
     needed = {key for key in s3.keys(prefix) if body_of(0)[9:99] in s3.request("GET", key)[1]}
@@ -287,12 +321,14 @@ def test_a_set_that_may_share_its_directory_leaves_it(node, s3, prefix, cause):
         assert s3.request("PUT", f"{home}/conflict", b"1")[0] == 200
         wait_for(lambda: node.cli("tier", "claim")[0] == 0, "the claim")
         assert s3.request("GET", f"{home}/owner")[0] == 200
-    elif cause == "rollback":
+    elif cause == "crash":
         node.stop()
-        assert s3.request("PUT", min(needed).rsplit("-", 2)[0] + "-1000000-0000000000000001.blk", b"a later upload")[0] == 200
         node.start()
+    elif cause == "unknown upload":
+        assert s3.request("PUT", min(needed).rsplit("-", 1)[0] + "-0000000000000001.blk", b"an upload of another cluster")[0] == 200
+        wait_for(lambda: NEW_DIRECTORY in node.log(), "the warning")
     else:
-        node.stop()
+        shut_down(node)
         succeeds(node, "rescue", "--force-new-cluster")
         node.start()
     node.api("DELETE", "queues/%2F/plain")
@@ -305,7 +341,7 @@ def test_a_copy_from_before_a_restart_is_noticed_within_the_round(s3, prefix, tm
     node, copy = (Leveret(tmp_path / name, settings) for name in ("node", "copy"))
     with node.start():
         fill([node], {"plain": None})
-    shutil.copytree(node.directory / "data", copy.directory / "data", ignore=shutil.ignore_patterns("*.sock"))
+    copy_files(node.directory / "data", copy.directory / "data")
     with node.start():
         fill([node], {"later": None})
     with copy.start():
@@ -315,11 +351,10 @@ def test_a_copy_from_before_a_restart_is_noticed_within_the_round(s3, prefix, tm
 def test_a_copy_leaves_a_sparse_directory_and_stops_uploading_until_that_is_deleted(node, s3, prefix, tmp_path):
     fill([node], {"kept": None})
     count = total(node, "objects")
-    while total(node, "objects") < 6 * count:
-        fill([node], dict.fromkeys("abcdef"))
+    wait_for(lambda: fill([node], dict.fromkeys("abcdef")) or total(node, "objects") >= 6 * count, "more objects", DELETION_DEADLINE)
     node.stop()
     copy = Leveret(tmp_path / "copy", SMALL_FILES | s3.settings(prefix) | {"leveret.tier.unused_limit": 0})
-    shutil.copytree(node.directory / "data", copy.directory / "data", ignore=shutil.ignore_patterns("*.sock"))
+    copy_files(node.directory / "data", copy.directory / "data")
     with copy.start():
         for queue in "abcdef":
             copy.api("DELETE", f"queues/%2F/{queue}")

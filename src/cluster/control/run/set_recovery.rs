@@ -49,14 +49,6 @@ struct RecoveryPlan {
     survivor: Option<(NodeId, u64)>,
 }
 
-fn title(set: SetId) -> String {
-    if set == SetId::TOPOLOGY {
-        "the topology".to_owned()
-    } else {
-        format!("broker set {set}")
-    }
-}
-
 /// Handles the steps of a recovery on one node.
 pub(crate) struct SetRecovery {
     cluster: Arc<Cluster>,
@@ -150,7 +142,7 @@ impl SetRecovery {
             .map_err(|error| error.to_string())?;
         tracing::warn!(
             "an operator has recovered {} from this node's replica",
-            title(set)
+            set.title()
         );
         if set == SetId::TOPOLOGY {
             let cluster = Arc::clone(&self.cluster);
@@ -209,17 +201,17 @@ impl SetRecovery {
         if surveys.iter().any(|survey| survey.is_leader) {
             return Err(format!(
                 "{} has a leader, and needs no recovery",
-                title(set)
+                set.title()
             ));
         }
         surveys.iter().find(|survey| survey.is_stopped).map_or(Ok(()), |stopped| {
             let name = self.cluster.name_of(stopped.node);
-            Err(format!("{name} has a replica of {} that is not running yet; try again, and read that node's log", title(set)))
+            Err(format!("{name} has a replica of {} that is not running yet; try again, and read that node's log", set.title()))
         })
     }
 
     async fn plan(&self, set: SetId) -> Result<RecoveryPlan, String> {
-        let (cluster, title) = (&self.cluster, title(set));
+        let (cluster, title) = (&self.cluster, set.title());
         // A node that is starting may have applied nothing yet. Nodes of earlier releases refuse the survey in any case.
         if cluster.lifecycle().is_serving()
             && cluster.topology().read(Topology::level) < ClusterLevel::SEVENTH
@@ -250,7 +242,7 @@ impl SetRecovery {
             None if set == SetId::TOPOLOGY => nodes.iter().copied().collect(),
             None => {
                 return Err(format!(
-                    "there is no {title}; `leveret cluster status` lists the sets"
+                    "there is no broker set {set}; `leveret cluster status` lists the sets"
                 ));
             }
         };
@@ -316,10 +308,10 @@ impl SetRecovery {
         if survivor.is_none() && !may_give_up {
             return Err(format!(
                 "no replica of {} is left; add --give-up to accept the loss of all its messages",
-                title(set)
+                set.title()
             ));
         }
-        let (title, surveys) = (title(set), self.survey(set, &responding, &lost).await);
+        let (title, surveys) = (set.title(), self.survey(set, &responding, &lost).await);
         self.check_surveys(set, &surveys)?;
         if surveys.len() < responding.len() {
             return Err(

@@ -126,6 +126,8 @@ async fn start_groups(
     supervisor.spawn_cancellable("follow", reconcile::follow_reassigned(reconciler));
     let sets = sets.iter().map(|set| set.id).collect();
     startup.recover(sets).await?;
+    supervisor.spawn_cancellable("tier leaders", crate::run::tier::run(shared()));
+    cluster.await_fingerprint_records().await;
     cluster.lifecycle().mark_serving();
     let (balancer, controller) = (
         Balancer::new(&cluster, &mover),
@@ -140,7 +142,6 @@ async fn start_groups(
     supervisor.spawn_cancellable("queue repair", crate::run::queue_repair::run(shared()));
     supervisor.spawn_cancellable("deleted queues", crate::run::deleted_queues::run(shared()));
     supervisor.spawn_cancellable("expiry", crate::run::expiry::run(shared()));
-    supervisor.spawn_cancellable("tier leaders", crate::run::tier::run(shared()));
     supervisor.spawn_cancellable("bucket probe", crate::run::tier::probe(shared()));
     supervisor.spawn_cancellable("policies", policies::run(shared()));
     supervisor.spawn_cancellable(

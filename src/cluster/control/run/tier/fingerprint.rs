@@ -1,60 +1,123 @@
-//! Tells a data directory from its copies.
+//! Tells a broker set's members from their copies.
 //!
-//! The snapshot of a volume has the same bytes as its original, and the clone of a virtual machine also has the same device. A
-//! fingerprint therefore includes the kernel's boot ID. It outlasts a restart of the node, but not a reboot of its host.
+//! A fingerprint is a random number in a node's memory, so no copy of the files has it. Only a clean shutdown
+//! [passes it on](super::fingerprint_file). After a crash, nothing tells a data directory from a snapshot of it. The node therefore takes
+//! a new fingerprint, and the unchanged members vouch for the set.
 
-use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
-use ring::digest::{SHA256, digest};
+use tokio::time::{Instant, sleep};
 
-/// Returns a random number if the system does not provide the facts.
-pub(super) fn fingerprint_of(directory: &Path) -> u64 {
+use super::CHECK_INTERVAL;
+use super::fingerprint_file::{take_fingerprint, write_fingerprint};
+use super::leader::TierLeader;
+use super::ownership::NEW_DIRECTORY;
+use crate::run::sets::{Cluster, ClusterOptions};
+use leveret_base::SetId;
+use leveret_queue::set::tier::{OwnerId, TierAction, TierState};
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::tier::TierError;
+
+const MAY_BE_COPY: &str = "most of the broker set's members have crashed, rebooted, or been copied, rolled back or recovered";
+const RECORD_WAIT_MAX: Duration = Duration::from_secs(10);
+const RECORD_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) fn fingerprint_at_start(options: &ClusterOptions) -> u64 {
     if leveret_base::is_simulated() {
         return 0;
     }
-    describe(directory)
-        .and_then(|facts| {
-            digest(&SHA256, facts.as_bytes())
-                .as_ref()
-                .first_chunk()
-                .copied()
-        })
-        .map_or_else(rand::random, u64::from_le_bytes)
+    take_fingerprint(&options.set_dir(SetId::TOPOLOGY)).unwrap_or_else(|_| rand::random())
 }
 
-#[cfg(target_os = "linux")]
-fn describe(directory: &Path) -> Option<String> {
-    use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
-    use std::fs::read_to_string;
-
-    /// `STATX_MNT_ID_UNIQUE`, from Linux 6.8 on.
-    const UNIQUE_MOUNT: StatxFlags = StatxFlags::from_bits_retain(0x4000);
-
-    let boot = read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    let status = statx(
-        CWD,
-        directory,
-        AtFlags::empty(),
-        StatxFlags::INO | StatxFlags::BTIME | UNIQUE_MOUNT,
-    )
-    .ok()?;
-    let device = format!("{}:{}", status.stx_dev_major, status.stx_dev_minor);
-    // Another volume can take over a device number, but the kernel reuses neither a disk's sequence number nor this mount ID.
-    // Only the sequence number outlasts a container's restart. Btrfs, ZFS and network file systems have none.
-    let mount = (status.stx_mask & UNIQUE_MOUNT.bits() != 0)
-        .then(|| format!("mount {}", status.stx_mnt_id));
-    let volume = ["diskseq", "../diskseq"]
-        .iter()
-        .find_map(|file| read_to_string(format!("/sys/dev/block/{device}/{file}")).ok())
-        .or(mount)?;
-    let (inode, created) = (status.stx_ino, status.stx_btime);
-    Some(format!(
-        "{boot} {device} {volume} {inode} {} {}",
-        created.tv_sec, created.tv_nsec
-    ))
+/// A recovery changes every fingerprint, because the lost members may return as another cluster.
+fn in_epoch(fingerprint: u64, term: u64) -> u64 {
+    fingerprint ^ leveret_raft::epoch_of(term)
 }
 
-#[cfg(not(target_os = "linux"))]
-fn describe(_: &Path) -> Option<String> {
-    None
+impl Cluster {
+    /// Passes this node's fingerprint to its next start.
+    pub(in crate::run) fn save_fingerprint(&self) {
+        let directory = self.options().set_dir(SetId::TOPOLOGY);
+        if self.tier().bucket().is_some()
+            && !leveret_base::is_simulated()
+            && let Err(error) = write_fingerprint(&directory, self.tier().fingerprint)
+        {
+            tracing::warn!(%error, "tiered storage: the node cannot record its clean shutdown");
+        }
+    }
+
+    fn is_fingerprint_in(&self, tier: &TierState, term: u64) -> bool {
+        tier.fingerprints().get(&self.node()) == Some(&in_epoch(self.tier().fingerprint, term))
+    }
+
+    /// Waits until the broker sets have recorded this node's fingerprint, so that it can vouch for the next node of a rolling reboot.
+    pub(in crate::run) async fn await_fingerprint_records(&self) {
+        let is_missing = |set| {
+            let hosted = self.options().hub.hosted(set)?;
+            let term = hosted.group?.leadership().borrow().term;
+            hosted.handle?.with(|replica| {
+                let tier = replica.machine().tier();
+                tier.occupies_bucket() && !self.is_fingerprint_in(tier, term)
+            })
+        };
+        let deadline = Instant::now() + RECORD_WAIT_MAX;
+        while self.tier().bucket().is_some()
+            && Instant::now() < deadline
+            && self
+                .broker_groups()
+                .any(|(set, _)| is_missing(set) == Some(true))
+        {
+            sleep(RECORD_CHECK_INTERVAL).await;
+        }
+    }
+}
+
+impl TierLeader {
+    /// Sends no request to the bucket, because a starting member waits for it.
+    pub(super) async fn watch_fingerprints(&self) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if let Err(error) = self.record_fingerprints().await {
+                tracing::debug!(set = self.set.0, %error, "tiered storage: the fingerprints were not recorded");
+            }
+        }
+    }
+
+    /// Commits the members' fingerprints if one has changed. Returns whether the applied state has that of this node.
+    pub(super) async fn record_fingerprints(&self) -> Result<bool, TierError> {
+        let (cluster, own) = (&self.cluster, self.cluster.tier().fingerprint);
+        let own_response = || async move { PeerResponse::Text(own.to_string()) };
+        let responses = cluster
+            .ask_set_members(self.set, &PeerRequest::Fingerprint, own_response)
+            .await;
+        let members = Vec::from_iter(responses.into_iter().map(
+            |(node, response)| match response {
+                Some(PeerResponse::Text(text)) => (
+                    node,
+                    text.parse().ok().map(|found| in_epoch(found, self.term)),
+                ),
+                _ => (node, None),
+            },
+        ));
+        let known = self.read(|machine| machine.tier().fingerprints().clone())?;
+        if members
+            .iter()
+            .any(|(node, found)| found.is_some() && found.as_ref() != known.get(node))
+        {
+            let owner = OwnerId(rand::random());
+            self.commit(TierAction::SetFingerprints(members, owner))
+                .await?;
+            self.is_token_due.store(true, Relaxed);
+            if self.read(|machine| {
+                machine.tier().owner() == owner && machine.tier().occupies_bucket()
+            })? {
+                tracing::warn!(
+                    set = self.set.0,
+                    "tiered storage: {MAY_BE_COPY}; {NEW_DIRECTORY}"
+                );
+            }
+        }
+        self.read(|machine| cluster.is_fingerprint_in(machine.tier(), self.term))
+    }
 }

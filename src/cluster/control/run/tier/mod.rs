@@ -9,6 +9,7 @@
 
 mod fetch;
 mod fingerprint;
+mod fingerprint_file;
 mod leader;
 mod location;
 mod ownership;
@@ -84,7 +85,7 @@ pub struct TierService {
     leaders: Mutex<BTreeMap<SetId, Arc<TierLeader>>>,
     /// The reason why this node cannot use the bucket.
     problem: Mutex<Option<String>>,
-    /// The fingerprint of the data directory.
+    /// This node's [fingerprint].
     pub(in crate::run) fingerprint: u64,
     /// The bucket without which this node refuses to start.
     needed_location: Mutex<Option<String>>,
@@ -102,7 +103,7 @@ impl TierService {
             )),
             leaders: Mutex::default(),
             problem: Mutex::default(),
-            fingerprint: fingerprint::fingerprint_of(&options.set_dir(SetId::TOPOLOGY)),
+            fingerprint: fingerprint::fingerprint_at_start(options),
             needed_location: Mutex::new(location::needed_location(options)),
             writes: Semaphore::new(WRITES_MAX),
             next_write: Mutex::new(Instant::now()),

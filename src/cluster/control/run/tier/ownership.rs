@@ -6,9 +6,8 @@
 //! A leader also adds a token when its term begins or a fingerprint changes, so that an earlier copy is noticed at once.
 //!
 //! Tokens cannot reveal an original that is stopped. A set therefore also records the [fingerprints](super::fingerprint) of its members.
-//! If most of them have changed, it takes a new owner ID, and deletes only the objects that it uploads from then on. It does the same
-//! when an operator ends a conflict, so a claim on the wrong cluster deletes nothing that the other needs.
-//! A copy that overwrites the data directories has their fingerprints, but the names of later uploads reveal it.
+//! If they do not prove that it is the original, it takes a new owner ID, and deletes only the objects that it uploads from then on.
+//! It does the same when an operator ends a conflict, so a claim on the wrong cluster deletes nothing that the other needs.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -22,7 +21,7 @@ use super::{CHECK_INTERVAL, PROBE_INTERVAL};
 use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_bucket::{Bucket, BucketError};
-use leveret_queue::set::tier::{ObjectId, OwnerId, TierAction, TierHome, TierState};
+use leveret_queue::set::tier::{ObjectId, OwnerId, TierAction, TierHome};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::tier::TierError;
 
@@ -34,8 +33,10 @@ const OTHER_SERVER: &str =
     "its bucket lacks the objects of the broker set; check leveret.tier.endpoint on all nodes";
 const TOO_MANY_UNUSED: &str = "a broker set's unused directories have more objects than leveret.tier.unused_limit, \
     so its uploads have stopped until the directories are deleted";
-const MAY_BE_COPY: &str = "the broker set has been copied or recovered, or most of its hosts have rebooted; \
-    it uploads to a new directory, and will not delete its earlier objects";
+const UNEXPECTED_OBJECT: &str =
+    "the broker set's directory has an object that the set has not uploaded";
+pub(super) const NEW_DIRECTORY: &str =
+    "it uploads to a new directory, and will not delete its earlier objects";
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns `None` if the object does not exist.
@@ -48,12 +49,19 @@ async fn read_token(bucket: &Bucket, key: &str) -> Result<Option<u64>, TierError
 
 impl TierLeader {
     pub(super) async fn keep_ownership(&self) {
-        let mut may_be_rolled_back = true;
+        if self.cluster.tier().bucket().is_none() {
+            return self.check_ownership_regularly().await;
+        }
+        while self.record_fingerprints().await != Ok(true) {
+            sleep(CHECK_INTERVAL).await;
+        }
+        join(self.watch_fingerprints(), self.check_ownership_regularly()).await;
+    }
+
+    async fn check_ownership_regularly(&self) {
         loop {
-            let may_write = self.note(
-                TierJob::Ownership,
-                self.check_ownership(&mut may_be_rolled_back).await,
-            ) == Some(true);
+            let may_write =
+                self.note(TierJob::Ownership, self.check_ownership().await) == Some(true);
             self.may_write.store(may_write, Relaxed);
             self.has_checked_ownership.store(true, Relaxed);
             sleep(if may_write {
@@ -67,19 +75,19 @@ impl TierLeader {
 
     /// Gives the set a directory in the configured bucket, or removes that of a retired set. Returns whether the set has one.
     async fn choose_home(&self, bucket: &Bucket) -> Result<bool, TierError> {
-        let (home, is_used, released) = self.read(|machine| {
+        let (home, is_used, is_occupied) = self.read(|machine| {
             let tier = machine.tier();
             (
                 tier.home().cloned(),
                 tier.in_bucket().next().is_some(),
-                tier.released_count(),
+                tier.occupies_bucket(),
             )
         })?;
         let is_retired = self.cluster.topology().read(|topology| {
             topology.members().is_retiring(self.set)
                 && topology.queue_table().partitions_in(self.set) == 0
         });
-        if is_retired && !is_used && released == 0 {
+        if is_retired && !is_occupied {
             if let Some(home) = home {
                 bucket.delete(&[home.key(OWNER)]).await?;
                 self.commit(TierAction::SetHome(None)).await?;
@@ -102,65 +110,35 @@ impl TierLeader {
         Ok(true)
     }
 
-    /// Commits the members' fingerprints if one has changed. Returns whether the applied state has that of this node.
-    async fn record_fingerprints(&self) -> Result<bool, TierError> {
-        let (cluster, own) = (&self.cluster, self.cluster.tier().fingerprint);
-        // A recovery changes every fingerprint, because the lost members may return as another cluster.
-        let in_epoch = |fingerprint: u64| fingerprint ^ leveret_raft::epoch_of(self.term);
-        let own_response = || async move { PeerResponse::Text(own.to_string()) };
-        let responses = cluster
-            .ask_set_members(self.set, &PeerRequest::Fingerprint, own_response)
-            .await;
-        let members = Vec::from_iter(responses.into_iter().map(
-            |(node, response)| match response {
-                Some(PeerResponse::Text(text)) => (node, text.parse().ok().map(in_epoch)),
-                _ => (node, None),
-            },
-        ));
-        let known = || self.read(|machine| machine.tier().fingerprints().clone());
-        let before = known()?;
-        if members
-            .iter()
-            .any(|(node, found)| found.is_some() && found.as_ref() != before.get(node))
-        {
-            let owner = OwnerId(rand::random());
-            self.commit(TierAction::SetFingerprints(members, owner))
-                .await?;
-            self.is_token_due.store(true, Relaxed);
-            let has_left_objects = |tier: &TierState| {
-                tier.owner() == owner && tier.in_bucket().count() + tier.released_count() > 0
-            };
-            if self.read(|machine| has_left_objects(machine.tier()))? {
-                tracing::warn!(set = self.set.0, "tiered storage: {MAY_BE_COPY}");
-            }
-        }
-        Ok(known()?.get(&cluster.node()) == Some(&in_epoch(own)))
-    }
-
-    /// Takes a new owner ID if the bucket has an upload that this set has not begun. A term does this before it uploads or deletes.
-    async fn check_for_rollback(&self) -> Result<(), TierError> {
+    /// Takes a new owner ID if the current subdirectory has an object that this set has not uploaded.
+    pub(super) async fn check_for_unexpected(
+        &self,
+        listed: impl Iterator<Item = ObjectId>,
+    ) -> Result<(), TierError> {
+        let Some(id) =
+            self.read(|machine| listed.filter(|id| machine.tier().is_unexpected(*id)).max())?
+        else {
+            return Ok(());
+        };
         let (home, bucket) = self.home()?;
-        let listed = bucket.list(&home.directory).await?;
-        let ids = Vec::from_iter(listed.iter().filter_map(|(key, _)| ObjectId::from_key(key)));
-        if self.read(|machine| ids.iter().any(|id| machine.tier().is_from_later_state(*id)))? {
-            self.commit(TierAction::SetOwner(OwnerId(rand::random())))
-                .await?;
-            tracing::warn!(set = self.set.0, "tiered storage: {MAY_BE_COPY}");
-        }
+        match bucket.get(&home.key(id), 0..1).await {
+            // The set has deleted and forgotten the object since it was listed.
+            Err(BucketError::Missing) => return Ok(()),
+            found => found?,
+        };
+        self.commit(TierAction::SetOwner(OwnerId(rand::random())))
+            .await?;
+        tracing::warn!(set = self.set.0, object = %id, "tiered storage: {UNEXPECTED_OBJECT}; {NEW_DIRECTORY}");
         Ok(())
     }
 
     /// Returns whether the set may write to the bucket.
-    async fn check_ownership(&self, may_be_rolled_back: &mut bool) -> Result<bool, TierError> {
+    async fn check_ownership(&self) -> Result<bool, TierError> {
         let Some(bucket) = self.cluster.tier().bucket() else {
             return Ok(false);
         };
-        let (members, is_recorded) = join(
-            self.cluster.ask_members_to_read(self.set),
-            self.record_fingerprints(),
-        )
-        .await;
-        if !is_recorded? || !self.choose_home(bucket).await? {
+        let members = self.cluster.ask_members_to_read(self.set).await;
+        if !self.choose_home(bucket).await? {
             return Ok(false);
         }
         let (home, bucket) = self.home()?;
@@ -193,10 +171,6 @@ impl TierLeader {
             return self.write_token(None).await.map(|()| false);
         };
         self.write_token(found).await?;
-        if *may_be_rolled_back {
-            self.check_for_rollback().await?;
-            *may_be_rolled_back = false;
-        }
         let may_write = self.check_members(members, token)?;
         let released: Vec<_> = self.read(|machine| {
             machine
@@ -321,7 +295,7 @@ impl Cluster {
     }
 
     /// Returns each member's response, if it has come in time. `respond` gives that of this node.
-    async fn ask_set_members<F: Future<Output = PeerResponse>>(
+    pub(super) async fn ask_set_members<F: Future<Output = PeerResponse>>(
         &self,
         set: SetId,
         request: &PeerRequest,

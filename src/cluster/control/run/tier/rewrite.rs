@@ -67,6 +67,7 @@ impl TierLeader {
         let listed: BTreeMap<_, _> = listed
             .filter_map(|(name, bytes)| Some((ObjectId::from_key(&name)?, bytes)))
             .collect();
+        self.check_for_unexpected(listed.keys().copied()).await?;
         let corrupt = &self.reader.tier.corrupt;
         for object in expected {
             let was_corrupt = corrupt.lock().contains(&object.id);

@@ -155,10 +155,11 @@ impl TierLeader {
     }
 
     async fn new_id(&self, place: ObjectPlace) -> Result<ObjectId, TierError> {
+        let id = self.read(|machine| machine.tier().new_id(rand::random()))?;
         if place == ObjectPlace::Bucket {
-            self.commit(TierAction::CountUpload).await?;
+            self.commit(TierAction::BeginUpload(id)).await?;
         }
-        self.read(|machine| machine.tier().new_id(rand::random()))
+        Ok(id)
     }
 
     /// Reads a new object's index back. It is at the end, so this also proves the size.

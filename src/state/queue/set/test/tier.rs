@@ -29,6 +29,12 @@ fn object(set: &TestSet, random: u64) -> TierObject {
     }
 }
 
+fn begin_upload(set: &mut TestSet, random: u64) -> TierObject {
+    let object = object(set, random);
+    act(set, TierAction::BeginUpload(object.id));
+    object
+}
+
 fn with_bucket() -> TestSet {
     with_bucket_for(plain())
 }
@@ -51,7 +57,7 @@ fn tiered() -> (TestSet, TierObject) {
 
     set.publish(2);
     set.publish(3);
-    let (object, last) = (object(&set, 1), set.index);
+    let (last, object) = (set.index, begin_upload(&mut set, 1));
     act(&mut set, TierAction::Add(object, 0, last));
     (set, object)
 }
@@ -161,21 +167,15 @@ fn a_lost_node_uses_up_no_attempt_of_a_message_that_it_may_not_have_sent() {
 }
 
 #[test]
-fn a_second_or_late_upload_changes_nothing_and_becomes_an_orphan() {
+fn a_second_or_late_upload_changes_nothing_and_is_deleted() {
     let (mut set, first) = tiered();
-    let (second, late, last) = (object(&set, 2), object(&set, 3), set.index - 1);
+    let last = set.index - 2;
+    let [second, late] = [2, 3].map(|random| begin_upload(&mut set, random));
     act(&mut set, TierAction::Add(second, 1, last));
-    act(
-        &mut set,
-        TierAction::Sweep(vec![first.id, second.id, late.id]),
-    );
+    pass_rounds(&mut set, 11);
     assert_eq!(set.machine.tier().released_count(), 0);
-    pass_rounds(&mut set, 12);
+    pass_rounds(&mut set, 1);
     act(&mut set, TierAction::Relocate(first.id, late));
-    act(
-        &mut set,
-        TierAction::Sweep(vec![first.id, second.id, late.id]),
-    );
     pass_rounds(&mut set, TierState::DELETION_ROUNDS);
     assert!(set.machine.tier().objects().eq([first]));
     assert!(set.machine.tier().deletable().eq([second.id, late.id]));
@@ -202,19 +202,21 @@ fn an_added_token_brings_no_deletion_nearer() {
 }
 
 #[test]
-fn the_name_of_an_upload_reveals_an_earlier_state() {
-    let (earlier, mut later) = (with_bucket(), with_bucket());
-    act(&mut later, TierAction::CountUpload);
-    let id = ObjectId::from_key(&object(&later, 1).id.to_string()).unwrap();
-    assert!(earlier.machine.tier().is_from_later_state(id));
-    assert!(!later.machine.tier().is_from_later_state(id));
+fn a_set_never_deletes_an_upload_that_its_own_log_has_not_recorded() {
+    let (mut set, mut other) = (with_bucket(), with_bucket());
+    let (own, id) = (begin_upload(&mut set, 1).id, begin_upload(&mut other, 2).id);
+    assert!(set.machine.tier().is_unexpected(id) && !set.machine.tier().is_unexpected(own));
+    pass_rounds(&mut set, 12);
+    act(&mut set, TierAction::Sweep(vec![id]));
+    pass_rounds(&mut set, TierState::DELETION_ROUNDS);
+    assert!(set.machine.tier().deletable().eq([own]));
 }
 
 #[test]
 fn a_set_that_may_be_or_have_a_copy_deletes_only_its_later_objects() {
     let rolling_reboot = [
-        [Some(4), None, Some(3)],
-        [Some(4), Some(5), None],
+        [Some(4), Some(2), Some(3)],
+        [Some(4), Some(5), Some(3)],
         [Some(4), Some(5), Some(6)],
     ];
     let copy = [[Some(7), None, None], [Some(7), Some(8), Some(9)]];
@@ -222,17 +224,17 @@ fn a_set_that_may_be_or_have_a_copy_deletes_only_its_later_objects() {
         (rolling_reboot.map(fingerprints).to_vec(), 0),
         (vec![fingerprints([7, 8, 3].map(Some))], 1),
         (copy.map(fingerprints).to_vec(), 1),
+        (vec![fingerprints([Some(7), None, Some(3)])], 1),
         (vec![TierAction::SetOwner(OwnerId(9))], 1),
     ] {
         let mut set = with_bucket();
         act(&mut set, fingerprints([1, 2, 3].map(Some)));
-        let earlier = object(&set, 1).id;
+        let earlier = begin_upload(&mut set, 1).id;
         for action in actions {
             act(&mut set, action);
         }
-        let all = [earlier, object(&set, 2).id];
+        let all = [earlier, begin_upload(&mut set, 2).id];
         pass_rounds(&mut set, 12);
-        act(&mut set, TierAction::Sweep(all.to_vec()));
         pass_rounds(&mut set, TierState::DELETION_ROUNDS);
         let tier = set.machine.tier();
         assert_eq!(Vec::from_iter(tier.deletable()), all[inherited..]);
@@ -306,8 +308,9 @@ struct TierModel {
 }
 
 impl TierModel {
-    fn propose(&mut self, set: &TestSet, kind: u8, choice: usize) {
-        let (tier, new) = (set.machine.tier(), object(set, self.proposed.len() as u64));
+    fn propose(&mut self, set: &mut TestSet, kind: u8, choice: usize) {
+        let new = begin_upload(set, self.proposed.len() as u64);
+        let tier = set.machine.tier();
         let old: Vec<_> = tier
             .in_bucket()
             .map(|object| object.id)
@@ -338,7 +341,7 @@ impl TierModel {
                     TierAction::SetOwner(OwnerId(choice as u64)),
                     fingerprints([Some(choice as u64), None, None]),
                     TierAction::AddToken(None, choice as u64),
-                    TierAction::CountUpload,
+                    TierAction::BeginUpload(object(set, choice as u64 / 6).id),
                 ][choice % 6]
                     .clone(),
                 BTreeSet::new(),
@@ -416,7 +419,7 @@ proptest! {
         let (mut set, mut model) = (with_bucket(), TierModel::default());
         for (kind, choice) in steps {
             match kind {
-                0..5 => model.propose(&set, kind, choice),
+                0..5 => model.propose(&mut set, kind, choice),
                 5..10 => model.commit(&mut set, choice),
                 10 => pass_rounds(&mut set, choice as u64),
                 11 | 12 => model.consume(&mut set),

@@ -37,14 +37,14 @@ pub enum TierAction {
     /// Closes the windows of these queues.
     Close(Vec<QueueId>),
     /// Reports the fingerprint of each member's data directory, or `None` if the member has not responded.
-    /// The set takes the new owner ID if none matches the known one, or if more have changed than match.
+    /// The set takes the new owner ID if none matches the known one, or if one has changed and fewer than half of the members match.
     SetFingerprints(Vec<(NodeId, Option<u64>)>, OwnerId),
     /// Takes a new owner ID, because another cluster has used the set's directory and may have the same one.
     SetOwner(OwnerId),
     /// Like [`Self::Renew`], but the round continues.
     AddToken(Option<u64>, u64),
-    /// Counts an upload before it begins, so that no object of this set's history has a higher number.
-    CountUpload,
+    /// Records an upload before it begins, so that the set may delete its object even if it never uses it.
+    BeginUpload(ObjectId),
 }
 
 variants!(TierAction {
@@ -61,7 +61,7 @@ variants!(TierAction {
     10 => SetFingerprints(members, owner),
     11 => SetOwner(owner),
     12 => AddToken(found, next),
-    13 => CountUpload,
+    13 => BeginUpload(id),
 });
 
 impl TierAction {
@@ -84,6 +84,7 @@ impl TierState {
             self.home = home;
             self.tokens.clear();
             self.released.clear();
+            self.uploads.clear();
         }
     }
 
@@ -93,7 +94,8 @@ impl TierState {
             .iter()
             .filter_map(|(node, found)| found.as_ref().zip(known.get(node)))
             .partition(|(found, known)| found == known);
-        if matching.is_empty() || changed.len() > matching.len() {
+        // Half of the members include one of every quorum, so no other history can have committed anything without them.
+        if matching.is_empty() || (!changed.is_empty() && 2 * matching.len() < members.len()) {
             self.owner = owner;
             known.clear();
         }
@@ -101,6 +103,13 @@ impl TierState {
             .iter()
             .filter_map(|(node, found)| Some((*node, found.or(known.remove(node))?)))
             .collect();
+    }
+
+    fn release_failed_uploads(&mut self) {
+        while let Some(&id) = self.uploads.first().filter(|id| self.is_too_old(**id)) {
+            self.uploads.remove(&id);
+            self.released.insert(id, self.round);
+        }
     }
 
     fn add_token(&mut self, found: Option<u64>, next: u64) {
@@ -152,6 +161,7 @@ impl TierState {
             (used.first, used.last) = (used.first.min(first), used.last.max(last));
             return;
         }
+        self.uploads.remove(&object.id);
         let unplaced = TierObject {
             place: ObjectPlace::Discarded,
             ..object
@@ -224,11 +234,16 @@ impl SetMachine {
             TierAction::Renew(found, next) => {
                 tier.round += u64::from(found.is_some() && found == tier.newest_token());
                 tier.renewed_at = self.context.now;
+                tier.release_failed_uploads();
                 tier.add_token(found, next);
             }
             TierAction::AddToken(found, next) => tier.add_token(found, next),
             TierAction::SetFingerprints(members, owner) => tier.set_fingerprints(&members, owner),
-            TierAction::CountUpload => tier.uploads += 1,
+            TierAction::BeginUpload(id) => {
+                if !tier.knows(id) {
+                    tier.uploads.insert(id);
+                }
+            }
             TierAction::SetOwner(owner) => tier.owner = owner,
             TierAction::Add(object, first, last) => {
                 if tier.accepts(object) && last < index && tier.chunks(first, last).next().is_none()

@@ -42,18 +42,21 @@ impl TierState {
             .collect()
     }
 
+    /// Returns those that have a released object.
     fn inherited_directories(&self) -> BTreeMap<OwnerId, DirectoryUse> {
         let mut all = BTreeMap::<OwnerId, DirectoryUse>::new();
-        for object in self.in_bucket() {
-            all.entry(object.id.owner).or_default().used += 1;
-        }
-        for id in self.released.keys() {
+        for id in self.released.keys().filter(|id| id.owner != self.owner) {
             all.entry(id.owner).or_default().released += 1;
         }
-        for id in self.expired() {
+        if all.is_empty() {
+            return all;
+        }
+        for id in self.unused_inherited() {
             all.entry(id.owner).or_default().expired += 1;
         }
-        all.remove(&self.owner);
+        for object in self.in_bucket() {
+            all.entry(object.id.owner).and_modify(|one| one.used += 1);
+        }
         all
     }
 }

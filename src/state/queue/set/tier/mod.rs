@@ -6,7 +6,7 @@
 //! - Ranges do not overlap. A range's object holds every live message of its entries.
 //! - A range is removed only when it has no live message, so a replica never needs its own copy again.
 //! - An object that has been released is never used again.
-//! - A set adds and deletes objects only under its current owner ID. It takes a new one whenever it may be a copy, or may have one.
+//! - A set adds and deletes objects only under its current owner ID, and deletes only those whose upload its own log has recorded.
 //! - A queue leases a tiered message only from its [window](windows), so an outage of the bucket leaves its messages untouched.
 
 mod action;
@@ -15,7 +15,7 @@ mod lost_node;
 mod object;
 mod windows;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::live_positions::merge;
 use super::stored::{In, Out, Stored, fields};
@@ -62,8 +62,8 @@ pub struct TierState {
     fingerprints: BTreeMap<NodeId, u64>,
     /// The subdirectory of the set's uploads. The objects in the others are [inherited].
     owner: OwnerId,
-    /// The number of uploads that have begun.
-    uploads: u64,
+    /// The uploads that have begun, and whose objects are neither used nor released.
+    uploads: BTreeSet<ObjectId>,
     objects: BTreeMap<ObjectId, UsedObject>,
     /// By their first entries.
     ranges: BTreeMap<u64, TieredRange>,
@@ -94,7 +94,7 @@ impl TierState {
     /// A released object is deleted after this many rounds. A running copy of the cluster is noticed within two.
     pub const DELETION_ROUNDS: u64 = 24;
 
-    /// An upload that began this many rounds ago is refused, so older objects that the state does not know are garbage.
+    /// An upload that began this many rounds ago is refused, and its object is released.
     const UPLOAD_ROUNDS: u64 = 12;
 
     /// Returns the set's place in a bucket.
@@ -114,7 +114,6 @@ impl TierState {
     pub fn new_id(&self, random: u64) -> ObjectId {
         ObjectId {
             round: self.round,
-            upload: self.uploads,
             owner: self.owner,
             random,
         }
@@ -163,6 +162,12 @@ impl TierState {
         self.released.len()
     }
 
+    /// Returns whether the bucket may have an object that the set uses, has released or is uploading.
+    #[must_use]
+    pub fn occupies_bucket(&self) -> bool {
+        self.in_bucket().next().is_some() || !self.released.is_empty() || !self.uploads.is_empty()
+    }
+
     /// Returns the fingerprints of [`TierAction::SetFingerprints`].
     #[must_use]
     pub fn fingerprints(&self) -> &BTreeMap<NodeId, u64> {
@@ -181,16 +186,16 @@ impl TierState {
             .map(|(id, _)| *id)
     }
 
-    /// Returns whether an object is left over from an upload that can no longer be committed.
+    /// Returns whether an object in another subdirectory than the current one is unknown, and too old to be a recent upload.
     #[must_use]
     pub fn is_orphan(&self, id: ObjectId) -> bool {
-        self.is_too_old(id) && !self.knows(id)
+        id.owner != self.owner && self.is_too_old(id) && !self.knows(id)
     }
 
-    /// Returns whether an object shows that the data directories have been rolled back to a time before its upload.
+    /// Returns whether an object in the current subdirectory is unknown. If it exists, another cluster has had the same owner ID.
     #[must_use]
-    pub fn is_from_later_state(&self, id: ObjectId) -> bool {
-        id.owner == self.owner && id.upload > self.uploads
+    pub fn is_unexpected(&self, id: ObjectId) -> bool {
+        id.owner == self.owner && !self.knows(id) && !self.uploads.contains(&id)
     }
 
     fn is_too_old(&self, id: ObjectId) -> bool {

@@ -22,8 +22,6 @@ impl fmt::Display for OwnerId {
 pub struct ObjectId {
     /// The round in which its upload began.
     pub(super) round: u64,
-    /// The number of uploads that had begun by then.
-    pub(super) upload: u64,
     /// The set's owner ID at that time.
     pub(super) owner: OwnerId,
     pub(super) random: u64,
@@ -33,8 +31,8 @@ impl fmt::Display for ObjectId {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,
-            "{}{:08}-{}-{:016x}.blk",
-            self.owner, self.round, self.upload, self.random
+            "{}{:08}-{:016x}.blk",
+            self.owner, self.round, self.random
         )
     }
 }
@@ -50,11 +48,9 @@ impl ObjectId {
     #[must_use]
     pub fn from_key(key: &str) -> Option<Self> {
         let mut parts = key.strip_suffix(".blk")?.rsplit('/');
-        let (round, rest) = parts.next()?.split_once('-')?;
-        let (upload, random) = rest.split_once('-')?;
+        let (round, random) = parts.next()?.split_once('-')?;
         Some(Self {
             round: round.parse().ok()?,
-            upload: upload.parse().ok()?,
             owner: OwnerId(u64::from_str_radix(parts.next()?, 16).ok()?),
             random: u64::from_str_radix(random, 16).ok()?,
         })
@@ -171,7 +167,6 @@ pub struct ObjectReference {
 
 fields!(ObjectId {
     round,
-    upload,
     owner,
     random
 });
