@@ -1,6 +1,6 @@
 //! Describes the consequences of a recovery to the operator who has yet to confirm it.
 
-use super::{RecoveryPlan, title};
+use super::RecoveryPlan;
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
 use leveret_base::SetId;
@@ -8,7 +8,7 @@ use leveret_base::SetId;
 const QUEUES_SHOWN: usize = 20;
 
 pub(super) async fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
-    let (set, title) = (plan.set, title(plan.set));
+    let (set, title) = (plan.set, plan.set.title());
     let startable = &plan.lost - &cluster.excluded_nodes();
     let alternative = match startable.is_empty() {
         true => String::new(),
