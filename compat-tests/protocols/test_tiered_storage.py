@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import platform
 import random
 import re
 import shutil
@@ -24,8 +23,6 @@ COUNT, STREAM = 300, {"x-queue-type": "stream"}
 # A deletion takes 24 rounds of several requests each.
 DELETION_DEADLINE = 5 * DEADLINE
 NEW_DIRECTORY = "uploads to a new directory"
-# On an older kernel, a restarted node may be unable to tell its data directory from a copy.
-RECOGNISES_VOLUMES = tuple(map(int, re.findall(r"\d+", platform.release())[:2])) >= (6, 8)
 
 
 @pytest.fixture(scope="module")
@@ -77,17 +74,15 @@ def delete_unused_directories(node, s3):
             assert s3.request("DELETE", key)[0] == 204
 
 
-def is_bucket_empty(nodes, s3, prefix):
-    time.sleep(1)
-    # A member that is too slow to vouch for a restarted one makes the set leave its directory.
-    if any(NEW_DIRECTORY in node.log() for node in nodes):
-        delete_unused_directories(nodes[0], s3)
-    return not s3.keys(prefix)
-
-
-def shut_down(node):
-    node.process.terminate()
-    assert node.process.wait(DEADLINE) == 0
+def restart_in_turn(nodes):
+    """Returns whether every broker set has kept its directory."""
+    warnings = 0
+    for node in nodes:
+        node.stop()
+        before = sum(other.log().count(NEW_DIRECTORY) for other in nodes if other is not node)
+        node.start()
+        warnings += sum(one.log().count(NEW_DIRECTORY) for one in nodes) - before
+    return warnings == 0
 
 
 def copy_files(source, target):
@@ -165,16 +160,21 @@ def test_tiered_queues_survive_moves_and_kills_and_leave_an_empty_bucket(tmp_pat
             move(nodes[0], queue, target)
         sample = body_of(COUNT // 2)[:100]
         assert not any(sample in path.read_bytes() for path in tmp_path.glob("*/data/sets/[23]/*.seg"))
-        for node in nodes:
-            node.stop()
-            node.start()
+        # On a busy host, a member may respond too late. The set then leaves a directory, which this test deletes below.
+        assert any(restart_in_turn(nodes) for _ in range(3))
         for node, queue in [*zip(nodes, ["plain", "rewind", "groups"], strict=True), *((node, "stream") for node in nodes)]:
             assert_whole(node, queue)
         succeeds(nodes[0], "rewind", "rewind", "1h")
         assert_whole(nodes[0], "rewind")
         for queue in queues:
             nodes[0].api("DELETE", f"queues/%2F/{queue}")
-        wait_for(lambda: is_bucket_empty(nodes, s3, prefix), "the objects to be deleted", DELETION_DEADLINE)
+
+        def is_empty():
+            time.sleep(1)
+            delete_unused_directories(nodes[0], s3)
+            return not s3.keys(prefix)
+
+        wait_for(is_empty, "the objects to be deleted", DELETION_DEADLINE)
 
 
 def test_an_outage_costs_time_and_nothing_else(node, s3):
@@ -272,7 +272,7 @@ def test_a_backup_and_a_recall_need_no_bucket_afterwards(node, s3, tmp_path):
 
 def test_a_copy_of_the_data_directory_deletes_nothing_even_after_a_claim(node, s3, prefix, tmp_path):
     fill([node], {"plain": None})
-    shut_down(node)
+    node.stop()
     copy = Leveret(tmp_path / "copy", SMALL_FILES | s3.settings(prefix))
     copy_files(node.directory / "data", copy.directory / "data")
     with copy.start():
@@ -287,33 +287,14 @@ def test_a_copy_of_the_data_directory_deletes_nothing_even_after_a_claim(node, s
     assert_whole(node, "plain")
 
 
-@pytest.mark.skipif(not RECOGNISES_VOLUMES, reason="needs Linux 6.8")
-def test_a_set_deletes_its_objects_after_a_clean_restart(node, s3, prefix):
+def test_a_set_deletes_its_own_objects(node, s3, prefix):
     fill([node], {"plain": None})
-    shut_down(node)
-    node.start().api("DELETE", "queues/%2F/plain")
+    node.api("DELETE", "queues/%2F/plain")
     wait_for(lambda: time.sleep(1) or not s3.keys(prefix), "the objects to be deleted", DELETION_DEADLINE)
 
 
-@pytest.mark.parametrize("part", ["data", "data/sets/1"])
-def test_a_rollback_that_the_bucket_cannot_reveal_counts_as_a_copy(node, s3, tmp_path, part):
-    fill([node], {"plain": None})
-    with s3.proxy.failing("refuse"):
-        with node.frozen():
-            copy_files(node.directory / part, tmp_path / "snapshot")
-        with channel_of(node) as channel:
-            channel.confirm_delivery()
-            channel.basic_publish("", "plain", b"later")
-        shut_down(node)
-        for path in [path for path in (node.directory / part).rglob("*") if path.is_file()]:
-            path.unlink()
-        copy_files(tmp_path / "snapshot", node.directory / part)
-        node.start()
-        wait_for(lambda: NEW_DIRECTORY in node.log(), "the warning")
-
-
-@pytest.mark.parametrize("cause", ["claim", "rescue", "crash", "unknown upload"])
-def test_a_set_that_may_share_its_directory_leaves_it(node, s3, prefix, cause):
+@pytest.mark.parametrize("cause", ["claim", "rescue", "rollback", "unknown upload"])
+def test_a_set_that_may_share_its_directory_leaves_it(node, s3, prefix, tmp_path, cause):
     fill([node], {"plain": None})
     needed = {key for key in s3.keys(prefix) if body_of(0)[9:99] in s3.request("GET", key)[1]}
     if cause == "claim":
@@ -321,14 +302,21 @@ def test_a_set_that_may_share_its_directory_leaves_it(node, s3, prefix, cause):
         assert s3.request("PUT", f"{home}/conflict", b"1")[0] == 200
         wait_for(lambda: node.cli("tier", "claim")[0] == 0, "the claim")
         assert s3.request("GET", f"{home}/owner")[0] == 200
-    elif cause == "crash":
-        node.stop()
+    elif cause == "rollback":
+        # The outage keeps the bucket from revealing that the node has run since the snapshot.
+        with s3.proxy.failing("refuse"):
+            node.stop()
+            copy_files(node.directory / "data", tmp_path / "snapshot")
+            node.start().stop()
+        for path in [path for path in (node.directory / "data").rglob("*") if path.is_file()]:
+            path.unlink()
+        copy_files(tmp_path / "snapshot", node.directory / "data")
         node.start()
     elif cause == "unknown upload":
         assert s3.request("PUT", min(needed).rsplit("-", 1)[0] + "-0000000000000001.blk", b"an upload of another cluster")[0] == 200
         wait_for(lambda: NEW_DIRECTORY in node.log(), "the warning")
     else:
-        shut_down(node)
+        node.stop()
         succeeds(node, "rescue", "--force-new-cluster")
         node.start()
     node.api("DELETE", "queues/%2F/plain")

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub const RECALL_PARAMETER: &str = "leveret_tier_recall";
 
 /// The advice for [`SetTierStatus::unused_directories`].
-pub const UNUSED_ADVICE: &str = "A broker set leaves its directory after a copy, a claim, a recovery or a reboot of most of its hosts. \
+pub const UNUSED_ADVICE: &str = "A broker set leaves its directory after a copy, a claim, a recovery or a restart of most members. \
     The original or a copy of this cluster may still have messages there, even if it is stopped. \
     If there is no such cluster, delete the directory with an S3 client, and run: leveret tier check";
 

@@ -103,7 +103,7 @@ pub enum PeerRequest {
     Transfer(TransferRequest),
     /// Asks a member to read a set's token from the bucket. The response is `Text`, or `Acknowledged` if the set has no directory there.
     ReadBucket(SetId),
-    /// Asks a member for the fingerprint of its data directory. The response is `Text`.
+    /// Asks a member for the fingerprint of its process. The response is `Text`.
     Fingerprint,
     /// From the coordinator of a queue move: catch up with the topology, then with this broker set. The response is `Acknowledged`.
     Flush {

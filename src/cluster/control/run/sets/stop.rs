@@ -33,7 +33,6 @@ impl Cluster {
                 tracing::warn!(%error, "a replica did not stop cleanly");
             }
         }
-        self.save_fingerprint();
     }
 
     /// Completes when this node has pending commands, and none of them can complete because their sets have lost their quorum.

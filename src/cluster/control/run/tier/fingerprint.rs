@@ -1,8 +1,7 @@
 //! Tells a broker set's members from their copies.
 //!
-//! A fingerprint is a random number in a node's memory, so no copy of the files has it. Only a clean shutdown
-//! [passes it on](super::fingerprint_file). After a crash, nothing tells a data directory from a snapshot of it. The node therefore takes
-//! a new fingerprint, and the unchanged members vouch for the set.
+//! A fingerprint is a random number in a node's memory, so no copy of the files has it. A node that starts cannot tell its data
+//! directory from a snapshot of it. It therefore takes a new fingerprint, and a majority of the members must vouch for the set.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -10,25 +9,17 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::CHECK_INTERVAL;
-use super::fingerprint_file::{take_fingerprint, write_fingerprint};
 use super::leader::TierLeader;
 use super::ownership::NEW_DIRECTORY;
-use crate::run::sets::{Cluster, ClusterOptions};
-use leveret_base::SetId;
+use crate::run::sets::Cluster;
 use leveret_queue::set::tier::{OwnerId, TierAction, TierState};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::tier::TierError;
 
-const MAY_BE_COPY: &str = "most of the broker set's members have crashed, rebooted, or been copied, rolled back or recovered";
+const MAY_BE_COPY: &str = "the broker set may be a copy, because it has been recovered, or too many members have restarted or do not respond";
+const NOT_RECORDED: &str = "a broker set has not recorded this restart yet, and leaves its directory if another member restarts now";
 const RECORD_WAIT_MAX: Duration = Duration::from_secs(10);
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-
-pub(super) fn fingerprint_at_start(options: &ClusterOptions) -> u64 {
-    if leveret_base::is_simulated() {
-        return 0;
-    }
-    take_fingerprint(&options.set_dir(SetId::TOPOLOGY)).unwrap_or_else(|_| rand::random())
-}
 
 /// A recovery changes every fingerprint, because the lost members may return as another cluster.
 fn in_epoch(fingerprint: u64, term: u64) -> u64 {
@@ -36,26 +27,17 @@ fn in_epoch(fingerprint: u64, term: u64) -> u64 {
 }
 
 impl Cluster {
-    /// Passes this node's fingerprint to its next start.
-    pub(in crate::run) fn save_fingerprint(&self) {
-        let directory = self.options().set_dir(SetId::TOPOLOGY);
-        if self.tier().bucket().is_some()
-            && !leveret_base::is_simulated()
-            && let Err(error) = write_fingerprint(&directory, self.tier().fingerprint)
-        {
-            tracing::warn!(%error, "tiered storage: the node cannot record its clean shutdown");
-        }
-    }
-
     fn is_fingerprint_in(&self, tier: &TierState, term: u64) -> bool {
         tier.fingerprints().get(&self.node()) == Some(&in_epoch(self.tier().fingerprint, term))
     }
 
-    /// Waits until the broker sets have recorded this node's fingerprint, so that it can vouch for the next node of a rolling reboot.
+    /// Waits until the broker sets have recorded this node's fingerprint, so that it can vouch for the next node of a rolling restart.
     pub(in crate::run) async fn await_fingerprint_records(&self) {
         let is_missing = |set| {
             let hosted = self.options().hub.hosted(set)?;
-            let term = hosted.group?.leadership().borrow().term;
+            let leadership = *hosted.group?.leadership().borrow();
+            // A set without a leader can record nothing.
+            let term = leadership.leader.and(Some(leadership.term))?;
             hosted.handle?.with(|replica| {
                 let tier = replica.machine().tier();
                 tier.occupies_bucket() && !self.is_fingerprint_in(tier, term)
@@ -63,11 +45,13 @@ impl Cluster {
         };
         let deadline = Instant::now() + RECORD_WAIT_MAX;
         while self.tier().bucket().is_some()
-            && Instant::now() < deadline
             && self
                 .broker_groups()
                 .any(|(set, _)| is_missing(set) == Some(true))
         {
+            if Instant::now() > deadline {
+                return tracing::warn!("tiered storage: {NOT_RECORDED}");
+            }
             sleep(RECORD_CHECK_INTERVAL).await;
         }
     }

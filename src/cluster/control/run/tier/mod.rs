@@ -9,7 +9,6 @@
 
 mod fetch;
 mod fingerprint;
-mod fingerprint_file;
 mod leader;
 mod location;
 mod ownership;
@@ -103,7 +102,7 @@ impl TierService {
             )),
             leaders: Mutex::default(),
             problem: Mutex::default(),
-            fingerprint: fingerprint::fingerprint_at_start(options),
+            fingerprint: rand::random(),
             needed_location: Mutex::new(location::needed_location(options)),
             writes: Semaphore::new(WRITES_MAX),
             next_write: Mutex::new(Instant::now()),

@@ -62,7 +62,7 @@ fn tiered() -> (TestSet, TierObject) {
     (set, object)
 }
 
-fn fingerprints(members: [Option<u64>; 3]) -> TierAction {
+fn fingerprints<const N: usize>(members: [Option<u64>; N]) -> TierAction {
     TierAction::SetFingerprints(
         (1..).map(leveret_base::NodeId).zip(members).collect(),
         OwnerId(members.iter().flatten().sum()),
@@ -214,16 +214,17 @@ fn a_set_never_deletes_an_upload_that_its_own_log_has_not_recorded() {
 
 #[test]
 fn a_set_that_may_be_or_have_a_copy_deletes_only_its_later_objects() {
-    let rolling_reboot = [
+    let rolling_restart = [
         [Some(4), Some(2), Some(3)],
         [Some(4), Some(5), Some(3)],
         [Some(4), Some(5), Some(6)],
     ];
     let copy = [[Some(7), None, None], [Some(7), Some(8), Some(9)]];
     for (actions, inherited) in [
-        (rolling_reboot.map(fingerprints).to_vec(), 0),
+        (rolling_restart.map(fingerprints).to_vec(), 0),
         (vec![fingerprints([7, 8, 3].map(Some))], 1),
         (copy.map(fingerprints).to_vec(), 1),
+        (vec![fingerprints([1, 8].map(Some))], 1),
         (vec![fingerprints([Some(7), None, Some(3)])], 1),
         (vec![TierAction::SetOwner(OwnerId(9))], 1),
     ] {

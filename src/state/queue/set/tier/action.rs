@@ -36,8 +36,8 @@ pub enum TierAction {
     Fetched(QueueId, Vec<PositionRun>),
     /// Closes the windows of these queues.
     Close(Vec<QueueId>),
-    /// Reports the fingerprint of each member's data directory, or `None` if the member has not responded.
-    /// The set takes the new owner ID if none matches the known one, or if one has changed and fewer than half of the members match.
+    /// Reports the fingerprint of each member, or `None` if the member has not responded.
+    /// The set takes the new owner ID if none matches the known one, or if one has changed and no majority of the members matches.
     SetFingerprints(Vec<(NodeId, Option<u64>)>, OwnerId),
     /// Takes a new owner ID, because another cluster has used the set's directory and may have the same one.
     SetOwner(OwnerId),
@@ -94,8 +94,8 @@ impl TierState {
             .iter()
             .filter_map(|(node, found)| found.as_ref().zip(known.get(node)))
             .partition(|(found, known)| found == known);
-        // Half of the members include one of every quorum, so no other history can have committed anything without them.
-        if matching.is_empty() || (!changed.is_empty() && 2 * matching.len() < members.len()) {
+        // Any two majorities share a process, so at most one cluster keeps the owner ID.
+        if matching.is_empty() || (!changed.is_empty() && 2 * matching.len() <= members.len()) {
             self.owner = owner;
             known.clear();
         }

@@ -58,7 +58,7 @@ pub struct TierState {
     tokens: VecDeque<u64>,
     /// The time of the newest token.
     pub renewed_at: Millis,
-    /// The last known fingerprint of each member's data directory. A copy of a directory has another.
+    /// The last known fingerprint of each member. Every process has its own.
     fingerprints: BTreeMap<NodeId, u64>,
     /// The subdirectory of the set's uploads. The objects in the others are [inherited].
     owner: OwnerId,
