@@ -16,7 +16,7 @@ use leveret_queue::set::tier::{OwnerId, TierAction, TierState};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::tier::TierError;
 
-const MAY_BE_COPY: &str = "the broker set may be a copy, because it has been recovered, or too many members have restarted or do not respond";
+const MAY_BE_COPY: &str = "the broker set may be a copy: it has been recovered, or too many members have restarted or do not respond";
 const NOT_RECORDED: &str = "a broker set has not recorded this restart yet, and leaves its directory if another member restarts now";
 const RECORD_WAIT_MAX: Duration = Duration::from_secs(10);
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_millis(50);
