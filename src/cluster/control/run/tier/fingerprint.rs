@@ -28,7 +28,8 @@ fn in_epoch(fingerprint: u64, term: u64) -> u64 {
 
 impl Cluster {
     fn is_fingerprint_in(&self, tier: &TierState, term: u64) -> bool {
-        tier.fingerprints().get(&self.node()) == Some(&in_epoch(self.tier().fingerprint, term))
+        tier.fingerprints().get(&self.node())
+            == Some(&Some(in_epoch(self.tier().fingerprint, term)))
     }
 
     /// Waits until the broker sets have recorded this node's fingerprint, so that it can vouch for the next node of a rolling restart.
@@ -68,7 +69,7 @@ impl TierLeader {
         }
     }
 
-    /// Commits the members' fingerprints if one has changed. Returns whether the applied state has that of this node.
+    /// Commits the fingerprints if one of them or the membership has changed. Returns whether the applied state has that of this node.
     pub(super) async fn record_fingerprints(&self) -> Result<bool, TierError> {
         let (cluster, own) = (&self.cluster, self.cluster.tier().fingerprint);
         let own_response = || async move { PeerResponse::Text(own.to_string()) };
@@ -85,10 +86,12 @@ impl TierLeader {
             },
         ));
         let known = self.read(|machine| machine.tier().fingerprints().clone())?;
-        if members
-            .iter()
-            .any(|(node, found)| found.is_some() && found.as_ref() != known.get(node))
-        {
+        let is_known = |(node, found): &(_, Option<u64>)| {
+            known
+                .get(node)
+                .is_some_and(|known| found.is_none() || found == known)
+        };
+        if members.len() != known.len() || !members.iter().all(is_known) {
             let owner = OwnerId(rand::random());
             self.commit(TierAction::SetFingerprints(members, owner))
                 .await?;

@@ -244,6 +244,22 @@ fn a_set_that_may_be_or_have_a_copy_deletes_only_its_later_objects() {
 }
 
 #[test]
+fn the_majority_that_keeps_an_owner_id_is_one_of_all_previous_members() {
+    let mut set = with_bucket();
+    for (report, owner) in [
+        (fingerprints([Some(1)]), 1),
+        (fingerprints([1, 2, 3].map(Some)), 1),
+        (fingerprints([Some(1), Some(8), None]), 9),
+        (fingerprints([Some(1), None, Some(9)]), 10),
+        (fingerprints([1, 7, 9].map(Some)), 10),
+        (fingerprints([Some(1)]), 1),
+    ] {
+        act(&mut set, report);
+        assert_eq!(set.machine.tier().owner(), OwnerId(owner));
+    }
+}
+
+#[test]
 fn an_inherited_directory_is_unused_only_after_its_last_object_has_been_copied_and_has_expired() {
     let (mut set, live) = tiered();
     let [late, orphans @ ..] = [2, 3, 4, 5, 6].map(|random| object(&set, random));

@@ -37,7 +37,7 @@ pub enum TierAction {
     /// Closes the windows of these queues.
     Close(Vec<QueueId>),
     /// Reports the fingerprint of each member, or `None` if the member has not responded.
-    /// The set takes the new owner ID if none matches the known one, or if one has changed and no majority of the members matches.
+    /// The set takes the new owner ID unless a majority of the members in the previous report have kept their fingerprints.
     SetFingerprints(Vec<(NodeId, Option<u64>)>, OwnerId),
     /// Takes a new owner ID, because another cluster has used the set's directory and may have the same one.
     SetOwner(OwnerId),
@@ -90,18 +90,17 @@ impl TierState {
 
     fn set_fingerprints(&mut self, members: &[(NodeId, Option<u64>)], owner: OwnerId) {
         let mut known = std::mem::take(&mut self.fingerprints);
-        let (matching, changed): (Vec<_>, Vec<_>) = members
+        let unchanged = members
             .iter()
-            .filter_map(|(node, found)| found.as_ref().zip(known.get(node)))
-            .partition(|(found, known)| found == known);
+            .filter(|(node, found)| found.is_some() && known.get(node) == Some(found));
         // Any two majorities share a process, so at most one cluster keeps the owner ID.
-        if matching.is_empty() || (!changed.is_empty() && 2 * matching.len() <= members.len()) {
+        if 2 * unchanged.count() <= known.len() {
             self.owner = owner;
             known.clear();
         }
         self.fingerprints = members
             .iter()
-            .filter_map(|(node, found)| Some((*node, found.or(known.remove(node))?)))
+            .map(|(node, found)| (*node, found.or(known.remove(node).flatten())))
             .collect();
     }
 

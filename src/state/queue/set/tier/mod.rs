@@ -58,8 +58,8 @@ pub struct TierState {
     tokens: VecDeque<u64>,
     /// The time of the newest token.
     pub renewed_at: Millis,
-    /// The last known fingerprint of each member. Every process has its own.
-    fingerprints: BTreeMap<NodeId, u64>,
+    /// The last known fingerprint of each member, or `None` if it has not responded under this owner ID.
+    fingerprints: BTreeMap<NodeId, Option<u64>>,
     /// The subdirectory of the set's uploads. The objects in the others are [inherited].
     owner: OwnerId,
     /// The uploads that have begun, and whose objects are neither used nor released.
@@ -170,7 +170,7 @@ impl TierState {
 
     /// Returns the fingerprints of [`TierAction::SetFingerprints`].
     #[must_use]
-    pub fn fingerprints(&self) -> &BTreeMap<NodeId, u64> {
+    pub fn fingerprints(&self) -> &BTreeMap<NodeId, Option<u64>> {
         &self.fingerprints
     }
 
