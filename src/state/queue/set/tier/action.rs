@@ -94,6 +94,7 @@ impl TierState {
             .iter()
             .filter(|(node, found)| found.is_some() && known.get(node) == Some(found));
         // Any two majorities share a process, so at most one cluster keeps the owner ID.
+        // Like Raft itself, this assumes that no two processes act as the same member at the same time.
         if 2 * unchanged.count() <= known.len() {
             self.owner = owner;
             known.clear();
