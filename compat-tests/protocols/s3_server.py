@@ -18,7 +18,7 @@ KEY_ID, SECRET, BUCKET = "testkey", "a-secret-for-tests", "messages"
 
 
 class FaultyProxy:
-    """Its `fault` is None, "refuse", "hang" or "truncate"."""
+    """Its `fault` is None, "refuse", "hang", "truncate", or a pattern of the requests to refuse."""
 
     def __init__(self, target):
         self.target, self.fault, self.listener = target, None, socket.create_server(("127.0.0.1", 0))
@@ -36,6 +36,8 @@ class FaultyProxy:
         with contextlib.suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while (data := source.recv(1 << 20)) and self.fault != "refuse":
+                if isinstance(fault := self.fault, re.Pattern) and fault.match(data):
+                    break
                 while self.fault == "hang":
                     time.sleep(0.1)
                 if self.fault == "truncate" and len(data) > 2000:

@@ -74,6 +74,11 @@ def delete_unused_directories(node, s3):
             assert s3.request("DELETE", key)[0] == 204
 
 
+def await_rounds(s3, prefix, count):
+    [owner], tokens = [key for key in s3.keys(prefix, "/owner") if "/1-" in key], set()
+    wait_for(lambda: tokens.add(s3.request("GET", owner)) or len(tokens) > count, "several rounds", DELETION_DEADLINE)
+
+
 def restart_in_turn(nodes):
     """Returns whether every broker set has kept its directory."""
     warnings = 0
@@ -161,7 +166,8 @@ def test_tiered_queues_survive_moves_and_kills_and_leave_an_empty_bucket(tmp_pat
         sample = body_of(COUNT // 2)[:100]
         assert not any(sample in path.read_bytes() for path in tmp_path.glob("*/data/sets/[23]/*.seg"))
         # On a busy host, a member may respond too late. The set then leaves a directory, which this test deletes below.
-        assert any(restart_in_turn(nodes) for _ in range(3))
+        is_kept = restart_in_turn(nodes)
+        assert is_kept or any(restart_in_turn(nodes) for _ in range(2))
         for node, queue in [*zip(nodes, ["plain", "rewind", "groups"], strict=True), *((node, "stream") for node in nodes)]:
             assert_whole(node, queue)
         succeeds(nodes[0], "rewind", "rewind", "1h")
@@ -171,7 +177,8 @@ def test_tiered_queues_survive_moves_and_kills_and_leave_an_empty_bucket(tmp_pat
 
         def is_empty():
             time.sleep(1)
-            delete_unused_directories(nodes[0], s3)
+            if not is_kept or any(NEW_DIRECTORY in node.log() for node in nodes):
+                delete_unused_directories(nodes[0], s3)
             return not s3.keys(prefix)
 
         wait_for(is_empty, "the objects to be deleted", DELETION_DEADLINE)
@@ -287,9 +294,33 @@ def test_a_copy_of_the_data_directory_deletes_nothing_even_after_a_claim(node, s
     assert_whole(node, "plain")
 
 
-def test_a_set_deletes_its_own_objects(node, s3, prefix):
+def test_a_set_deletes_its_own_objects_and_its_failed_uploads(node, s3, prefix):
+    with s3.proxy.failing(re.compile(rb"GET \S+\.blk")), channel_of(node) as channel:
+        channel.queue_declare("early", durable=True)
+        move(node, "early", 1)
+        channel.confirm_delivery()
+
+        def has_retried():
+            channel.basic_publish("", "early", bytes(1 << 20))
+            time.sleep(0.5)
+            return len(s3.keys(prefix)) > 1
+
+        wait_for(has_retried, "an upload to fail its verification", DELETION_DEADLINE)
+        assert total(node, "objects") == 0
     fill([node], {"plain": None})
-    node.api("DELETE", "queues/%2F/plain")
+    for queue in ("early", "plain"):
+        node.api("DELETE", f"queues/%2F/{queue}")
+    wait_for(lambda: time.sleep(1) or not s3.keys(prefix), "the objects to be deleted", DELETION_DEADLINE)
+
+
+def test_a_set_deletes_nothing_while_it_cannot_list_its_directory(node, s3, prefix):
+    fill([node], {"plain": None})
+    needed = {key for key in s3.keys(prefix) if body_of(0)[9:99] in s3.request("GET", key)[1]}
+    with s3.proxy.failing(re.compile(rb"GET \S+list-type")):
+        succeeds(node, "tier", "recall")
+        wait_for(lambda: total(node, "objects") == 0, "the objects to be released")
+        await_rounds(s3, prefix, 28)
+        assert needed & set(s3.keys(prefix))
     wait_for(lambda: time.sleep(1) or not s3.keys(prefix), "the objects to be deleted", DELETION_DEADLINE)
 
 
@@ -347,14 +378,14 @@ def test_a_copy_leaves_a_sparse_directory_and_stops_uploading_until_that_is_dele
         for queue in "abcdef":
             copy.api("DELETE", f"queues/%2F/{queue}")
         wait_for(lambda: time.sleep(1) or "its uploads have stopped" in copy.cli("doctor")[1], "the limit", DELETION_DEADLINE)
-        objects, [owner], tokens = set(s3.keys(prefix)), [key for key in s3.keys(prefix, "/owner") if "/1-" in key], set()
+        objects = set(s3.keys(prefix))
         with channel_of(copy) as channel:
             channel.queue_declare("waiting", durable=True)
             move(copy, "waiting", 1)
             channel.confirm_delivery()
             for _ in range(8):
                 channel.basic_publish("", "waiting", random.randbytes(1 << 20))
-        wait_for(lambda: tokens.add(s3.request("GET", owner)) or len(tokens) > 8, "several rounds", DELETION_DEADLINE)
+        await_rounds(s3, prefix, 8)
         assert set(s3.keys(prefix)) <= objects
         delete_unused_directories(copy, s3)
         fill([copy], {"later": None})

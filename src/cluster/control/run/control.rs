@@ -96,9 +96,7 @@ impl ControlPlane {
             // The hub passes these to `SetRecovery`.
             PeerRequest::Recover(_) => Ok(PeerResponse::Refused(UNSUPPORTED.to_owned())),
             PeerRequest::Place { .. } => Ok(self.mover.place_queue(request).await),
-            PeerRequest::Fingerprint => Ok(PeerResponse::Text(
-                self.cluster.tier().fingerprint.to_string(),
-            )),
+            PeerRequest::Fingerprint(set) => Ok(self.cluster.tell_fingerprint(set)),
             PeerRequest::ReadBucket(set) => Ok(self.cluster.read_bucket(set).await),
             PeerRequest::Transfer(request) => Ok(self.mover.handle_transfer_request(request).await),
             PeerRequest::Release { vhost, queue } => self.mover.unpin_queue(&vhost, &queue).await,

@@ -23,6 +23,7 @@ use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use self::probers::Probers;
+use crate::run::moves::MoveError;
 use crate::run::reconcile::Reconciler;
 use crate::run::sets::Cluster;
 use crate::run::sets::lifecycle::LeaveReason;
@@ -240,11 +241,7 @@ impl SetRecovery {
             Some(record) => record.members,
             // Every node has a replica of the topology.
             None if set == SetId::TOPOLOGY => nodes.iter().copied().collect(),
-            None => {
-                return Err(format!(
-                    "there is no broker set {set}; `leveret cluster status` lists the sets"
-                ));
-            }
+            None => return Err(MoveError::NoSuchSet(set).to_string()),
         };
         let included = &nodes - &cluster.excluded_nodes();
         let surveys = self.survey(set, &included, &BTreeSet::new()).await;

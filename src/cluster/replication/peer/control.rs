@@ -103,8 +103,8 @@ pub enum PeerRequest {
     Transfer(TransferRequest),
     /// Asks a member to read a set's token from the bucket. The response is `Text`, or `Acknowledged` if the set has no directory there.
     ReadBucket(SetId),
-    /// Asks a member for the fingerprint of its process. The response is `Text`.
-    Fingerprint,
+    /// Asks a member for the fingerprint of its process.
+    Fingerprint(SetId),
     /// From the coordinator of a queue move: catch up with the topology, then with this broker set. The response is `Acknowledged`.
     Flush {
         /// The set that the queue leaves.
@@ -154,6 +154,8 @@ pub enum PeerResponse {
     Survey(ReplicaSurvey),
     /// The response of a transfer's source.
     Source(SourceReport),
+    /// The response to `Fingerprint`, with the ID of the set's last report of fingerprints that the member has applied.
+    Fingerprint(u64, u64),
     /// The response to `Level`.
     Level(ClusterLevel),
     /// The response to `LastSeen`.
@@ -306,7 +308,10 @@ impl PeerRequest {
                 request.encode(&mut out);
             }
             Self::AwaitPolicies => out.put_u8(41),
-            Self::Fingerprint => out.put_u8(48),
+            Self::Fingerprint(set) => {
+                out.put_u8(48);
+                out.put_u32_le(set.0);
+            }
             Self::Load(report) => {
                 out.put_u8(80);
                 report.put(&mut out);
@@ -391,7 +396,7 @@ impl PeerRequest {
             },
             41 => Self::AwaitPolicies,
             47 => Self::ReadBucket(SetId(reader.u32()?)),
-            48 => Self::Fingerprint,
+            48 => Self::Fingerprint(SetId(reader.u32()?)),
             44 => Self::Transfer(TransferRequest::decode(&mut reader)?),
             RecoveryRequest::TAG => Self::Recover(RecoveryRequest::decode(&mut reader)?),
             42 => Self::Lease(LeaseRequest::decode(&mut reader)?),
@@ -433,6 +438,11 @@ impl PeerResponse {
                 put_formation(&mut out, formation);
             }
             Self::Acknowledged => out.put_u8(5),
+            Self::Fingerprint(fingerprint, last_report) => {
+                out.put_u8(48);
+                out.put_u64_le(*fingerprint);
+                out.put_u64_le(*last_report);
+            }
             Self::Source(report) => {
                 out.put_u8(44);
                 report.encode(&mut out);
@@ -519,6 +529,7 @@ impl PeerResponse {
                 LoadCodec::get(&mut reader)?,
             ),
             5 => Self::Acknowledged,
+            48 => Self::Fingerprint(reader.u64()?, reader.u64()?),
             44 => Self::Source(SourceReport::decode(&mut reader)?),
             43 => Self::Survey(ReplicaSurvey::decode(&mut reader)?),
             42 => Self::Lease(LeaseGrant::decode(&mut reader)?),

@@ -2,6 +2,7 @@
 //!
 //! A fingerprint is a random number in a node's memory, so no copy of the files has it. A node that starts cannot tell its data
 //! directory from a snapshot of it. It therefore takes a new fingerprint, and a majority of the members must vouch for the set.
+//! A member vouches only if it has applied the leader's last report, so it cannot vouch for two histories of the [`FingerprintRecord`].
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -9,46 +10,60 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::CHECK_INTERVAL;
-use super::leader::TierLeader;
+use super::leader::{TierJob, TierLeader};
 use super::ownership::NEW_DIRECTORY;
 use crate::run::sets::Cluster;
-use leveret_queue::set::tier::{OwnerId, TierAction, TierState};
+use leveret_base::SetId;
+use leveret_queue::set::tier::{
+    FingerprintRecord, FingerprintReport, Fingerprints, OwnerId, TierAction, TierState,
+};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::tier::TierError;
 
 const MAY_BE_COPY: &str = "the broker set may be a copy: it has been recovered, or too many members have restarted or do not respond";
 const NOT_RECORDED: &str = "a broker set has not recorded this restart yet, and leaves its directory if another member restarts now";
+const NO_MAJORITY: &str =
+    "the broker set deletes no objects until a majority of its members respond and have caught up";
 const RECORD_WAIT_MAX: Duration = Duration::from_secs(10);
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The pause of a leader whose record is changing.
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// After this time, a member that has not applied the last report counts as one that does not respond.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A recovery changes every fingerprint, because the lost members may return as another cluster.
-fn in_epoch(fingerprint: u64, term: u64) -> u64 {
-    fingerprint ^ leveret_raft::epoch_of(term)
+/// The members' responses, and the record that the leader had when it asked.
+struct FingerprintSurvey {
+    record: FingerprintRecord,
+    members: Fingerprints,
+    /// The same, without the fingerprints of those that have not applied this record.
+    up_to_date: Fingerprints,
 }
 
 impl Cluster {
-    fn is_fingerprint_in(&self, tier: &TierState, term: u64) -> bool {
-        tier.fingerprints().get(&self.node())
-            == Some(&Some(in_epoch(self.tier().fingerprint, term)))
+    /// Handles [`PeerRequest::Fingerprint`].
+    pub(in crate::run) fn tell_fingerprint(&self, set: SetId) -> PeerResponse {
+        let last_report = self.read_tier(set, |tier| tier.fingerprints().last_report());
+        PeerResponse::Fingerprint(self.tier().fingerprint, last_report.unwrap_or(0))
+    }
+
+    fn is_fingerprint_in(&self, tier: &TierState) -> bool {
+        tier.fingerprints()
+            .has(self.node(), self.tier().fingerprint)
     }
 
     /// Waits until the broker sets have recorded this node's fingerprint, so that it can vouch for the next node of a rolling restart.
     pub(in crate::run) async fn await_fingerprint_records(&self) {
         let is_missing = |set| {
-            let hosted = self.options().hub.hosted(set)?;
-            let leadership = *hosted.group?.leadership().borrow();
-            // A set without a leader can record nothing.
-            let term = leadership.leader.and(Some(leadership.term))?;
-            hosted.handle?.with(|replica| {
-                let tier = replica.machine().tier();
-                tier.occupies_bucket() && !self.is_fingerprint_in(tier, term)
-            })
+            self.read_tier(set, |tier| {
+                tier.occupies_bucket() && !self.is_fingerprint_in(tier)
+            }) == Some(true)
         };
         let deadline = Instant::now() + RECORD_WAIT_MAX;
+        // A set without a leader can record nothing.
         while self.tier().bucket().is_some()
             && self
                 .broker_groups()
-                .any(|(set, _)| is_missing(set) == Some(true))
+                .any(|(set, group)| is_missing(set) && group.leadership().borrow().leader.is_some())
         {
             if Instant::now() > deadline {
                 return tracing::warn!("tiered storage: {NOT_RECORDED}");
@@ -62,49 +77,96 @@ impl TierLeader {
     /// Sends no request to the bucket, because a starting member waits for it.
     pub(super) async fn watch_fingerprints(&self) {
         loop {
-            sleep(CHECK_INTERVAL).await;
-            if let Err(error) = self.record_fingerprints().await {
-                tracing::debug!(set = self.set.0, %error, "tiered storage: the fingerprints were not recorded");
-            }
+            let is_changing =
+                self.note(TierJob::Fingerprints, self.report_fingerprints().await) == Some(true);
+            sleep(if is_changing {
+                REPORT_INTERVAL
+            } else {
+                CHECK_INTERVAL
+            })
+            .await;
         }
     }
 
-    /// Commits the fingerprints if one of them or the membership has changed. Returns whether the applied state has that of this node.
-    pub(super) async fn record_fingerprints(&self) -> Result<bool, TierError> {
-        let (cluster, own) = (&self.cluster, self.cluster.tier().fingerprint);
-        let own_response = || async move { PeerResponse::Text(own.to_string()) };
-        let responses = cluster
-            .ask_set_members(self.set, &PeerRequest::Fingerprint, own_response)
-            .await;
-        let members = Vec::from_iter(responses.into_iter().map(
-            |(node, response)| match response {
-                Some(PeerResponse::Text(text)) => (
-                    node,
-                    text.parse().ok().map(|found| in_epoch(found, self.term)),
-                ),
-                _ => (node, None),
-            },
-        ));
-        let known = self.read(|machine| machine.tier().fingerprints().clone())?;
-        let is_known = |(node, found): &(_, Option<u64>)| {
-            known
-                .get(node)
-                .is_some_and(|known| found.is_none() || found == known)
-        };
-        if members.len() != known.len() || !members.iter().all(is_known) {
-            let owner = OwnerId(rand::random());
-            self.commit(TierAction::SetFingerprints(members, owner))
-                .await?;
-            self.is_token_due.store(true, Relaxed);
-            if self.read(|machine| {
-                machine.tier().owner() == owner && machine.tier().occupies_bucket()
-            })? {
-                tracing::warn!(
-                    set = self.set.0,
-                    "tiered storage: {MAY_BE_COPY}; {NEW_DIRECTORY}"
-                );
-            }
+    /// Waits until the set has decided whether this leader continues under its owner ID. The end of the term cancels the wait.
+    pub(super) async fn await_own_fingerprint(&self) {
+        while self.read(|machine| self.cluster.is_fingerprint_in(machine.tier())) != Ok(true) {
+            sleep(RECORD_CHECK_INTERVAL).await;
         }
-        self.read(|machine| cluster.is_fingerprint_in(machine.tier(), self.term))
+    }
+
+    /// Fails unless a majority vouches for the set now.
+    pub(super) async fn check_majority(&self) -> Result<(), TierError> {
+        let survey = self.survey_fingerprints().await?;
+        match survey.record.has_majority_in(&survey.up_to_date) {
+            true => Ok(()),
+            false => Err(TierError::failed(NO_MAJORITY)),
+        }
+    }
+
+    async fn survey_fingerprints(&self) -> Result<FingerprintSurvey, TierError> {
+        let record = self.read(|machine| machine.tier().fingerprints().clone())?;
+        let (request, respond) = (PeerRequest::Fingerprint(self.set), || async {
+            self.cluster.tell_fingerprint(self.set)
+        });
+        let (mut members, mut up_to_date) = (Fingerprints::new(), Fingerprints::new());
+        for (node, response) in self
+            .cluster
+            .ask_set_members(self.set, &request, respond)
+            .await
+        {
+            let (fingerprint, is_up_to_date) = match response {
+                Some(PeerResponse::Fingerprint(found, last_report)) => {
+                    (Some(found), last_report == record.last_report())
+                }
+                _ => (None, false),
+            };
+            members.insert(node, fingerprint);
+            up_to_date.insert(node, fingerprint.filter(|_| is_up_to_date));
+        }
+        Ok(FingerprintSurvey {
+            record,
+            members,
+            up_to_date,
+        })
+    }
+
+    /// Commits a report if a fingerprint or the membership has changed, and another to confirm it. Returns whether one was due.
+    async fn report_fingerprints(&self) -> Result<bool, TierError> {
+        let (id, deadline) = (rand::random(), Instant::now() + CATCH_UP_TIMEOUT);
+        let (follows, members) = loop {
+            let FingerprintSurvey {
+                record,
+                members,
+                up_to_date,
+            } = self.survey_fingerprints().await?;
+            if !record.needs_report(&members) {
+                return Ok(false);
+            }
+            // A member that is behind may be reported, unless the majority depends on it.
+            if record.has_majority_in(&members) == record.has_majority_in(&up_to_date) {
+                break (record.last_report(), members);
+            }
+            if Instant::now() > deadline {
+                break (record.last_report(), up_to_date);
+            }
+            sleep(REPORT_INTERVAL).await;
+        };
+        self.commit(TierAction::SetFingerprints(FingerprintReport {
+            id,
+            follows,
+            members,
+        }))
+        .await?;
+        self.is_token_due.store(true, Relaxed);
+        if self.read(|machine| {
+            machine.tier().owner() == OwnerId(id) && machine.tier().occupies_bucket()
+        })? {
+            tracing::warn!(
+                set = self.set.0,
+                "tiered storage: {MAY_BE_COPY}; {NEW_DIRECTORY}"
+            );
+        }
+        Ok(true)
     }
 }

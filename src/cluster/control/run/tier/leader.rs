@@ -28,6 +28,8 @@ pub(super) enum TierJob {
     Upload,
     Rewrite,
     Ownership,
+    Fingerprints,
+    Deletion,
     UnusedLimit,
 }
 
@@ -45,10 +47,12 @@ pub(super) struct TierLeader {
     pub is_token_due: AtomicBool,
     /// The size of the block files that wait for their upload.
     pub pending_bytes: AtomicU64,
-    pub term: u64,
+    /// The round in which the last successful listing of this term began.
+    pub listed_round: AtomicU64,
+    term: u64,
     handle: SetHandle,
     /// The last error of each job.
-    problems: [Mutex<Option<String>>; 5],
+    problems: [Mutex<Option<String>>; 7],
 }
 
 /// Undoes what a term has set up, also when the node stops.
@@ -90,6 +94,7 @@ impl TierLeader {
             is_check_due: false.into(),
             is_token_due: true.into(),
             pending_bytes: 0.into(),
+            listed_round: 0.into(),
             handle,
             term,
             problems: Default::default(),

@@ -5,8 +5,9 @@
 //! | [`fetch`] | Fetches the messages that queues are about to deliver |
 //! | [`upload`] | Uploads old block files, or recalls objects into the log |
 //! | [`rewrite`] | Releases the objects without live messages, rewrites sparse ones, and compares the state with the bucket |
-//! | [`ownership`] | Makes sure that no other cluster uses the set's directory, and then deletes released objects |
+//! | [`ownership`] | Makes sure that no other cluster uses the set's directory, and then [deletes](deletion) released objects |
 
+mod deletion;
 mod fetch;
 mod fingerprint;
 mod leader;
@@ -85,7 +86,7 @@ pub struct TierService {
     /// The reason why this node cannot use the bucket.
     problem: Mutex<Option<String>>,
     /// This node's [fingerprint].
-    pub(in crate::run) fingerprint: u64,
+    fingerprint: u64,
     /// The bucket without which this node refuses to start.
     needed_location: Mutex<Option<String>>,
     writes: Semaphore,
@@ -189,6 +190,15 @@ impl TierService {
 }
 
 impl Cluster {
+    /// Returns `None` if this node has no running replica of the set.
+    fn read_tier<T>(&self, set: SetId, read: impl FnOnce(&TierState) -> T) -> Option<T> {
+        self.options()
+            .hub
+            .hosted(set)?
+            .handle?
+            .with(|replica| read(replica.machine().tier()))
+    }
+
     /// Returns the directory of any replica here that has objects in a bucket.
     fn needed_home(&self) -> Option<leveret_queue::set::tier::TierHome> {
         self.sets().find_map(|(_, handle)| {

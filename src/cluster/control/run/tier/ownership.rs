@@ -16,12 +16,11 @@ use futures_util::future::{join, join_all};
 use tokio::time::{sleep, timeout};
 
 use super::leader::{TierJob, TierLeader};
-use super::rewrite::IDS_PER_ACTION_MAX;
 use super::{CHECK_INTERVAL, PROBE_INTERVAL};
 use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_bucket::{Bucket, BucketError};
-use leveret_queue::set::tier::{ObjectId, OwnerId, TierAction, TierHome};
+use leveret_queue::set::tier::{OwnerId, TierAction, TierHome};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::tier::TierError;
 
@@ -33,8 +32,6 @@ const OTHER_SERVER: &str =
     "its bucket lacks the objects of the broker set; check leveret.tier.endpoint on all nodes";
 const TOO_MANY_UNUSED: &str = "a broker set's unused directories have more objects than leveret.tier.unused_limit, \
     so its uploads have stopped until the directories are deleted";
-const UNEXPECTED_OBJECT: &str =
-    "the broker set's directory has an object that the set has not uploaded";
 pub(super) const NEW_DIRECTORY: &str =
     "it uploads to a new directory, and will not delete its earlier objects";
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,19 +46,22 @@ async fn read_token(bucket: &Bucket, key: &str) -> Result<Option<u64>, TierError
 
 impl TierLeader {
     pub(super) async fn keep_ownership(&self) {
-        if self.cluster.tier().bucket().is_none() {
-            return self.check_ownership_regularly().await;
-        }
-        while self.record_fingerprints().await != Ok(true) {
-            sleep(CHECK_INTERVAL).await;
-        }
-        join(self.watch_fingerprints(), self.check_ownership_regularly()).await;
+        let Some(bucket) = self.cluster.tier().bucket() else {
+            self.has_checked_ownership.store(true, Relaxed);
+            return std::future::pending().await;
+        };
+        join(
+            self.watch_fingerprints(),
+            self.check_ownership_regularly(bucket),
+        )
+        .await;
     }
 
-    async fn check_ownership_regularly(&self) {
+    async fn check_ownership_regularly(&self, bucket: &Bucket) {
+        self.await_own_fingerprint().await;
         loop {
             let may_write =
-                self.note(TierJob::Ownership, self.check_ownership().await) == Some(true);
+                self.note(TierJob::Ownership, self.check_ownership(bucket).await) == Some(true);
             self.may_write.store(may_write, Relaxed);
             self.has_checked_ownership.store(true, Relaxed);
             sleep(if may_write {
@@ -73,7 +73,7 @@ impl TierLeader {
         }
     }
 
-    /// Gives the set a directory in the configured bucket, or removes that of a retired set. Returns whether the set has one.
+    /// Gives the set a directory in the configured bucket, or forgets that of a retired set. Returns whether the set has one.
     async fn choose_home(&self, bucket: &Bucket) -> Result<bool, TierError> {
         let (home, is_used, is_occupied) = self.read(|machine| {
             let tier = machine.tier();
@@ -88,8 +88,8 @@ impl TierLeader {
                 && topology.queue_table().partitions_in(self.set) == 0
         });
         if is_retired && !is_occupied {
-            if let Some(home) = home {
-                bucket.delete(&[home.key(OWNER)]).await?;
+            // The `owner` object stays, because another cluster may still use the directory.
+            if home.is_some() {
                 self.commit(TierAction::SetHome(None)).await?;
             }
             return Ok(false);
@@ -110,33 +110,8 @@ impl TierLeader {
         Ok(true)
     }
 
-    /// Takes a new owner ID if the current subdirectory has an object that this set has not uploaded.
-    pub(super) async fn check_for_unexpected(
-        &self,
-        listed: impl Iterator<Item = ObjectId>,
-    ) -> Result<(), TierError> {
-        let Some(id) =
-            self.read(|machine| listed.filter(|id| machine.tier().is_unexpected(*id)).max())?
-        else {
-            return Ok(());
-        };
-        let (home, bucket) = self.home()?;
-        match bucket.get(&home.key(id), 0..1).await {
-            // The set has deleted and forgotten the object since it was listed.
-            Err(BucketError::Missing) => return Ok(()),
-            found => found?,
-        };
-        self.commit(TierAction::SetOwner(OwnerId(rand::random())))
-            .await?;
-        tracing::warn!(set = self.set.0, object = %id, "tiered storage: {UNEXPECTED_OBJECT}; {NEW_DIRECTORY}");
-        Ok(())
-    }
-
     /// Returns whether the set may write to the bucket.
-    async fn check_ownership(&self) -> Result<bool, TierError> {
-        let Some(bucket) = self.cluster.tier().bucket() else {
-            return Ok(false);
-        };
+    async fn check_ownership(&self, bucket: &Bucket) -> Result<bool, TierError> {
         let members = self.cluster.ask_members_to_read(self.set).await;
         if !self.choose_home(bucket).await? {
             return Ok(false);
@@ -172,19 +147,7 @@ impl TierLeader {
         };
         self.write_token(found).await?;
         let may_write = self.check_members(members, token)?;
-        let released: Vec<_> = self.read(|machine| {
-            machine
-                .tier()
-                .deletable()
-                .take(IDS_PER_ACTION_MAX)
-                .collect()
-        })?;
-        if !released.is_empty() && !self.reader.tier.is_backing_up() {
-            bucket
-                .delete(&Vec::from_iter(released.iter().map(|id| home.key(id))))
-                .await?;
-            self.commit(TierAction::Forget(released)).await?;
-        }
+        self.delete_released().await?;
         Ok(self.check_unused_limit()? && may_write)
     }
 
@@ -279,12 +242,7 @@ impl TierLeader {
 impl Cluster {
     /// Handles [`PeerRequest::ReadBucket`].
     pub(in crate::run) async fn read_bucket(&self, set: SetId) -> PeerResponse {
-        let home = self.options().hub.hosted(set).and_then(|hosted| {
-            hosted
-                .handle?
-                .with(|replica| replica.machine().tier().home().cloned())?
-        });
-        let Some(home) = home else {
+        let Some(home) = self.read_tier(set, |tier| tier.home().cloned()).flatten() else {
             return PeerResponse::Acknowledged;
         };
         match async { read_token(self.tier().node.bucket_of(&home)?, &home.key(OWNER)).await }.await
@@ -324,7 +282,7 @@ impl Cluster {
             .await
     }
 
-    /// Returns whether a set has deleted all its objects, so that its removal leaves nothing in the bucket.
+    /// Returns whether a set has deleted all its objects, so that its removal leaves only its token in the bucket.
     pub(in crate::run) async fn has_left_bucket(&self, set: SetId) -> bool {
         self.tier().bucket().is_none()
             || self

@@ -59,15 +59,11 @@ impl TierLeader {
     }
 
     async fn compare_with_bucket(&self) -> Result<(), TierError> {
-        let Ok((home, bucket)) = self.home() else {
+        let Ok((home, _)) = self.home() else {
             return Ok(());
         };
         let expected: Vec<_> = self.read(|machine| machine.tier().in_bucket().collect())?;
-        let listed = bucket.list(&home.directory).await?.into_iter();
-        let listed: BTreeMap<_, _> = listed
-            .filter_map(|(name, bytes)| Some((ObjectId::from_key(&name)?, bytes)))
-            .collect();
-        self.check_for_unexpected(listed.keys().copied()).await?;
+        let listed = self.list_objects().await?;
         let corrupt = &self.reader.tier.corrupt;
         for object in expected {
             let was_corrupt = corrupt.lock().contains(&object.id);

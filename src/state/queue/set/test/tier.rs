@@ -62,11 +62,39 @@ fn tiered() -> (TestSet, TierObject) {
     (set, object)
 }
 
-fn fingerprints<const N: usize>(members: [Option<u64>; N]) -> TierAction {
-    TierAction::SetFingerprints(
-        (1..).map(leveret_base::NodeId).zip(members).collect(),
-        OwnerId(members.iter().flatten().sum()),
-    )
+/// Zero stands for a member that does not respond.
+fn responses(members: &[u64]) -> Fingerprints {
+    (1..)
+        .map(leveret_base::NodeId)
+        .zip(members.iter().map(|found| (*found != 0).then_some(*found)))
+        .collect()
+}
+
+fn fingerprints(set: &TestSet, members: &[u64]) -> TierAction {
+    TierAction::SetFingerprints(FingerprintReport {
+        id: set.index + 1,
+        follows: set.machine.tier().fingerprints().last_report(),
+        members: responses(members),
+    })
+}
+
+/// Returns whether the set has kept its owner ID.
+fn report(set: &mut TestSet, members: &[u64]) -> bool {
+    let (owner, action) = (set.machine.tier().owner(), fingerprints(set, members));
+    act(set, action);
+    set.machine.tier().owner() == owner
+}
+
+/// Reports a change, and confirms it.
+fn record(set: &mut TestSet, members: &[u64]) -> bool {
+    let is_kept = (0..2).all(|_| report(set, members));
+    assert!(
+        !set.machine
+            .tier()
+            .fingerprints()
+            .needs_report(&responses(members))
+    );
+    is_kept
 }
 
 fn pass_rounds(set: &mut TestSet, count: u64) {
@@ -214,25 +242,23 @@ fn a_set_never_deletes_an_upload_that_its_own_log_has_not_recorded() {
 
 #[test]
 fn a_set_that_may_be_or_have_a_copy_deletes_only_its_later_objects() {
-    let rolling_restart = [
-        [Some(4), Some(2), Some(3)],
-        [Some(4), Some(5), Some(3)],
-        [Some(4), Some(5), Some(6)],
-    ];
-    let copy = [[Some(7), None, None], [Some(7), Some(8), Some(9)]];
-    for (actions, inherited) in [
-        (rolling_restart.map(fingerprints).to_vec(), 0),
-        (vec![fingerprints([7, 8, 3].map(Some))], 1),
-        (copy.map(fingerprints).to_vec(), 1),
-        (vec![fingerprints([1, 8].map(Some))], 1),
-        (vec![fingerprints([Some(7), None, Some(3)])], 1),
-        (vec![TierAction::SetOwner(OwnerId(9))], 1),
+    let rolling_restart = vec![vec![4, 2, 3], vec![4, 5, 3], vec![4, 5, 6]];
+    for (changes, is_claimed, inherited) in [
+        (rolling_restart, false, 0),
+        (vec![vec![7, 8, 3]], false, 1),
+        (vec![vec![7, 0, 0], vec![7, 8, 9]], false, 1),
+        (vec![vec![1, 8]], false, 1),
+        (vec![vec![7, 0, 3]], false, 1),
+        (vec![], true, 1),
     ] {
         let mut set = with_bucket();
-        act(&mut set, fingerprints([1, 2, 3].map(Some)));
+        record(&mut set, &[1, 2, 3]);
         let earlier = begin_upload(&mut set, 1).id;
-        for action in actions {
-            act(&mut set, action);
+        for members in changes {
+            record(&mut set, &members);
+        }
+        if is_claimed {
+            act(&mut set, TierAction::SetOwner(OwnerId(u64::MAX)));
         }
         let all = [earlier, begin_upload(&mut set, 2).id];
         pass_rounds(&mut set, 12);
@@ -246,16 +272,42 @@ fn a_set_that_may_be_or_have_a_copy_deletes_only_its_later_objects() {
 #[test]
 fn the_majority_that_keeps_an_owner_id_is_one_of_all_previous_members() {
     let mut set = with_bucket();
-    for (report, owner) in [
-        (fingerprints([Some(1)]), 1),
-        (fingerprints([1, 2, 3].map(Some)), 1),
-        (fingerprints([Some(1), Some(8), None]), 9),
-        (fingerprints([Some(1), None, Some(9)]), 10),
-        (fingerprints([1, 7, 9].map(Some)), 10),
-        (fingerprints([Some(1)]), 1),
+    for (members, is_kept) in [
+        (&[1][..], false),
+        (&[1, 2, 3], true),
+        (&[1, 8, 0], false),
+        (&[1, 0, 9], false),
+        (&[1, 7, 9], true),
+        (&[1], false),
     ] {
-        act(&mut set, report);
-        assert_eq!(set.machine.tier().owner(), OwnerId(owner));
+        assert_eq!(record(&mut set, members), is_kept, "{members:?}");
+    }
+}
+
+#[test]
+fn a_member_and_its_copy_cannot_both_keep_the_owner_id() {
+    // Process 4 is a copy of process 1. Process 2 vouches for it, and then continues with process 1 behind a partition.
+    for has_applied in [false, true] {
+        let [mut original, mut copy] = [with_bucket(), with_bucket()];
+        for set in [&mut original, &mut copy] {
+            record(set, &[1, 2, 3]);
+        }
+        let change = fingerprints(&copy, &[4, 2, 3]);
+        // A repeated report is no confirmation.
+        for _ in 0..2 {
+            act(&mut copy, change.clone());
+        }
+        let unconfirmed = copy.machine.tier().fingerprints();
+        assert!(
+            unconfirmed.needs_report(&responses(&[4, 0, 3]))
+                && !unconfirmed.has_majority_in(&responses(&[4, 0, 3]))
+        );
+        if has_applied {
+            act(&mut original, change);
+            report(&mut copy, &[4, 2, 3]);
+        }
+        assert_eq!(report(&mut copy, &[4, 0, 3]), has_applied);
+        assert_eq!(report(&mut original, &[1, 2, 0]), !has_applied);
     }
 }
 
@@ -356,7 +408,7 @@ impl TierModel {
                     TierAction::Close(vec![Q]),
                     TierAction::Fetched(Q, Vec::new()),
                     TierAction::SetOwner(OwnerId(choice as u64)),
-                    fingerprints([Some(choice as u64), None, None]),
+                    fingerprints(set, &[choice as u64, 1, choice as u64 / 12]),
                     TierAction::AddToken(None, choice as u64),
                     TierAction::BeginUpload(object(set, choice as u64 / 6).id),
                 ][choice % 6]

@@ -1,14 +1,14 @@
 //! The changes that a leader makes to the [`TierState`]. An action whose conditions no longer hold changes nothing.
 
 use super::{
-    ObjectId, ObjectPlace, ObjectReference, OwnerId, TierHome, TierObject, TierState, TieredRange,
-    UsedObject,
+    FingerprintReport, ObjectId, ObjectPlace, ObjectReference, OwnerId, TierHome, TierObject,
+    TierState, TieredRange, UsedObject,
 };
 use crate::set::stored::{Decoder, In, Out, Stored, variants};
 use crate::set::transfer::SlotLayout;
 use crate::set::{Effects, SetMachine};
 use leveret_base::coding::Truncated;
-use leveret_base::{NodeId, PositionRun, QueueId, SetId};
+use leveret_base::{PositionRun, QueueId, SetId};
 
 /// The number of tokens that stay known, because a former leader's write may reach the bucket late.
 const TOKENS_MAX: usize = 16;
@@ -36,9 +36,8 @@ pub enum TierAction {
     Fetched(QueueId, Vec<PositionRun>),
     /// Closes the windows of these queues.
     Close(Vec<QueueId>),
-    /// Reports the fingerprint of each member, or `None` if the member has not responded.
-    /// The set takes the new owner ID unless a majority of the members in the previous report have kept their fingerprints.
-    SetFingerprints(Vec<(NodeId, Option<u64>)>, OwnerId),
+    /// Records the members' fingerprints. The set takes a new owner ID unless they prove that it is the original.
+    SetFingerprints(FingerprintReport),
     /// Takes a new owner ID, because another cluster has used the set's directory and may have the same one.
     SetOwner(OwnerId),
     /// Like [`Self::Renew`], but the round continues.
@@ -58,7 +57,7 @@ variants!(TierAction {
     7 => Forget(ids),
     8 => Fetched(queue, runs),
     9 => Close(queues),
-    10 => SetFingerprints(members, owner),
+    10 => SetFingerprints(report),
     11 => SetOwner(owner),
     12 => AddToken(found, next),
     13 => BeginUpload(id),
@@ -86,23 +85,6 @@ impl TierState {
             self.released.clear();
             self.uploads.clear();
         }
-    }
-
-    fn set_fingerprints(&mut self, members: &[(NodeId, Option<u64>)], owner: OwnerId) {
-        let mut known = std::mem::take(&mut self.fingerprints);
-        let unchanged = members
-            .iter()
-            .filter(|(node, found)| found.is_some() && known.get(node) == Some(found));
-        // Any two majorities share a process, so at most one cluster keeps the owner ID.
-        // Like Raft itself, this assumes that no two processes act as the same member at the same time.
-        if 2 * unchanged.count() <= known.len() {
-            self.owner = owner;
-            known.clear();
-        }
-        self.fingerprints = members
-            .iter()
-            .map(|(node, found)| (*node, found.or(known.remove(node).flatten())))
-            .collect();
     }
 
     fn release_failed_uploads(&mut self) {
@@ -238,7 +220,11 @@ impl SetMachine {
                 tier.add_token(found, next);
             }
             TierAction::AddToken(found, next) => tier.add_token(found, next),
-            TierAction::SetFingerprints(members, owner) => tier.set_fingerprints(&members, owner),
+            TierAction::SetFingerprints(report) => {
+                if !tier.fingerprints.apply(&report) {
+                    tier.owner = OwnerId(report.id);
+                }
+            }
             TierAction::BeginUpload(id) => {
                 if !tier.knows(id) {
                     tier.uploads.insert(id);

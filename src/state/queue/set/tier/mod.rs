@@ -10,6 +10,7 @@
 //! - A queue leases a tiered message only from its [window](windows), so an outage of the bucket leaves its messages untouched.
 
 mod action;
+mod fingerprints;
 mod inherited;
 mod lost_node;
 mod object;
@@ -21,9 +22,10 @@ use super::live_positions::merge;
 use super::stored::{In, Out, Stored, fields};
 use super::{LiveSearchError, SetMachine};
 use leveret_base::coding::Truncated;
-use leveret_base::{LiveRun, Millis, NodeId, Position, PositionRun};
+use leveret_base::{LiveRun, Millis, Position, PositionRun};
 
 pub use action::TierAction;
+pub use fingerprints::{FingerprintRecord, FingerprintReport, Fingerprints};
 pub(super) use object::TieredRange;
 pub use object::{
     ObjectId, ObjectPlace, ObjectReference, ObjectRuns, OwnerId, TierHome, TierObject, TieredRun,
@@ -58,8 +60,7 @@ pub struct TierState {
     tokens: VecDeque<u64>,
     /// The time of the newest token.
     pub renewed_at: Millis,
-    /// The last known fingerprint of each member, or `None` if it has not responded under this owner ID.
-    fingerprints: BTreeMap<NodeId, Option<u64>>,
+    fingerprints: FingerprintRecord,
     /// The subdirectory of the set's uploads. The objects in the others are [inherited].
     owner: OwnerId,
     /// The uploads that have begun, and whose objects are neither used nor released.
@@ -107,6 +108,12 @@ impl TierState {
     #[must_use]
     pub fn owner(&self) -> OwnerId {
         self.owner
+    }
+
+    /// Returns the number of the current round.
+    #[must_use]
+    pub fn round(&self) -> u64 {
+        self.round
     }
 
     /// Returns the ID for an upload that begins now.
@@ -170,7 +177,7 @@ impl TierState {
 
     /// Returns the fingerprints of [`TierAction::SetFingerprints`].
     #[must_use]
-    pub fn fingerprints(&self) -> &BTreeMap<NodeId, Option<u64>> {
+    pub fn fingerprints(&self) -> &FingerprintRecord {
         &self.fingerprints
     }
 
