@@ -313,15 +313,21 @@ def test_a_set_deletes_its_own_objects_and_its_failed_uploads(node, s3, prefix):
     wait_for(lambda: time.sleep(1) or not s3.keys(prefix), "the objects to be deleted", DELETION_DEADLINE)
 
 
-def test_a_set_deletes_nothing_while_it_cannot_list_its_directory(node, s3, prefix):
-    fill([node], {"plain": None})
-    needed = {key for key in s3.keys(prefix) if body_of(0)[9:99] in s3.request("GET", key)[1]}
-    with s3.proxy.failing(re.compile(rb"GET \S+list-type")):
-        succeeds(node, "tier", "recall")
-        wait_for(lambda: total(node, "objects") == 0, "the objects to be released")
-        await_rounds(s3, prefix, 28)
-        assert needed & set(s3.keys(prefix))
-    wait_for(lambda: time.sleep(1) or not s3.keys(prefix), "the objects to be deleted", DELETION_DEADLINE)
+@pytest.mark.parametrize("limit", [0, 1000])
+def test_a_set_that_cannot_list_its_directory_deletes_nothing_and_uploads_up_to_the_limit(s3, prefix, tmp_path, limit):
+    with Leveret(tmp_path, SMALL_FILES | s3.settings(prefix) | {"leveret.tier.unused_limit": limit}).start() as node:
+        fill([node], {"plain": None})
+        needed = {key for key in s3.keys(prefix) if body_of(0)[9:99] in s3.request("GET", key)[1]}
+        with s3.proxy.failing(re.compile(rb"GET \S+list-type")):
+            node.api("DELETE", "queues/%2F/plain")
+            wait_for(lambda: total(node, "objects") == 0, "the objects to be released")
+            await_rounds(s3, prefix, 28)
+            if limit:
+                fill([node], {"later": None})
+            else:
+                wait_for(lambda: "its uploads have stopped" in node.cli("doctor")[1], "the limit")
+            assert needed & set(s3.keys(prefix))
+        wait_for(lambda: time.sleep(1) or not needed & set(s3.keys(prefix)), "the objects to be deleted", DELETION_DEADLINE)
 
 
 @pytest.mark.parametrize("cause", ["claim", "rescue", "rollback", "unknown upload"])

@@ -187,7 +187,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "leveret.tier.unused_limit",
         "objects",
         "100000",
-        "objects in a broker set's unused directories above which it stops uploading",
+        "unused objects that a broker set cannot delete, above which it stops uploading",
         |d, _, v| {
             d.config.tier.unused_limit = value::number(v, 0, 10_000_000)? as usize;
             Ok(None)

@@ -29,6 +29,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// A replica that considers itself a voter asks at this interval, because it may have missed its removal.
 const VOTER_REQUEST_INTERVAL: Duration = Duration::from_secs(3);
 /// A learner that cannot catch up with the leader's buffer within this time is released without it.
+/// It waits equally long until tiered storage has recorded the new members.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// For each reassigned replica, the last time at which it asked as a voter, or else was first seen to be reassigned.
@@ -63,17 +64,20 @@ impl Reconciler {
             };
             let since = before.get(&set).copied().unwrap_or_else(Instant::now);
             let since = releases.0.entry(set).or_insert(since);
-            if group
+            let is_voter = group
                 .members()
                 .voters
-                .contains_key(&self.cluster.pipe().node)
-            {
+                .contains_key(&self.cluster.pipe().node);
+            if is_voter {
                 if since.elapsed() < VOTER_REQUEST_INTERVAL {
                     continue;
                 }
                 *since = Instant::now();
             }
             let may_wait = since.elapsed() < CATCH_UP_TIMEOUT;
+            if !is_voter && may_wait && self.cluster.must_vouch_for(set) {
+                continue;
+            }
             if !self.cluster.supervisor().is_stopping()
                 && self.request_release(&record, may_wait).await
             {

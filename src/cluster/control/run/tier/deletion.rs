@@ -1,12 +1,12 @@
 //! Deletes released objects. No other code deletes a block file from the bucket.
 //!
-//! Each deletion needs three proofs of [ownership](super::ownership): the bucket has a token of this set, the set's subdirectory has only
-//! its own uploads, and a majority of the members vouch for the set.
+//! Each deletion needs three proofs of [ownership](super::ownership): the bucket has a token of this set, this round's listing of its
+//! subdirectory has shown only its own uploads, and a majority of the members vouch for the set.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::leader::{TierJob, TierLeader};
+use super::leader::TierLeader;
 use super::ownership::NEW_DIRECTORY;
 use super::rewrite::IDS_PER_ACTION_MAX;
 use leveret_bucket::BucketError;
@@ -17,7 +17,6 @@ const UNEXPECTED_OBJECT: &str =
     "the broker set's directory has an object that the set has not uploaded";
 
 impl TierLeader {
-    /// The caller has just checked the token.
     pub(super) async fn delete_released(&self) -> Result<(), TierError> {
         let (round, is_due) = self.read(|machine| {
             (
@@ -26,16 +25,14 @@ impl TierLeader {
             )
         })?;
         if !is_due {
-            self.note(TierJob::Deletion, Ok(()));
             return Ok(());
         }
         if self.listed_round.load(Relaxed) < round {
             self.list_objects().await?;
         }
-        if self
-            .note(TierJob::Deletion, self.check_majority().await)
-            .is_none()
-        {
+        self.check_majority().await?;
+        // The listing may have taken long.
+        if self.check_token().await?.is_none() {
             return Ok(());
         }
         // The set may have taken a new owner ID during these checks.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::CHECK_INTERVAL;
-use super::leader::{TierJob, TierLeader};
+use super::leader::TierLeader;
 use super::ownership::NEW_DIRECTORY;
 use crate::run::sets::Cluster;
 use leveret_base::SetId;
@@ -34,8 +34,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The members' responses, and the record that the leader had when it asked.
 struct FingerprintSurvey {
     record: FingerprintRecord,
-    members: Fingerprints,
-    /// The same, without the fingerprints of those that have not applied this record.
+    report: FingerprintReport,
+    /// The responses, without the fingerprints of those that have not applied this record.
     up_to_date: Fingerprints,
 }
 
@@ -44,6 +44,14 @@ impl Cluster {
     pub(in crate::run) fn tell_fingerprint(&self, set: SetId) -> PeerResponse {
         let last_report = self.read_tier(set, |tier| tier.fingerprints().last_report());
         PeerResponse::Fingerprint(self.tier().fingerprint, last_report.unwrap_or(0))
+    }
+
+    /// Returns whether a set may still need this node's replica to keep its directory.
+    pub(in crate::run) fn must_vouch_for(&self, set: SetId) -> bool {
+        let is_needed = |tier: &TierState| {
+            tier.occupies_bucket() && tier.fingerprints().nodes().contains(&self.node())
+        };
+        self.tier().bucket().is_some() && self.read_tier(set, is_needed) == Some(true)
     }
 
     fn is_fingerprint_in(&self, tier: &TierState) -> bool {
@@ -77,8 +85,8 @@ impl TierLeader {
     /// Sends no request to the bucket, because a starting member waits for it.
     pub(super) async fn watch_fingerprints(&self) {
         loop {
-            let is_changing =
-                self.note(TierJob::Fingerprints, self.report_fingerprints().await) == Some(true);
+            // Only a set that cannot commit fails here, and the health checks report that.
+            let is_changing = self.report_fingerprints().await == Ok(true);
             sleep(if is_changing {
                 REPORT_INTERVAL
             } else {
@@ -109,58 +117,62 @@ impl TierLeader {
         let (request, respond) = (PeerRequest::Fingerprint(self.set), || async {
             self.cluster.tell_fingerprint(self.set)
         });
-        let (mut members, mut up_to_date) = (Fingerprints::new(), Fingerprints::new());
-        for (node, response) in self
-            .cluster
-            .ask_set_members(self.set, &request, respond)
-            .await
-        {
+        let (members, mut nodes) = (self.members(), record.nodes());
+        nodes.extend(&members);
+        let (mut responses, mut up_to_date) = (Fingerprints::new(), Fingerprints::new());
+        for (node, response) in self.cluster.ask_each_node(nodes, &request, respond).await {
             let (fingerprint, is_up_to_date) = match response {
                 Some(PeerResponse::Fingerprint(found, last_report)) => {
                     (Some(found), last_report == record.last_report())
                 }
                 _ => (None, false),
             };
-            members.insert(node, fingerprint);
+            responses.insert(node, fingerprint);
             up_to_date.insert(node, fingerprint.filter(|_| is_up_to_date));
         }
+        let report = FingerprintReport {
+            id: rand::random(),
+            follows: record.last_report(),
+            epoch: leveret_raft::epoch_of(self.term),
+            members,
+            responses,
+        };
         Ok(FingerprintSurvey {
             record,
-            members,
+            report,
             up_to_date,
         })
     }
 
     /// Commits a report if a fingerprint or the membership has changed, and another to confirm it. Returns whether one was due.
     async fn report_fingerprints(&self) -> Result<bool, TierError> {
-        let (id, deadline) = (rand::random(), Instant::now() + CATCH_UP_TIMEOUT);
-        let (follows, members) = loop {
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let report = loop {
             let FingerprintSurvey {
                 record,
-                members,
+                report,
                 up_to_date,
             } = self.survey_fingerprints().await?;
-            if !record.needs_report(&members) {
+            if !record.needs(&report) {
                 return Ok(false);
             }
             // A member that is behind may be reported, unless the majority depends on it.
-            if record.has_majority_in(&members) == record.has_majority_in(&up_to_date) {
-                break (record.last_report(), members);
+            if record.has_majority_in(&report.responses) == record.has_majority_in(&up_to_date) {
+                break report;
             }
             if Instant::now() > deadline {
-                break (record.last_report(), up_to_date);
+                break FingerprintReport {
+                    responses: up_to_date,
+                    ..report
+                };
             }
             sleep(REPORT_INTERVAL).await;
         };
-        self.commit(TierAction::SetFingerprints(FingerprintReport {
-            id,
-            follows,
-            members,
-        }))
-        .await?;
+        let new_owner = OwnerId(report.id);
+        self.commit(TierAction::SetFingerprints(report)).await?;
         self.is_token_due.store(true, Relaxed);
         if self.read(|machine| {
-            machine.tier().owner() == OwnerId(id) && machine.tier().occupies_bucket()
+            machine.tier().owner() == new_owner && machine.tier().occupies_bucket()
         })? {
             tracing::warn!(
                 set = self.set.0,

@@ -28,7 +28,6 @@ pub(super) enum TierJob {
     Upload,
     Rewrite,
     Ownership,
-    Fingerprints,
     Deletion,
     UnusedLimit,
 }
@@ -49,10 +48,10 @@ pub(super) struct TierLeader {
     pub pending_bytes: AtomicU64,
     /// The round in which the last successful listing of this term began.
     pub listed_round: AtomicU64,
-    term: u64,
+    pub term: u64,
     handle: SetHandle,
     /// The last error of each job.
-    problems: [Mutex<Option<String>>; 7],
+    problems: [Mutex<Option<String>>; 6],
 }
 
 /// Undoes what a term has set up, also when the node stops.
@@ -130,10 +129,7 @@ impl TierLeader {
     }
 
     pub fn members(&self) -> Vec<NodeId> {
-        self.cluster
-            .topology()
-            .read(|topology| Some(topology.members().set(self.set)?.members.clone()))
-            .unwrap_or_default()
+        self.cluster.set_members(self.set)
     }
 
     /// Returns the place for new objects.
@@ -220,6 +216,10 @@ impl TierLeader {
             .filter(|error| !matches!(error, TierError::Corrupt(_)));
         note_problem(&self.problems[job as usize], Some(self.set), error.cloned());
         result.ok()
+    }
+
+    pub fn has_problem(&self, job: TierJob) -> bool {
+        self.problems[job as usize].lock().is_some()
     }
 
     pub fn status(&self) -> Result<SetTierStatus, TierError> {

@@ -30,8 +30,8 @@ const OTHER_CLUSTER: &str = "another cluster uses the broker set's objects in th
     stop one of the clusters, and run `leveret tier claim` on the other";
 const OTHER_SERVER: &str =
     "its bucket lacks the objects of the broker set; check leveret.tier.endpoint on all nodes";
-const TOO_MANY_UNUSED: &str = "a broker set's unused directories have more objects than leveret.tier.unused_limit, \
-    so its uploads have stopped until the directories are deleted";
+const TOO_MANY_UNUSED: &str = "a broker set has more unused objects in the bucket than leveret.tier.unused_limit, \
+    so its uploads have stopped until they are deleted";
 pub(super) const NEW_DIRECTORY: &str =
     "it uploads to a new directory, and will not delete its earlier objects";
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -110,12 +110,8 @@ impl TierLeader {
         Ok(true)
     }
 
-    /// Returns whether the set may write to the bucket.
-    async fn check_ownership(&self, bucket: &Bucket) -> Result<bool, TierError> {
-        let members = self.cluster.ask_members_to_read(self.set).await;
-        if !self.choose_home(bucket).await? {
-            return Ok(false);
-        }
+    /// Returns the token in the bucket, if there is one. Fails if another cluster has used the directory.
+    pub(super) async fn check_token(&self) -> Result<Option<u64>, TierError> {
         let (home, bucket) = self.home()?;
         let mut has_conflict = read_token(bucket, &home.key(CONFLICT)).await?.is_some();
         let found = read_token(bucket, &home.key(OWNER)).await?;
@@ -132,6 +128,17 @@ impl TierLeader {
         if has_conflict {
             return Err(TierError::failed(OTHER_CLUSTER));
         }
+        Ok(found)
+    }
+
+    /// Returns whether the set may write to the bucket.
+    async fn check_ownership(&self, bucket: &Bucket) -> Result<bool, TierError> {
+        let members = self.cluster.ask_members_to_read(self.set).await;
+        if !self.choose_home(bucket).await? {
+            return Ok(false);
+        }
+        let (home, bucket) = self.home()?;
+        let found = self.check_token().await?;
         let Some(token) = found else {
             let has_objects = self.read(|machine| machine.tier().in_bucket().next().is_some())?;
             let has_token = |(_, response): &(NodeId, _)| matches!(response, Some(PeerResponse::Text(token)) if token != "0");
@@ -147,14 +154,18 @@ impl TierLeader {
         };
         self.write_token(found).await?;
         let may_write = self.check_members(members, token)?;
-        self.delete_released().await?;
+        self.note(TierJob::Deletion, self.delete_released().await);
         Ok(self.check_unused_limit()? && may_write)
     }
 
-    /// Returns whether the unused directories are within their limit, and reports a problem otherwise.
+    /// Returns whether the unused objects that the set cannot delete are within their limit, and reports a problem otherwise.
     pub(super) fn check_unused_limit(&self) -> Result<bool, TierError> {
         let unused = self.read(|machine| machine.tier().unused_directories())?;
-        let result = match unused.values().sum::<usize>() > self.options().unused_limit {
+        let overdue = match self.has_problem(TierJob::Deletion) {
+            true => self.read(|machine| machine.tier().deletable().count())?,
+            false => 0,
+        };
+        let result = match unused.values().sum::<usize>() + overdue > self.options().unused_limit {
             true => Err(TierError::failed(TOO_MANY_UNUSED)),
             false => Ok(()),
         };
@@ -252,34 +263,34 @@ impl Cluster {
         }
     }
 
-    /// Returns each member's response, if it has come in time. `respond` gives that of this node.
-    pub(super) async fn ask_set_members<F: Future<Output = PeerResponse>>(
+    /// Returns each node's response, if it has come in time. `respond` gives that of this node.
+    /// It does not ask the members that a recovery has excluded.
+    pub(super) async fn ask_each_node<F: Future<Output = PeerResponse>>(
         &self,
-        set: SetId,
+        nodes: impl IntoIterator<Item = NodeId>,
         request: &PeerRequest,
         respond: impl Fn() -> F,
     ) -> Vec<(NodeId, Option<PeerResponse>)> {
-        let members = self
-            .topology()
-            .read(|topology| Some(topology.members().set(set)?.members.clone()));
-        let (links, respond) = (&self.options().links, &respond);
+        let (links, respond, lost) = (&self.options().links, &respond, &self.excluded_nodes());
         let ask = |node| async move {
             let response = match links.address(node) {
                 _ if node == self.node() => timeout(MEMBER_TIMEOUT, respond()).await.ok(),
-                Some(address) => links
+                Some(address) if !lost.contains(&node) => links
                     .ask(&address, request.clone(), MEMBER_TIMEOUT)
                     .await
                     .ok(),
-                None => None,
+                _ => None,
             };
             (node, response)
         };
-        join_all(members.unwrap_or_default().into_iter().map(ask)).await
+        join_all(nodes.into_iter().map(ask)).await
     }
 
     async fn ask_members_to_read(&self, set: SetId) -> Vec<(NodeId, Option<PeerResponse>)> {
-        self.ask_set_members(set, &PeerRequest::ReadBucket(set), || self.read_bucket(set))
-            .await
+        self.ask_each_node(self.set_members(set), &PeerRequest::ReadBucket(set), || {
+            self.read_bucket(set)
+        })
+        .await
     }
 
     /// Returns whether a set has deleted all its objects, so that its removal leaves only its token in the bucket.

@@ -44,12 +44,13 @@ impl TierLeader {
             }
             let next_round = Instant::now() + self.options().round();
             let compared = self.compare_with_bucket().await;
-            let is_compared = compared.is_ok() || self.note(TierJob::Rewrite, compared).is_some();
+            if compared.is_err() {
+                self.note(TierJob::Rewrite, compared.clone());
+            }
             self.is_check_due.fetch_and(!is_requested, Relaxed);
-            let is_done = is_compared
-                && self
-                    .note(TierJob::Rewrite, self.free_space(&mut counts).await)
-                    .is_some();
+            // Objects are released even without a listing, so that they count towards the limit of unused objects.
+            let freed = self.free_space(&mut counts).await;
+            let is_done = self.note(TierJob::Rewrite, compared.and(freed)).is_some();
             due = if is_done {
                 next_round
             } else {

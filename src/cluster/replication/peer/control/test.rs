@@ -47,6 +47,7 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
             node: NodeId(3),
         },
         PeerRequest::Level,
+        PeerRequest::Fingerprint(SetId(7)),
         PeerRequest::LastSeen { node: NodeId(3) },
         PeerRequest::Identify(NodeIdentity {
             node: NodeId(3),

@@ -70,19 +70,27 @@ fn responses(members: &[u64]) -> Fingerprints {
         .collect()
 }
 
-fn fingerprints(set: &TestSet, members: &[u64]) -> TierAction {
-    TierAction::SetFingerprints(FingerprintReport {
+fn fingerprints(set: &TestSet, members: &[u64]) -> FingerprintReport {
+    let responses = responses(members);
+    FingerprintReport {
         id: set.index + 1,
         follows: set.machine.tier().fingerprints().last_report(),
-        members: responses(members),
-    })
+        epoch: 0,
+        members: responses.keys().copied().collect(),
+        responses,
+    }
+}
+
+fn keeps_owner(set: &mut TestSet, report: FingerprintReport) -> bool {
+    let owner = set.machine.tier().owner();
+    act(set, TierAction::SetFingerprints(report));
+    set.machine.tier().owner() == owner
 }
 
 /// Returns whether the set has kept its owner ID.
 fn report(set: &mut TestSet, members: &[u64]) -> bool {
-    let (owner, action) = (set.machine.tier().owner(), fingerprints(set, members));
-    act(set, action);
-    set.machine.tier().owner() == owner
+    let report = fingerprints(set, members);
+    keeps_owner(set, report)
 }
 
 /// Reports a change, and confirms it.
@@ -92,7 +100,7 @@ fn record(set: &mut TestSet, members: &[u64]) -> bool {
         !set.machine
             .tier()
             .fingerprints()
-            .needs_report(&responses(members))
+            .needs(&fingerprints(set, members))
     );
     is_kept
 }
@@ -285,6 +293,34 @@ fn the_majority_that_keeps_an_owner_id_is_one_of_all_previous_members() {
 }
 
 #[test]
+fn a_recovered_set_takes_a_new_owner_id_even_if_its_members_vouch_for_it() {
+    let (mut set, members) = (with_bucket(), [1, 2, 3]);
+    record(&mut set, &members);
+    let recovered = FingerprintReport {
+        epoch: 1,
+        ..fingerprints(&set, &members)
+    };
+    assert!(set.machine.tier().fingerprints().needs(&recovered));
+    assert!(!keeps_owner(&mut set, recovered.clone()));
+    assert!(!set.machine.tier().fingerprints().needs(&recovered));
+}
+
+#[test]
+fn a_former_member_vouches_until_its_replacement_is_confirmed() {
+    let mut set = with_bucket();
+    record(&mut set, &[1, 2, 3]);
+    for is_still_needed in [true, false] {
+        let mut change = fingerprints(&set, &[1, 0, 3, 4]);
+        let former = change.members.remove(0);
+        assert!(keeps_owner(&mut set, change));
+        assert_eq!(
+            set.machine.tier().fingerprints().nodes().contains(&former),
+            is_still_needed
+        );
+    }
+}
+
+#[test]
 fn a_member_and_its_copy_cannot_both_keep_the_owner_id() {
     // Process 4 is a copy of process 1. Process 2 vouches for it, and then continues with process 1 behind a partition.
     for has_applied in [false, true] {
@@ -292,14 +328,14 @@ fn a_member_and_its_copy_cannot_both_keep_the_owner_id() {
         for set in [&mut original, &mut copy] {
             record(set, &[1, 2, 3]);
         }
-        let change = fingerprints(&copy, &[4, 2, 3]);
+        let change = TierAction::SetFingerprints(fingerprints(&copy, &[4, 2, 3]));
         // A repeated report is no confirmation.
         for _ in 0..2 {
             act(&mut copy, change.clone());
         }
         let unconfirmed = copy.machine.tier().fingerprints();
         assert!(
-            unconfirmed.needs_report(&responses(&[4, 0, 3]))
+            unconfirmed.needs(&fingerprints(&copy, &[4, 0, 3]))
                 && !unconfirmed.has_majority_in(&responses(&[4, 0, 3]))
         );
         if has_applied {
@@ -408,7 +444,10 @@ impl TierModel {
                     TierAction::Close(vec![Q]),
                     TierAction::Fetched(Q, Vec::new()),
                     TierAction::SetOwner(OwnerId(choice as u64)),
-                    fingerprints(set, &[choice as u64, 1, choice as u64 / 12]),
+                    TierAction::SetFingerprints(fingerprints(
+                        set,
+                        &[choice as u64, 1, choice as u64 / 12],
+                    )),
                     TierAction::AddToken(None, choice as u64),
                     TierAction::BeginUpload(object(set, choice as u64 / 6).id),
                 ][choice % 6]

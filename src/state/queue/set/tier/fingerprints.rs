@@ -4,7 +4,7 @@
 //! The set keeps its owner ID only if a majority of the old record, and one of the new record, have applied the change and kept running.
 //! Any two majorities share a process, so at most one cluster can prove its ownership, even if a member and its copy run at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::NodeId;
@@ -20,14 +20,19 @@ pub struct FingerprintReport {
     pub id: u64,
     /// The last report that the leader had applied when it asked.
     pub follows: u64,
-    /// The responses.
-    pub members: Fingerprints,
+    /// The epoch of the leader's term. A recovery changes it, and ends the ownership, because the lost members may still be running.
+    pub epoch: u64,
+    /// The set's members.
+    pub members: Vec<NodeId>,
+    /// Their responses, and those of the former members that are still in the record.
+    pub responses: Fingerprints,
 }
 
 /// The fingerprints after the last report, and before it.
 #[derive(Clone, Debug, Default)]
 pub struct FingerprintRecord {
     last_report: u64,
+    epoch: u64,
     current: Fingerprints,
     previous: Fingerprints,
 }
@@ -35,10 +40,13 @@ pub struct FingerprintRecord {
 fields!(FingerprintReport {
     id,
     follows,
-    members
+    epoch,
+    members,
+    responses
 });
 fields!(FingerprintRecord {
     last_report,
+    epoch,
     current,
     previous
 });
@@ -50,6 +58,16 @@ impl FingerprintRecord {
         self.last_report
     }
 
+    /// Returns the nodes that may have to vouch for the set.
+    #[must_use]
+    pub fn nodes(&self) -> BTreeSet<NodeId> {
+        self.previous
+            .keys()
+            .chain(self.current.keys())
+            .copied()
+            .collect()
+    }
+
     /// Returns whether a member's fingerprint has been recorded and confirmed.
     #[must_use]
     pub fn has(&self, node: NodeId, fingerprint: u64) -> bool {
@@ -58,28 +76,36 @@ impl FingerprintRecord {
             .all(|known| known.get(&node) == Some(&Some(fingerprint)))
     }
 
-    /// Returns whether these members include an unchanged majority, both of the current record and of the previous one.
+    /// Returns whether these responses include an unchanged majority, both of the current record and of the previous one.
     #[must_use]
-    pub fn has_majority_in(&self, members: &Fingerprints) -> bool {
+    pub fn has_majority_in(&self, responses: &Fingerprints) -> bool {
         [&self.previous, &self.current].iter().all(|known| {
-            let unchanged = members
+            let unchanged = responses
                 .iter()
                 .filter(|(node, found)| found.is_some() && known.get(node) == Some(found));
             2 * unchanged.count() > known.len()
         })
     }
 
-    /// Returns whether a report of these members would make or confirm a change.
+    /// Returns whether a report would make or confirm a change.
     #[must_use]
-    pub fn needs_report(&self, members: &Fingerprints) -> bool {
-        self.previous != self.current || self.updated(members) != self.current
+    pub fn needs(&self, report: &FingerprintReport) -> bool {
+        report.epoch != self.epoch
+            || self.previous != self.current
+            || self.updated(report) != self.current
     }
 
     /// A member that has not responded keeps its fingerprint.
-    fn updated(&self, members: &Fingerprints) -> Fingerprints {
-        members
+    fn updated(&self, report: &FingerprintReport) -> Fingerprints {
+        let newest = |node| {
+            [&report.responses, &self.current]
+                .iter()
+                .find_map(|known| *known.get(node)?)
+        };
+        report
+            .members
             .iter()
-            .map(|(node, found)| (*node, found.or_else(|| *self.current.get(node)?)))
+            .map(|node| (*node, newest(node)))
             .collect()
     }
 
@@ -88,12 +114,16 @@ impl FingerprintRecord {
         if report.follows != self.last_report {
             return true;
         }
-        let is_original = self.has_majority_in(&report.members);
-        (self.previous, self.current) = match is_original {
-            true => (self.current.clone(), self.updated(&report.members)),
-            false => (report.members.clone(), report.members.clone()),
+        let is_original = report.epoch == self.epoch && self.has_majority_in(&report.responses);
+        if !is_original {
+            self.current = Self::default().updated(report);
+        }
+        *self = Self {
+            last_report: report.id,
+            epoch: report.epoch,
+            current: self.updated(report),
+            previous: self.current.clone(),
         };
-        self.last_report = report.id;
         is_original
     }
 }
