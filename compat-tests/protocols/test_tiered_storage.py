@@ -12,7 +12,7 @@ import pika
 import pytest
 
 from nodes import Leveret, cluster
-from processes import DEADLINE, wait_for
+from processes import DEADLINE, free_port, wait_for
 from s3_server import BUCKET, SECRET, S3Server
 
 pytestmark = pytest.mark.long
@@ -294,6 +294,22 @@ def test_a_copy_of_the_data_directory_deletes_nothing_even_after_a_claim(node, s
     assert_whole(node, "plain")
 
 
+def test_a_copy_with_the_cluster_secret_does_not_start_while_its_original_runs(tmp_path):
+    secret, address = {"leveret.cluster.secret": "a secret for tests only"}, f"127.0.0.1:{free_port()}"
+    with Leveret(tmp_path / "node", secret | {"leveret.cluster.listener": address}).start() as node:
+
+        def is_refused():
+            with Leveret(tmp_path / uuid.uuid4().hex, secret | {"leveret.cluster.listener": f"127.0.0.1:{free_port()}"}) as copy:
+                with node.frozen():
+                    copy_files(node.directory / "data", copy.directory / "data")
+                with contextlib.suppress(AssertionError):
+                    copy.start()
+                return f"already running at {address}" in copy.log()
+
+        # On a busy host, the original may respond too late.
+        wait_for(is_refused, "a copy to be refused")
+
+
 def test_a_set_deletes_its_own_objects_and_its_failed_uploads(node, s3, prefix):
     with s3.proxy.failing(re.compile(rb"GET \S+\.blk")), channel_of(node) as channel:
         channel.queue_declare("early", durable=True)
@@ -325,7 +341,7 @@ def test_a_set_that_cannot_list_its_directory_deletes_nothing_and_uploads_up_to_
             if limit:
                 fill([node], {"later": None})
             else:
-                wait_for(lambda: "its uploads have stopped" in node.cli("doctor")[1], "the limit")
+                wait_for(lambda: "its uploads have stopped" in node.cli("tier", "status")[1], "the limit")
             assert needed & set(s3.keys(prefix))
         wait_for(lambda: time.sleep(1) or not needed & set(s3.keys(prefix)), "the objects to be deleted", DELETION_DEADLINE)
 

@@ -25,6 +25,7 @@ pub use run::controller::FailureTimeouts;
 pub use run::elections::format_sets;
 pub use run::level::{FeatureLevels, LevelError, UpgradeOptions};
 pub use run::load::LoadMonitor;
+pub use run::membership::duplicate::check_not_running;
 pub use run::membership::formation::{
     Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,
 };

@@ -54,7 +54,12 @@ pub(super) async fn enter_cluster(
     };
     let mut known = KnownToPeers::default();
     if identity.membership.is_some() {
-        known = cluster::known_to_peers(&links, &membership).await;
+        let (unique, responses) = tokio::join!(
+            cluster::check_not_running(&links, &membership, identity.token),
+            cluster::known_to_peers(&links, &membership)
+        );
+        unique?;
+        known = responses;
         if identity.overtake(known.incarnation)? {
             tracing::warn!(
                 "the data directory is an older copy; fetching the missing data from peers"

@@ -219,6 +219,13 @@ impl Cluster {
         combine(&reports, &sets)
     }
 
+    /// Returns the members that the topology has assigned to a broker set.
+    pub(in crate::run) fn members_of(&self, set: SetId) -> Vec<NodeId> {
+        self.topology()
+            .read(|topology| Some(topology.members().set(set)?.members.clone()))
+            .unwrap_or_default()
+    }
+
     /// Returns a node's name for a message, or its id if it has no name.
     #[must_use]
     pub fn name_of(&self, node: NodeId) -> String {

@@ -20,7 +20,8 @@ use leveret_queue::set::tier::{
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::tier::TierError;
 
-const MAY_BE_COPY: &str = "the broker set may be a copy: it has been recovered, or too many members have restarted or do not respond";
+const MAY_BE_COPY: &str = "the broker set may be a copy: it has been recovered, a member's address has changed, \
+    or too many members have restarted or do not respond";
 const NOT_RECORDED: &str = "a broker set has not recorded this restart yet, and leaves its directory if another member restarts now";
 const NO_MAJORITY: &str =
     "the broker set deletes no objects until a majority of its members respond and have caught up";
@@ -62,16 +63,14 @@ impl Cluster {
     /// Waits until the broker sets have recorded this node's fingerprint, so that it can vouch for the next node of a rolling restart.
     pub(in crate::run) async fn await_fingerprint_records(&self) {
         let is_missing = |set| {
-            self.read_tier(set, |tier| {
-                tier.occupies_bucket() && !self.is_fingerprint_in(tier)
-            }) == Some(true)
+            self.must_vouch_for(set)
+                && self.read_tier(set, |tier| self.is_fingerprint_in(tier)) == Some(false)
         };
         let deadline = Instant::now() + RECORD_WAIT_MAX;
         // A set without a leader can record nothing.
-        while self.tier().bucket().is_some()
-            && self
-                .broker_groups()
-                .any(|(set, group)| is_missing(set) && group.leadership().borrow().leader.is_some())
+        while self
+            .broker_groups()
+            .any(|(set, group)| is_missing(set) && group.leadership().borrow().leader.is_some())
         {
             if Instant::now() > deadline {
                 return tracing::warn!("tiered storage: {NOT_RECORDED}");
@@ -117,8 +116,9 @@ impl TierLeader {
         let (request, respond) = (PeerRequest::Fingerprint(self.set), || async {
             self.cluster.tell_fingerprint(self.set)
         });
-        let (members, mut nodes) = (self.members(), record.nodes());
-        nodes.extend(&members);
+        // A new member counts once it votes, because it cannot vouch before it has caught up.
+        let (voters, mut nodes) = (self.group.members().voters, record.nodes());
+        nodes.extend(voters.keys());
         let (mut responses, mut up_to_date) = (Fingerprints::new(), Fingerprints::new());
         for (node, response) in self.cluster.ask_each_node(nodes, &request, respond).await {
             let (fingerprint, is_up_to_date) = match response {
@@ -130,11 +130,19 @@ impl TierLeader {
             responses.insert(node, fingerprint);
             up_to_date.insert(node, fingerprint.filter(|_| is_up_to_date));
         }
+        let options = self.cluster.options();
+        let address = |node| match node == self.cluster.node() {
+            true => Some(options.address.clone()),
+            false => options.links.address(node),
+        };
         let report = FingerprintReport {
             id: rand::random(),
             follows: record.last_report(),
             epoch: leveret_raft::epoch_of(self.term),
-            members,
+            members: voters
+                .into_iter()
+                .map(|(node, stored)| (node, address(node).unwrap_or(stored).into()))
+                .collect(),
             responses,
         };
         Ok(FingerprintSurvey {

@@ -129,7 +129,7 @@ impl TierLeader {
     }
 
     pub fn members(&self) -> Vec<NodeId> {
-        self.cluster.set_members(self.set)
+        self.cluster.members_of(self.set)
     }
 
     /// Returns the place for new objects.

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 use crate::run::sets::{Cluster, ClusterOptions};
 use leader::TierLeader;
 use leveret_api_types::tier::NodeTierStatus;
-use leveret_base::{NodeId, SetId};
+use leveret_base::SetId;
 use leveret_bucket::Bucket;
 use leveret_queue::set::tier::{ObjectId, TierAction, TierState};
 use leveret_replication::tier::{NodeTier, TierError};
@@ -190,12 +190,6 @@ impl TierService {
 }
 
 impl Cluster {
-    fn set_members(&self, set: SetId) -> Vec<NodeId> {
-        self.topology()
-            .read(|topology| Some(topology.members().set(set)?.members.clone()))
-            .unwrap_or_default()
-    }
-
     /// Returns `None` if this node has no running replica of the set.
     fn read_tier<T>(&self, set: SetId, read: impl FnOnce(&TierState) -> T) -> Option<T> {
         self.options()

@@ -31,7 +31,7 @@ const OTHER_CLUSTER: &str = "another cluster uses the broker set's objects in th
 const OTHER_SERVER: &str =
     "its bucket lacks the objects of the broker set; check leveret.tier.endpoint on all nodes";
 const TOO_MANY_UNUSED: &str = "a broker set has more unused objects in the bucket than leveret.tier.unused_limit, \
-    so its uploads have stopped until they are deleted";
+    so its uploads have stopped until its old directories are gone and its own deletions succeed";
 pub(super) const NEW_DIRECTORY: &str =
     "it uploads to a new directory, and will not delete its earlier objects";
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -287,7 +287,7 @@ impl Cluster {
     }
 
     async fn ask_members_to_read(&self, set: SetId) -> Vec<(NodeId, Option<PeerResponse>)> {
-        self.ask_each_node(self.set_members(set), &PeerRequest::ReadBucket(set), || {
+        self.ask_each_node(self.members_of(set), &PeerRequest::ReadBucket(set), || {
             self.read_bucket(set)
         })
         .await

@@ -78,10 +78,10 @@ impl Mover {
             .cluster
             .topology()
             .read(|topology| topology.transfers().all().filter(|_| bytes > 0).collect());
-        for node in self.members_of(set) {
+        for node in self.cluster.members_of(set) {
             let arriving = transfers
                 .iter()
-                .filter(|other| self.members_of(other.to).contains(&node));
+                .filter(|other| self.cluster.members_of(other.to).contains(&node));
             let needed = bytes
                 + arriving
                     .map(|other| other.total_bytes.saturating_sub(other.copied_bytes))

@@ -37,14 +37,6 @@ async fn read_step(handle: &SetHandle, plan: &mut TransferPlan) -> Option<Bytes>
 }
 
 impl Mover {
-    pub(super) fn members_of(&self, set: SetId) -> Vec<NodeId> {
-        let members = self
-            .cluster
-            .topology()
-            .read(|topology| Some(topology.members().set(set)?.members.clone()));
-        members.unwrap_or_default()
-    }
-
     pub(super) async fn send_transfer_request(
         &self,
         node: NodeId,
@@ -76,7 +68,7 @@ impl Mover {
         turn: usize,
     ) -> Result<SourceReport, MoveError> {
         let (mut members, unreachable) = (
-            self.members_of(set),
+            self.cluster.members_of(set),
             self.cluster.neighbours().unreachable_ids(),
         );
         members.retain(|node| !unreachable.contains(node));
@@ -106,7 +98,7 @@ impl Mover {
         }: QueueTransfer,
     ) -> Result<ClockShift, MoveError> {
         let own_clock = || self.clock_of(to).ok_or(MoveError::SetUnavailable(to));
-        for turn in 0..self.members_of(from).len() {
+        for turn in 0..self.cluster.members_of(from).len() {
             let before = own_clock()?;
             if let Some(source) = self
                 .ask_source(queue, from, TransferCall::Measure, turn)
