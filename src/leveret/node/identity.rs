@@ -167,7 +167,8 @@ pub struct StoredIdentity {
 }
 
 impl StoredIdentity {
-    /// Reads or creates the identity, and starts a new incarnation.
+    /// Reads or creates the identity, and starts a new incarnation. A member stores that only in [`Self::join`], after it has asked its
+    /// peers. Failed starts would otherwise make an older copy of the directory look current.
     ///
     /// # Errors
     /// [`IdentityError`].
@@ -197,7 +198,9 @@ impl StoredIdentity {
             membership: last.membership,
             level: last.level,
         };
-        identity.write()?;
+        if identity.membership.is_none() {
+            identity.write()?;
+        }
         Ok(identity)
     }
 
@@ -570,6 +573,8 @@ mod test {
             DataDirectory::take(dir.path(), Duration::ZERO),
             Err(IdentityError::InUse(_))
         ));
+        // A start that fails before it has joined does not count.
+        StoredIdentity::open(&data_dir).unwrap();
         let second = StoredIdentity::open(&data_dir).unwrap();
         assert_eq!((second.incarnation, second.token), (2, token));
         assert_eq!(second.membership, Some(membership()));

@@ -27,8 +27,6 @@ const NO_MAJORITY: &str =
     "the broker set deletes no objects until a majority of its members respond and have caught up";
 const RECORD_WAIT_MAX: Duration = Duration::from_secs(10);
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The pause of a leader whose record is changing.
-const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// After this time, a member that has not applied the last report counts as one that does not respond.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -84,14 +82,15 @@ impl TierLeader {
     /// Sends no request to the bucket, because a starting member waits for it.
     pub(super) async fn watch_fingerprints(&self) {
         loop {
+            let voters = self.group.members().voters;
             // Only a set that cannot commit fails here, and the health checks report that.
             let is_changing = self.report_fingerprints().await == Ok(true);
-            sleep(if is_changing {
-                REPORT_INTERVAL
-            } else {
-                CHECK_INTERVAL
-            })
-            .await;
+            let next = Instant::now() + CHECK_INTERVAL;
+            sleep(RECORD_CHECK_INTERVAL).await;
+            // New voters are reported at once, because a restart before that could cost the set its directory.
+            while !is_changing && Instant::now() < next && self.group.members().voters == voters {
+                sleep(RECORD_CHECK_INTERVAL).await;
+            }
         }
     }
 
@@ -174,7 +173,7 @@ impl TierLeader {
                     ..report
                 };
             }
-            sleep(REPORT_INTERVAL).await;
+            sleep(RECORD_CHECK_INTERVAL).await;
         };
         let new_owner = OwnerId(report.id);
         self.commit(TierAction::SetFingerprints(report)).await?;
