@@ -146,7 +146,11 @@ impl ObjectReader {
         on_blocking_thread(move || decode().ok_or(TierError::Corrupt(object.id))).await
     }
 
-    async fn index(
+    /// Returns an object's index from the cache, or fetches it into the cache.
+    ///
+    /// # Errors
+    /// [`TierError`].
+    pub async fn index(
         &self,
         ObjectRuns { object, home, .. }: &ObjectRuns,
     ) -> Result<Arc<BlockIndex>, TierError> {

@@ -4,8 +4,10 @@
 //! message is read a moment after it has been leased.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::convert::Infallible;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
@@ -14,11 +16,13 @@ use super::CHECK_INTERVAL;
 use super::leader::{TierJob, TierLeader};
 use leveret_base::QueueId;
 use leveret_log::StoredRun;
-use leveret_queue::set::tier::{FetchWindows, TierAction};
+use leveret_queue::set::tier::{FetchWindows, ObjectRuns, TierAction};
 use leveret_replication::tier::{Portion, TierError};
 
 const PORTION_BYTES_MIN: u64 = 256 << 10;
 const PORTION_BYTES_MAX: u64 = 24 << 20;
+/// Only a queue that keeps consuming quickly gets portions of this size, so it is likely to need the next one.
+const INDEXES_AHEAD_FROM_BYTES: u64 = PORTION_BYTES_MAX / 2;
 /// A portion takes at most the free memory divided by this.
 const MEMORY_SHARE: u64 = 6;
 /// A queue that asks again within the first time gets a larger portion, and after the second a smaller one.
@@ -151,7 +155,11 @@ impl TierLeader {
         bytes: u64,
         reserved: Portion,
     ) -> Result<Option<Portion>, TierError> {
-        let fetched = self.fetch_runs(queue, bytes).await;
+        let fetched = tokio::select! {
+            biased;
+            fetched = self.fetch_runs(queue, bytes) => fetched,
+            never = self.fetch_later_indexes(queue, bytes) => match never {},
+        };
         let runs = fetched.as_deref().unwrap_or_default();
         let portion = (!runs.is_empty()).then(|| reserved.filled(runs));
         self.commit(TierAction::Fetched(
@@ -162,15 +170,28 @@ impl TierLeader {
         fetched.map(|_| portion)
     }
 
+    async fn locate_next(&self, queue: QueueId, bytes: u64) -> Result<Vec<ObjectRuns>, TierError> {
+        self.query(move |machine| {
+            machine
+                .next_portion(queue, bytes)
+                .map(|runs| machine.tier().locate(&runs))
+        })
+        .await
+    }
+
+    /// Fetches the indexes for the portion after this one, which then takes one round trip less. That portion reports any error.
+    async fn fetch_later_indexes(&self, queue: QueueId, bytes: u64) -> Infallible {
+        if bytes >= INDEXES_AHEAD_FROM_BYTES {
+            let reads = self.locate_next(queue, 2 * bytes).await.unwrap_or_default();
+            let reads = reads.iter().take(OBJECTS_MAX);
+            join_all(reads.map(|read| self.reader.index(read))).await;
+        }
+        std::future::pending().await
+    }
+
     /// Returns a queue's next messages in position order. Only the most urgent ones must be readable.
     async fn fetch_runs(&self, queue: QueueId, bytes: u64) -> Result<Vec<StoredRun>, TierError> {
-        let reads = self
-            .query(move |machine| {
-                machine
-                    .next_portion(queue, bytes)
-                    .map(|runs| machine.tier().locate(&runs))
-            })
-            .await?;
+        let reads = self.locate_next(queue, bytes).await?;
         // The state machine knows only the sizes of bodies, so each object gets a limit too.
         let total = reads.iter().map(|read| read.runs.len() as u64).sum::<u64>();
         let reads = Vec::from_iter(reads.into_iter().map(|read| {
