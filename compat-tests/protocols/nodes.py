@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import shutil
 
 import brokers
 from processes import DEADLINE, free_port, wait_for
@@ -41,6 +42,10 @@ class RabbitMQ(ProtocolListeners, brokers.RabbitMQ):
     PLUGINS = "management mqtt stomp web_mqtt web_stomp stream stream_management"
     # Only the commercial edition has AMQP 1.0 over WebSocket.
     LISTENERS = tuple(name for name in LISTENER_KEYS if name != "web_amqp")
+
+
+def copy_files(source, target):
+    shutil.copytree(source, target, ignore=shutil.ignore_patterns("*.sock"), dirs_exist_ok=True)
 
 
 def is_replicated(node, size):

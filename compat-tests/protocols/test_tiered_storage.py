@@ -4,15 +4,14 @@ import contextlib
 import itertools
 import random
 import re
-import shutil
 import time
 import uuid
 
 import pika
 import pytest
 
-from nodes import Leveret, cluster
-from processes import DEADLINE, free_port, wait_for
+from nodes import Leveret, cluster, copy_files
+from processes import DEADLINE, wait_for
 from s3_server import BUCKET, SECRET, S3Server
 
 pytestmark = pytest.mark.long
@@ -88,10 +87,6 @@ def restart_in_turn(nodes):
         node.start()
         warnings += sum(one.log().count(NEW_DIRECTORY) for one in nodes) - before
     return warnings == 0
-
-
-def copy_files(source, target):
-    shutil.copytree(source, target, ignore=shutil.ignore_patterns("*.sock"), dirs_exist_ok=True)
 
 
 def sets_of(node, queue):
@@ -292,22 +287,6 @@ def test_a_copy_of_the_data_directory_deletes_nothing_even_after_a_claim(node, s
             wait_for(lambda one=one: "another cluster uses" in one.cli("doctor")[1], "the conflict")
     wait_for(lambda: node.cli("tier", "claim") and "another cluster" not in succeeds(node, "tier", "status"), "the end of the conflict")
     assert_whole(node, "plain")
-
-
-def test_a_copy_with_the_cluster_secret_does_not_start_while_its_original_runs(tmp_path):
-    secret, address = {"leveret.cluster.secret": "a secret for tests only"}, f"127.0.0.1:{free_port()}"
-    with Leveret(tmp_path / "node", secret | {"leveret.cluster.listener": address}).start() as node:
-
-        def is_refused():
-            with Leveret(tmp_path / uuid.uuid4().hex, secret | {"leveret.cluster.listener": f"127.0.0.1:{free_port()}"}) as copy:
-                with node.frozen():
-                    copy_files(node.directory / "data", copy.directory / "data")
-                with contextlib.suppress(AssertionError):
-                    copy.start()
-                return f"already running at {address}" in copy.log()
-
-        # On a busy host, the original may respond too late.
-        wait_for(is_refused, "a copy to be refused")
 
 
 def test_a_set_deletes_its_own_objects_and_its_failed_uploads(node, s3, prefix):

@@ -25,7 +25,6 @@ pub use run::controller::FailureTimeouts;
 pub use run::elections::format_sets;
 pub use run::level::{FeatureLevels, LevelError, UpgradeOptions};
 pub use run::load::LoadMonitor;
-pub use run::membership::duplicate::check_not_running;
 pub use run::membership::formation::{
     Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,
 };
@@ -33,7 +32,7 @@ pub use run::membership::other_clusters::{find_member, warn_of_separate_clusters
 pub use run::membership::rejoin::{
     JoinRequest, MembershipError, MembershipStatus, fetch_formation, leave, request_join,
 };
-pub use run::membership::stale_data::{KnownToPeers, known_to_peers};
+pub use run::membership::stale_data::{KnownToPeers, known_to_peers, remember_peers};
 pub use run::runners::RunnerAssignments;
 pub use run::sets::conditions::{QueueScheduling, SetCondition, SetState};
 pub use run::sets::keys::DecryptedAccessKey;

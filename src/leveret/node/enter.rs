@@ -54,12 +54,7 @@ pub(super) async fn enter_cluster(
     };
     let mut known = KnownToPeers::default();
     if identity.membership.is_some() {
-        let (unique, responses) = tokio::join!(
-            cluster::check_not_running(&links, &membership, identity.token),
-            cluster::known_to_peers(&links, &membership)
-        );
-        unique?;
-        known = responses;
+        known = cluster::known_to_peers(&links, &membership, &config.data_dir).await;
         if identity.overtake(known.incarnation)? {
             tracing::warn!(
                 "the data directory is an older copy; fetching the missing data from peers"

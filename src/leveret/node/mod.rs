@@ -195,6 +195,8 @@ impl Running {
             config.cluster.peers.clone(),
         );
         core.spawn_cancellable("separate clusters", separate);
+        let remember_peers = leveret_cluster::remember_peers(Arc::clone(&cluster));
+        core.spawn_cancellable("remember peers", remember_peers);
         let alarms = Arc::new(alarm::Alarms::default());
         let [memory, disk] = config.watermarks();
         data_dir.reserve().set_size(reserve_bytes(&config));

@@ -1,6 +1,5 @@
 //! Admits nodes to the cluster, and changes their states at an operator's request.
 
-pub(crate) mod duplicate;
 pub(crate) mod formation;
 pub(crate) mod other_clusters;
 pub(crate) mod profile;

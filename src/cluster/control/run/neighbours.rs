@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::run::sets::ClusterOptions;
 use leveret_base::{NodeId, PipeId};
@@ -35,6 +36,9 @@ use leveret_topology::{NodeRecord, Topology};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest time that a stopping node spends announcing its shutdown.
 const SHUTDOWN_NOTICE_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The problem of a running process that another has replaced. It ends that process.
+const REPLACED: &str = "a copy of its data directory has started at its address, and has taken its place; do not start both again";
 
 /// Substrings of errors that need an operator's action, each with the advice to log.
 const ADVICE: &[(&str, &str)] = &[
@@ -168,8 +172,11 @@ fn membership_problem(topology: &Topology, identity: &NodeIdentity) -> Option<St
         topology.members().node(identity.node)?.incarnation,
         identity.incarnation,
     );
-    let old = known > own || (known == own && !identity.announced);
-    old.then(|| format!("its data directory is an outdated copy; {remedy}"))
+    if identity.announced {
+        return (known > own).then(|| REPLACED.to_owned());
+    }
+    (known >= own && identity.reached)
+        .then(|| format!("its data directory is an outdated copy; {remedy}"))
 }
 
 /// The reachability of the other members, as seen by this node.
@@ -182,6 +189,8 @@ pub struct Neighbours {
     /// The members at the time this node joined.
     first: Vec<NodeRecord>,
     announced: AtomicBool,
+    /// Cancelled when a member reports that another process has taken this one's place.
+    replaced: CancellationToken,
     known: Mutex<BTreeMap<NodeId, Neighbour>>,
     /// The last problem found with each sender, and whether it was logged. Bounded by the number of nodes that were ever members.
     problems: Mutex<BTreeMap<NodeId, (String, bool)>>,
@@ -197,6 +206,7 @@ impl Neighbours {
             topology,
             first: options.membership.formation.nodes.clone(),
             announced: AtomicBool::new(false),
+            replaced: CancellationToken::new(),
             known: Mutex::default(),
             problems: Mutex::default(),
         })
@@ -205,6 +215,12 @@ impl Neighbours {
     /// Records that this incarnation is about to be registered in the topology.
     pub(super) fn mark_announced(&self) {
         self.announced.store(true, Ordering::Release);
+    }
+
+    /// Completes when another process has taken this one's place in the cluster.
+    pub(super) async fn replaced(&self) {
+        self.replaced.cancelled().await;
+        tracing::error!("this node must stop: {REPLACED}");
     }
 
     fn others(&self) -> Vec<NodeRecord> {
@@ -253,6 +269,19 @@ impl Neighbours {
         }
     }
 
+    /// Explains a wait that is due to this node's address, as a suffix for a log line. Empty if there is no sign of that.
+    pub(super) fn unreached_suffix(&self, advertised: &str) -> String {
+        let recorded = self.links.address(self.own.node).unwrap_or_default();
+        let is_suspicious = recorded != advertised || !self.healthy_ids().is_empty();
+        if self.links.is_reached() || !is_suspicious {
+            return String::new();
+        }
+        format!(
+            "; no member has reached this node at its recorded address, {recorded}. Make that address lead to this node, or empty its \
+             data directory, so that it joins as a new member. A copy of a data directory cannot join its original's cluster"
+        )
+    }
+
     /// Probes the other members until the node stops, and then announces the shutdown to them.
     pub(super) async fn run(self: Arc<Self>, supervisor: Supervisor) {
         tokio::select! {
@@ -276,6 +305,9 @@ impl Neighbours {
             .topology
             .read(|topology| membership_problem(topology, identity))
         else {
+            if !identity.reached {
+                return PeerResponse::Acknowledged;
+            }
             self.problems.lock().remove(&identity.node);
             let change = self
                 .known
@@ -323,6 +355,7 @@ mod test {
             incarnation,
             announced: true,
             stopping,
+            reached: true,
         }
     }
 

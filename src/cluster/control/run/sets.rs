@@ -87,11 +87,6 @@ pub enum StartError {
         /// The cause.
         error: LogError,
     },
-    /// Another process has the same identity.
-    #[error(
-        "this member of the cluster is already running at {0}; give a copy of a data directory another cluster secret"
-    )]
-    AlreadyRunning(String),
     /// The node was removed from the cluster.
     #[error(
         "this node was removed from the cluster; to rejoin as a new member, empty its data directory and start it again"

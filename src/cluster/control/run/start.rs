@@ -31,6 +31,7 @@ use crate::run::reconcile::{self, Reconciler};
 use crate::run::set_recovery::{SetRecovery, exclusion};
 use crate::run::sets::addresses;
 use crate::run::sets::keys;
+use crate::run::sets::lifecycle::LeaveReason;
 use crate::run::sets::policies;
 use crate::run::sets::presence::{self};
 use crate::run::start::recovery::Startup;
@@ -164,8 +165,15 @@ async fn start_groups(
         "surplus sets",
         crate::run::controller::surplus_sets::run(controller()),
     );
+    supervisor.spawn_cancellable("replaced", leave_when_replaced(shared()));
     supervisor.spawn_cancellable("level", level::run(levels));
     Ok((cluster, receiver))
+}
+
+/// The other members already refuse this process's new calls. Its shutdown also ends the streams that are open.
+async fn leave_when_replaced(cluster: Arc<Cluster>) {
+    cluster.neighbours().replaced().await;
+    cluster.lifecycle().leave(LeaveReason::Removed);
 }
 
 async fn start_topology(
@@ -236,9 +244,11 @@ async fn start_topology(
 async fn await_topology(cluster: &Cluster) -> Result<(), StartError> {
     let (set, group) = (SetId::TOPOLOGY, cluster.topology_group());
     let state = || {
-        let unreachable = cluster.neighbours().unreachable_suffix();
+        let neighbours = cluster.neighbours();
+        let unreachable = neighbours.unreachable_suffix();
+        let unreached = neighbours.unreached_suffix(&cluster.options().address);
         format!(
-            "the topology: {}{unreachable}",
+            "the topology: {}{unreachable}{unreached}",
             waits::describe_group(group)
         )
     };

@@ -259,6 +259,10 @@ impl PeerRequest {
                 out.put_varint(identity.incarnation);
                 out.put_flag(identity.announced);
                 out.put_flag(identity.stopping);
+                // Releases before 0.4.0 neither send nor read this byte.
+                if !identity.reached {
+                    out.put_flag(false);
+                }
             }
             Self::Drain { node, drain } => {
                 out.put_u8(4);
@@ -368,6 +372,7 @@ impl PeerRequest {
                 incarnation: reader.varint()?,
                 announced: reader.flag()?,
                 stopping: reader.flag()?,
+                reached: reader.is_empty() || reader.flag()?,
             }),
             4 => Self::Drain {
                 node: reader.text()?,

@@ -25,4 +25,6 @@ pub struct NodeIdentity {
     pub announced: bool,
     /// Whether the node is shutting down.
     pub stopping: bool,
+    /// Whether another member has called this process. Until then it may be a copy, so its probes say nothing about the member.
+    pub reached: bool,
 }

@@ -24,10 +24,11 @@ use tower_service::Service;
 
 use super::Membership;
 use super::executor::InlineExecutor;
+use super::fencing::{Fences, Reached};
 use super::frame::{self, Messages};
 use super::relay::{self, RelayRoute};
 use super::tls_io::TlsConnector;
-use super::{AUTH, CLUSTER, LoadedTls, NODE, PeerSecurity, SET, TO};
+use super::{AUTH, CLUSTER, INCARNATION, LoadedTls, NODE, PeerSecurity, SET, TO, TO_INCARNATION};
 use crate::vault::Vault;
 use leveret_base::{HashMap, NodeId, PipeId, PositionRun, SetId};
 use leveret_net::tls::describe_error;
@@ -69,7 +70,8 @@ pub struct OwnIdentity {
     pub(super) node: AtomicU64,
     /// The cluster's id; 0 until it is known.
     pub(super) cluster: AtomicU64,
-    incarnation: AtomicU64,
+    pub(super) incarnation: AtomicU64,
+    pub(super) reached: Reached,
 }
 
 impl OwnIdentity {
@@ -109,8 +111,7 @@ struct Inner {
     addresses: RwLock<HashMap<NodeId, String>>,
     /// The routes to the addresses that cannot be reached directly.
     relays: RwLock<HashMap<String, RelayRoute>>,
-    /// The nodes that an operator has declared permanently lost. No set's traffic is exchanged with them.
-    excluded: RwLock<BTreeSet<NodeId>>,
+    fences: Fences,
     heartbeats: Arc<NodeHeartbeats>,
     /// The addresses to which a call has failed. They are a subset of those in `channels`.
     failed: Mutex<BTreeSet<String>>,
@@ -166,7 +167,7 @@ impl PeerLinks {
             channels: Mutex::new(channels),
             addresses: RwLock::default(),
             relays: RwLock::default(),
-            excluded: RwLock::default(),
+            fences: Fences::default(),
             heartbeats: Arc::default(),
             policies_epoch: AtomicU64::new(0),
             failed: Mutex::default(),
@@ -212,22 +213,59 @@ impl PeerLinks {
 
     /// Refuses all further calls to and from these nodes, except control requests.
     pub fn exclude_nodes(&self, nodes: impl IntoIterator<Item = NodeId>) {
-        self.0.excluded.write().extend(nodes);
+        self.0.fences.excluded.write().extend(nodes);
     }
 
     /// Returns the nodes that were passed to [`Self::exclude_nodes`].
     #[must_use]
     pub fn excluded_nodes(&self) -> BTreeSet<NodeId> {
-        self.0.excluded.read().clone()
+        self.0.fences.excluded.read().clone()
     }
 
-    pub(super) fn check_not_excluded(&self, node: Option<NodeId>) -> Result<(), TransportError> {
-        let excluded = node.filter(|node| self.0.excluded.read().contains(node));
-        excluded.map_or(Ok(()), |node| {
-            Err(transport_error(format!(
-                "node {node} was removed by `leveret cluster recover`"
-            )))
-        })
+    /// Refuses all further calls to and from earlier incarnations of a node, except control requests.
+    pub fn set_incarnation(&self, node: NodeId, incarnation: u64) {
+        let incarnations = &self.0.fences.incarnations;
+        incarnations.write().insert(node, incarnation);
+    }
+
+    pub(super) fn fences(&self) -> &Fences {
+        &self.0.fences
+    }
+
+    /// Returns whether another member has called this process, which proves that it runs at its recorded address.
+    #[must_use]
+    pub fn is_reached(&self) -> bool {
+        self.0.own.reached.get()
+    }
+
+    /// Asks `node` to call this node at its recorded address.
+    ///
+    /// # Errors
+    /// Fails if either call fails, or that node runs a release without this method.
+    pub async fn ask_for_call(&self, node: NodeId) -> Result<(), TransportError> {
+        let own_address = self.address(self.0.own.pipe().node).unwrap_or_default();
+        self.send_call_back(&self.node_target(node)?, vec![own_address.into()])
+            .await
+    }
+
+    /// Answers [`Self::ask_for_call`]. `its_address` counts only for a node that has joined while this one was down.
+    pub(super) async fn call_back(
+        &self,
+        node: NodeId,
+        its_address: String,
+    ) -> Result<(), TransportError> {
+        self.send_call_back(&self.target_or(node, its_address), Vec::new())
+            .await
+    }
+
+    async fn send_call_back(
+        &self,
+        to: &CallTarget,
+        frame: PeerFrame,
+    ) -> Result<(), TransportError> {
+        let (kind, set) = (ChannelKind::Urgent, SetId::TOPOLOGY);
+        let call = self.call_unary(to, kind, super::CALL_BACK, set, frame);
+        call.await.map(drop)
     }
 
     /// Returns the route that calls to this address take, unless they go there directly.
@@ -269,9 +307,14 @@ impl PeerLinks {
 
     /// Returns the target for a Raft peer. The topology's address is preferred, because the membership's may be older.
     fn peer_target(&self, peer: &Peer) -> CallTarget {
-        self.node_target(peer.node).unwrap_or_else(|_| CallTarget {
-            node: Some(peer.node),
-            address: peer.address.clone(),
+        self.target_or(peer.node, peer.address.as_str())
+    }
+
+    /// Uses `address` if this node knows none for `node`.
+    fn target_or(&self, node: NodeId, address: impl Into<String>) -> CallTarget {
+        self.node_target(node).unwrap_or_else(|_| CallTarget {
+            node: Some(node),
+            address: address.into(),
             relay: None,
         })
     }
@@ -315,9 +358,11 @@ impl PeerLinks {
 
     fn headers(&self, set: SetId, to: Option<NodeId>) -> HeaderMap {
         let own = &self.0.own;
-        let mut headers = HeaderMap::with_capacity(7);
+        let mut headers = HeaderMap::with_capacity(10);
         if let Some(to) = to {
             headers.insert(TO, to.0.into());
+            headers.insert(TO_INCARNATION, self.0.fences.incarnation_of(to).into());
+            headers.insert(INCARNATION, own.incarnation.load(Ordering::Acquire).into());
         }
         headers.insert(
             http::header::CONTENT_TYPE,
@@ -340,7 +385,12 @@ impl PeerLinks {
         set: SetId,
         body: Body,
     ) -> Result<Messages, TransportError> {
-        self.check_not_excluded(to.node)?;
+        if let Some(node) = to.node {
+            self.0.fences.check_not_excluded(node)?;
+            if !self.is_reached() && method != super::CALL_BACK {
+                return Err(transport_error("no member has called this node yet"));
+            }
+        }
         let mut request = http::Request::new(body);
         *request.method_mut() = http::Method::POST;
         *request.version_mut() = http::Version::HTTP_2;

@@ -13,11 +13,13 @@
 //! | `Control` | one control request | one response |
 //! | `Heartbeat` | the quiet sets that the sender leads | whether this node agrees, for each set |
 //! | `NodeSuspected` | empty; asks this node to probe all members | empty |
+//! | `CallBack` | the sender's recorded address, or nothing in the call that answers it; see [`fencing`] | empty |
 //! | `Relay` | a call of another method, for a node that the sender cannot reach | that node's response |
 
 pub mod control;
 mod events;
 mod executor;
+mod fencing;
 mod forwarded;
 mod frame;
 mod hub;
@@ -67,6 +69,7 @@ const CONTROL: &str = "/leveret.Peer/Control";
 const HEARTBEAT: &str = "/leveret.Peer/Heartbeat";
 const RELAY: &str = "/leveret.Peer/Relay";
 const NODE_SUSPECTED: &str = "/leveret.Peer/NodeSuspected";
+const CALL_BACK: &str = "/leveret.Peer/CallBack";
 
 /// The error text with which every release rejects an unknown method.
 pub const NO_SUCH_METHOD: &str = "no such method";
@@ -78,6 +81,9 @@ const CLUSTER: HeaderName = HeaderName::from_static("x-leveret-cluster");
 const NODE: HeaderName = HeaderName::from_static("x-leveret-node");
 /// The intended recipient, because another node may have taken over the address.
 const TO: HeaderName = HeaderName::from_static("x-leveret-to");
+/// The sender's incarnation, and the latest one of the recipient that the sender's topology has recorded.
+const INCARNATION: HeaderName = HeaderName::from_static("x-leveret-incarnation");
+const TO_INCARNATION: HeaderName = HeaderName::from_static("x-leveret-to-incarnation");
 const SET: HeaderName = HeaderName::from_static("x-leveret-set");
 const AUTH: HeaderName = HeaderName::from_static("x-leveret-auth");
 

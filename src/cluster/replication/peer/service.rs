@@ -5,7 +5,7 @@
 //! - A node of another cluster is rejected with an error that explains why.
 //! - A pipe's batches are proposed in order, and the first failure ends the pipe.
 //! - A request for the node that previously had this address is rejected. Otherwise an empty replica could vote in that node's place, and
-//!   entries that it had acknowledged could be lost.
+//!   entries that it had acknowledged could be lost. [`super::fencing`] has the rules for copies of a node.
 
 use std::any::Any;
 use std::convert::Infallible;
@@ -38,6 +38,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 use super::control;
 use super::events::WatchRequest;
 use super::executor::InlineExecutor;
+use super::fencing::check_incarnation;
 use super::frame::{self, Messages};
 use super::hub::{HostedSet, PeerHub};
 use super::links::{CONNECTION_WINDOW, HTTP_FRAME_BYTES, OwnIdentity, STREAM_WINDOW};
@@ -45,13 +46,13 @@ use super::stoppable_io::StoppableIo;
 use super::tls_io::AcceptedIo;
 use super::unauthenticated::Unauthenticated;
 use super::watch::watch;
-use super::{AUTH, CLUSTER, NODE, PeerSecurity, SET, TO};
+use super::{AUTH, CLUSTER, INCARNATION, NODE, PeerSecurity, SET, TO, TO_INCARNATION};
 use crate::local_set::LocalSet;
 use crate::set_handle::{ReadError, SetHandle};
 use leveret_base::coding::Reader;
-use leveret_base::{Position, PositionRun, SetId};
+use leveret_base::{NodeId, Position, PositionRun, SetId};
 use leveret_net::tls::CertificateRefused;
-use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame};
+use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame, TransportError};
 use leveret_runtime::Supervisor;
 
 const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -320,25 +321,30 @@ impl PeerService {
         hosted.ok_or_else(|| Status::unavailable(format!("no replica of set {set} here")))
     }
 
-    /// Checks that a request comes from a member of a cluster, and is meant for this node.
-    fn check_recipient(&self, headers: &HeaderMap) -> Result<(), Status> {
-        if numeric_header(headers, &CLUSTER).unwrap_or(0) == 0 {
+    /// Checks that a request comes from a member of a cluster, and is meant for this process. Returns the sender.
+    fn check_recipient(&self, headers: &HeaderMap) -> Result<NodeId, Status> {
+        let number = |name| numeric_header(headers, &name);
+        let refused = |error: TransportError| Status::failed_precondition(error.0);
+        if number(CLUSTER).unwrap_or(0) == 0 {
             return Err(Status::failed_precondition("not a member of a cluster"));
         }
-        if let Some(links) = self.hub.links.get() {
-            let sender = numeric_header(headers, &NODE).map(leveret_base::NodeId);
-            links
-                .check_not_excluded(sender)
-                .map_err(|error| Status::failed_precondition(error.0))?;
-        }
-        let own = self.own.node.load(Ordering::Acquire);
+        let own = self.own.pipe();
         // Nodes of release 6b25ac8 do not name the recipient.
-        let to = numeric_header(headers, &TO).unwrap_or(own);
-        if to != own {
-            let text = format!("this is node {own}, and no longer node {to}");
+        let to = number(TO).map_or(own.node, NodeId);
+        if to != own.node {
+            let text = format!("this is node {}, and no longer node {to}", own.node);
             return Err(Status::failed_precondition(text));
         }
-        Ok(())
+        self.own.reached.set();
+        let recorded = number(TO_INCARNATION).unwrap_or(0);
+        check_incarnation(own.node, Some(own.incarnation), recorded).map_err(refused)?;
+        let sender = NodeId(number(NODE).unwrap_or(0));
+        if let Some(fences) = self.hub.links.get().map(|links| links.fences()) {
+            fences.check_not_excluded(sender).map_err(refused)?;
+            check_incarnation(sender, number(INCARNATION), fences.incarnation_of(sender))
+                .map_err(refused)?;
+        }
+        Ok(sender)
     }
 
     async fn dispatch(
@@ -425,6 +431,15 @@ impl PeerService {
                 self.check_recipient(&head.headers)?;
                 require_message(messages.next().await?)?;
                 self.hub.node_suspected.notify_one();
+                Ok(single_response(Bytes::new()))
+            }
+            super::CALL_BACK => {
+                let sender = self.check_recipient(&head.headers)?;
+                let address = require_message(messages.next().await?)?;
+                if let Some(links) = self.hub.links.get().filter(|_| !address.is_empty()) {
+                    let called = links.call_back(sender, String::from_utf8_lossy(&address).into());
+                    called.await.map_err(|error| Status::unavailable(error.0))?;
+                }
                 Ok(single_response(Bytes::new()))
             }
             _ => Err(Status::unimplemented(super::NO_SUCH_METHOD)),

@@ -4,8 +4,9 @@ use std::sync::atomic::Ordering;
 
 use futures_util::future::OptionFuture;
 use rand::seq::IteratorRandom;
+use tokio::time::timeout;
 
-use super::{Neighbours, ProbeResult, RESPONSE_TIMEOUT, advice};
+use super::{Neighbours, ProbeResult, REPLACED, RESPONSE_TIMEOUT, advice};
 use leveret_base::NodeId;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::peer::{NODE_STARTING, NodeIdentity, RelayRoute};
@@ -25,8 +26,12 @@ impl Neighbours {
                 .clone()
                 .map(|route| self.probe_through(&address, Some(route), stopping)),
         );
-        let ((direct, reason), relayed) =
-            tokio::join!(biased; self.probe_through(&address, None, stopping), relayed);
+        let call_back = OptionFuture::from(
+            (!self.links.is_reached())
+                .then(|| timeout(RESPONSE_TIMEOUT, self.links.ask_for_call(node.id))),
+        );
+        let ((direct, reason), relayed, _) =
+            tokio::join!(biased; self.probe_through(&address, None, stopping), relayed, call_back);
         let has_failed = |result: &ProbeResult| matches!(result, ProbeResult::Unreachable(_));
         let relayed = relayed
             .map(|(result, _)| result)
@@ -76,14 +81,20 @@ impl Neighbours {
             incarnation: self.own.incarnation,
             announced: self.announced.load(Ordering::Acquire),
             stopping,
+            reached: self.links.is_reached(),
         };
         let request =
             self.links
                 .control_through(address, relay, PeerRequest::Identify(identity).encode());
-        let reason = match tokio::time::timeout(RESPONSE_TIMEOUT, request).await {
+        let reason = match timeout(RESPONSE_TIMEOUT, request).await {
             Ok(Ok(response)) => {
                 let last_result = match PeerResponse::decode(&response) {
-                    Ok(PeerResponse::Text(problem)) => ProbeResult::Rejected(problem),
+                    Ok(PeerResponse::Text(problem)) => {
+                        if problem == REPLACED {
+                            self.replaced.cancel();
+                        }
+                        ProbeResult::Rejected(problem)
+                    }
                     _ => ProbeResult::Reachable,
                 };
                 return (last_result, String::new());

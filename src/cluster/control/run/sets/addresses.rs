@@ -21,7 +21,7 @@ pub(crate) fn add_from_membership(group: &Group, links: &PeerLinks) {
     }
 }
 
-/// Applies address changes from the topology until the node stops.
+/// Applies the addresses and incarnations in the topology until the node stops.
 pub(crate) async fn follow_topology(
     topology: Arc<SharedTopology>,
     links: PeerLinks,
@@ -40,6 +40,7 @@ pub(crate) async fn follow_topology(
                     tracing::info!(node, before, now, "a node's address has changed");
                 }
                 links.set_address(node.id, &node.address);
+                links.set_incarnation(node.id, node.incarnation);
             }
             initialized |= topology.members().nodes().next().is_some();
         });

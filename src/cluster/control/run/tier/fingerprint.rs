@@ -20,8 +20,7 @@ use leveret_queue::set::tier::{
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::tier::TierError;
 
-const MAY_BE_COPY: &str = "the broker set may be a copy: it has been recovered, a member's address has changed, \
-    or too many members have restarted or do not respond";
+const MAY_BE_COPY: &str = "the broker set may be a copy: it has been recovered, or too many members have restarted or do not respond";
 const NOT_RECORDED: &str = "a broker set has not recorded this restart yet, and leaves its directory if another member restarts now";
 const NO_MAJORITY: &str =
     "the broker set deletes no objects until a majority of its members respond and have caught up";
@@ -129,19 +128,11 @@ impl TierLeader {
             responses.insert(node, fingerprint);
             up_to_date.insert(node, fingerprint.filter(|_| is_up_to_date));
         }
-        let options = self.cluster.options();
-        let address = |node| match node == self.cluster.node() {
-            true => Some(options.address.clone()),
-            false => options.links.address(node),
-        };
         let report = FingerprintReport {
             id: rand::random(),
             follows: record.last_report(),
             epoch: leveret_raft::epoch_of(self.term),
-            members: voters
-                .into_iter()
-                .map(|(node, stored)| (node, address(node).unwrap_or(stored).into()))
-                .collect(),
+            members: voters.into_keys().collect(),
             responses,
         };
         Ok(FingerprintSurvey {

@@ -201,15 +201,9 @@ impl Cluster {
 
     /// Returns the directory of any replica here that has objects in a bucket.
     fn needed_home(&self) -> Option<leveret_queue::set::tier::TierHome> {
-        self.sets().find_map(|(_, handle)| {
-            handle.with(|replica| {
-                replica
-                    .machine()
-                    .tier()
-                    .in_bucket()
-                    .next()
-                    .and(replica.machine().tier().home())
-                    .cloned()
+        self.sets().find_map(|(set, _)| {
+            self.read_tier(set, |tier| {
+                tier.in_bucket().next().and(tier.home()).cloned()
             })?
         })
     }

@@ -55,6 +55,7 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
             incarnation: 300,
             announced: true,
             stopping: false,
+            reached: true,
         }),
         PeerRequest::Drain {
             node: "rabbit@a".into(),

@@ -76,10 +76,7 @@ fn fingerprints(set: &TestSet, members: &[u64]) -> FingerprintReport {
         id: set.index + 1,
         follows: set.machine.tier().fingerprints().last_report(),
         epoch: 0,
-        members: responses
-            .keys()
-            .map(|node| (*node, "host".into()))
-            .collect(),
+        members: responses.keys().copied().collect(),
         responses,
     }
 }
@@ -296,21 +293,16 @@ fn the_majority_that_keeps_an_owner_id_is_one_of_all_previous_members() {
 }
 
 #[test]
-fn a_recovery_or_a_new_address_ends_the_ownership_even_if_a_majority_vouches() {
-    for (epoch, address) in [(1, "host"), (0, "another host")] {
-        let mut set = with_bucket();
-        record(&mut set, &[1, 2, 3]);
-        let mut change = FingerprintReport {
-            epoch,
-            ..fingerprints(&set, &[1, 2, 3])
-        };
-        change
-            .members
-            .insert(leveret_base::NodeId(1), address.into());
-        assert!(set.machine.tier().fingerprints().needs(&change));
-        assert!(!keeps_owner(&mut set, change.clone()));
-        assert!(!set.machine.tier().fingerprints().needs(&change));
-    }
+fn a_recovered_set_takes_a_new_owner_id_even_if_its_members_vouch_for_it() {
+    let (mut set, members) = (with_bucket(), [1, 2, 3]);
+    record(&mut set, &members);
+    let recovered = FingerprintReport {
+        epoch: 1,
+        ..fingerprints(&set, &members)
+    };
+    assert!(set.machine.tier().fingerprints().needs(&recovered));
+    assert!(!keeps_owner(&mut set, recovered.clone()));
+    assert!(!set.machine.tier().fingerprints().needs(&recovered));
 }
 
 #[test]
@@ -319,7 +311,7 @@ fn a_former_member_vouches_until_its_replacement_is_confirmed() {
     record(&mut set, &[1, 2, 3]);
     for is_still_needed in [true, false] {
         let mut change = fingerprints(&set, &[1, 0, 3, 4]);
-        let (former, _) = change.members.pop_first().unwrap();
+        let former = change.members.remove(0);
         assert!(keeps_owner(&mut set, change));
         assert_eq!(
             set.machine.tier().fingerprints().nodes().contains(&former),

@@ -3,10 +3,8 @@
 //! The record changes in two steps, like a configuration in Raft's joint consensus. One report makes the change, and the next confirms it.
 //! The set keeps its owner ID only if a majority of the old record, and one of the new record, have applied the change and kept running.
 //! Any two majorities share a process, so at most one cluster can prove its ownership, even if a member and its copy run at once.
-//! A member with a new address may be a copy that has joined the original, so the set then takes a new owner ID.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::NodeId;
@@ -24,8 +22,8 @@ pub struct FingerprintReport {
     pub follows: u64,
     /// The epoch of the leader's term. A recovery changes it, and ends the ownership, because the lost members may still be running.
     pub epoch: u64,
-    /// The set's voters, with their addresses.
-    pub members: BTreeMap<NodeId, Arc<str>>,
+    /// The set's voters.
+    pub members: Vec<NodeId>,
     /// Their responses, and those of the former members that are still in the record.
     pub responses: Fingerprints,
 }
@@ -35,7 +33,6 @@ pub struct FingerprintReport {
 pub struct FingerprintRecord {
     last_report: u64,
     epoch: u64,
-    addresses: BTreeMap<NodeId, Arc<str>>,
     current: Fingerprints,
     previous: Fingerprints,
 }
@@ -50,7 +47,6 @@ fields!(FingerprintReport {
 fields!(FingerprintRecord {
     last_report,
     epoch,
-    addresses,
     current,
     previous
 });
@@ -94,19 +90,9 @@ impl FingerprintRecord {
     /// Returns whether a report would make or confirm a change.
     #[must_use]
     pub fn needs(&self, report: &FingerprintReport) -> bool {
-        self.is_voided_by(report)
+        report.epoch != self.epoch
             || self.previous != self.current
             || self.updated(report) != self.current
-    }
-
-    /// Returns whether the set must take a new owner ID even if a majority vouches for it.
-    fn is_voided_by(&self, report: &FingerprintReport) -> bool {
-        let has_moved = |(node, address)| {
-            self.addresses
-                .get(node)
-                .is_some_and(|known| known != address)
-        };
-        report.epoch != self.epoch || report.members.iter().any(has_moved)
     }
 
     /// A member that has not responded keeps its fingerprint.
@@ -118,7 +104,7 @@ impl FingerprintRecord {
         };
         report
             .members
-            .keys()
+            .iter()
             .map(|node| (*node, newest(node)))
             .collect()
     }
@@ -128,14 +114,13 @@ impl FingerprintRecord {
         if report.follows != self.last_report {
             return true;
         }
-        let is_original = !self.is_voided_by(report) && self.has_majority_in(&report.responses);
+        let is_original = report.epoch == self.epoch && self.has_majority_in(&report.responses);
         if !is_original {
             self.current = Self::default().updated(report);
         }
         *self = Self {
             last_report: report.id,
             epoch: report.epoch,
-            addresses: report.members.clone(),
             current: self.updated(report),
             previous: self.current.clone(),
         };

@@ -1,0 +1,103 @@
+"""A copy of a member's data directory has its identity. Only one of them may act for that member."""
+
+import contextlib
+import shutil
+
+import pytest
+
+from nodes import Leveret, cluster, copy_files, is_replicated
+from processes import DEADLINE, free_port, wait_for
+from stream_cluster import LoadBalancer
+
+pytestmark = pytest.mark.long
+
+LISTENER = "leveret.cluster.listener"
+
+
+def elsewhere(node, directory, port=None):
+    """Returns a node with the same name, files and cluster settings, which listens on other ports."""
+    settings = {key: value for key, value in node.settings.items() if key.startswith("leveret.cluster.")}
+    copy = Leveret(directory, settings | {LISTENER: f"127.0.0.1:{port or free_port()}"})
+    copy.environment["RABBITMQ_NODENAME"] = node.environment["RABBITMQ_NODENAME"]
+    copy_files(node.directory / "data", directory / "data")
+    return copy
+
+
+def spawn(node):
+    return node.launch(node.serve_command(), "", node.environment)
+
+
+def publish(node, numbers):
+    with node.connect("guest", "guest") as connection:
+        channel = connection.channel()
+        channel.queue_declare("orders", durable=True)
+        channel.confirm_delivery()
+        for number in numbers:
+            channel.basic_publish("", "orders", b"%d" % number)
+
+
+def assert_has(node, count):
+    with node.connect("guest", "guest") as connection:
+        deliveries = connection.channel().consume("orders", inactivity_timeout=DEADLINE)
+        assert [next(deliveries)[2] for _ in range(count)] == [b"%d" % number for number in range(count)]
+
+
+def test_copies_at_other_addresses_wait_and_do_not_disturb_their_originals(tmp_path):
+    with cluster(tmp_path, 3) as nodes, contextlib.ExitStack() as stack:
+        publish(nodes[0], range(20))
+        for node in nodes:
+            node.stop()
+        copies = [stack.enter_context(spawn(elsewhere(node, tmp_path / f"copy{at}"))) for at, node in enumerate(nodes)]
+        for node in nodes:
+            spawn(node)
+        wait_for(lambda: all("startup complete" in node.log() for node in nodes), "the originals to start")
+        for at, node in enumerate(nodes):
+            node.stop()
+            publish(nodes[at - 1], range(20 * at + 20, 20 * at + 40))
+            node.start()
+        for node, copy in zip(nodes, copies, strict=True):
+            cause = f"no member has reached this node at its recorded address, {node.settings[LISTENER]}"
+            wait_for(lambda cause=cause, copy=copy: cause in copy.log(), "the copy to name the cause of its wait")
+            assert "startup complete" not in copy.log() and "cannot rejoin" not in node.log()
+        assert_has(nodes[0], 80)
+
+
+def test_a_node_stops_when_a_copy_has_taken_over_its_address(tmp_path):
+    with cluster(tmp_path, 2) as nodes, contextlib.closing(LoadBalancer()) as address:
+        ports = [free_port(), free_port()]
+        address.targets = ports[:1]
+        settings = {key: value for key, value in nodes[1].settings.items() if key.startswith("leveret.cluster.")}
+        settings |= {LISTENER: f"127.0.0.1:{ports[0]}", "leveret.cluster.address": f"127.0.0.1:{address.port}"}
+        original = Leveret(tmp_path / "original", settings)
+        original.environment["RABBITMQ_NODENAME"] = "third@localhost"
+        with original.start(), contextlib.ExitStack() as stack:
+            wait_for(lambda: is_replicated(nodes[0], 3), "every broker set to have its replicas")
+            publish(original, range(20))
+            with original.frozen():
+                address.targets = ports[1:]
+                copy = stack.enter_context(elsewhere(original, tmp_path / "copy", ports[1]).start())
+                publish(copy, range(20, 40))
+            assert original.process.wait(DEADLINE) == 1
+            assert "this node must stop: a copy of its data directory" in original.log()
+            assert_has(copy, 40)
+
+
+def test_the_first_node_asks_later_members_whether_its_directory_is_outdated(tmp_path):
+    with cluster(tmp_path, 3) as nodes:
+        first, data = nodes[0], nodes[0].directory / "data"
+        peers = [node.settings[LISTENER].encode() for node in nodes[1:]]
+        wait_for(lambda: (note := data / "sets/0/peers").exists() and all(map(note.read_bytes().count, peers)), "the list of peers")
+        first.stop()
+        copy_files(data, tmp_path / "old")
+        publish(first.start(), range(20))
+
+        def is_noticed():
+            first.stop()
+            shutil.rmtree(data)
+            copy_files(tmp_path / "old", data)
+            return "is an older copy" in first.launch(first.serve_command(), "member of a cluster", first.environment).log()
+
+        # On a busy host, the peers may respond too late.
+        wait_for(is_noticed, "the node to notice")
+        wait_for(lambda: "startup complete" in first.log(), "the node to start")
+        assert_has(first, 20)

@@ -1,0 +1,141 @@
+//! Decides which process acts for a member, because a copy of its data directory has the same identity. Two such processes could vote
+//! twice in a term, and so give a Raft group two leaders.
+//!
+//! - **A process makes no call to a broker set until another member has called it.** Members call the addresses that the cluster has
+//!   recorded, so a copy at any other address stays silent. A starting node asks for that call with `CallBack`.
+//! - **Members exchange no such calls with an earlier incarnation than the topology has recorded.** If a copy has taken over the address,
+//!   that excludes the process which it has replaced.
+//!
+//! Control requests are exempt, so that a process can learn why it is excluded.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::RwLock;
+
+use leveret_base::{HashMap, NodeId};
+use leveret_raft::TransportError;
+
+/// Whether another member has called this process.
+#[derive(Debug, Default)]
+pub(super) struct Reached(AtomicBool);
+
+impl Reached {
+    pub fn set(&self) {
+        self.0.store(true, Ordering::Release);
+    }
+
+    pub fn get(&self) -> bool {
+        self.0.load(Ordering::Acquire)
+    }
+}
+
+/// The processes with which this node exchanges no set's traffic.
+#[derive(Default)]
+pub(super) struct Fences {
+    /// The nodes that an operator has declared permanently lost.
+    pub excluded: RwLock<BTreeSet<NodeId>>,
+    /// The latest incarnation of each node, as the topology has recorded it.
+    pub incarnations: RwLock<HashMap<NodeId, u64>>,
+}
+
+impl Fences {
+    pub fn incarnation_of(&self, node: NodeId) -> u64 {
+        self.incarnations.read().get(&node).copied().unwrap_or(0)
+    }
+
+    pub fn check_not_excluded(&self, node: NodeId) -> Result<(), TransportError> {
+        if self.excluded.read().contains(&node) {
+            return Err(TransportError(format!(
+                "node {node} was removed by `leveret cluster recover`"
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Fails if a later incarnation of `node` has been recorded. Releases before 0.4.0 name no incarnation.
+pub(super) fn check_incarnation(
+    node: NodeId,
+    running: Option<u64>,
+    recorded: u64,
+) -> Result<(), TransportError> {
+    match running {
+        Some(running) if running < recorded => Err(TransportError(format!(
+            "node {node} has started as incarnation {recorded}, so incarnation {running} is outdated"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::peer::{OwnIdentity, PeerHub, PeerLinks, PeerSecurity, serve};
+    use leveret_runtime::Supervisor;
+
+    const FIRST: NodeId = NodeId(1);
+    const SECOND: NodeId = NodeId(2);
+
+    /// Starts a process that listens for peers, and returns its links and its address.
+    async fn process(node: NodeId, incarnation: u64) -> (PeerLinks, String) {
+        let (own, hub) = (
+            Arc::new(OwnIdentity::default()),
+            Arc::new(PeerHub::default()),
+        );
+        own.node.store(node.0, Ordering::Release);
+        own.cluster.store(1, Ordering::Release);
+        own.incarnation.store(incarnation, Ordering::Release);
+        let security = PeerSecurity::new("secret", None);
+        let links = PeerLinks::new(Arc::clone(&own), security.clone());
+        hub.links.get_or_init(|| links.clone());
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        tokio::spawn(serve(listener, hub, own, security, Supervisor::default()));
+        (links, address)
+    }
+
+    async fn refusal(from: &PeerLinks, to: NodeId) -> String {
+        let result = from.report_suspected_node(to).await;
+        result.err().map(|error| error.0).unwrap_or_default()
+    }
+
+    #[tokio::test]
+    async fn only_the_process_at_the_recorded_address_may_call() {
+        for knows_address in [true, false] {
+            let (original, recorded) = process(FIRST, 1).await;
+            let (copy, own_address) = process(FIRST, 2).await;
+            let (peer, peer_address) = process(SECOND, 1).await;
+            copy.set_address(SECOND, &peer_address);
+            original.set_address(SECOND, &peer_address);
+            if knows_address {
+                peer.set_address(FIRST, &recorded);
+                copy.set_address(FIRST, &own_address);
+            } else {
+                copy.set_address(FIRST, &recorded);
+            }
+            assert!(refusal(&original, SECOND).await.contains("no member"));
+            copy.ask_for_call(SECOND).await.unwrap();
+            assert!(refusal(&copy, SECOND).await.contains("no member"));
+            assert_eq!(refusal(&original, SECOND).await, "");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_earlier_incarnation_neither_calls_nor_is_called() {
+        let (first, first_address) = process(FIRST, 4).await;
+        let (second, second_address) = process(SECOND, 1).await;
+        first.set_address(SECOND, &second_address);
+        second.set_address(FIRST, &first_address);
+        first.ask_for_call(SECOND).await.unwrap();
+        for (recorded, is_refused) in [(3, false), (4, false), (5, true)] {
+            second.set_incarnation(FIRST, recorded);
+            for error in [refusal(&first, SECOND).await, refusal(&second, FIRST).await] {
+                assert_eq!(error.contains("incarnation 4 is outdated"), is_refused);
+                assert_eq!(error.is_empty(), !is_refused);
+            }
+        }
+    }
+}
