@@ -82,14 +82,17 @@ def test_a_node_stops_when_a_copy_has_taken_over_its_address(tmp_path):
             assert_has(copy, 40)
 
 
-def test_the_first_node_asks_later_members_whether_its_directory_is_outdated(tmp_path):
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_the_first_node_rebuilds_an_outdated_directory_from_later_members(tmp_path, is_interrupted):
     with cluster(tmp_path, 3) as nodes:
         first, data = nodes[0], nodes[0].directory / "data"
-        peers = [node.settings[LISTENER].encode() for node in nodes[1:]]
-        wait_for(lambda: (note := data / "sets/0/peers").exists() and all(map(note.read_bytes().count, peers)), "the list of peers")
+        note, voters = data / "sets/0/peers", [f"true {node.settings[LISTENER]}\n".encode() for node in nodes[1:]]
+        wait_for(lambda: note.exists() and all(map(note.read_bytes().count, voters)), "the list of peers")
         first.stop()
         copy_files(data, tmp_path / "old")
         publish(first.start(), range(20))
+        if is_interrupted:
+            nodes[2].stop()
 
         def is_noticed():
             first.stop()
@@ -99,5 +102,10 @@ def test_the_first_node_asks_later_members_whether_its_directory_is_outdated(tmp
 
         # On a busy host, the peers may respond too late.
         wait_for(is_noticed, "the node to notice")
+        if is_interrupted:
+            first.stop()
+            spawn(nodes[2])
+            spawn(first)
+        wait_for(lambda: first.log().count("was rebuilt from its peers") == 4, "the topology and three broker sets to be rebuilt")
         wait_for(lambda: "startup complete" in first.log(), "the node to start")
         assert_has(first, 20)

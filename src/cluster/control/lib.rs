@@ -28,11 +28,12 @@ pub use run::load::LoadMonitor;
 pub use run::membership::formation::{
     Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,
 };
+pub use run::membership::noted_peers::note_peers;
 pub use run::membership::other_clusters::{find_member, warn_of_separate_clusters};
 pub use run::membership::rejoin::{
     JoinRequest, MembershipError, MembershipStatus, fetch_formation, leave, request_join,
 };
-pub use run::membership::stale_data::{KnownToPeers, known_to_peers, remember_peers};
+pub use run::membership::stale_data::{KnownToPeers, known_to_peers, mark_all_stale};
 pub use run::runners::RunnerAssignments;
 pub use run::sets::conditions::{QueueScheduling, SetCondition, SetState};
 pub use run::sets::keys::DecryptedAccessKey;

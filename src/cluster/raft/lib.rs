@@ -65,7 +65,7 @@ pub use liveness::{ExtractSlots, Liveness, SnapshotReader};
 pub use machine::{BackupAppendix, Machine, MachineError, PageStore, SnapshotPages};
 pub use members::{LastContact, Members};
 pub use node_heartbeats::NodeHeartbeats;
-pub use options::{ACKNOWLEDGED_UNKNOWN, GroupOptions, OnFatal};
+pub use options::{GroupOptions, OnFatal};
 pub use proposal::{Committed, ProposalReceipt};
 pub use rebuild::mark_for_rebuild;
 pub use rescue::{

@@ -12,9 +12,6 @@ use leveret_log::{Disk, LogOptions};
 /// Called once, from any thread, with the reason that the replica has failed. The process must then exit.
 pub type OnFatal = Arc<dyn Fn(SetId, &str) + Send + Sync>;
 
-/// See [`GroupOptions::acknowledged`].
-pub const ACKNOWLEDGED_UNKNOWN: u64 = u64::MAX;
-
 /// The settings of one replica.
 #[derive(Clone)]
 pub struct GroupOptions {
@@ -29,7 +26,6 @@ pub struct GroupOptions {
     /// The nodes that hold replicas, with their addresses. Data that this replica has lost is fetched from them.
     pub peers: Vec<(NodeId, String)>,
     /// The last entry that this replica is known to have acknowledged. A replica with a shorter log is an outdated copy.
-    /// [`ACKNOWLEDGED_UNKNOWN`] means that it is outdated, but by an unknown amount.
     pub acknowledged: Option<u64>,
     /// Options of the log.
     pub log: LogOptions,

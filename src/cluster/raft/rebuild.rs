@@ -6,7 +6,7 @@
 //!
 //! | Marker file | Action at startup |
 //! | --- | --- |
-//! | Empty (written by [`mark_for_rebuild`] while the replica ran) | Query the peers and begin the rebuild |
+//! | Empty (written by [`mark_for_rebuild`]) | Query the peers and begin the rebuild |
 //! | [`Phase::Clearing`] | Delete the remaining files |
 //! | [`Phase::CatchingUp`] | Continue with the entries received so far |
 //!
@@ -156,7 +156,9 @@ pub(super) async fn resume(options: &GroupOptions) -> Result<Option<ReplicaRebui
     };
     if bytes.is_empty() {
         let no_peers = options.peers.iter().all(|(node, _)| *node == options.node);
-        let reason = RaftError::Log("its index could not be read".into());
+        let reason = RaftError::Log(
+            "its index could not be read, or its data directory is an older copy".into(),
+        );
         return match no_peers {
             true => Ok(None),
             false => begin(options, &reason).await.map(Some),

@@ -29,7 +29,7 @@ use super::shared::{GroupShared, GroupSharedInit};
 use super::snapshot::{DurableSnapshot, blocking};
 use super::store::{LogStore, decode_vote};
 use super::types::{RaftTypes, Vote};
-use super::{ACKNOWLEDGED_UNKNOWN, Group, GroupOptions, RaftError};
+use super::{Group, GroupOptions, RaftError};
 use leveret_log::{Log, Recovered};
 
 /// Maximum number of entries in one append to a follower. The store's reads limit their bytes.
@@ -211,20 +211,14 @@ async fn read(options: &GroupOptions, repairer: &Repairer) -> Result<OnDisk, Loa
 async fn check_not_outdated(options: &GroupOptions, found: OnDisk) -> Result<OnDisk, LoadError> {
     let end = found.log.last().or_else(|| found.log.purged());
     let end = end.map_or(0, |(index, _)| index);
-    // Without peers there is nothing to rebuild from, and this copy may be complete.
-    let no_peers = options.peers.is_empty();
-    let lacks = |known: &u64| *known > end && !(*known == ACKNOWLEDGED_UNKNOWN && no_peers);
-    let Some(known) = options.acknowledged.filter(lacks) else {
+    let Some(known) = options.acknowledged.filter(|known| *known > end) else {
         return Ok(found);
     };
     let closed = blocking(move || found.log.close().map_err(std::io::Error::other)).await;
     closed.map_err(|error| RaftError::Log(error.to_string()))?;
-    let detail = match known {
-        ACKNOWLEDGED_UNKNOWN => "its last acknowledged entry is unknown".to_owned(),
-        known => format!("the replica has acknowledged entry {known}"),
-    };
-    let reason =
-        format!("the replica is an outdated copy: its log ends at entry {end}, and {detail}");
+    let reason = format!(
+        "the replica is an outdated copy: its log ends at entry {end}, and it has acknowledged entry {known}"
+    );
     Err(LoadError::Damage(RaftError::Log(reason)))
 }
 

@@ -9,6 +9,7 @@ use super::{NodeError, discovery, io_error};
 use crate::config::Config;
 use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity};
 use leveret_cluster::{self as cluster, ClusterOptions, JoinRequest, KnownToPeers, UpgradeOptions};
+use leveret_log::ReservedDisk;
 use leveret_net::socket::SocketOptions;
 use leveret_runtime::Supervisor;
 
@@ -55,13 +56,14 @@ pub(super) async fn enter_cluster(
     let mut known = KnownToPeers::default();
     if identity.membership.is_some() {
         known = cluster::known_to_peers(&links, &membership, &config.data_dir).await;
-        if identity.overtake(known.incarnation)? {
+        if known.incarnation >= identity.incarnation {
             tracing::warn!(
                 "the data directory is an older copy; fetching the missing data from peers"
             );
-            known
-                .mark_all_stale(&config.data_dir)
+            let disk = ReservedDisk(Arc::clone(identity.data_dir().reserve()));
+            cluster::mark_all_stale(&disk, &config.data_dir)
                 .map_err(|error| io_error(&config.data_dir, error))?;
+            identity.incarnation = known.incarnation + 1;
         }
     }
     own.set(&membership, identity.incarnation);

@@ -244,20 +244,6 @@ impl StoredIdentity {
         })
     }
 
-    /// Makes the incarnation greater than `known`, the latest one that peers have seen. Returns whether that was necessary, which means
-    /// that the directory is an older copy.
-    ///
-    /// # Errors
-    /// [`IdentityError::Io`].
-    pub fn overtake(&mut self, known: u64) -> Result<bool, IdentityError> {
-        let older = known >= self.incarnation;
-        if older {
-            self.incarnation = known + 1;
-            self.write()?;
-        }
-        Ok(older)
-    }
-
     /// Records a higher feature level, so that older releases refuse to open this directory.
     ///
     /// # Errors

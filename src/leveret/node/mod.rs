@@ -195,8 +195,10 @@ impl Running {
             config.cluster.peers.clone(),
         );
         core.spawn_cancellable("separate clusters", separate);
-        let remember_peers = leveret_cluster::remember_peers(Arc::clone(&cluster));
-        core.spawn_cancellable("remember peers", remember_peers);
+        core.spawn_cancellable(
+            "note peers",
+            leveret_cluster::note_peers(Arc::clone(&cluster)),
+        );
         let alarms = Arc::new(alarm::Alarms::default());
         let [memory, disk] = config.watermarks();
         data_dir.reserve().set_size(reserve_bytes(&config));

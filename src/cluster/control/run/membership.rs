@@ -1,6 +1,7 @@
 //! Admits nodes to the cluster, and changes their states at an operator's request.
 
 pub(crate) mod formation;
+pub(crate) mod noted_peers;
 pub(crate) mod other_clusters;
 pub(crate) mod profile;
 pub(crate) mod rejoin;

@@ -25,6 +25,7 @@ use crate::run::elections;
 use crate::run::level::{self, FeatureLevels};
 use crate::run::load;
 use crate::run::membership::formation::{self};
+use crate::run::membership::noted_peers;
 use crate::run::moves::{self, Mover};
 use crate::run::neighbours::Neighbours;
 use crate::run::reconcile::{self, Reconciler};
@@ -193,10 +194,16 @@ async fn start_topology(
         .nodes
         .iter()
         .take(leveret_topology::TOPOLOGY_VOTERS);
-    group_options.peers = first.map(|node| (node.id, node.address.clone())).collect();
+    let (disk, dir) = (&*group_options.disk, &group_options.dir);
+    let peers = noted_peers::load(disk, dir, formation, options.pipe.node);
+    for peer in &peers {
+        options.links.set_address(peer.node, &peer.address);
+    }
+    let voters = peers.into_iter().filter(|peer| peer.is_voter);
+    group_options.peers = voters.map(|peer| (peer.node, peer.address)).collect();
     // A node that joined later learns the voters from the leader. Otherwise two joining nodes could form a quorum of their own.
     group_options.voters = match formation::is_initial_formation(formation) {
-        true => group_options.peers.clone(),
+        true => first.map(|node| (node.id, node.address.clone())).collect(),
         false => Vec::new(),
     };
     group_options.transport = Arc::new(options.links.clone());

@@ -388,7 +388,9 @@ impl PeerLinks {
         if let Some(node) = to.node {
             self.0.fences.check_not_excluded(node)?;
             if !self.is_reached() && method != super::CALL_BACK {
-                return Err(transport_error("no member has called this node yet"));
+                return Err(transport_error(
+                    "no member has reached this node at its recorded address",
+                ));
             }
         }
         let mut request = http::Request::new(body);

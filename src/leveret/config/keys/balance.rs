@@ -27,7 +27,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "leveret.cluster.balance.window",
         "seconds",
         "60",
-        "time over which load is averaged; the scheduler's other periods are multiples of it",
+        "time over which load is averaged; the controller's other periods are multiples of it",
         |d, _, v| {
             d.config.balance.window = Duration::from_secs(value::number(v, 1, DAY_SECONDS)?);
             Ok(None)
