@@ -243,6 +243,10 @@ def test_only_a_missing_or_corrupt_object_can_be_discarded(node, s3, prefix):
 
     keys = wait_for(reported, "both objects to be reported")
     assert keys[0] in node.cli("doctor")[1]
+    [restored] = [key for key in missing if any(url.endswith(key) for url in keys)]
+    s3.request("PUT", restored, objects[restored])
+    assert "is intact" in node.cli("tier", "discard", restored)[1]
+    s3.request("DELETE", restored)
     lost = sum(int(succeeds(node, "tier", "discard", key).split()[2]) for key in keys)
     numbers = drain(node, "plain")
     assert numbers == sorted(set(numbers)) and len(numbers) == COUNT - lost < COUNT

@@ -5,8 +5,9 @@
 //!   recorded, so a copy at any other address stays silent. A starting node asks for that call with `CallBack`.
 //! - **Members exchange no such calls with an earlier incarnation than the topology has recorded.** If a copy has taken over the address,
 //!   that excludes the process which it has replaced.
+//! - **No request reaches a node that a recovery has declared lost.** If the recovered nodes are copies, that node still serves its clients.
 //!
-//! Control requests are exempt, so that a process can learn why it is excluded.
+//! A process can always send control requests, so that it can learn why it is refused.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,12 +47,16 @@ impl Fences {
 
     pub fn check_not_excluded(&self, node: NodeId) -> Result<(), TransportError> {
         if self.excluded.read().contains(&node) {
-            return Err(TransportError(format!(
-                "node {node} was removed by `leveret cluster recover`"
-            )));
+            return Err(excluded_error(node));
         }
         Ok(())
     }
+}
+
+pub(super) fn excluded_error(node: NodeId) -> TransportError {
+    TransportError(format!(
+        "node {node} was removed by `leveret cluster recover`"
+    ))
 }
 
 /// Fails if a later incarnation of `node` has been recorded. Releases before 0.4.0 name no incarnation.
@@ -73,7 +78,7 @@ mod test {
     use std::sync::Arc;
 
     use super::*;
-    use crate::peer::{OwnIdentity, PeerHub, PeerLinks, PeerSecurity, serve};
+    use crate::peer::{NODE_STARTING, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, serve};
     use leveret_runtime::Supervisor;
 
     const FIRST: NodeId = NodeId(1);
@@ -136,6 +141,21 @@ mod test {
                 assert_eq!(error.contains("incarnation 4 is outdated"), is_refused);
                 assert_eq!(error.is_empty(), !is_refused);
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_control_request_reaches_the_successor_of_an_excluded_node_but_not_that_node() {
+        let (survivor, _) = process(FIRST, 1).await;
+        survivor.exclude_nodes([SECOND]);
+        for (node, expected) in [(SECOND, "was removed"), (NodeId(3), NODE_STARTING)] {
+            let (_, address) = process(node, 1).await;
+            survivor.set_address(SECOND, &address);
+            let error = survivor
+                .control(&address, "hello".into())
+                .await
+                .unwrap_err();
+            assert!(error.0.contains(expected), "{error}");
         }
     }
 }

@@ -28,7 +28,9 @@ use super::fencing::{Fences, Reached};
 use super::frame::{self, Messages};
 use super::relay::{self, RelayRoute};
 use super::tls_io::TlsConnector;
-use super::{AUTH, CLUSTER, INCARNATION, LoadedTls, NODE, PeerSecurity, SET, TO, TO_INCARNATION};
+use super::{
+    AUTH, CLUSTER, INCARNATION, LoadedTls, NODE, NOT_TO, PeerSecurity, SET, TO, TO_INCARNATION,
+};
 use crate::vault::Vault;
 use leveret_base::{HashMap, NodeId, PipeId, PositionRun, SetId};
 use leveret_net::tls::describe_error;
@@ -211,7 +213,7 @@ impl PeerLinks {
         self.0.addresses.read().get(&node).cloned()
     }
 
-    /// Refuses all further calls to and from these nodes, except control requests.
+    /// Refuses all further calls to and from these nodes, except their control requests.
     pub fn exclude_nodes(&self, nodes: impl IntoIterator<Item = NodeId>) {
         self.0.fences.excluded.write().extend(nodes);
     }
@@ -356,13 +358,19 @@ impl PeerLinks {
         Ok(channel)
     }
 
-    fn headers(&self, set: SetId, to: Option<NodeId>) -> HeaderMap {
+    fn headers(&self, set: SetId, target: &CallTarget) -> HeaderMap {
         let own = &self.0.own;
         let mut headers = HeaderMap::with_capacity(10);
-        if let Some(to) = to {
+        if let Some(to) = target.node {
             headers.insert(TO, to.0.into());
             headers.insert(TO_INCARNATION, self.0.fences.incarnation_of(to).into());
             headers.insert(INCARNATION, own.incarnation.load(Ordering::Acquire).into());
+        } else {
+            for node in self.excluded_nodes() {
+                if self.address(node).as_ref() == Some(&target.address) {
+                    headers.append(NOT_TO, node.0.into());
+                }
+            }
         }
         headers.insert(
             http::header::CONTENT_TYPE,
@@ -397,7 +405,7 @@ impl PeerLinks {
         *request.method_mut() = http::Method::POST;
         *request.version_mut() = http::Version::HTTP_2;
         *request.uri_mut() = http::Uri::from_static(method);
-        *request.headers_mut() = self.headers(set, to.node);
+        *request.headers_mut() = self.headers(set, to);
         let address = to.relay.as_ref().map_or(&to.address, |route| {
             route.wrap(&mut request, method, kind);
             &route.relay_address

@@ -81,6 +81,8 @@ const CLUSTER: HeaderName = HeaderName::from_static("x-leveret-cluster");
 const NODE: HeaderName = HeaderName::from_static("x-leveret-node");
 /// The intended recipient, because another node may have taken over the address.
 const TO: HeaderName = HeaderName::from_static("x-leveret-to");
+/// Each excluded node that had the address of a control request. A new node at that address may handle it.
+const NOT_TO: HeaderName = HeaderName::from_static("x-leveret-not-to");
 /// The sender's incarnation, and the latest one of the recipient that the sender's topology has recorded.
 const INCARNATION: HeaderName = HeaderName::from_static("x-leveret-incarnation");
 const TO_INCARNATION: HeaderName = HeaderName::from_static("x-leveret-to-incarnation");

@@ -38,7 +38,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 use super::control;
 use super::events::WatchRequest;
 use super::executor::InlineExecutor;
-use super::fencing::check_incarnation;
+use super::fencing::{check_incarnation, excluded_error};
 use super::frame::{self, Messages};
 use super::hub::{HostedSet, PeerHub};
 use super::links::{CONNECTION_WINDOW, HTTP_FRAME_BYTES, OwnIdentity, STREAM_WINDOW};
@@ -46,7 +46,7 @@ use super::stoppable_io::StoppableIo;
 use super::tls_io::AcceptedIo;
 use super::unauthenticated::Unauthenticated;
 use super::watch::watch;
-use super::{AUTH, CLUSTER, INCARNATION, NODE, PeerSecurity, SET, TO, TO_INCARNATION};
+use super::{AUTH, CLUSTER, INCARNATION, NODE, NOT_TO, PeerSecurity, SET, TO, TO_INCARNATION};
 use crate::local_set::LocalSet;
 use crate::set_handle::{ReadError, SetHandle};
 use leveret_base::coding::Reader;
@@ -411,6 +411,16 @@ impl PeerService {
                 ))
             }
             super::CONTROL => {
+                let own = self.own.pipe().node;
+                let own_header = http::HeaderValue::from(own.0);
+                if head
+                    .headers
+                    .get_all(NOT_TO)
+                    .iter()
+                    .any(|node| *node == own_header)
+                {
+                    return Err(Status::failed_precondition(excluded_error(own).0));
+                }
                 let frame = require_message(messages.next().await?)?;
                 let response = self.hub.handle_control(frame.clone());
                 let encoded_response = response

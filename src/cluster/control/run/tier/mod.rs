@@ -163,21 +163,29 @@ impl TierService {
     /// Gives up a missing or corrupt object. Returns the number of its messages, or `None` if no set that this node leads has it.
     ///
     /// # Errors
-    /// The object is not known to be missing or corrupt, or the set cannot commit.
+    /// The object is intact, the bucket does not respond, or the set cannot commit.
     pub async fn discard(&self, key: &str) -> Result<Option<u64>, TierError> {
         let Some(id) = ObjectId::from_key(key) else {
             return Ok(None);
         };
-        let has_object = |leader: &Arc<TierLeader>| {
-            leader.read(|machine| machine.tier().object(id).is_some()) == Ok(true)
-        };
-        let Some(leader) = self.leaders().into_iter().find(has_object) else {
+        let found = self.leaders().into_iter().find_map(|leader| {
+            let stored = leader.read(|machine| {
+                let tier = machine.tier();
+                Some((tier.object(id)?, tier.home().cloned()))
+            });
+            stored.ok()?.map(|stored| (leader, stored))
+        });
+        let Some((leader, (object, home))) = found else {
             return Ok(None);
         };
-        if !leader.reader.tier.corrupt.lock().contains(&id) {
-            return Err(TierError::failed(
-                "the object is not known to be missing or corrupt",
-            ));
+        // An operator may have put the object back since it was reported.
+        match leader.reader.whole(object, home.as_ref()).await {
+            Err(TierError::Corrupt(_)) => {}
+            Err(error) => return Err(error),
+            Ok(_) => {
+                leader.reader.tier.corrupt.lock().remove(&id);
+                return Err(TierError::failed("the object is intact"));
+            }
         }
         let live = leader
             .query(move |machine| machine.live_in_object(id))
