@@ -110,7 +110,7 @@ test('when one of three nodes is killed, the UI shows it as unreachable and the 
   assert.equal(await sets.evaluate((one) => one.scrollWidth - one.clientWidth), 0, 'the broker sets fit 1,280 pixels');
   await page.evaluate(() => (location.hash = '#/'));
   await page.getByRole('heading', { name: 'The cluster is degraded' }).waitFor();
-  await page.getByTestId('outage').getByText(`forget_cluster_node ${dead.name}`).waitFor();
+  await page.getByTestId('outage').getByText(`cluster forget ${dead.name}`).waitFor();
   await page.getByTestId('finding').filter({ hasText: 'it has been unreachable' }).waitFor({ state: 'detached' });
   await page.evaluate((to) => (location.hash = to), `#/${path`queues/${'/'}/${name}`}`);
   await page.locator('[data-testid=section-queue-publish] > summary').click();

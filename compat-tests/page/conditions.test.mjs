@@ -69,6 +69,15 @@ test('in a very long list, a search that matches no name offers the other column
   assert.equal(await page.getByTestId('search-connections').inputValue(), `client~${name}`);
 });
 
+test('plain words find a queue by a column other than its name', async (t) => {
+  const name = await queue(t, 'typed', { arguments: { 'x-queue-type': 'stream' } });
+  const page = await visit(t, '#/queues');
+  await page.getByTestId('search-queues').fill(unique('absent'));
+  await page.getByTestId('count-queues').getByText(/^0 of/).waitFor();
+  await page.getByTestId('search-queues').fill('stream');
+  await page.getByRole('link', { name }).waitFor();
+});
+
 test('a list that is searched in the browser matches the text that its cells show', async (t) => {
   const page = await visit(t, '#/exchanges');
   const connections = [

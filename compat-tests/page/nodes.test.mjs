@@ -66,6 +66,20 @@ test('the Nodes page shows queue leaders, unreachable nodes and replication lag'
   await assertAccessible(page);
 });
 
+test('the Nodes page counts no exclusive or non-durable queue as replicated', async (t) => {
+  if (!(await isLeveret())) return t.skip('needs Leveret');
+  const [durable, node] = [await queue(t, 'replicated'), await name()];
+  const items = [
+    { name: 'exclusive', durable: true, exclusive: true },
+    { name: 'transient', durable: false, exclusive: false },
+    { name: durable, durable: true, exclusive: false },
+  ].map((one) => ({ ...one, vhost: '/', type: 'classic', node }));
+  const page = await visit(t, '#/exchanges');
+  await page.route('**/api/queues?*', (route) => route.fulfill({ json: { items, total_count: items.length } }));
+  await page.getByRole('link', { name: 'Nodes' }).click();
+  await page.getByTestId('section-replicas').getByRole('cell', { name: '1', exact: true }).waitFor();
+});
+
 test('the Nodes page requires the monitoring tag', async (t) => {
   const page = await visit(t, '#/', { as: await user(t, 'management') });
   await page.getByRole('link', { name: 'Exchanges' }).first().waitFor();

@@ -262,6 +262,11 @@ fn delayed_messages_are_counted_apart_from_ready_ones() {
         let line = format!("{name}{{vhost=\"/\",queue=\"reminders\"}} {count}\n");
         assert!(metrics.contains(&line), "{line}");
     }
+    let deleted = node.run("ctl delete_queue reminders").unwrap();
+    assert!(
+        deleted.contains("1 ready messages and 2 delayed ones"),
+        "{deleted}"
+    );
 }
 
 #[test]

@@ -35,6 +35,17 @@ pub fn led_share(api: &Api) -> u64 {
     }
 }
 
+/// Removes this node's share from the samples for which it has no lengths. It records those of a vhost only after the first request.
+pub fn remove_unsampled(row: &mut Map<String, Value>) {
+    let lengths = row.get("messages_details").cloned().unwrap_or_default();
+    let sampled = lengths["samples"].as_array().into_iter().flatten();
+    let times: Vec<&Value> = sampled.map(|one| &one["timestamp"]).collect();
+    let details = row.get_mut(SHARE_DETAILS);
+    if let Some(Value::Array(shares)) = details.and_then(|details| details.get_mut("samples")) {
+        shares.retain(|one| times.contains(&&one["timestamp"]));
+    }
+}
+
 /// Removes the shares from the sum of this many nodes' lengths, and the lengths and samples that lack a broker set.
 pub fn remove_incomplete(sum: &mut Map<String, Value>, nodes: usize) {
     let [share, details, reports] =
@@ -99,6 +110,30 @@ mod test {
             json!({"messages": 300, "messages_details": details})
         );
         assert_eq!(filtered(WHOLE / 2, 2), json!({}));
+    }
+
+    #[test]
+    fn a_sample_is_left_out_if_a_leader_did_not_record_the_vhost_yet() {
+        let samples = |times: &[u64], value: u64| {
+            let samples = times
+                .iter()
+                .map(|at| json!({"timestamp": at, "sample": value}));
+            json!({"samples": Vec::from_iter(samples)})
+        };
+        let mut sum = json!({});
+        for times in [&[2, 1][..], &[2]] {
+            let mut row = json!({
+                "messages": 100, "messages_details": samples(times, 100),
+                SHARE: WHOLE / 2, SHARE_DETAILS: samples(&[2, 1], WHOLE / 2), REPORTS: 1,
+            });
+            remove_unsampled(row.as_object_mut().unwrap());
+            history::add(&mut sum, &row);
+        }
+        remove_incomplete(sum.as_object_mut().unwrap(), 2);
+        assert_eq!(
+            sum["messages_details"]["samples"],
+            samples(&[2], 200)["samples"]
+        );
     }
 
     #[test]

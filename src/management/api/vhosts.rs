@@ -157,6 +157,7 @@ pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Valu
         let mut row = store.table(&object, (&BYTES, 12), bytes, ranges.data_rates);
         row.extend(store.table(&object, (&LENGTHS, 14), &local_stats, ranges.lengths));
         row.extend(share.clone());
+        coverage::remove_unsampled(&mut row);
         row.insert("message_stats".to_owned(), Value::Object(stats));
         rows.insert(name.to_string(), Value::Object(row));
     }

@@ -203,6 +203,12 @@ fn queue_rows(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>, CommandF
         for name in ["disk_reads", "disk_writes", "segments"] {
             row[name] = json!(0);
         }
+        // The API's zeros for a queue that is down are placeholders.
+        if row["state"] == "down"
+            && let Some(fields) = row.as_object_mut()
+        {
+            fields.retain(|name, _| !name.starts_with("message") && !name.starts_with("consumer"));
+        }
     }
     Ok(rows)
 }

@@ -217,7 +217,13 @@ fn delete_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let reply = call.request("DELETE", &query, None)?;
     if reply.is_success() {
         let messages = known["messages"].as_u64().unwrap_or_default();
-        let text = format!("Queue was successfully deleted with {messages} ready messages");
+        let delayed = known["messages_delayed"]
+            .as_u64()
+            .filter(|count| *count > 0);
+        let delayed =
+            delayed.map_or_else(String::new, |count| format!(" and {count} delayed ones"));
+        let text =
+            format!("Queue was successfully deleted with {messages} ready messages{delayed}");
         let value = json!({"message": text});
         return Ok(CommandOutput::Notice(text, value));
     }

@@ -107,7 +107,9 @@ function effect(found, queues) {
     topology && 'Queues, exchanges, users and policies cannot be changed.',
     setsKnown && !lacksLeader(found) && 'Every broker set has a leader, so replicated queues are available.',
     down.length > 0 && 'Queues that exist only on an unreachable node are unavailable.',
-    down.length > 0 && setsKnown && 'Totals and charts leave out unreachable nodes, even for the time before the outage.',
+    down.length > 0 &&
+      setsKnown &&
+      'Totals and rate charts leave out unreachable nodes. Backlog charts omit the times that they cannot total.',
   ];
   return [h('p', sentences.filter(Boolean).join(' ')), affectedQueues(queues)];
 }

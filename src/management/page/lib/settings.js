@@ -16,7 +16,7 @@ const NUMBERS = [
   {
     key: 'visibility-timeout',
     label: 'Visibility timeout',
-    unset: 'not set (the consumer timeout applies)',
+    unset: 'not set',
     help: 'How long a consumer can hold a message without acknowledging it. After that, the message is delivered again. Up to 12 hours.',
   },
   {

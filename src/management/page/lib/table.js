@@ -51,7 +51,6 @@ import { choose as chooseView } from './views.js';
  * @property {Action[]} [actions]
  * @property {string[]} [narrow] the columns that a phone shows by default
  * @property {boolean} [search] false hides the search field
- * @property {boolean} [searchCells] plain words match every text column, although the server matches only names
  * @property {() => boolean} [localConditions] whether the browser evaluates search conditions, because `prepare` changes their fields
  * @property {import('./filter.js').Fields} [fields] the fields that search conditions can use, as in `ready>1000`
  * @property {import('./views.js').SavedView[]} [views] built-in views, offered alongside the user's saved views
@@ -60,7 +59,7 @@ import { choose as chooseView } from './views.js';
 const PAGE_SIZE = 100;
 /** Tables with up to this many rows are rendered in full, and their rows can differ in height. */
 const MAX_UNVIRTUALISED = 100;
-/** `searchCells` loads the whole list at each refresh, so it applies only up to this many rows. */
+/** The server matches only names. Searching every text column loads the whole list at each refresh, so it applies up to this many rows. */
 const MAX_CELL_SEARCH = 2000;
 const OVERSCAN = 12;
 const PHONE = matchMedia('(max-width: 760px)');
@@ -117,7 +116,9 @@ export function table(page, options) {
   /** @param {Column} column */
   function isShown(column) {
     const fitsScreen = !options.narrow || !PHONE.matches || options.narrow.includes(column.id);
-    return columnChoices[column.id] ?? (!column.hidden && fitsScreen && (!column.sparse || rows.some((row) => valueOf(column, row))));
+    return (
+      columnChoices[column.id] ?? (!column.hidden && fitsScreen && (!column.sparse || (local ?? rows).some((row) => valueOf(column, row))))
+    );
   }
   const visible = () => columns.filter(isShown);
   const included = () => columns.filter((column) => column.merged || isShown(column));
@@ -172,7 +173,7 @@ export function table(page, options) {
   async function load() {
     const startedAs = (generation += 1);
     const parsed = conditions();
-    const prefersLocal = parsed ? options.localConditions?.() : options.searchCells && pattern;
+    const prefersLocal = parsed ? options.localConditions?.() : pattern;
     const searchesCells = prefersLocal && (await fetchPage(1, 1)).total_count <= MAX_CELL_SEARCH;
     if (startedAs !== generation) return root;
     if (searchesCells || (parsed && !page.leveret)) {

@@ -91,7 +91,6 @@ function list(page) {
     path: () => (page.vhost ? path`vhosts/${page.vhost}/channels` : 'channels'),
     columns: columns(),
     fields: FIELDS,
-    searchCells: true,
     empty: empty(
       'No open channels.',
       h('p', { class: 'hint' }, 'Clients open channels on their connections. See ', link('#/connections', 'Connections'), '.'),

@@ -156,7 +156,6 @@ function list(page) {
     path: by ? undefined : () => where,
     columns: columns(),
     fields: by ? undefined : FIELDS,
-    searchCells: true,
     views: by ? undefined : VIEWS,
     actions: mayClose
       ? [

@@ -91,14 +91,15 @@ function lists(page) {
   /** @type {Outage} */
   let outage = null;
   const vhost = { id: 'vhost', label: 'Virtual host', hidden: page.vhosts.length < 2 || page.vhost !== '' };
-  const expiry = { id: 'expires_at', label: 'Expires', number: true, format: date };
+  // A dash would mean that the time is unknown.
+  const expiryCell = (/** @type {any} */ row) => (row.expires_at ? date(row.expires_at) : 'not set');
+  const expiry = { id: 'expires_at', label: 'Expires', number: true, format: date, show: expiryCell };
   const sessions = table(page, {
     id: 'mqtt-sessions',
     label: 'sessions',
     path: () => page.within('leveret/mqtt/sessions'),
     prepare: (row) => ({ ...row, state: stateName(row, outage) }),
     localConditions: () => outage !== null,
-    searchCells: true,
     fields: { vhost: 'vhost', state: 'state', node: 'node', subscriptions: 'subscription_count', will: 'will.topic' },
     columns: [
       vhost,
@@ -116,7 +117,6 @@ function lists(page) {
     id: 'mqtt-retained',
     label: 'retained messages',
     path: () => page.within('leveret/mqtt/retained'),
-    searchCells: true,
     fields: { vhost: 'vhost', qos: 'qos', size: 'payload_bytes' },
     columns: [
       vhost,

@@ -86,7 +86,7 @@ function replicas(page, node) {
     const { items, total_count: total } = await page.api.get('queues', {
       page: 1,
       page_size: SAMPLE_SIZE,
-      columns: 'vhost,name,type,node,leader,members,online',
+      columns: 'vhost,name,type,durable,exclusive,node,leader,members,online',
     });
     const all = await grouped(page, items);
     const shown = all.filter(({ leader, members }) => !node || leader === node || members.some((member) => member.name === node));
@@ -122,7 +122,7 @@ async function grouped(page, queues) {
   const byPlacement = new Map();
   for (const queue of queues) {
     // Leveret also replicates durable classic queues, but reports their replicas only in the status of a single queue.
-    if (!queue.members && !page.leveret) continue;
+    if (!queue.members && !(page.leveret && queue.durable && !queue.exclusive)) continue;
     const key = JSON.stringify([queue.leader ?? queue.node, queue.members?.toSorted()]);
     byPlacement.set(key, [...(byPlacement.get(key) ?? []), queue]);
   }

@@ -398,7 +398,7 @@ const consumerTable = (page) =>
       { id: 'consumer_tag', label: 'Consumer tag', show: (one) => h('code', one.consumer_tag) },
       { id: 'channel_details.user', label: 'User', hidden: true },
       { id: 'ack_required', label: 'Ack required', show: (one) => (one.ack_required ? 'yes' : 'no') },
-      { id: 'exclusive', label: 'Exclusive', show: (one) => (one.exclusive ? 'yes' : 'no') },
+      { id: 'exclusive', label: 'Exclusive', sparse: true, show: (one) => (one.exclusive ? 'yes' : 'no') },
       { id: 'prefetch_count', label: 'Prefetch', number: true },
       ...lagColumns(page),
       { id: 'active', label: 'Active', show: (one) => (one.active ? badge('active', 'good') : badge(one.activity_status ?? 'waiting')) },

@@ -90,7 +90,7 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
         check.to_owned()
     } else {
         format!(
-            "{check}. If it will not return: leveret ctl forget_cluster_node {}",
+            "{check}. If it will not return: leveret cluster forget {}",
             member.name
         )
     };

@@ -204,7 +204,7 @@ fn unreachable_node_is_reported_while_quorum_holds() {
         [(Severity::Warning, FindingKind::Node, "n3")]
     );
     assert_eq!(findings[0].problem, "it has been unreachable for 90 s");
-    assert!(findings[0].action.ends_with("forget_cluster_node n3"));
+    assert!(findings[0].action.ends_with("cluster forget n3"));
     assert_eq!(facts.leaderless(), []);
 }
 
