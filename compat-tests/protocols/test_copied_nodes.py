@@ -27,6 +27,12 @@ def spawn(node):
     return node.launch(node.serve_command(), "", node.environment)
 
 
+def await_note(node, line):
+    """Waits until the node has noted a member: its ID, its incarnation, whether it votes, and its address."""
+    note = node.directory / "data/sets/0/peers"
+    wait_for(lambda: note.exists() and f"{line}\n".encode() in note.read_bytes(), f"the note {line}")
+
+
 def publish(node, numbers):
     with node.connect("guest", "guest") as connection:
         channel = connection.channel()
@@ -86,8 +92,8 @@ def test_a_node_stops_when_a_copy_has_taken_over_its_address(tmp_path):
 def test_the_first_node_rebuilds_an_outdated_directory_from_later_members(tmp_path, is_interrupted):
     with cluster(tmp_path, 3) as nodes:
         first, data = nodes[0], nodes[0].directory / "data"
-        note, voters = data / "sets/0/peers", [f"true {node.settings[LISTENER]}\n".encode() for node in nodes[1:]]
-        wait_for(lambda: note.exists() and all(map(note.read_bytes().count, voters)), "the list of peers")
+        for number in (2, 3):
+            await_note(first, f"{number} 1 true {nodes[number - 1].settings[LISTENER]}")
         first.stop()
         copy_files(data, tmp_path / "old")
         publish(first.start(), range(20))
@@ -109,3 +115,48 @@ def test_the_first_node_rebuilds_an_outdated_directory_from_later_members(tmp_pa
         wait_for(lambda: first.log().count("was rebuilt from its peers") == 4, "the topology and three broker sets to be rebuilt")
         wait_for(lambda: "startup complete" in first.log(), "the node to start")
         assert_has(first, 20)
+
+
+def test_a_peer_that_starts_later_keeps_an_outdated_directory_from_voting(tmp_path):
+    with cluster(tmp_path, 3) as (holder, absent, outdated):
+        publish(holder, range(10))
+        await_note(outdated, f"3 1 true {outdated.settings[LISTENER]}")
+        outdated.stop()
+        copy_files(outdated.directory / "data", tmp_path / "old")
+        outdated.start()
+        await_note(absent, f"3 2 true {outdated.settings[LISTENER]}")
+        absent.stop()
+        publish(holder, range(10, 30))
+        holder.stop()
+        outdated.stop()
+        shutil.rmtree(outdated.directory / "data")
+        copy_files(tmp_path / "old", outdated.directory / "data")
+        spawn(outdated)
+        spawn(absent)
+        assert outdated.process.wait(DEADLINE) != 0 and "is an older copy" in outdated.log()
+
+        rescued = elsewhere(outdated, tmp_path / "rescued")
+        absent.stop()
+        assert rescued.cli("rescue", "--force-new-cluster")[0] == 0
+        with rescued.start():
+            assert rescued.api("GET", "vhosts")
+
+        spawn(absent)
+        holder.start()
+        assert_has(outdated.start(), 30)
+
+
+def test_a_changed_address_survives_a_crash_of_all_nodes(tmp_path):
+    with cluster(tmp_path, 2) as (first, second), contextlib.closing(LoadBalancer()) as new:
+        publish(first, range(10))
+        second.stop()
+        old_port, port = int(second.settings[LISTENER].split(":")[1]), free_port()
+        new.targets = [old_port, port]
+        second.settings["leveret.cluster.address"] = address = f"127.0.0.1:{new.port}"
+        second.config.write_text(f"{second.config.read_text()}leveret.cluster.address = {address}\n")
+        for node in (second.start(), first):
+            await_note(node, f"2 2 true {address}")
+        first.stop()
+        second.stop()
+        with spawn(elsewhere(second, tmp_path / "moved", port)):
+            assert_has(first.start(), 10)

@@ -160,7 +160,8 @@ pub(super) async fn resume(options: &GroupOptions) -> Result<Option<ReplicaRebui
             "its index could not be read, or its data directory is an older copy".into(),
         );
         return match no_peers {
-            true => Ok(None),
+            // The mark must not take effect later, when the set has members that cannot do without this one.
+            true => remove_mark(options).map(|()| None),
             false => begin(options, &reason).await.map(Some),
         };
     }

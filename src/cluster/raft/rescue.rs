@@ -79,6 +79,8 @@ pub fn rescue(options: &GroupOptions, address: &str) -> Result<u64, RaftError> {
         saved.map_err(|error| failed(&error))?;
     }
     log.close().map_err(|error| failed(&error))?;
+    // A replica that is being rebuilt would never start an election.
+    rebuild::remove_mark(options)?;
     Ok(last)
 }
 
@@ -109,10 +111,7 @@ pub(super) async fn rescue_if_requested(options: &GroupOptions) -> Result<(), Ra
     let options = options.clone();
     let rescued = rebuild::run_blocking(move || {
         let last = rescue(&options, &String::from_utf8_lossy(&address));
-        // A replica that is being rebuilt would never start an election.
-        let has_deleted = last.and_then(|last| {
-            rebuild::remove_mark(&options).and_then(|()| accept_deleted_messages(&options, last))
-        });
+        let has_deleted = last.and_then(|last| accept_deleted_messages(&options, last));
         if has_deleted.is_ok() {
             log::remove_note(&*options.disk, &options.dir, MARKER_FILE)?;
         }

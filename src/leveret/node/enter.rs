@@ -9,7 +9,6 @@ use super::{NodeError, discovery, io_error};
 use crate::config::Config;
 use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity};
 use leveret_cluster::{self as cluster, ClusterOptions, JoinRequest, KnownToPeers, UpgradeOptions};
-use leveret_log::ReservedDisk;
 use leveret_net::socket::SocketOptions;
 use leveret_runtime::Supervisor;
 
@@ -60,10 +59,7 @@ pub(super) async fn enter_cluster(
             tracing::warn!(
                 "the data directory is an older copy; fetching the missing data from peers"
             );
-            let disk = ReservedDisk(Arc::clone(identity.data_dir().reserve()));
-            cluster::mark_all_stale(&disk, &config.data_dir)
-                .map_err(|error| io_error(&config.data_dir, error))?;
-            identity.incarnation = known.incarnation + 1;
+            identity.mark_outdated(known.incarnation)?;
         }
     }
     own.set(&membership, identity.incarnation);

@@ -27,7 +27,7 @@ use bytes::BufMut;
 use leveret_base::coding::{Reader, Truncated};
 use leveret_base::{ClusterLevel, NodeId, PipeId};
 use leveret_cluster::Membership;
-use leveret_log::{Disk, DiskReserve, OsDisk, RESERVE_FILE, directory};
+use leveret_log::{Disk, DiskReserve, OsDisk, RESERVE_FILE, ReservedDisk, directory};
 use leveret_management::control::SOCKET;
 use leveret_topology::Formation;
 
@@ -242,6 +242,18 @@ impl StoredIdentity {
             node,
             incarnation: self.incarnation,
         })
+    }
+
+    /// Marks the replicas for a rebuild, and continues after the incarnation that the directory has `missed`.
+    ///
+    /// # Errors
+    /// [`IdentityError::Io`].
+    pub fn mark_outdated(&mut self, missed: u64) -> Result<(), IdentityError> {
+        let DataDirectory { dir, reserve, .. } = &*self.data_dir;
+        leveret_cluster::mark_all_stale(&ReservedDisk(Arc::clone(reserve)), dir)
+            .map_err(io_error(dir))?;
+        self.incarnation = missed + 1;
+        self.write()
     }
 
     /// Records a higher feature level, so that older releases refuse to open this directory.

@@ -185,7 +185,11 @@ impl Running {
             enter::enter_cluster(&config, &mut identity, &security, &core, &peers).await?;
         let id = options.membership.formation.cluster;
         let names = names(&config, format!("rabbitmq-cluster-id-{id:016x}"));
-        let (cluster, effects) = leveret_cluster::start(options, &core).await?;
+        let started = leveret_cluster::start(options, &core).await;
+        if let Err(leveret_cluster::StartError::Outdated(missed)) = started {
+            identity.mark_outdated(missed)?;
+        }
+        let (cluster, effects) = started?;
         core.spawn(
             "feature level",
             persist_feature_level(identity, Arc::clone(&cluster), core.clone()),

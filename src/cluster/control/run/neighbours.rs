@@ -17,7 +17,6 @@ mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -188,7 +187,6 @@ pub struct Neighbours {
     topology: Arc<SharedTopology>,
     /// The members at the time this node joined.
     first: Vec<NodeRecord>,
-    announced: AtomicBool,
     /// Cancelled when a member reports that another process has taken this one's place.
     replaced: CancellationToken,
     known: Mutex<BTreeMap<NodeId, Neighbour>>,
@@ -205,16 +203,10 @@ impl Neighbours {
             hub: Arc::clone(&options.hub),
             topology,
             first: options.membership.formation.nodes.clone(),
-            announced: AtomicBool::new(false),
             replaced: CancellationToken::new(),
             known: Mutex::default(),
             problems: Mutex::default(),
         })
-    }
-
-    /// Records that this incarnation is about to be registered in the topology.
-    pub(super) fn mark_announced(&self) {
-        self.announced.store(true, Ordering::Release);
     }
 
     /// Completes when another process has taken this one's place in the cluster.
@@ -277,8 +269,8 @@ impl Neighbours {
             return String::new();
         }
         format!(
-            "; no member has reached this node at its recorded address, {recorded}. Make that address lead to this node, or empty its \
-             data directory, so that it joins as a new member. A copy of a data directory cannot join its original's cluster"
+            "; no member has reached this node at its recorded address, {recorded}. If its address has changed, make the old one lead to it. \
+             A copy of a data directory cannot join its original's cluster"
         )
     }
 

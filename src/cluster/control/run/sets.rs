@@ -87,6 +87,11 @@ pub enum StartError {
         /// The cause.
         error: LogError,
     },
+    /// The data directory has missed the start with this incarnation. The caller must call [`crate::mark_all_stale`].
+    #[error(
+        "the data directory is an older copy; start the node again, and it fetches the missing data from its peers"
+    )]
+    Outdated(u64),
     /// The node was removed from the cluster.
     #[error(
         "this node was removed from the cluster; to rejoin as a new member, empty its data directory and start it again"

@@ -25,7 +25,7 @@ use crate::run::elections;
 use crate::run::level::{self, FeatureLevels};
 use crate::run::load;
 use crate::run::membership::formation::{self};
-use crate::run::membership::noted_peers;
+use crate::run::membership::{noted_peers, stale_data};
 use crate::run::moves::{self, Mover};
 use crate::run::neighbours::Neighbours;
 use crate::run::reconcile::{self, Reconciler};
@@ -56,7 +56,14 @@ pub fn start(
     options: ClusterOptions,
     supervisor: &Supervisor,
 ) -> BoxFuture<'_, Result<(Arc<Cluster>, mpsc::Receiver<SetEffect>), StartError>> {
-    Box::pin(start_groups(options, supervisor))
+    let links = options.links.clone();
+    Box::pin(async move {
+        tokio::select! {
+            biased;
+            missed = stale_data::await_outdated(&links) => Err(StartError::Outdated(missed)),
+            started = start_groups(options, supervisor) => started,
+        }
+    })
 }
 
 async fn start_groups(
@@ -195,9 +202,11 @@ async fn start_topology(
         .iter()
         .take(leveret_topology::TOPOLOGY_VOTERS);
     let (disk, dir) = (&*group_options.disk, &group_options.dir);
-    let peers = noted_peers::load(disk, dir, formation, options.pipe.node);
+    let peers = noted_peers::load(disk, dir, formation);
     for peer in &peers {
-        options.links.set_address(peer.node, &peer.address);
+        options
+            .links
+            .apply_record(peer.node, &peer.address, peer.incarnation);
     }
     let voters = peers.into_iter().filter(|peer| peer.is_voter);
     group_options.peers = voters.map(|peer| (peer.node, peer.address)).collect();

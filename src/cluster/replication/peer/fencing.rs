@@ -4,30 +4,36 @@
 //! - **A process makes no call to a broker set until another member has called it.** Members call the addresses that the cluster has
 //!   recorded, so a copy at any other address stays silent. A starting node asks for that call with `CallBack`.
 //! - **Members exchange no such calls with an earlier incarnation than the topology has recorded.** If a copy has taken over the address,
-//!   that excludes the process which it has replaced.
+//!   that excludes the process which it has replaced. A starting process presents the previous incarnation of its data directory, so the
+//!   rule also excludes a directory that has missed a start.
 //! - **No request reaches a node that a recovery has declared lost.** If the recovered nodes are copies, that node still serves its clients.
 //!
 //! A process can always send control requests, so that it can learn why it is refused.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 
 use leveret_base::{HashMap, NodeId};
 use leveret_raft::TransportError;
 
-/// Whether another member has called this process.
+/// What this process knows about its right to act for its member.
 #[derive(Debug, Default)]
-pub(super) struct Reached(AtomicBool);
+pub(super) struct Standing {
+    /// Whether another member has called it.
+    pub is_reached: AtomicBool,
+    /// Whether the topology may already have recorded its incarnation.
+    pub is_announced: AtomicBool,
+    /// The latest incarnation of its member that any topology is known to have recorded.
+    pub recorded: AtomicU64,
+}
 
-impl Reached {
-    pub fn set(&self) {
-        self.0.store(true, Ordering::Release);
-    }
-
-    pub fn get(&self) -> bool {
-        self.0.load(Ordering::Acquire)
+impl Standing {
+    /// Returns the latest incarnation that the topology can have recorded if this process's data directory is current.
+    pub fn presented(&self, incarnation: u64) -> u64 {
+        let is_announced = self.is_announced.load(Ordering::Acquire);
+        incarnation.saturating_sub(u64::from(!is_announced))
     }
 }
 
@@ -130,18 +136,22 @@ mod test {
 
     #[tokio::test]
     async fn an_earlier_incarnation_neither_calls_nor_is_called() {
-        let (first, first_address) = process(FIRST, 4).await;
+        let (first, first_address) = process(FIRST, 5).await;
         let (second, second_address) = process(SECOND, 1).await;
         first.set_address(SECOND, &second_address);
         second.set_address(FIRST, &first_address);
         first.ask_for_call(SECOND).await.unwrap();
         for (recorded, is_refused) in [(3, false), (4, false), (5, true)] {
-            second.set_incarnation(FIRST, recorded);
+            second.apply_record(FIRST, &first_address, recorded);
             for error in [refusal(&first, SECOND).await, refusal(&second, FIRST).await] {
                 assert_eq!(error.contains("incarnation 4 is outdated"), is_refused);
                 assert_eq!(error.is_empty(), !is_refused);
             }
+            assert_eq!(first.missed_incarnation(), is_refused.then_some(recorded));
         }
+        first.mark_announced();
+        assert_eq!(refusal(&first, SECOND).await, "");
+        assert_eq!(first.missed_incarnation(), None);
     }
 
     #[tokio::test]

@@ -24,7 +24,7 @@ use tower_service::Service;
 
 use super::Membership;
 use super::executor::InlineExecutor;
-use super::fencing::{Fences, Reached};
+use super::fencing::{Fences, Standing};
 use super::frame::{self, Messages};
 use super::relay::{self, RelayRoute};
 use super::tls_io::TlsConnector;
@@ -73,7 +73,7 @@ pub struct OwnIdentity {
     /// The cluster's id; 0 until it is known.
     pub(super) cluster: AtomicU64,
     pub(super) incarnation: AtomicU64,
-    pub(super) reached: Reached,
+    pub(super) standing: Standing,
 }
 
 impl OwnIdentity {
@@ -84,6 +84,11 @@ impl OwnIdentity {
             node: NodeId(self.node.load(Ordering::Acquire)),
             incarnation: self.incarnation.load(Ordering::Acquire),
         }
+    }
+
+    /// Returns the incarnation that this process names in its calls.
+    pub(super) fn presented_incarnation(&self) -> u64 {
+        self.standing.presented(self.pipe().incarnation)
     }
 
     /// Sets the identity once this node has become a member.
@@ -224,10 +229,40 @@ impl PeerLinks {
         self.0.fences.excluded.read().clone()
     }
 
-    /// Refuses all further calls to and from earlier incarnations of a node, except control requests.
-    pub fn set_incarnation(&self, node: NodeId, incarnation: u64) {
-        let incarnations = &self.0.fences.incarnations;
-        incarnations.write().insert(node, incarnation);
+    /// Applies a node's record, unless a later one is known. Calls to and from earlier incarnations then fail, except control requests.
+    pub fn apply_record(&self, node: NodeId, address: &str, incarnation: u64) {
+        let mut incarnations = self.0.fences.incarnations.write();
+        let known = incarnations.entry(node).or_default();
+        if *known > incarnation {
+            return;
+        }
+        *known = incarnation;
+        drop(incarnations);
+        self.set_address(node, address);
+        if node == self.0.own.pipe().node {
+            let recorded = &self.0.own.standing.recorded;
+            recorded.fetch_max(incarnation, Ordering::AcqRel);
+        }
+    }
+
+    /// Records that this incarnation is about to be registered in the topology.
+    pub fn mark_announced(&self) {
+        let is_announced = &self.0.own.standing.is_announced;
+        is_announced.store(true, Ordering::Release);
+    }
+
+    /// Returns whether [`Self::mark_announced`] was called.
+    #[must_use]
+    pub fn is_announced(&self) -> bool {
+        self.0.own.standing.is_announced.load(Ordering::Acquire)
+    }
+
+    /// Returns a recorded incarnation of this node that has not run in this data directory, if one is known.
+    #[must_use]
+    pub fn missed_incarnation(&self) -> Option<u64> {
+        let own = &self.0.own;
+        let recorded = own.standing.recorded.load(Ordering::Acquire);
+        (recorded > own.presented_incarnation()).then_some(recorded)
     }
 
     pub(super) fn fences(&self) -> &Fences {
@@ -237,7 +272,7 @@ impl PeerLinks {
     /// Returns whether another member has called this process, which proves that it runs at its recorded address.
     #[must_use]
     pub fn is_reached(&self) -> bool {
-        self.0.own.reached.get()
+        self.0.own.standing.is_reached.load(Ordering::Acquire)
     }
 
     /// Asks `node` to call this node at its recorded address.
@@ -364,7 +399,7 @@ impl PeerLinks {
         if let Some(to) = target.node {
             headers.insert(TO, to.0.into());
             headers.insert(TO_INCARNATION, self.0.fences.incarnation_of(to).into());
-            headers.insert(INCARNATION, own.incarnation.load(Ordering::Acquire).into());
+            headers.insert(INCARNATION, own.presented_incarnation().into());
         } else {
             for node in self.excluded_nodes() {
                 if self.address(node).as_ref() == Some(&target.address) {

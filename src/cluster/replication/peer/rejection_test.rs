@@ -127,7 +127,7 @@ async fn request_for_the_previous_node_at_an_address_is_rejected() {
         let own = OwnIdentity::default();
         own.node.store(node.0, Ordering::Release);
         own.cluster.store(1, Ordering::Release);
-        own.reached.set();
+        own.standing.is_reached.store(true, Ordering::Release);
         Arc::new(own)
     };
     let hub = Arc::new(PeerHub::default());

@@ -335,9 +335,11 @@ impl PeerService {
             let text = format!("this is node {}, and no longer node {to}", own.node);
             return Err(Status::failed_precondition(text));
         }
-        self.own.reached.set();
-        let recorded = number(TO_INCARNATION).unwrap_or(0);
-        check_incarnation(own.node, Some(own.incarnation), recorded).map_err(refused)?;
+        let (standing, recorded) = (&self.own.standing, number(TO_INCARNATION).unwrap_or(0));
+        standing.is_reached.store(true, Ordering::Release);
+        standing.recorded.fetch_max(recorded, Ordering::AcqRel);
+        let presented = self.own.presented_incarnation();
+        check_incarnation(own.node, Some(presented), recorded).map_err(refused)?;
         let sender = NodeId(number(NODE).unwrap_or(0));
         if let Some(fences) = self.hub.links.get().map(|links| links.fences()) {
             fences.check_not_excluded(sender).map_err(refused)?;

@@ -4,7 +4,8 @@
 //! asks its peers for its latest incarnation and for the last entry that each leader knows it to have. A replica that lacks those entries
 //! is treated as corrupt and rebuilt (`leveret_raft::rebuild`).
 //!
-//! Each peer is asked once, with a timeout of [`RESPONSE_TIMEOUT`]. If all nodes start at the same time, a stale directory is not detected.
+//! Each peer is asked once, with a timeout of [`RESPONSE_TIMEOUT`]. A peer that starts later names the incarnation in its
+//! calls, and the start then fails in [`await_outdated`].
 //! [`crate::run::backup::restore`] restores a whole cluster from a backup.
 
 use std::io;
@@ -21,6 +22,7 @@ use leveret_replication::peer::PeerLinks;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The peers' knowledge of a node that is starting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,8 +60,10 @@ pub async fn known_to_peers(
 ) -> KnownToPeers {
     let own = membership.node;
     let topology_dir = data_dir.join("sets").join(SetId::TOPOLOGY.to_string());
-    let others = noted_peers::load(&OsDisk, &topology_dir, &membership.formation, own);
-    let others = others.iter().filter(|node| !node.address.is_empty());
+    let others = noted_peers::load(&OsDisk, &topology_dir, &membership.formation);
+    let others = others
+        .iter()
+        .filter(|node| node.node != own && !node.address.is_empty());
     let requests = others.map(|node| async {
         let request = PeerRequest::LastSeen { node: own };
         match links.ask(&node.address, request, RESPONSE_TIMEOUT).await {
@@ -78,6 +82,16 @@ pub async fn known_to_peers(
         }
     }
     known_to_peers
+}
+
+/// Completes when the node learns that its data directory has missed a start, and returns the incarnation of that start.
+pub(crate) async fn await_outdated(links: &PeerLinks) -> u64 {
+    loop {
+        if let Some(missed) = links.missed_incarnation() {
+            return missed;
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
 }
 
 impl MemberRegistry {

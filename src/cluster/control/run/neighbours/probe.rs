@@ -1,7 +1,5 @@
 //! Probes one member, and chooses how calls reach it: directly if that works, and otherwise through a relay that works.
 
-use std::sync::atomic::Ordering;
-
 use futures_util::future::OptionFuture;
 use rand::seq::IteratorRandom;
 use tokio::time::timeout;
@@ -79,7 +77,7 @@ impl Neighbours {
             node: self.own.node,
             name: self.name.clone(),
             incarnation: self.own.incarnation,
-            announced: self.announced.load(Ordering::Acquire),
+            announced: self.links.is_announced(),
             stopping,
             reached: self.links.is_reached(),
         };

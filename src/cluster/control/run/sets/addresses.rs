@@ -35,12 +35,17 @@ pub(crate) async fn follow_topology(
         topology.read(|topology| {
             for node in topology.members().nodes() {
                 let before = links.address(node.id).filter(|_| initialized);
-                if let Some(before) = before.filter(|before| *before != node.address) {
-                    let (node, now) = (&node.name, &node.address);
-                    tracing::info!(node, before, now, "a node's address has changed");
+                links.apply_record(node.id, &node.address, node.incarnation);
+                if let Some((before, now)) = before.zip(links.address(node.id))
+                    && before != now
+                {
+                    tracing::info!(
+                        node = node.name,
+                        before,
+                        now,
+                        "a node's address has changed"
+                    );
                 }
-                links.set_address(node.id, &node.address);
-                links.set_incarnation(node.id, node.incarnation);
             }
             initialized |= topology.members().nodes().next().is_some();
         });

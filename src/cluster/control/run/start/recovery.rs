@@ -198,7 +198,7 @@ impl Startup {
             incarnation,
             first: options.seed.clone(),
         };
-        self.cluster.neighbours().mark_announced();
+        options.links.mark_announced();
         let redeclarations = self
             .cluster
             .topology()
