@@ -131,6 +131,8 @@ def test_a_peer_that_starts_later_keeps_an_outdated_directory_from_voting(tmp_pa
         outdated.stop()
         shutil.rmtree(outdated.directory / "data")
         copy_files(tmp_path / "old", outdated.directory / "data")
+        for _ in range(2):
+            outdated.launch(outdated.serve_command(), "member of a cluster", outdated.environment).stop()
         spawn(outdated)
         spawn(absent)
         assert outdated.process.wait(DEADLINE) != 0 and "is an older copy" in outdated.log()

@@ -55,14 +55,17 @@ pub(super) async fn enter_cluster(
     let mut known = KnownToPeers::default();
     if identity.membership.is_some() {
         known = cluster::known_to_peers(&links, &membership, &config.data_dir).await;
-        if known.incarnation >= identity.incarnation {
+        if known.incarnation > identity.announced() {
             tracing::warn!(
                 "the data directory is an older copy; fetching the missing data from peers"
             );
             identity.mark_outdated(known.incarnation)?;
+        } else if config.cluster.listener.is_some() {
+            identity.note_unannounced()?;
         }
     }
     own.set(&membership, identity.incarnation);
+    own.set_announced(identity.announced());
     let pipe = identity.join(membership.clone())?;
     JoinRequest::complete(&config.data_dir).map_err(|error| io_error(&config.data_dir, error))?;
     let node = pipe.node;

@@ -158,6 +158,8 @@ pub struct StoredIdentity {
     data_dir: Arc<DataDirectory>,
     /// Counts the starts of the node.
     pub incarnation: u64,
+    /// The latest incarnation that this directory has announced to the topology.
+    announced: u64,
     /// A random ID of this data directory. A recreated directory gets a different one.
     pub token: u64,
     /// The node's cluster membership, once it has one.
@@ -168,7 +170,7 @@ pub struct StoredIdentity {
 
 impl StoredIdentity {
     /// Reads or creates the identity, and starts a new incarnation. A member stores that only in [`Self::join`], after it has asked its
-    /// peers. Failed starts would otherwise make an older copy of the directory look current.
+    /// peers.
     ///
     /// # Errors
     /// [`IdentityError`].
@@ -194,6 +196,7 @@ impl StoredIdentity {
         let identity = Self {
             data_dir: Arc::clone(data_dir),
             incarnation: last.incarnation + 1,
+            announced: leveret_cluster::last_announced(&data_dir.dir, last.incarnation),
             token: last.token,
             membership: last.membership,
             level: last.level,
@@ -217,6 +220,7 @@ impl StoredIdentity {
         let identity = Self {
             data_dir: Arc::clone(data_dir),
             incarnation: 0,
+            announced: 0,
             token,
             membership: Some(membership),
             level,
@@ -252,8 +256,26 @@ impl StoredIdentity {
         let DataDirectory { dir, reserve, .. } = &*self.data_dir;
         leveret_cluster::mark_all_stale(&ReservedDisk(Arc::clone(reserve)), dir)
             .map_err(io_error(dir))?;
-        self.incarnation = missed + 1;
+        (self.incarnation, self.announced) = (self.incarnation.max(missed + 1), missed);
+        self.note_unannounced()?;
         self.write()
+    }
+
+    /// Returns the latest incarnation that this directory has announced to the topology.
+    #[must_use]
+    pub fn announced(&self) -> u64 {
+        self.announced
+    }
+
+    /// Keeps [`Self::announced`] for the next start, in case this one does not finish. Call it before [`Self::join`].
+    ///
+    /// # Errors
+    /// [`IdentityError::Io`].
+    pub fn note_unannounced(&self) -> Result<(), IdentityError> {
+        let DataDirectory { dir, reserve, .. } = &*self.data_dir;
+        let disk = ReservedDisk(Arc::clone(reserve));
+        leveret_cluster::note_unannounced(&disk, dir, self.incarnation, self.announced)
+            .map_err(|error| io_error(dir)(io::Error::other(error)))
     }
 
     /// Records a higher feature level, so that older releases refuse to open this directory.

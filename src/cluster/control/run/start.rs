@@ -75,7 +75,6 @@ async fn start_groups(
     for node in &options.membership.formation.nodes {
         options.links.set_address(node.id, &node.address);
     }
-    options.hub.links.get_or_init(|| options.links.clone());
     let (effects, receiver) = SetEffects::channel(SET_EFFECTS_MAX);
     let topology = Arc::new(SharedTopology::default());
     let outbox = Outbox::new(SetId::TOPOLOGY, pipe);
@@ -194,7 +193,7 @@ async fn start_topology(
     let machine = TopologyReplica::new(Arc::clone(shared), Arc::clone(outbox));
     let machine = Arc::new(Mutex::new(machine));
     let mut group_options = (options.group)(set, options.set_dir(set));
-    exclusion::load(&group_options, &options.links)
+    exclusion::load(&*group_options.disk, &group_options.dir, &options.links)
         .map_err(|error| StartError::Replica { set, error })?;
     let formation = &options.membership.formation;
     let first = formation
@@ -208,6 +207,7 @@ async fn start_topology(
             .links
             .apply_record(peer.node, &peer.address, peer.incarnation);
     }
+    options.hub.links.get_or_init(|| options.links.clone());
     let voters = peers.into_iter().filter(|peer| peer.is_voter);
     group_options.peers = voters.map(|peer| (peer.node, peer.address)).collect();
     // A node that joined later learns the voters from the leader. Otherwise two joining nodes could form a quorum of their own.

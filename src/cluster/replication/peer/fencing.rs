@@ -4,14 +4,14 @@
 //! - **A process makes no call to a broker set until another member has called it.** Members call the addresses that the cluster has
 //!   recorded, so a copy at any other address stays silent. A starting node asks for that call with `CallBack`.
 //! - **Members exchange no such calls with an earlier incarnation than the topology has recorded.** If a copy has taken over the address,
-//!   that excludes the process which it has replaced. A starting process presents the previous incarnation of its data directory, so the
-//!   rule also excludes a directory that has missed a start.
+//!   that excludes the process which it has replaced. A starting process presents the last incarnation that its data directory has
+//!   announced, so the rule also excludes a directory that has missed a start.
 //! - **No request reaches a node that a recovery has declared lost.** If the recovered nodes are copies, that node still serves its clients.
 //!
 //! A process can always send control requests, so that it can learn why it is refused.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::RwLock;
 
@@ -23,18 +23,10 @@ use leveret_raft::TransportError;
 pub(super) struct Standing {
     /// Whether another member has called it.
     pub is_reached: AtomicBool,
-    /// Whether the topology may already have recorded its incarnation.
-    pub is_announced: AtomicBool,
+    /// The latest incarnation that its data directory has announced to the topology. Its calls name that one.
+    pub announced: AtomicU64,
     /// The latest incarnation of its member that any topology is known to have recorded.
     pub recorded: AtomicU64,
-}
-
-impl Standing {
-    /// Returns the latest incarnation that the topology can have recorded if this process's data directory is current.
-    pub fn presented(&self, incarnation: u64) -> u64 {
-        let is_announced = self.is_announced.load(Ordering::Acquire);
-        incarnation.saturating_sub(u64::from(!is_announced))
-    }
 }
 
 /// The processes with which this node exchanges no set's traffic.
@@ -82,6 +74,7 @@ pub(super) fn check_incarnation(
 #[cfg(test)]
 mod test {
     use std::sync::Arc;
+    use std::sync::atomic::Ordering;
 
     use super::*;
     use crate::peer::{NODE_STARTING, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, serve};
@@ -99,6 +92,7 @@ mod test {
         own.node.store(node.0, Ordering::Release);
         own.cluster.store(1, Ordering::Release);
         own.incarnation.store(incarnation, Ordering::Release);
+        own.set_announced(incarnation - 1);
         let security = PeerSecurity::new("secret", None);
         let links = PeerLinks::new(Arc::clone(&own), security.clone());
         hub.links.get_or_init(|| links.clone());
@@ -167,5 +161,16 @@ mod test {
                 .unwrap_err();
             assert!(error.0.contains(expected), "{error}");
         }
+    }
+
+    #[tokio::test]
+    async fn an_excluded_node_proves_nothing_about_the_node_that_it_calls() {
+        let (survivor, address) = process(FIRST, 2).await;
+        let (lost, _) = process(SECOND, 1).await;
+        survivor.exclude_nodes([SECOND]);
+        lost.apply_record(FIRST, &address, 9);
+        let error = lost.ask_for_call(FIRST).await.unwrap_err();
+        assert!(error.0.contains("was removed"), "{error}");
+        assert!(!survivor.is_reached() && survivor.missed_incarnation().is_none());
     }
 }

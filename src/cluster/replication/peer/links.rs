@@ -88,13 +88,21 @@ impl OwnIdentity {
 
     /// Returns the incarnation that this process names in its calls.
     pub(super) fn presented_incarnation(&self) -> u64 {
-        self.standing.presented(self.pipe().incarnation)
+        self.standing.announced.load(Ordering::Acquire)
+    }
+
+    /// Sets the latest incarnation that this data directory has announced. [`Self::set`] assumes the previous one.
+    pub fn set_announced(&self, incarnation: u64) {
+        self.standing
+            .announced
+            .store(incarnation, Ordering::Release);
     }
 
     /// Sets the identity once this node has become a member.
     pub fn set(&self, membership: &Membership, incarnation: u64) {
         self.node.store(membership.node.0, Ordering::Release);
         self.incarnation.store(incarnation, Ordering::Release);
+        self.set_announced(incarnation.saturating_sub(1));
         let cluster = membership.formation.cluster;
         self.cluster.store(cluster, Ordering::Release);
     }
@@ -247,14 +255,13 @@ impl PeerLinks {
 
     /// Records that this incarnation is about to be registered in the topology.
     pub fn mark_announced(&self) {
-        let is_announced = &self.0.own.standing.is_announced;
-        is_announced.store(true, Ordering::Release);
+        self.0.own.set_announced(self.0.own.pipe().incarnation);
     }
 
     /// Returns whether [`Self::mark_announced`] was called.
     #[must_use]
     pub fn is_announced(&self) -> bool {
-        self.0.own.standing.is_announced.load(Ordering::Acquire)
+        self.0.own.presented_incarnation() == self.0.own.pipe().incarnation
     }
 
     /// Returns a recorded incarnation of this node that has not run in this data directory, if one is known.

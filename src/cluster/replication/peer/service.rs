@@ -335,17 +335,23 @@ impl PeerService {
             let text = format!("this is node {}, and no longer node {to}", own.node);
             return Err(Status::failed_precondition(text));
         }
-        let (standing, recorded) = (&self.own.standing, number(TO_INCARNATION).unwrap_or(0));
+        let (sender, recorded) = (
+            number(NODE).unwrap_or(0),
+            number(TO_INCARNATION).unwrap_or(0),
+        );
+        let sender = NodeId(sender);
+        // Until the node has loaded its exclusions, it cannot tell whom to believe. It hosts no set yet.
+        let Some(fences) = self.hub.links.get().map(|links| links.fences()) else {
+            return Ok(sender);
+        };
+        fences.check_not_excluded(sender).map_err(refused)?;
+        let standing = &self.own.standing;
         standing.is_reached.store(true, Ordering::Release);
         standing.recorded.fetch_max(recorded, Ordering::AcqRel);
         let presented = self.own.presented_incarnation();
         check_incarnation(own.node, Some(presented), recorded).map_err(refused)?;
-        let sender = NodeId(number(NODE).unwrap_or(0));
-        if let Some(fences) = self.hub.links.get().map(|links| links.fences()) {
-            fences.check_not_excluded(sender).map_err(refused)?;
-            check_incarnation(sender, number(INCARNATION), fences.incarnation_of(sender))
-                .map_err(refused)?;
-        }
+        check_incarnation(sender, number(INCARNATION), fences.incarnation_of(sender))
+            .map_err(refused)?;
         Ok(sender)
     }
 

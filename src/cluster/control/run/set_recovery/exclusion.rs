@@ -4,13 +4,14 @@
 //! a topology lease carries it in both directions, so a node that has missed the recovery has the list before it serves again.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use parking_lot::Mutex;
 
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{NodeId, SetId};
-use leveret_log::{read_note, write_note};
-use leveret_raft::{GroupOptions, RaftError};
+use leveret_log::{Disk, read_note, write_note};
+use leveret_raft::RaftError;
 use leveret_replication::peer::PeerLinks;
 
 use crate::run::sets::{Cluster, ClusterOptions};
@@ -18,8 +19,12 @@ use crate::run::sets::{Cluster, ClusterOptions};
 const FILE: &str = "excluded";
 
 /// Puts the list in the topology's directory into force. Call it before any replica starts.
-pub(crate) fn load(topology: &GroupOptions, links: &PeerLinks) -> Result<(), RaftError> {
-    let bytes = read_note(&*topology.disk, &topology.dir, FILE);
+pub(crate) fn load(
+    disk: &dyn Disk,
+    topology_dir: &Path,
+    links: &PeerLinks,
+) -> Result<(), RaftError> {
+    let bytes = read_note(disk, topology_dir, FILE);
     let bytes = bytes
         .map_err(|error| RaftError::Log(error.to_string()))?
         .unwrap_or_default();

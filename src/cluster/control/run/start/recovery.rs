@@ -12,12 +12,14 @@ use futures_util::future::{join_all, select_all};
 use tokio::time::timeout;
 
 use crate::run::elections;
+use crate::run::membership::stale_data;
 use crate::run::queue_repair::{self, queues_of};
 use crate::run::sets::{Cluster, StartError};
 use futures_util::future::try_join_all;
 use leveret_base::PipeId;
 use leveret_base::SetId;
 use leveret_queue::set::SetMachine;
+use leveret_raft::RaftError;
 use leveret_replication::local_set::{LocalPages, LocalSet, SpillOptions};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::peer::HostedSet;
@@ -198,6 +200,12 @@ impl Startup {
             incarnation,
             first: options.seed.clone(),
         };
+        let set = SetId::TOPOLOGY;
+        let files = (options.group)(set, options.set_dir(set));
+        stale_data::note_announced(&*files.disk, &files.dir).map_err(|error| {
+            let error = RaftError::Log(error.to_string());
+            StartError::Replica { set, error }
+        })?;
         options.links.mark_announced();
         let redeclarations = self
             .cluster
