@@ -269,8 +269,8 @@ impl Neighbours {
             return String::new();
         }
         format!(
-            "; no member has reached this node at its recorded address, {recorded}. If its address has changed, make the old one lead to it. \
-             A copy of a data directory cannot join its original's cluster"
+            "; no member has reached this node at its recorded address, {recorded}. If its address has changed, make the old one \
+             lead to it. A copy of a data directory cannot join its original's cluster"
         )
     }
 

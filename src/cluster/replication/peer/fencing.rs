@@ -6,7 +6,8 @@
 //! - **Members exchange no such calls with an earlier incarnation than the topology has recorded.** If a copy has taken over the address,
 //!   that excludes the process which it has replaced. A starting process presents the last incarnation that its data directory has
 //!   announced, so the rule also excludes a directory that has missed a start.
-//! - **No request reaches a node that a recovery has declared lost.** If the recovered nodes are copies, that node still serves its clients.
+//! - **No request reaches a node that a recovery has declared lost.** If the recovered nodes are copies, that node still serves its
+//!   clients.
 //!
 //! A process can always send control requests, so that it can learn why it is refused.
 

@@ -15,7 +15,8 @@ pub fn tier_findings(api: &Api) -> Vec<Finding> {
     let status = api.node.cluster.tier().status();
     let corrupt = status.sets.iter().flat_map(|set| set.corrupt_objects.iter().map(move |key| {
         let problem = format!("the object {key} is missing or corrupt, so the queues with messages in it will stall");
-        let action = format!("Restore the object from a copy of the bucket and run `leveret tier check`, or give up its messages: leveret tier discard {key}");
+        let action = format!("Restore the object from a copy of the bucket and run `leveret tier check`, \
+            or give up its messages: leveret tier discard {key}");
         Finding::new(Severity::Critical, FindingKind::Bucket, SetId(set.set).title(), problem).with_action(action)
     }));
     // A node that cannot use the bucket has the same problem in all its sets.

@@ -1,8 +1,8 @@
 //! Keeps the addresses of the other nodes up to date.
 //!
 //! A starting node must reach nodes that joined after it, before it has received any update. It first uses the addresses that it got when
-//! it joined or has noted since, then those in the Raft membership of its topology replica, and finally the topology's node records, which it follows from
-//! then on. [`crate::run::membership::formation`] handles nodes that are not yet in a cluster.
+//! it joined or has noted since, then those in the Raft membership of its topology replica, and finally the topology's node records,
+//! which it follows from then on. [`crate::run::membership::formation`] handles nodes that are not yet in a cluster.
 
 use std::sync::Arc;
 

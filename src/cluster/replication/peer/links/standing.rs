@@ -1,0 +1,97 @@
+//! Keeps the facts that [`crate::peer::fencing`] decides on, and asks peers for the call that proves this node's address.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+
+use super::{CallTarget, ChannelKind, PeerLinks};
+use crate::peer::{self, fencing::Fences};
+use leveret_base::{NodeId, SetId};
+use leveret_raft::{PeerFrame, TransportError};
+
+impl PeerLinks {
+    /// Refuses all further calls to and from these nodes, except their control requests.
+    pub fn exclude_nodes(&self, nodes: impl IntoIterator<Item = NodeId>) {
+        self.0.fences.excluded.write().extend(nodes);
+    }
+
+    /// Returns the nodes that were passed to [`Self::exclude_nodes`].
+    #[must_use]
+    pub fn excluded_nodes(&self) -> BTreeSet<NodeId> {
+        self.0.fences.excluded.read().clone()
+    }
+
+    /// Applies a node's record, unless a later one is known. Calls to and from earlier incarnations then fail, except control requests.
+    pub fn apply_record(&self, node: NodeId, address: &str, incarnation: u64) {
+        let mut incarnations = self.0.fences.incarnations.write();
+        let known = incarnations.entry(node).or_default();
+        if *known > incarnation {
+            return;
+        }
+        *known = incarnation;
+        drop(incarnations);
+        self.set_address(node, address);
+        if node == self.0.own.pipe().node {
+            let recorded = &self.0.own.standing.recorded;
+            recorded.fetch_max(incarnation, Ordering::AcqRel);
+        }
+    }
+
+    /// Records that this incarnation is about to be registered in the topology.
+    pub fn mark_announced(&self) {
+        self.0.own.set_announced(self.0.own.pipe().incarnation);
+    }
+
+    /// Returns whether [`Self::mark_announced`] was called.
+    #[must_use]
+    pub fn is_announced(&self) -> bool {
+        self.0.own.presented_incarnation() == self.0.own.pipe().incarnation
+    }
+
+    /// Returns a recorded incarnation of this node that has not run in this data directory, if one is known.
+    #[must_use]
+    pub fn missed_incarnation(&self) -> Option<u64> {
+        let own = &self.0.own;
+        let recorded = own.standing.recorded.load(Ordering::Acquire);
+        (recorded > own.presented_incarnation()).then_some(recorded)
+    }
+
+    pub(in crate::peer) fn fences(&self) -> &Fences {
+        &self.0.fences
+    }
+
+    /// Returns whether another member has called this process, which proves that it runs at its recorded address.
+    #[must_use]
+    pub fn is_reached(&self) -> bool {
+        self.0.own.standing.is_reached.load(Ordering::Acquire)
+    }
+
+    /// Asks `node` to call this node at its recorded address.
+    ///
+    /// # Errors
+    /// Fails if either call fails, or that node runs a release without this method.
+    pub async fn ask_for_call(&self, node: NodeId) -> Result<(), TransportError> {
+        let own_address = self.address(self.0.own.pipe().node).unwrap_or_default();
+        self.send_call_back(&self.node_target(node)?, vec![own_address.into()])
+            .await
+    }
+
+    /// Answers [`Self::ask_for_call`]. `its_address` counts only for a node that has joined while this one was down.
+    pub(in crate::peer) async fn call_back(
+        &self,
+        node: NodeId,
+        its_address: String,
+    ) -> Result<(), TransportError> {
+        self.send_call_back(&self.target_or(node, its_address), Vec::new())
+            .await
+    }
+
+    async fn send_call_back(
+        &self,
+        to: &CallTarget,
+        frame: PeerFrame,
+    ) -> Result<(), TransportError> {
+        let (kind, set) = (ChannelKind::Urgent, SetId::TOPOLOGY);
+        let call = self.call_unary(to, kind, peer::CALL_BACK, set, frame);
+        call.await.map(drop)
+    }
+}
