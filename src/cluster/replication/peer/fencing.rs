@@ -134,6 +134,7 @@ mod test {
         let (first, first_address) = process(FIRST, 5).await;
         let (second, second_address) = process(SECOND, 1).await;
         first.set_address(SECOND, &second_address);
+        first.set_address(FIRST, &first_address);
         second.set_address(FIRST, &first_address);
         first.ask_for_call(SECOND).await.unwrap();
         for (recorded, is_refused) in [(3, false), (4, false), (5, true)] {
