@@ -14,8 +14,10 @@ const KEYS = {
   login: 19,
   tune: 20,
   open: 21,
+  consumerUpdate: 26,
 };
 const RESPONSE = 0x8000;
+const OK = 1;
 const FIRST = 1;
 
 const integer = (size) => (value) => [...Buffer.from(value.toString(16).padStart(2 * size, '0'), 'hex')];
@@ -32,15 +34,19 @@ export async function streamClient(t, port, name) {
   let input = Buffer.alloc(0);
   const socket = connect(port, '127.0.0.1').on('error', () => {});
   onCleanup(t, () => socket.destroy());
+  // eslint-disable-next-line no-restricted-properties -- The rule is meant for `document.write`.
+  const send = (key, ...fields) => socket.write(Buffer.from(sized([u16(key), u16(1), ...fields].flat())));
   socket.on('data', (data) => {
     input = Buffer.concat([input, data]);
     while (input.length >= 4 && input.length >= 4 + input.readUInt32BE()) {
-      frames.push(input.subarray(4, 4 + input.readUInt32BE()));
-      input = input.subarray(4 + input.readUInt32BE());
+      const frame = input.subarray(4, 4 + input.readUInt32BE());
+      input = input.subarray(4 + frame.length);
+      // The broker closes a connection that does not answer a ConsumerUpdate within a minute.
+      if (frame.readUInt16BE() === KEYS.consumerUpdate)
+        send(KEYS.consumerUpdate | RESPONSE, u32(frame.readUInt32BE(4)), u16(OK), u16(FIRST));
+      else frames.push(frame);
     }
   });
-  // eslint-disable-next-line no-restricted-properties -- The rule is meant for `document.write`.
-  const send = (key, ...fields) => socket.write(Buffer.from(sized([u16(key), u16(1), ...fields].flat())));
   const receive = async (key) => {
     const find = () => frames.findIndex((frame) => frame.readUInt16BE() === key);
     await until(() => find() >= 0, `a frame with the key ${key}`);
@@ -48,7 +54,7 @@ export async function streamClient(t, port, name) {
   };
   const request = async (key, ...fields) => {
     send(key, u32(0), ...fields);
-    assert.equal((await receive(key | RESPONSE)).readUInt16BE(8), 1, `the response code for the key ${key}`);
+    assert.equal((await receive(key | RESPONSE)).readUInt16BE(8), OK, `the response code for the key ${key}`);
   };
 
   await request(KEYS.properties, map({ connection_name: name }));

@@ -89,7 +89,11 @@ describe('AMQP 1.0 and the stream protocol', { skip }, () => {
     const publisher = { ID: '3', Reference: MARKUP, Published: '3', Confirmed: '3', Errored: '0' };
     const lagging = { ID: '1', Consumed: '1', Offset: '0', 'Offset lag': '2', Credits: '0', Activity: 'up' };
     await waitForRows(page, 'connection-stream-publishers', [{ ...publisher, Stream: MARKUP }]);
-    await waitForRows(page, 'connection-stream-consumers', [lagging, { Stream: 'other' }, { ID: '4', Credits: '7', Activity: 'waiting' }]);
+    const group = [
+      { Stream: 'other', Activity: 'single active' },
+      { ID: '4', Credits: '7', Activity: 'waiting' },
+    ];
+    await waitForRows(page, 'connection-stream-consumers', [lagging, ...group]);
     await page.getByTestId('table-connection-stream-publishers').getByRole('link').click();
     await waitForRows(page, 'queue-stream-publishers', [publisher]);
     await waitForRows(page, 'queue-stream-consumers', [lagging]);
