@@ -1,7 +1,7 @@
 // lib/filter.js and lib/table.js: conditions in the search of a long list.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { assertAccessible, client, isLeveret, queue, unique, until, visit } from './harness.mjs';
+import { api, assertAccessible, client, isLeveret, path, queue, unique, until, visit } from './harness.mjs';
 
 const skip = (await isLeveret()) ? false : 'only Leveret evaluates search conditions';
 
@@ -55,18 +55,26 @@ test('search conditions also work for connections, channels and exchanges', { sk
   await links.first().waitFor();
 });
 
-test('in a very long list, a search that matches no name offers the other columns', { skip }, async (t) => {
-  const name = unique('sensor-kitchen');
+test('in a very long list, the broker searches every column that is shown', { skip }, async (t) => {
+  const [name, exchange] = [unique('sensor-kitchen'), unique('exchange')];
   await client(t, name);
+  const paused = await queue(t, 'found', { arguments: { 'x-dead-letter-exchange': exchange } });
+  await api('PUT', path`queues/%2F/${paused}/pause`);
+  await queue(t, 'other');
   const page = await visit(t, '#/connections');
+  // The list requests one row to learn its length.
   await page.route(
-    (url) => url.searchParams.get('name') === name,
-    (route) => route.fulfill({ json: { items: [], filtered_count: 0, total_count: 50_000 } }),
+    (url) => url.searchParams.get('page_size') === '1',
+    (route) => route.fulfill({ json: { items: [], filtered_count: 50_000, total_count: 50_000 } }),
   );
-  await page.getByTestId('search-connections').fill(name);
-  await page.getByTestId('other-columns').getByRole('button', { name: 'Client name' }).click();
+  await search(page, 'connections', name);
   await page.getByRole('link', { name, exact: true }).waitFor();
-  assert.equal(await page.getByTestId('search-connections').inputValue(), `client~${name}`);
+  await search(page, 'connections', `${name} absent`);
+  await page.getByText('No connections match').waitFor();
+  await page.evaluate(() => (location.hash = '#/queues'));
+  await search(page, 'queues', `paused ${exchange}`);
+  await page.getByTestId('count-queues').getByText(/^1 of/).waitFor();
+  await page.getByRole('link', { name: paused }).waitFor();
 });
 
 test('plain words find a queue by a column other than its name', async (t) => {

@@ -42,13 +42,15 @@ def test_conditions_choose_queues_by_figures_and_by_what_they_are(queues, name):
     assert names("messages_ready<2", sort="messages_ready", sort_reverse="true") == [one, empty]
     # What only the whole row tells, alone and with what is known before.
     assert names("arguments.x-queue-type=stream") == [two]
-    assert names("state=running messages_ready<2 arguments.x-queue-type~u", sort="messages_ready") == [one]
+    assert names("state=running paused=false messages_ready<2 arguments.x-queue-type~u", sort="messages_ready") == [one]
     assert names("state=down") == []
+    # One of several fields is enough. The second filter needs the whole row.
+    assert names("policy,state,arguments~stream") == names("leader,arguments.x-queue-type~stream") == [two]
 
 
 def test_pages_are_cut_after_the_conditions(queues, name):
     empty, one, _ = queues
-    for conditions in (f"name~{name} messages_ready<2", f"name~{name} messages_ready<2 state=running"):
+    for conditions in (f"name~{name} messages_ready<2", f"name~{name} messages_ready<2 paused=false"):
         eventually(lambda: found("queues", conditions, page=1, page_size=1)["filtered_count"] == 2)
         pages = [found("queues", conditions, page=page, page_size=1) for page in (1, 2)]
         assert [page["items"][0]["name"] for page in pages] == [empty, one]
@@ -69,7 +71,7 @@ def test_lists_without_pages_and_of_other_things_take_conditions_too(channel, qu
     assert all(row["user"] == "guest" and row["channels"] > 0 for row in mine)
 
 
-@pytest.mark.parametrize("conditions", ["orders", ">5", "messages>many", "a=1 " * 17, "name~" + "x" * 1024])
+@pytest.mark.parametrize("conditions", ["orders", ">5", "messages>many", "a=1 " * 17, "name~" + "x" * 1024, "a," * 64 + "a=1"])
 def test_what_is_no_condition_is_refused(conditions):
     for path in ("queues", "connections", "consumers"):
         answer = call("GET", f"{path}?filter={quote(conditions)}")

@@ -158,6 +158,10 @@ pub struct PendingSteps {
     conditions: Vec<Condition>,
     /// The sort field and whether to reverse the order, if sorting needs the rendered rows.
     key: Option<(String, bool)>,
+    /// The rendered rows that can still be part of the response.
+    rows: Vec<Value>,
+    /// The number of rendered rows that have satisfied the conditions.
+    matched: usize,
 }
 
 /// Selects the rows of a list that must be rendered. `name` returns a row's virtual host and name.
@@ -197,6 +201,8 @@ pub fn select<T>(
         filtered,
         conditions,
         key,
+        rows: Vec::new(),
+        matched: 0,
     };
     Selection { rows, pending }.apply_page()
 }
@@ -284,22 +290,39 @@ pub fn retain_marked<T>(items: &mut Vec<T>, kept: &[bool]) {
 }
 
 impl PendingSteps {
-    /// Applies the pending steps to the rendered rows, and builds the response body.
+    /// Takes the next rendered rows. It drops those that cannot be in the response, so that a search of a long list holds only one page.
+    pub fn add(&mut self, rows: impl IntoIterator<Item = Value>) {
+        // Without conditions, the page was selected before rendering. With a sort key, any row can end up in it.
+        let pages_here = self.key.is_none() && !self.conditions.is_empty();
+        let page = self.page.as_ref().filter(|_| pages_here);
+        for row in rows {
+            if row_filter::matches_all(&self.conditions, &row) {
+                if page.is_none_or(|page| self.matched / page.size == page.number - 1) {
+                    self.rows.push(row);
+                }
+                self.matched += 1;
+            }
+        }
+    }
+
+    /// Takes the last rendered rows, applies the pending steps, and builds the response body.
     ///
     /// # Errors
     /// 400 if the page is out of range.
-    pub fn finish(mut self, request: &ApiRequest, mut rows: Vec<Value>) -> Result<Value, ApiError> {
-        let page_pending = self.key.is_some() || !self.conditions.is_empty();
+    pub fn finish(mut self, request: &ApiRequest, rows: Vec<Value>) -> Result<Value, ApiError> {
+        self.add(rows);
+        let mut rows = self.rows;
         if !self.conditions.is_empty() {
-            rows.retain(|row| row_filter::matches_all(&self.conditions, row));
-            self.filtered = rows.len();
+            self.filtered = self.matched;
         }
         if let Some((key, reverse)) = &self.key {
             rows = sort_rows(rows, key, *reverse);
         }
-        if let (Some(page), true) = (&self.page, page_pending) {
-            let from = page.start(rows.len())?;
-            rows = rows.into_iter().skip(from).take(page.size).collect();
+        if let Some(page) = &self.page {
+            let from = page.start(self.filtered)?;
+            if self.key.is_some() {
+                rows = rows.into_iter().skip(from).take(page.size).collect();
+            }
         }
         match self.page {
             Some(page) => Ok(page.envelope(request, (self.total, self.filtered), rows)),

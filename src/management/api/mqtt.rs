@@ -26,14 +26,13 @@ async fn list_objects<T>(
     name: fn(&T) -> (&str, &str),
     row: impl Fn(T) -> Value,
 ) -> HandlerResult {
-    let chosen = list::select(&context.request, objects, name)?;
-    let mut rows = Vec::new();
+    let mut chosen = list::select(&context.request, objects, name)?;
     for object in chosen.rows {
-        rows.push(row(object));
+        chosen.pending.add([row(object)]);
         tokio::task::consume_budget().await;
     }
     Ok(ApiResponse::Json(
-        chosen.pending.finish(&context.request, rows)?,
+        chosen.pending.finish(&context.request, Vec::new())?,
     ))
 }
 

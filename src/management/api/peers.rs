@@ -388,10 +388,13 @@ pub async fn list_clients(context: &Context, kind: ClientKind) -> HandlerResult 
     let filter = visibility_filter(context, context.vhost_filter());
     let keys = client_keys(context, kind, &filter).await;
     let name: fn(&ClientKey) -> (&str, &str) = |key| (&key.vhost, &key.name);
-    let selection = list::select(&context.request, keys, name)?;
-    let rows = client_rows(context, kind, &selection.rows, false).await;
+    let mut selection = list::select(&context.request, keys, name)?;
+    for chunk in selection.rows.chunks(5 * ROWS_PER_REQUEST) {
+        let rows = client_rows(context, kind, chunk, false).await;
+        selection.pending.add(rows);
+    }
     Ok(ApiResponse::Json(
-        selection.pending.finish(&context.request, rows)?,
+        selection.pending.finish(&context.request, Vec::new())?,
     ))
 }
 

@@ -109,12 +109,12 @@ pub async fn list_all(context: &Context) -> HandlerResult {
         let ids = selection.rows.iter().map(|queue| queue.id).collect();
         return Ok(ApiResponse::Rows(stream_rows(context.fork(), detail, ids)));
     }
-    let mut rows = Vec::with_capacity(selection.rows.len());
     for chunk in selection.rows.chunks(ROWS_PER_CHUNK) {
         let ids: Vec<QueueId> = chunk.iter().map(|queue| queue.id).collect();
-        rows.extend(render_rows(context, &detail, &ids).await);
+        let rows = render_rows(context, &detail, &ids).await;
+        selection.pending.add(rows);
     }
-    let rows = selection.pending.finish(&context.request, rows)?;
+    let rows = selection.pending.finish(&context.request, Vec::new())?;
     Ok(ApiResponse::Json(rows))
 }
 
@@ -125,43 +125,63 @@ fn evaluate_condition(
     locations: &[QueueLocation],
     summaries: &[QueueSummary],
 ) -> Option<Vec<bool>> {
-    let values = queue_stats::sort_values(&context.api, &condition.field, locations, summaries);
-    if let Some(values) = values {
-        let values = values.into_iter();
-        return Some(
-            values
-                .map(|value| condition.is_satisfied_by(Some(&json!(value))))
-                .collect(),
-        );
+    let mut results = vec![false; locations.len()];
+    let (placements, topology) = (Placements::load(context), context.node().cluster.topology());
+    for field in &condition.fields {
+        if let Some(values) = queue_stats::sort_values(&context.api, field, locations, summaries) {
+            for (result, value) in results.iter_mut().zip(values) {
+                *result |= condition.is_satisfied_by(Some(&json!(value)));
+            }
+            continue;
+        }
+        let read = basic_field(field)?;
+        topology.read(|topology| {
+            for ((result, location), summary) in results.iter_mut().zip(locations).zip(summaries) {
+                let queue = topology.queue_by_id(location.id).filter(|_| !*result);
+                let value = queue.map(|queue| read(queue, &placements, !summary.unreachable));
+                *result |= value.is_some_and(|value| condition.is_satisfied_by(Some(&value)));
+            }
+        });
     }
-    let field_value: fn(&QueueRecord) -> Value = match condition.field.as_str() {
-        "name" => |queue| json!(queue.name),
-        "vhost" => |queue| json!(&*queue.vhost),
-        "type" => |queue| json!(queue.kind.name()),
-        "durable" => |queue| json!(queue.durable),
-        "auto_delete" => |queue| json!(queue.auto_delete),
-        "exclusive" => |queue| json!(queue.exclusive.is_some()),
-        "policy" => |queue| {
-            json!(
-                queue
-                    .effective
-                    .as_ref()
-                    .and_then(|effective| effective.policy.clone())
-            )
-        },
-        _ => return None,
-    };
-    let topology = &context.node().cluster.topology();
-    Some(topology.read(|topology| {
-        let queues = locations
-            .iter()
-            .map(|location| topology.queue_by_id(location.id));
-        queues
-            .map(|queue| {
-                queue.is_some_and(|queue| condition.is_satisfied_by(Some(&field_value(queue))))
-            })
-            .collect()
-    }))
+    Some(results)
+}
+
+/// Reads a field of a queue's row. The flag tells whether the queue's broker set has responded.
+type FieldReader = fn(&QueueRecord, &Placements, bool) -> Value;
+
+/// The fields that need no statistics, so that a filter can evaluate them without rendering the rows.
+const BASIC_FIELDS: [(&str, FieldReader); 10] = [
+    ("name", |queue, _, _| json!(queue.name)),
+    ("vhost", |queue, _, _| json!(&*queue.vhost)),
+    ("type", |queue, _, _| json!(queue.kind.name())),
+    ("durable", |queue, _, _| json!(queue.durable)),
+    ("auto_delete", |queue, _, _| json!(queue.auto_delete)),
+    ("exclusive", |queue, _, _| json!(queue.exclusive.is_some())),
+    ("arguments", |queue, _, _| {
+        values::from_table(&queue.arguments)
+    }),
+    ("policy", |queue, _, _| {
+        let effective = queue.effective.as_ref();
+        json!(effective.and_then(|effective| effective.policy.clone()))
+    }),
+    ("node", |queue, placements, _| {
+        let leader = placements.leader(queue.set());
+        json!(leader.unwrap_or_else(|| name_of(&placements.names, queue.node)))
+    }),
+    ("state", |queue, placements, reachable| {
+        let has_leader = placements.leader(queue.set()).is_some();
+        json!(match (reachable, has_leader) {
+            (true, true) if queue.is_paused() => "paused",
+            (true, true) => "running",
+            (true, false) => "minority",
+            (false, _) => "down",
+        })
+    }),
+];
+
+fn basic_field(name: &str) -> Option<FieldReader> {
+    let found = BASIC_FIELDS.iter().find(|(known, _)| *known == name);
+    found.map(|(_, read)| *read)
 }
 
 /// Streams a long list, rendering it in chunks.
@@ -294,12 +314,19 @@ impl Placements {
         }
     }
 
-    fn find(&self, set: SetId) -> (Option<String>, Vec<String>) {
-        if let Some(node) = set.local_node() {
-            let name = name_of(&self.names, node);
-            return (Some(name.clone()), vec![name]);
+    fn leader(&self, set: SetId) -> Option<String> {
+        match set.local_node() {
+            Some(node) => Some(name_of(&self.names, node)),
+            None => self.sets.get(&set)?.0.clone(),
         }
-        self.sets.get(&set).cloned().unwrap_or_default()
+    }
+
+    fn members(&self, set: SetId) -> Vec<String> {
+        match (set.local_node(), self.sets.get(&set)) {
+            (Some(node), _) => vec![name_of(&self.names, node)],
+            (None, Some((_, members))) => members.clone(),
+            (None, None) => Vec::new(),
+        }
     }
 }
 
@@ -318,36 +345,23 @@ fn name_of(names: &[(NodeId, String)], id: NodeId) -> String {
 }
 
 fn base_row(placements: &Placements, record: &QueueRecord, reachable: bool) -> Value {
-    let (leader, members) = placements.find(record.set());
-    let state = match (reachable, leader.is_some()) {
-        (true, true) if record.is_paused() => "paused",
-        (true, true) => "running",
-        (true, false) => "minority",
-        (false, _) => "down",
-    };
     let effective = record.effective.as_ref();
     let mut row = json!({
-        "name": record.name,
-        "vhost": &*record.vhost,
-        "type": record.kind.name(),
-        "durable": record.durable,
-        "auto_delete": record.auto_delete,
-        "exclusive": record.exclusive.is_some(),
-        "arguments": values::from_table(&record.arguments),
-        "node": leader.clone().unwrap_or_else(|| name_of(&placements.names, record.node)),
-        "state": state,
         "paused": record.is_paused(),
         "internal": false,
         "internal_owner": false,
-        "policy": effective.and_then(|effective| effective.policy.clone()),
         "operator_policy": effective.and_then(|effective| effective.operator.clone()),
         "effective_policy_definition": effective
             .map_or_else(|| json!({}), |effective| values::from_table(&effective.definition)),
         "settings": values::from_table(&record.settings.values),
         "storage_version": 2,
     });
+    for (name, read) in BASIC_FIELDS {
+        row[name] = read(record, placements, reachable);
+    }
     if record.kind != QueueKind::Classic {
-        row["leader"] = json!(leader);
+        let members = placements.members(record.set());
+        row["leader"] = json!(placements.leader(record.set()));
         let is_online = |member: &&String| !placements.unreachable.contains(*member);
         row["online"] = members.iter().filter(is_online).cloned().collect();
         row["members"] = json!(members);

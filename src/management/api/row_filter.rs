@@ -1,8 +1,9 @@
 //! Row filters in a list's `filter` parameter, such as `messages_ready>1000 consumers=0 name~orders`.
 //!
 //! Filtering on the server lets a client find a few queues among a hundred thousand. A condition names a field as `sort` and `columns` do,
-//! and all conditions must hold. A missing field counts as an empty string and as 0. [`LENGTH_MAX`] and [`COUNT_MAX`] limit a filter's
-//! size. Each list decides which fields it can evaluate before rendering.
+//! and all conditions must hold. A condition on several fields, such as `name,policy~orders`, holds if one of them satisfies it. A missing
+//! field counts as an empty string and as 0. [`LENGTH_MAX`], [`COUNT_MAX`] and [`FIELDS_MAX`] limit a filter's size. Each list decides
+//! which fields it can evaluate before rendering.
 
 use serde_json::Value;
 
@@ -12,6 +13,8 @@ use super::request::ApiRequest;
 
 const LENGTH_MAX: usize = 1024;
 const COUNT_MAX: usize = 16;
+/// The most fields in all conditions together. Each field is read in every row.
+const FIELDS_MAX: usize = 64;
 /// Longer operators come first, because the first match wins.
 const OPERATORS: &[(&str, Operator)] = &[
     ("!=", Operator::NotEqual),
@@ -41,8 +44,8 @@ enum Operator {
 /// One condition of a filter.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Condition {
-    /// The field's dotted path.
-    pub field: String,
+    /// The dotted paths of the fields.
+    pub fields: Vec<String>,
     operator: Operator,
     /// The operand, in lower case.
     text: String,
@@ -71,13 +74,14 @@ impl Condition {
             ApiError::bad_request(reason)
         };
         let is_name_char =
-            |letter: char| letter.is_alphanumeric() || matches!(letter, '_' | '-' | '.');
+            |letter: char| letter.is_alphanumeric() || matches!(letter, '_' | '-' | '.' | ',');
         let end = word
             .find(|letter| !is_name_char(letter))
             .unwrap_or(word.len());
-        let (field, rest) = word.split_at(end);
+        let (fields, rest) = word.split_at(end);
+        let fields: Vec<String> = fields.split(',').map(str::to_owned).collect();
         let operator = OPERATORS.iter().find(|(text, _)| rest.starts_with(text));
-        let Some((text, operator)) = operator.filter(|_| !field.is_empty()) else {
+        let Some((text, operator)) = operator.filter(|_| !fields.contains(&String::new())) else {
             return Err(refuse("is not a condition"));
         };
         let value = &rest[text.len()..];
@@ -92,7 +96,7 @@ impl Condition {
             return Err(refuse("does not compare with a number"));
         }
         Ok(Self {
-            field: field.to_owned(),
+            fields,
             operator: *operator,
             text: value.to_lowercase(),
             number,
@@ -142,13 +146,22 @@ pub fn from_request(request: &ApiRequest) -> Result<Vec<Condition>, ApiError> {
             format!("a filter may have at most {COUNT_MAX} conditions and {LENGTH_MAX} characters");
         return Err(ApiError::bad_request(reason));
     }
-    text.split_whitespace().map(Condition::parse).collect()
+    let conditions = text.split_whitespace().map(Condition::parse);
+    let conditions: Vec<Condition> = conditions.collect::<Result<_, _>>()?;
+    let fields = conditions.iter().flat_map(|condition| &condition.fields);
+    if fields.count() > FIELDS_MAX {
+        let reason = format!("a filter may name at most {FIELDS_MAX} fields");
+        return Err(ApiError::bad_request(reason));
+    }
+    Ok(conditions)
 }
 
 /// Whether a rendered row satisfies all conditions.
 pub fn matches_all(conditions: &[Condition], row: &Value) -> bool {
-    let mut conditions = conditions.iter();
-    conditions.all(|condition| condition.is_satisfied_by(field(row, &condition.field)))
+    conditions.iter().all(|condition| {
+        let mut values = condition.fields.iter().map(|dotted| field(row, dotted));
+        values.any(|value| condition.is_satisfied_by(value))
+    })
 }
 
 #[cfg(test)]
@@ -175,6 +188,7 @@ mod test {
             "nothing=0 nothing!=1 policy= nothing<1",
             "message_stats.publish_details.rate>=2.5",
             "arguments.x-queue-type:QUORUM durable=true",
+            "policy,name~orders name,arguments~quorum",
         ] {
             assert!(matches_all(&parse_all(matching), &row), "{matching}");
         }
@@ -185,6 +199,7 @@ mod test {
             "policy=x",
             "name>1",
             "durable=false",
+            "policy,name~quorum",
         ] {
             assert!(
                 !matches_all(&parse_all(not_matching), &row),
@@ -204,6 +219,7 @@ mod test {
             "ready>1e3",
             "ü",
             "ready>-1",
+            "name,~orders",
         ] {
             assert!(Condition::parse(word).is_err(), "{word}");
         }

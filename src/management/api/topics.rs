@@ -134,12 +134,12 @@ pub async fn get_subscription(
 
 async fn subscription_list(context: &Context, all: Vec<ListedSubscription>) -> HandlerResult {
     let name: fn(&ListedSubscription) -> (&str, &str) = |one| (&one.vhost, &one.key);
-    let selection = list::select(&context.request, all, name)?;
-    let mut rows = Vec::with_capacity(selection.rows.len());
+    let mut selection = list::select(&context.request, all, name)?;
     for chunk in selection.rows.chunks(ROWS_PER_CHUNK) {
-        rows.extend(subscription_rows(context, chunk).await);
+        let rows = subscription_rows(context, chunk).await;
+        selection.pending.add(rows);
     }
-    let body = selection.pending.finish(&context.request, rows)?;
+    let body = selection.pending.finish(&context.request, Vec::new())?;
     Ok(ApiResponse::Json(body))
 }
 

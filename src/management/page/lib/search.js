@@ -1,5 +1,5 @@
 // The parts of a table's search that depend on its columns.
-import { h, textOf } from './dom.js';
+import { textOf } from './dom.js';
 import { pick, text } from './format.js';
 
 /** @typedef {import('./table.js').Column} Column */
@@ -15,23 +15,22 @@ export function cellMatches(column, row, matches) {
   return matches(text(value)) || matches(textOf(column.show ? column.show(row) : column.format?.(value)));
 }
 
+/** The broker's limits for a filter. */
+const FILTER_MAX = { length: 1024, words: 16, fields: 64 };
+
 /**
- * In a paginated list, the broker matches plain words against names only. This offers the same words as conditions on the other columns.
+ * Returns the API's `filter` that looks for each word in all these columns, or undefined if it would cover only names or be too long.
  * @param {string} pattern
  * @param {Column[]} columns the columns that are shown
- * @param {import('./filter.js').Fields} fields
- * @param {(pattern: string) => void} search
  */
-export function otherColumnSearches(pattern, columns, fields, search) {
+export function wordFilter(pattern, columns) {
+  // The broker matches the API's values, which differ from computed ones.
+  const fields = columns.filter(({ id, number, value, format }) => id === 'arguments' || !(number || value || format)).map(({ id }) => id);
   const words = pattern.split(/\s+/).filter(Boolean);
-  const buttons = columns.flatMap((column) => {
-    const field = Object.keys(fields).find((name) => fields[name] === column.id);
-    // A condition applies to the API's value, which differs from a computed one.
-    if (!field || field === 'name' || column.number || column.value) return [];
-    const onclick = () => search(words.map((word) => `${field}~${word}`).join(' '));
-    return [h('button', { key: field, class: 'quiet', onclick }, column.label)];
-  });
-  return (
-    buttons.length > 0 && h('p', { 'data-testid': 'other-columns' }, 'This search covers names only. Search another column: ', buttons)
-  );
+  const filter = words.map((word) => `${fields.join()}~${word}`).join(' ');
+  const fits =
+    new TextEncoder().encode(filter).length <= FILTER_MAX.length &&
+    words.length <= FILTER_MAX.words &&
+    words.length * fields.length <= FILTER_MAX.fields;
+  return fits && fields.some((id) => id !== 'name') && words.length > 0 ? filter : undefined;
 }

@@ -9,7 +9,7 @@ import { open, toast } from './dialog.js';
 import { element, h, render } from './dom.js';
 import { filter } from './filter.js';
 import { number, pick, plural, singular, text } from './format.js';
-import { cellMatches, otherColumnSearches } from './search.js';
+import { cellMatches, wordFilter } from './search.js';
 import { compare, matcher } from './sorting.js';
 import { recall, remember } from './store.js';
 import { choose as chooseView } from './views.js';
@@ -59,7 +59,7 @@ import { choose as chooseView } from './views.js';
 const PAGE_SIZE = 100;
 /** Tables with up to this many rows are rendered in full, and their rows can differ in height. */
 const MAX_UNVIRTUALISED = 100;
-/** The server matches only names. Searching every text column loads the whole list at each refresh, so it applies up to this many rows. */
+/** Up to this many rows, the browser searches the text of the cells, and loads the whole list for that. The broker searches longer lists. */
 const MAX_CELL_SEARCH = 2000;
 const OVERSCAN = 12;
 const PHONE = matchMedia('(max-width: 760px)');
@@ -130,6 +130,9 @@ export function table(page, options) {
   /** The conditions in the search, if there are any. */
   const conditions = () => (options.fields && !regex ? filter(pattern, options.fields) : null);
 
+  /** The API's `filter` for the search. Without one, the broker matches the pattern against names. */
+  const brokerFilter = () => conditions()?.text ?? (page.leveret && !regex ? wordFilter(pattern, included()) : undefined);
+
   /** Fetches all rows, with only the fields in use if there are conditions. @param {import('./filter.js').Filter | null} parsed */
   const fetchAll = (parsed) =>
     page.api.get(/** @type {() => string} */ (options.path)(), {
@@ -137,15 +140,18 @@ export function table(page, options) {
       columns: parsed ? [...new Set(['vhost', 'name', 'messages', ...included().map(({ id }) => id), ...parsed.paths])].join() : undefined,
     });
 
+  const countAll = async () =>
+    (await page.api.get(/** @type {() => string} */ (options.path)(), { ...options.query?.(), page: 1, page_size: 1 })).total_count;
+
   /** @param {number} at first page is 1 @param {number} [size] */
   const fetchPage = (at, size = PAGE_SIZE) => {
-    const parsed = conditions();
+    const sent = brokerFilter();
     return page.api.get(/** @type {() => string} */ (options.path)(), {
       ...options.query?.(),
       page: at,
       page_size: size,
-      name: parsed ? '' : pattern,
-      filter: parsed?.text,
+      name: sent === undefined ? pattern : '',
+      filter: sent,
       use_regex: regex && pattern !== '' ? true : undefined,
       sort,
       sort_reverse: sort && reverse ? true : undefined,
@@ -174,7 +180,7 @@ export function table(page, options) {
     const startedAs = (generation += 1);
     const parsed = conditions();
     const prefersLocal = parsed ? options.localConditions?.() : pattern;
-    const searchesCells = prefersLocal && (await fetchPage(1, 1)).total_count <= MAX_CELL_SEARCH;
+    const searchesCells = prefersLocal && (await countAll()) <= MAX_CELL_SEARCH;
     if (startedAs !== generation) return root;
     if (searchesCells || (parsed && !page.leveret)) {
       const all = await fetchAll(searchesCells ? null : parsed);
@@ -252,12 +258,6 @@ export function table(page, options) {
     }
   }
 
-  /** @param {string} words */
-  function searchFor(words) {
-    pattern = words;
-    applyQuery();
-  }
-
   function scrolled() {
     if (count <= MAX_UNVIRTUALISED) return;
     body();
@@ -310,8 +310,8 @@ export function table(page, options) {
       remember(`table.${id}.columns`, columnChoices);
       widths.clear();
       draw();
-      // Rows loaded for filtering in the browser contain only the columns that were shown.
-      if (filteredLocally) page.refresh();
+      // A search covers only the columns that were shown.
+      if (filteredLocally || pattern) page.refresh();
     };
     open('Columns', (close) => [
       h(
@@ -452,7 +452,7 @@ export function table(page, options) {
             'div',
             { class: 'empty' },
             total > 0 || pattern ? h('p', `No ${label} match “${pattern}”.`) : (options.empty ?? h('p', `There are no ${label}.`)),
-            total > 0 && !local && !regex && !conditions() && otherColumnSearches(pattern, included(), options.fields ?? {}, searchFor),
+            total > 0 && !local && brokerFilter() === undefined && h('p', { class: 'hint' }, 'This search covers only the names.'),
           )
         : scroller,
       below && count > 0 && toolbar(),
