@@ -1,4 +1,4 @@
-"""`leveret get` and `leveret peek` with messages that need an explanation."""
+"""`leveret get`, `peek` and `ctl purge_queue` with messages that need an explanation."""
 
 import pika
 import pytest
@@ -21,6 +21,22 @@ def test_a_queue_with_only_delayed_messages_does_not_look_empty(node, command):
     channel.basic_publish("", command, b"later", pika.BasicProperties(headers={"x-delay": 3_600_000}))
     status, text = node.cli(command, command)
     assert status != 0 and "it has delayed messages" in text, text
+
+
+def test_purge_queue_deletes_delayed_messages_only_on_request(node):
+    channel = node.channel(*GUEST)
+    channel.queue_declare("reminders", durable=True)
+    channel.tx_select()
+    # The command deletes 1,000 delayed messages at a time.
+    for delay in [0] + [3_600_000] * 1001:
+        channel.basic_publish("", "reminders", b"", pika.BasicProperties(headers={"x-delay": delay}))
+    channel.tx_commit()
+    status, text = node.cli("ctl", "purge_queue", "reminders")
+    assert status == 0 and "add --delayed" in text, text
+    assert "no ready messages; it has delayed messages" in node.cli("get", "reminders")[1]
+    assert node.cli("ctl", "purge_queue", "--delayed", "reminders")[0] == 0
+    status, text = node.cli("ctl", "purge_queue", "reminders")
+    assert status == 0 and "delayed" not in text, text
 
 
 def test_peek_and_get_print_an_amqp_1_0_string_without_its_encoding(node):

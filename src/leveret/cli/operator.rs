@@ -34,7 +34,11 @@ pub fn request_over_network(
     let response = with_links(config, async |links| {
         let pending = links.control(&address, request.encode());
         match tokio::time::timeout(RESPONSE_TIMEOUT, pending).await {
-            Ok(response) => response.map_err(|error| format!("{address}: {error}")),
+            Ok(response) => response.map_err(|error| {
+                format!(
+                    "{address}: {error}; start that node, or name another with --node host:port"
+                )
+            }),
             Err(_) => Err(format!("the request to {address} timed out")),
         }
     })??;
@@ -186,6 +190,7 @@ fn heading(name: &str) -> &str {
         "total bytes" => "size",
         "time" => "time (UTC)",
         "text" => "decision",
+        "waiting" => "why it waits",
         _ => name,
     }
 }
@@ -207,7 +212,7 @@ fn cell_text(name: &str, field: &str) -> String {
         ("here", _) if field == "away" => "unreachable".to_owned(),
         ("state", _) if field == "no_quorum" => "unavailable".to_owned(),
         ("mode", _) if field.is_empty() => "unknown".to_owned(),
-        ("waiting", _) if field.is_empty() => "no".to_owned(),
+        ("waiting", _) if field.is_empty() => "-".to_owned(),
         _ => {
             let visible = |character: char| match character.is_control() {
                 true => character.escape_default().to_string(),
@@ -338,7 +343,7 @@ mod test {
             .join(" ");
         for expected in [
             r"/ a\tb\n 1 active",
-            "mode waiting on no",
+            "mode why it waits on -",
             "1 normal 71 % 900/s 1.5 ms 1.0 MiB 2.0 GiB 40 % 2 unavailable 9 %",
             "decision 1970-01-02",
         ] {

@@ -141,15 +141,17 @@ impl Invocation {
         }
     }
 
-    /// Says on standard error that something has no effect. `--quiet` and `--silent` suppress this, because the tools that pass them often
-    /// parse both streams together.
-    pub fn warn_no_effect(&self, what: &str, reason: &str) {
+    /// Prints a warning on standard error. `--quiet` and `--silent` suppress it, because the tools that pass them often parse both streams
+    /// together.
+    pub fn warn(&self, text: &str) {
         if !self.global.output_options.silent {
-            drop(writeln!(
-                std::io::stderr(),
-                "Warning: {what} has no effect: {reason}"
-            ));
+            drop(writeln!(std::io::stderr(), "Warning: {text}"));
         }
+    }
+
+    /// Warns that something has no effect.
+    pub fn warn_no_effect(&self, what: &str, reason: &str) {
+        self.warn(&format!("{what} has no effect: {reason}"));
     }
 
     /// Returns the timeout in seconds, for banners.
@@ -204,12 +206,8 @@ impl Invocation {
                 "Error: this command requires the 'rabbit' app to be running on the target node. Start it with 'rabbitmqctl start_app'.",
             ));
         }
-        for warning in reply
-            .warnings
-            .iter()
-            .filter(|_| !self.global.output_options.silent)
-        {
-            drop(writeln!(std::io::stderr(), "Warning: {warning}"));
+        for warning in &reply.warnings {
+            self.warn(warning);
         }
         Ok(reply)
     }
