@@ -1,17 +1,21 @@
 // lib/chart.js: behaviour that all charts share.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { assertAccessible, api, navigate, onCleanup, path, queue, unique, until, visit } from './harness.mjs';
+import { assertAccessible, api, navigate, onCleanup, path, pauseClock, queue, unique, until, visit } from './harness.mjs';
 
 const waitForLine = (page, id) =>
   page.waitForFunction((at) => document.querySelector(`[data-testid=chart-${at}] path.line`)?.getAttribute('d')?.includes('L'), id);
 
 test('dragging over one chart zooms all charts', async (t) => {
-  const samples = async () => (await api('GET', 'overview?lengths_age=60&lengths_incr=5')).queue_totals.messages_ready_details?.samples;
-  await until(async () => (await samples())?.length > 1, 'there are samples');
   // Disable refresh, because new samples would move the span under the pointer.
-  const page = await visit(t, '#/', { refresh: 0 });
-  await waitForLine(page, 'lengths');
+  const page = await visit(t, '#/queues', { refresh: 0, locale: 'en' });
+  // A late response would also move the chart. While the clock is paused, the overview waits for all its responses.
+  await pauseClock(page);
+  // A broker that has just started or stalled has too few samples for a line, so the overview may have to be opened again.
+  await until(async () => {
+    for (const address of ['#/exchanges', '#/']) await navigate(page, () => page.evaluate((hash) => (location.hash = hash), address));
+    return (await page.locator('[data-testid=chart-lengths] path.line[d*=L]').count()) > 0;
+  }, 'the chart has a line');
   const canvas = page.locator('[data-testid=chart-lengths] [role=slider]');
   const span = async (id) => {
     const slider = page.locator(`[data-testid=chart-${id}] [role=slider]`);

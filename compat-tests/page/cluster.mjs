@@ -14,6 +14,8 @@ import { api, until } from './harness.mjs';
 export const binary = process.env.LEVERET_BIN;
 const [AMQP_PORT, MANAGEMENT_PORT, HTTP_PORT] = [10672, 11672, 11324];
 const network = `127.${1 + (process.pid % 250)}.${(process.pid >> 8) % 250}`;
+/** The default timeouts for a client's handshake or request, and for the identity provider's response, are too short for a busy host. */
+const TIMEOUTS = { handshake_timeout: 300_000, 'leveret.http.read_timeout': '300s', 'leveret.auth.timeout': '300s' };
 /** @type {Promise<Node[]> | undefined} */
 let nodes;
 /** Cleanup functions, run in reverse order. */
@@ -44,6 +46,9 @@ class Node {
       'leveret.cluster.secret': 'page',
       'cluster_formation.peer_discovery_backend': 'classic_config',
       ...Object.fromEntries(hosts.map((one, at) => [`cluster_formation.classic_config.nodes.${at + 1}`, `rabbit@${one}`])),
+      ...TIMEOUTS,
+      // A larger cluster keeps the default, because this timeout ends the requests that wait for a quorum.
+      ...(hosts.length === 1 && { 'leveret.http.request_timeout': '300s' }),
       ...more,
     };
     const lines = Object.entries(settings).map(([key, value]) => `${key} = ${value}\n`);

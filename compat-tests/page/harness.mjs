@@ -15,6 +15,7 @@
 // - Do not repeat failed logins. The broker would throttle every login from this address.
 // - Use `navigate` to wait for another view of the same page.
 // - Before counting elements, wait for an element that was not there before.
+// - Any step may stall for minutes. Heartbeats, tokens and delays must last longer, and `pauseClock` stops the UI's own timers.
 import assert from 'node:assert/strict';
 import { accessSync, constants, readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
@@ -112,8 +113,9 @@ export async function queue(t, label = 'queue', { messages = 0, ...options } = {
 async function openConnection(name, user) {
   const { listeners } = await api('GET', 'overview');
   const { port } = listeners.find(({ protocol }) => protocol === 'amqp');
+  // Heartbeats are disabled, because the broker would close the connection if this process stalled.
   const connection = await amqp.connect(
-    { hostname: new URL(url).hostname, port, username: user.name, password: user.password },
+    { hostname: new URL(url).hostname, port, username: user.name, password: user.password, heartbeat: 0 },
     { clientProperties: { connection_name: name } },
   );
   connection.on('error', () => {});
@@ -222,6 +224,16 @@ export async function navigate(page, action) {
   const before = await page.locator('.page > div').elementHandle();
   await action();
   await page.waitForFunction((view) => !view.isConnected, before);
+}
+
+/**
+ * Stops the page's clock, so that its timers fire only when the test advances `page.clock`. The clock stays in the browser context, so the
+ * test must have its own window.
+ */
+export async function pauseClock(page) {
+  // `pauseAt` accepts only a time that the page's clock has not reached yet.
+  await page.clock.install({ time: 0 });
+  await page.clock.pauseAt(Date.now());
 }
 
 /** Resets the shared tab for the next test. */

@@ -8,6 +8,8 @@ import http from 'node:http';
 
 export const CLIENT_ID = 'management-ui';
 export const TOKEN_SECONDS = 3600;
+/** These objects last for `TOKEN_SECONDS`. By default, an authorisation code lasts for a minute, which a busy host can exceed. */
+const LONG_LIVED = ['AuthorizationCode', 'Grant', 'IdToken', 'Interaction', 'RefreshToken', 'Session'];
 const PERMISSIONS = 'rabbitmq.configure:*/* rabbitmq.write:*/* rabbitmq.read:*/*';
 const SCOPES = { untagged: PERMISSIONS, manager: `rabbitmq.tag:management ${PERMISSIONS}` };
 const scopesOf = (name) => SCOPES[name] ?? `rabbitmq.tag:administrator ${PERMISSIONS}`;
@@ -62,7 +64,7 @@ export class IdentityProvider {
       issueRefreshToken: (_context, _client, code) => code.accountId !== 'once',
       findAccount: (_context, accountId) => ({ accountId, claims: () => ({ sub: accountId }) }),
       ttl: {
-        ...Object.fromEntries(['Grant', 'IdToken', 'Interaction', 'RefreshToken', 'Session'].map((name) => [name, TOKEN_SECONDS])),
+        ...Object.fromEntries(LONG_LIVED.map((name) => [name, TOKEN_SECONDS])),
         AccessToken: (_context, token) => (token.accountId === 'brief' && token.gty === 'authorization_code' ? 2 : TOKEN_SECONDS),
       },
       features: {

@@ -30,6 +30,8 @@ test('the overview shows the statistics from the API', async (t) => {
 
 test('a chart’s cursor can be moved with the keyboard', async (t) => {
   const page = await visit(t);
+  // On a busy host, the sample under the cursor could leave the one-minute range between two key presses.
+  await page.getByTestId('chart-range').selectOption('600');
   const slider = page.locator('[data-testid=chart-lengths] [role=slider]');
   await page.waitForFunction(() => document.querySelector('[data-testid=chart-lengths] path.line')?.getAttribute('d')?.includes('L'));
   await slider.focus();

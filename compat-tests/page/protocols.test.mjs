@@ -25,8 +25,9 @@ async function openStompPage(t) {
         brokerURL,
         connectHeaders: { login: 'guest', passcode: 'guest' },
         reconnectDelay: 100,
-        heartbeatIncoming: 120_000,
-        heartbeatOutgoing: 120_000,
+        // The intervals outlast any stall of a busy host. Without heartbeats, the broker would close an idle WebSocket after a minute.
+        heartbeatIncoming: 3_600_000,
+        heartbeatOutgoing: 3_600_000,
         splitLargeFrames: true,
         onConnect: () => globalThis.record('connected'),
       });

@@ -1,16 +1,21 @@
 // lib/secondary.js and the time limits of lib/api.js: slow and failed requests.
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { isLeveret, path, queue, until, visit } from './harness.mjs';
+import { isLeveret, path, pauseClock, queue, until, visit } from './harness.mjs';
 
 const skip = (await isLeveret()) ? false : 'needs Leveret';
 const go = (page, address) => page.evaluate((to) => (location.hash = to), address);
 
 test('the overview is shown while one request hangs, and takes its late response', { skip }, async (t) => {
-  const page = await visit(t, '#/exchanges', { refresh: 0 });
+  const page = await visit(t, '#/exchanges', { refresh: 0, locale: 'en' });
+  // With a running clock, the held request would reach its time limit on a busy host.
+  await pauseClock(page);
   const held = [];
   await page.route('**/api/leveret/doctor', (route) => held.push(route));
   await go(page, '#/');
+  await until(() => held.length > 0);
+  // The overview waits for a secondary request for less than a second.
+  await page.clock.fastForward(1000);
   await page.getByTestId('chart-lengths').waitFor();
   await page.getByTestId('table-nodes').waitFor();
   await page
@@ -18,7 +23,6 @@ test('the overview is shown while one request hangs, and takes its late response
     .getByText(/still loading.*health checks/)
     .waitFor();
   assert.equal(await page.locator('.attention.fine').count(), 0, 'the page does not claim health before it knows');
-  await until(() => held.length > 0);
   await held[0].fulfill({ json: { findings: [{ severity: 'warning', kind: 'node', about: 'a node', what: 'late finding' }] } });
   await page.getByTestId('finding').getByText('late finding').waitFor();
   assert.equal(held.length, 1, 'a late response starts no further request');
@@ -40,7 +44,7 @@ test('a failed peek is reported on the page of the queue, and can be retried', {
 test('a request without a response ends at its time limit', async (t) => {
   // The fake clock stays in the tab, so the test takes a window of its own.
   const page = await visit(t, '#/exchanges', { refresh: 0, locale: 'en' });
-  await page.clock.install();
+  await pauseClock(page);
   await page.route('**/api/channels?*', () => {});
   const pending = page.waitForRequest('**/api/channels?*');
   await go(page, '#/channels');
