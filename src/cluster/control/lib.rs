@@ -33,9 +33,8 @@ pub use run::membership::other_clusters::{find_member, warn_of_separate_clusters
 pub use run::membership::rejoin::{
     JoinRequest, MembershipError, MembershipStatus, fetch_formation, leave, request_join,
 };
-pub use run::membership::stale_data::{
-    KnownToPeers, known_to_peers, last_announced, mark_all_stale, note_unannounced,
-};
+pub use run::membership::stale_data::{KnownToPeers, known_to_peers, mark_all_stale};
+pub use run::membership::unannounced::{last_announced, note_unannounced};
 pub use run::runners::RunnerAssignments;
 pub use run::sets::conditions::{QueueScheduling, SetCondition, SetState};
 pub use run::sets::keys::DecryptedAccessKey;

@@ -6,6 +6,7 @@ pub(crate) mod other_clusters;
 pub(crate) mod profile;
 pub(crate) mod rejoin;
 pub(crate) mod stale_data;
+pub(crate) mod unannounced;
 
 use std::sync::Arc;
 

@@ -137,7 +137,7 @@ impl SetRecovery {
 
     async fn continue_alone(&self, set: SetId) -> Result<(), String> {
         let options = self.cluster.options();
-        let files = (options.group)(set, options.set_dir(set));
+        let files = options.group_options(set);
         leveret_raft::request_rescue(files, options.address.clone())
             .await
             .map_err(|error| error.to_string())?;

@@ -196,7 +196,7 @@ impl Cluster {
             ),
             lease: TopologyLease::new(
                 Arc::clone(&topology.shared),
-                (options.group)(SetId::TOPOLOGY, options.set_dir(SetId::TOPOLOGY)).heartbeat,
+                options.group_options(SetId::TOPOLOGY).heartbeat,
             ),
             topology: topology.shared,
             topology_outbox: topology.outbox,
@@ -453,6 +453,16 @@ impl Cluster {
 impl ClusterOptions {
     /// Returns the directory of a set's replica.
     pub(crate) fn set_dir(&self, set: SetId) -> PathBuf {
-        self.data_dir.join("sets").join(set.to_string())
+        replica_dir(&self.data_dir, set)
     }
+
+    /// Returns the options of a set's replica, which include its disk and directory.
+    pub(crate) fn group_options(&self, set: SetId) -> GroupOptions {
+        (self.group)(set, self.set_dir(set))
+    }
+}
+
+/// Returns the directory of a set's replica in a data directory.
+pub(crate) fn replica_dir(data_dir: &std::path::Path, set: SetId) -> PathBuf {
+    data_dir.join("sets").join(set.to_string())
 }

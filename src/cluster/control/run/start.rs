@@ -192,7 +192,7 @@ async fn start_topology(
     let set = SetId::TOPOLOGY;
     let machine = TopologyReplica::new(Arc::clone(shared), Arc::clone(outbox));
     let machine = Arc::new(Mutex::new(machine));
-    let mut group_options = (options.group)(set, options.set_dir(set));
+    let mut group_options = options.group_options(set);
     exclusion::load(&*group_options.disk, &group_options.dir, &options.links)
         .map_err(|error| StartError::Replica { set, error })?;
     let formation = &options.membership.formation;

@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 use leveret_base::{HashMap, NodeId};
 use leveret_raft::TransportError;
 
-/// What this process knows about its right to act for its member.
+/// The facts that decide whether this process may call broker sets as its member.
 #[derive(Debug, Default)]
 pub(super) struct Standing {
     /// Whether another member has called it.

@@ -78,7 +78,7 @@ fn current(cluster: &Cluster) -> Vec<NotedPeer> {
 /// Keeps the note up to date. Runs until the node stops.
 pub async fn note_peers(cluster: Arc<Cluster>) {
     let (set, options) = (SetId::TOPOLOGY, cluster.options());
-    let files = (options.group)(set, options.set_dir(set));
+    let files = options.group_options(set);
     let formation = &options.membership.formation;
     let mut noted = load(&*files.disk, &files.dir, formation);
     loop {

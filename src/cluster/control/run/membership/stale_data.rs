@@ -9,72 +9,22 @@
 //! [`crate::run::backup::restore`] restores a whole cluster from a backup.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use crate::run::membership::MemberRegistry;
 use crate::run::membership::formation::Membership;
 use crate::run::membership::noted_peers;
 use crate::run::set_recovery::exclusion;
-use leveret_base::coding::Reader;
+use crate::run::sets::replica_dir;
 use leveret_base::{HashMap, NodeId, SetId};
-use leveret_log::{Disk, LogError, OsDisk, read_note, remove_note, write_note};
+use leveret_log::{Disk, OsDisk};
 use leveret_raft::mark_for_rebuild;
 use leveret_replication::peer::PeerLinks;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Exists from a start until its announcement, with two little-endian numbers: that incarnation, and the last announced one.
-const UNANNOUNCED: &str = "unannounced";
-
-fn topology_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join("sets").join(SetId::TOPOLOGY.to_string())
-}
-
-/// Returns the latest incarnation that the directory has announced to the topology, given the one that has started last. Starts that ended
-/// before their announcement would otherwise make an older copy look current.
-#[must_use]
-pub fn last_announced(data_dir: &Path, started: u64) -> u64 {
-    let note = read_note(&OsDisk, &topology_dir(data_dir), UNANNOUNCED);
-    let bytes = note.ok().flatten().unwrap_or_default();
-    let mut reader = Reader::new(&bytes);
-    match (reader.u64(), reader.u64()) {
-        // An older release, which keeps no note, may have started since.
-        (Ok(noted), Ok(announced)) if noted == started => announced,
-        _ => started,
-    }
-}
-
-/// Notes the result of [`last_announced`] for the next start, in case `incarnation` ends before its announcement.
-///
-/// # Errors
-/// The note cannot be written.
-pub fn note_unannounced(
-    disk: &dyn Disk,
-    data_dir: &Path,
-    incarnation: u64,
-    announced: u64,
-) -> Result<(), LogError> {
-    let (dir, numbers) = (topology_dir(data_dir), [incarnation, announced]);
-    if !dir.exists() {
-        return Ok(());
-    }
-    write_note(
-        disk,
-        &dir,
-        UNANNOUNCED,
-        numbers.map(u64::to_le_bytes).as_flattened(),
-    )
-}
-
-/// Undoes [`note_unannounced`]. Call it before the topology can record this incarnation.
-pub(crate) fn note_announced(disk: &dyn Disk, topology_dir: &Path) -> Result<(), LogError> {
-    match read_note(disk, topology_dir, UNANNOUNCED) {
-        Ok(None) => Ok(()),
-        _ => remove_note(disk, topology_dir, UNANNOUNCED),
-    }
-}
 
 /// The peers' knowledge of a node that is starting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -86,7 +36,8 @@ pub struct KnownToPeers {
 }
 
 /// Marks every replica in a stale data directory for a rebuild. No peer knows how much this node had of a broker set that it led, or whose
-/// leader is new. The marks are files, because the next start has a newer incarnation even if this one fails.
+/// leader is new. The marks are files, because the next start presents the missed incarnation, and so looks current, even if this
+/// start fails.
 ///
 /// # Errors
 /// The replicas cannot be listed or marked. The node must not start then, because a stale replica could vote.
@@ -111,7 +62,7 @@ pub async fn known_to_peers(
     data_dir: &Path,
 ) -> KnownToPeers {
     let own = membership.node;
-    let topology_dir = topology_dir(data_dir);
+    let topology_dir = replica_dir(data_dir, SetId::TOPOLOGY);
     // The start of the topology reports an unreadable list.
     drop(exclusion::load(&OsDisk, &topology_dir, links));
     let mut skipped = links.excluded_nodes();

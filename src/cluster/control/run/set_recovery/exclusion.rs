@@ -64,7 +64,7 @@ pub(super) async fn exclude(options: &ClusterOptions, nodes: Vec<NodeId>) -> Res
     static WRITING: Mutex<()> = Mutex::new(());
     let links = options.links.clone();
     links.exclude_nodes(nodes);
-    let files = (options.group)(SetId::TOPOLOGY, options.set_dir(SetId::TOPOLOGY));
+    let files = options.group_options(SetId::TOPOLOGY);
     let written = tokio::task::spawn_blocking(move || {
         let _writing = WRITING.lock();
         let mut bytes = Vec::new();

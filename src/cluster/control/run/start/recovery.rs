@@ -12,7 +12,7 @@ use futures_util::future::{join_all, select_all};
 use tokio::time::timeout;
 
 use crate::run::elections;
-use crate::run::membership::stale_data;
+use crate::run::membership::unannounced;
 use crate::run::queue_repair::{self, queues_of};
 use crate::run::sets::{Cluster, StartError};
 use futures_util::future::try_join_all;
@@ -201,8 +201,8 @@ impl Startup {
             first: options.seed.clone(),
         };
         let set = SetId::TOPOLOGY;
-        let files = (options.group)(set, options.set_dir(set));
-        stale_data::note_announced(&*files.disk, &files.dir).map_err(|error| {
+        let files = options.group_options(set);
+        unannounced::note_announced(&*files.disk, &files.dir).map_err(|error| {
             let error = RaftError::Log(error.to_string());
             StartError::Replica { set, error }
         })?;
