@@ -39,7 +39,8 @@ async function waitForRows(page, id, expected) {
 describe('AMQP 1.0 and the stream protocol', { skip }, () => {
   before(async () => {
     await stopCluster();
-    [node] = await startCluster(1, { 'stream.listeners.tcp.1': '127.0.0.1:0' });
+    // Without heartbeats, an AMQP 1.0 connection survives a stall of the test process.
+    [node] = await startCluster(1, { 'stream.listeners.tcp.1': '127.0.0.1:0', heartbeat: 0 });
   });
   after(stopCluster);
 

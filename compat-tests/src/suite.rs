@@ -250,7 +250,8 @@ pub fn run_suite(node: &TestNode, suite: &str, format: OutputFormat, mut command
     }
     assert!(
         succeeded && counts.failed == 0,
-        "{suite} found failures, see above"
+        "{suite} found failures, see above\n{}",
+        format.failures(&text)
     );
     assert!(counts.passed > 0, "{suite} ran no test");
 }
@@ -346,6 +347,19 @@ impl OutputFormat {
         }
     }
 
+    /// Returns the reports of the failed tests, if the format scatters them over the output. The other formats print them at the end.
+    fn failures(self, text: &str) -> String {
+        let (mut reports, mut is_failure) = (String::new(), false);
+        for line in text.lines().filter(|_| matches!(self, Self::Tap)) {
+            is_failure |= line.trim_start().starts_with("not ok ");
+            if is_failure {
+                reports.extend([line, "\n"]);
+            }
+            is_failure &= line.trim() != "...";
+        }
+        reports
+    }
+
     fn skips(self, text: &str) -> Vec<&str> {
         let is_skip = |line: &&str| match self {
             Self::Tap => line.starts_with("ok ") && line.contains("# SKIP"),
@@ -385,6 +399,13 @@ mod tests {
         assert!(!may_skip("page", "true", ""));
         assert!(may_skip("page", "true", "prometheus page"));
         assert!(!may_skip("python", "true", "python-extras page"));
+    }
+
+    #[test]
+    fn only_the_reports_of_failed_tests_are_repeated() {
+        let failed = "  not ok 2 - b\n    ---\n    error: lost\n    ...\n";
+        let text = format!("ok 1 - a\n  ---\n  ...\n{failed}ok 3 - c\n");
+        assert_eq!(OutputFormat::Tap.failures(&text), failed);
     }
 
     #[test]

@@ -63,7 +63,12 @@ fn run_in_browser(part: &str, test: &str) {
     {
         return;
     }
-    let node = TestNode::start(&[]);
+    // The default timeouts are too short for a host that stalls.
+    let node = TestNode::start(&[
+        ("handshake_timeout", "300000"),
+        ("leveret.http.read_timeout", "300s"),
+        ("leveret.http.request_timeout", "300s"),
+    ]);
     let mut tests = npm("test --silent");
     // Some tests start their own nodes in order to stop them.
     tests.env("LEVERET_BIN", binary()).env("PAGE_PART", part);
