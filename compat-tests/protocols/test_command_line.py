@@ -24,7 +24,8 @@ def test_a_queue_with_only_delayed_messages_does_not_look_empty(node, command):
 
 
 def test_purge_queue_deletes_delayed_messages_only_on_request(node):
-    channel = node.channel(*GUEST)
+    # One transaction is much faster than a confirm for each message.
+    channel = node.channel(*GUEST).connection.channel()
     channel.queue_declare("reminders", durable=True)
     channel.tx_select()
     # The command deletes 1,000 delayed messages at a time.
