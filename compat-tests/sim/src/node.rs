@@ -414,6 +414,7 @@ async fn enter_cluster(
         links,
         hub,
         group: group_options(world, at, node, log_settings, dead),
+        acknowledged: parking_lot::Mutex::default(),
         seed: Some(InitialDefinitions {
             user: "guest".into(),
             password_hash: GUEST_HASH.into(),

@@ -4,11 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use crate::config::Config;
 use leveret_base::{NodeId, SetId};
-use leveret_cluster::KnownToPeers;
 use leveret_log::{DiskReserve, ReservedDisk};
 use leveret_raft::{CleanerTurns, GroupOptions};
 use leveret_topology::{Hashing, InitialDefinitions, hash_password};
@@ -47,13 +44,8 @@ pub fn seed(config: &Config) -> Option<InitialDefinitions> {
 /// Builds a replica's options from its broker set ID and directory.
 pub type SetOptions = Box<dyn Fn(SetId, PathBuf) -> GroupOptions + Send + Sync>;
 
-/// Returns the builder of replica options. `known` is the log progress that peers have seen this node acknowledge.
-pub fn group_options(
-    config: &Config,
-    node: NodeId,
-    known: KnownToPeers,
-    reserve: &Arc<DiskReserve>,
-) -> SetOptions {
+/// Returns the builder of replica options.
+pub fn group_options(config: &Config, node: NodeId, reserve: &Arc<DiskReserve>) -> SetOptions {
     let disk = ReservedDisk(Arc::clone(reserve));
     let (segment, snapshot) = (config.segment_bytes, config.snapshot_every_bytes);
     // Entries that are kept for lagging members cannot be uploaded, and a disk with small segments may be small.
@@ -62,13 +54,10 @@ pub fn group_options(
         .as_ref()
         .map_or(u64::MAX, |_| segment.saturating_mul(4));
     let heartbeat = Duration::from_millis(config.cluster.heartbeat_ms);
-    // It applies only to the replicas that exist at startup, so each entry is used once.
-    let known = Mutex::new(known.held);
     let cleaner_turns = CleanerTurns::default();
     Box::new(move |set: SetId, dir: PathBuf| {
         let options = GroupOptions::new(set, node, dir, Arc::new(disk.clone()));
         let mut options = options.with_heartbeat(heartbeat);
-        options.acknowledged = known.lock().remove(&set);
         options.log.segment_size_bytes = segment;
         if set == SetId::TOPOLOGY {
             options.log.segment_size_bytes = segment.min(TOPOLOGY_SEGMENT_BYTES);

@@ -122,6 +122,8 @@ pub struct ClusterOptions {
     pub hub: Arc<PeerHub>,
     /// Raft and log options of a set.
     pub group: Box<dyn Fn(SetId, PathBuf) -> GroupOptions + Send + Sync>,
+    /// The last entry of each set that the peers know this node to have acknowledged before it started.
+    pub acknowledged: Mutex<leveret_base::HashMap<SetId, u64>>,
     /// The default user and vhost for an empty topology.
     pub seed: Option<InitialDefinitions>,
     /// Queue defaults from the configuration.
@@ -459,6 +461,13 @@ impl ClusterOptions {
     /// Returns the options of a set's replica, which include its disk and directory.
     pub(crate) fn group_options(&self, set: SetId) -> GroupOptions {
         (self.group)(set, self.set_dir(set))
+    }
+
+    /// Returns the options for starting a replica. Only its first start in this process checks that it has the acknowledged entries.
+    pub(crate) fn start_options(&self, set: SetId) -> GroupOptions {
+        let mut options = self.group_options(set);
+        options.acknowledged = self.acknowledged.lock().remove(&set);
+        options
     }
 }
 

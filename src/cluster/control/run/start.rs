@@ -83,7 +83,6 @@ async fn start_groups(
     let run = Arc::clone(&neighbours).run(supervisor.clone());
     supervisor.spawn("neighbours", run);
     let topology_group = start_topology(&options, &topology, &topology_outbox, supervisor).await?;
-    // This comes after the topology's start, because only a set's first options say that its replica is outdated.
     crate::run::tier::check_location(&options)?;
     let replica = TopologyParts {
         shared: topology,
@@ -192,7 +191,7 @@ async fn start_topology(
     let set = SetId::TOPOLOGY;
     let machine = TopologyReplica::new(Arc::clone(shared), Arc::clone(outbox));
     let machine = Arc::new(Mutex::new(machine));
-    let mut group_options = options.group_options(set);
+    let mut group_options = options.start_options(set);
     exclusion::load(&*group_options.disk, &group_options.dir, &options.links)
         .map_err(|error| StartError::Replica { set, error })?;
     let formation = &options.membership.formation;

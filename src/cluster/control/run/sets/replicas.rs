@@ -74,7 +74,7 @@ async fn start_set(
     let set = record.id;
     let options = &cluster.options;
     let dir = options.set_dir(set);
-    let mut group_options = (options.group)(set, dir.clone());
+    let mut group_options = options.start_options(set);
     group_options.voters = initial_voters(cluster, record);
     group_options.peers = addresses(cluster, record);
     group_options.transport = Arc::new(options.links.clone());
