@@ -56,11 +56,11 @@ test('search conditions also work for connections, channels and exchanges', { sk
 });
 
 test('in a very long list, the broker searches every column that is shown', { skip }, async (t) => {
-  const [name, exchange] = [unique('sensor-kitchen'), unique('exchange')];
+  const name = unique('sensor-kitchen');
   await client(t, name);
-  const paused = await queue(t, 'found', { arguments: { 'x-dead-letter-exchange': exchange } });
+  const paused = await queue(t, `${name}.a`);
   await api('PUT', path`queues/%2F/${paused}/pause`);
-  await queue(t, 'other');
+  await queue(t, `${name}.b`);
   const page = await visit(t, '#/connections');
   // The list requests one row to learn its length.
   await page.route(
@@ -72,15 +72,18 @@ test('in a very long list, the broker searches every column that is shown', { sk
   await search(page, 'connections', `${name} absent`);
   await page.getByText('No connections match').waitFor();
   await page.evaluate(() => (location.hash = '#/queues'));
-  await search(page, 'queues', `paused ${exchange}`);
+  await search(page, 'queues', `paused ${name}`);
   await page.getByTestId('count-queues').getByText(/^1 of/).waitFor();
   await page.getByRole('link', { name: paused }).waitFor();
+  // The arguments of every queue have this key, but no cell shows it.
+  await search(page, 'queues', `${name} x-queue-type`);
+  await page.getByText('the search leaves out these columns: Features').waitFor();
 });
 
 test('plain words find a queue by a column other than its name', async (t) => {
   const name = await queue(t, 'typed', { arguments: { 'x-queue-type': 'stream' } });
   const page = await visit(t, '#/queues');
-  await page.getByTestId('search-queues').fill(unique('absent'));
+  await page.getByTestId('search-queues').fill('x-queue-type');
   await page.getByTestId('count-queues').getByText(/^0 of/).waitFor();
   await page.getByTestId('search-queues').fill('stream');
   await page.getByRole('link', { name }).waitFor();

@@ -12,7 +12,19 @@ import { pick, text } from './format.js';
  */
 export function cellMatches(column, row, matches) {
   const value = column.value ? column.value(row) : pick(row, column.id);
-  return matches(text(value)) || matches(textOf(column.show ? column.show(row) : column.format?.(value)));
+  // The JSON of a structured value has keys that its cell does not show, such as the `x-queue-type` of every queue.
+  const isStructured = column.fixed === false && column.show;
+  return (!isStructured && matches(text(value))) || matches(textOf(column.show ? column.show(row) : column.format?.(value)));
+}
+
+/** Whether a column's text differs from the API's value, so that the broker cannot search it. @param {Column} column */
+const isComputed = ({ value, format }) => Boolean(value ?? format);
+
+/** Says what the broker's search for words has left out. @param {Column[]} columns @param {string | undefined} filter from `wordFilter` */
+export function searchLimit(columns, filter) {
+  if (filter === undefined) return 'This search covers only the names.';
+  const labels = columns.filter((column) => !column.number && isComputed(column)).map(({ label }) => label);
+  return labels.length > 0 && `In a list of this length, the search leaves out these columns: ${labels.join(', ')}.`;
 }
 
 /** The broker's limits for a filter. */
@@ -24,8 +36,7 @@ const FILTER_MAX = { length: 1024, words: 16, fields: 64 };
  * @param {Column[]} columns the columns that are shown
  */
 export function wordFilter(pattern, columns) {
-  // The broker matches the API's values, which differ from computed ones.
-  const fields = columns.filter(({ id, number, value, format }) => id === 'arguments' || !(number || value || format)).map(({ id }) => id);
+  const fields = columns.filter((column) => !column.number && !isComputed(column)).map(({ id }) => id);
   const words = pattern.split(/\s+/).filter(Boolean);
   const filter = words.map((word) => `${fields.join()}~${word}`).join(' ');
   const fits =

@@ -9,7 +9,7 @@ import { open, toast } from './dialog.js';
 import { element, h, render } from './dom.js';
 import { filter } from './filter.js';
 import { number, pick, plural, singular, text } from './format.js';
-import { cellMatches, wordFilter } from './search.js';
+import { cellMatches, searchLimit, wordFilter } from './search.js';
 import { compare, matcher } from './sorting.js';
 import { recall, remember } from './store.js';
 import { choose as chooseView } from './views.js';
@@ -452,7 +452,7 @@ export function table(page, options) {
             'div',
             { class: 'empty' },
             total > 0 || pattern ? h('p', `No ${label} match “${pattern}”.`) : (options.empty ?? h('p', `There are no ${label}.`)),
-            total > 0 && !local && brokerFilter() === undefined && h('p', { class: 'hint' }, 'This search covers only the names.'),
+            total > 0 && !local && !conditions() && h('p', { class: 'hint' }, searchLimit(included(), brokerFilter())),
           )
         : scroller,
       below && count > 0 && toolbar(),
