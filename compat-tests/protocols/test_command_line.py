@@ -5,6 +5,7 @@ import pytest
 
 from brokers import GUEST
 from nodes import Leveret
+from processes import DEADLINE
 
 
 @pytest.fixture(scope="module")
@@ -24,20 +25,19 @@ def test_a_queue_with_only_delayed_messages_does_not_look_empty(node, command):
 
 
 def test_purge_queue_deletes_delayed_messages_only_on_request(node):
-    # One transaction is much faster than a confirm for each message.
-    channel = node.channel(*GUEST).connection.channel()
+    channel = node.channel(*GUEST)
     channel.queue_declare("reminders", durable=True)
-    channel.tx_select()
-    # The command deletes 1,000 delayed messages at a time.
-    for delay in [0] + [3_600_000] * 1001:
+    for delay in [0, 0, 3_600_000]:
         channel.basic_publish("", "reminders", b"", pika.BasicProperties(headers={"x-delay": delay}))
-    channel.tx_commit()
+    held = channel.basic_get("reminders")[0]
     status, text = node.cli("ctl", "purge_queue", "reminders")
     assert status == 0 and "add --delayed" in text, text
     assert "no ready messages; it has delayed messages" in node.cli("get", "reminders")[1]
     assert node.cli("ctl", "purge_queue", "--delayed", "reminders")[0] == 0
     status, text = node.cli("ctl", "purge_queue", "reminders")
     assert status == 0 and "delayed" not in text, text
+    channel.basic_reject(held.delivery_tag)
+    assert next(channel.consume("reminders", inactivity_timeout=DEADLINE))[0].redelivered
 
 
 def test_peek_and_get_print_an_amqp_1_0_string_without_its_encoding(node):

@@ -61,8 +61,12 @@ async fn purge(world: &World, at: usize, queue: usize) -> bool {
             purged.map(drop)
         }
         _ => {
-            let purge =
-                |services: Services| async move { services.direct().purge(&name).await.ok() };
+            let purge = move |services: Services| async move {
+                match removal % 2 {
+                    0 => services.direct().purge(&name).await.ok(),
+                    _ => services.direct().purge_waiting(&name).await.ok(),
+                }
+            };
             request(world, at, TIMEOUT, purge).await.flatten()
         }
     };

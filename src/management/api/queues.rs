@@ -33,7 +33,11 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult
 
 pub async fn purge(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     check_exists(context, vhost, name)?;
-    context.direct(vhost).purge(name).await?;
+    let direct = context.direct(vhost);
+    match context.request.is_set("delayed") {
+        true => direct.purge_waiting(name).await?,
+        false => direct.purge(name).await?,
+    }
     Ok(ApiResponse::NoContent)
 }
 

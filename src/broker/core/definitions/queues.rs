@@ -385,12 +385,35 @@ impl Caller {
         self.send_purge_all(&record).await
     }
 
+    /// Removes a queue's ready and delayed messages.
+    pub async fn purge_waiting(&self, queue: &str) -> Result<ChannelAnswer, BrokerError> {
+        let record = self.await_queue(queue, Permission::Read).await?;
+        if record.is_delayed_queue() {
+            return self.send_purge_all(&record).await;
+        }
+        if self.node.level() < ClusterLevel::SEVENTH {
+            let text = "purging delayed messages needs feature level 7; finish the upgrade of all nodes first";
+            return Err(BrokerError::new(ErrorCode::PreconditionFailed, text));
+        }
+        for queue in self.holding_queue_of(&record).iter().chain([&*record]) {
+            self.send_level_to_partitions(queue)?;
+        }
+        self.send_purge(&record, |queue| Command::PurgeWaiting { queue })
+            .await
+    }
+
     async fn send_purge_all(&self, record: &QueueRecord) -> Result<ChannelAnswer, BrokerError> {
+        self.send_level_to_partitions(record)?;
+        self.send_purge(record, |queue| Command::PurgeAll { queue })
+            .await
+    }
+
+    /// Makes sure that the broker sets of a queue apply the next command at the cluster's feature level.
+    fn send_level_to_partitions(&self, record: &QueueRecord) -> Result<(), BrokerError> {
         for set in record.sets() {
             self.node.send_feature_level(self.set(set)?);
         }
-        self.send_purge(record, |queue| Command::PurgeAll { queue })
-            .await
+        Ok(())
     }
 
     /// Sends a purge to every partition, also of the queue's holding queue, and records it in the message trace.

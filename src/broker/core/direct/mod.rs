@@ -146,6 +146,14 @@ impl DirectClient {
         self.0.purge(queue).await.map(drop)
     }
 
+    /// Like [`Self::purge`], but also removes the delayed messages.
+    ///
+    /// # Errors
+    /// The same as for [`Self::purge`], or the cluster is below feature level 7.
+    pub async fn purge_waiting(&self, queue: &str) -> Result<(), BrokerError> {
+        self.0.purge_waiting(queue).await.map(drop)
+    }
+
     /// Like [`Self::purge`], but also removes the delayed, unacknowledged and retained messages.
     ///
     /// # Errors

@@ -3,13 +3,12 @@
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
-use super::call::{Invocation, api_failure, decode_body, no_vhost};
+use super::call::{Invocation, api_failure, no_vhost};
 use super::checks::check_result;
 use super::client::api_path;
 use super::listing::{connections, running_nodes};
 use super::output::{CommandFailure, CommandOutput, Rows, exit};
 use super::spec::{CTL, CommandSpec, DIAG, QUEUES, STREAMS, spec};
-use leveret_api_types::messages::MessagePage;
 
 pub static COMMANDS: &[CommandSpec] = &[
     spec(
@@ -169,65 +168,25 @@ pub static COMMANDS: &[CommandSpec] = &[
 fn purge_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, queue) = (call.vhost(), call.arg("queue"));
     call.banner(format!("Purging queue '{queue}' in vhost '{vhost}' ..."));
-    let purge = || {
-        let path = api_path(&["queues", vhost, queue, "contents"]);
-        let reply = call.request("DELETE", &path, None)?;
-        match reply.status {
-            404 => Err(CommandFailure::error(exit::UNAVAILABLE, "not_found")),
-            _ if reply.is_success() => Ok(()),
-            _ => Err(api_failure(&reply)),
-        }
+    let (path, delayed) = (
+        api_path(&["queues", vhost, queue, "contents"]),
+        call.is_set("delayed"),
+    );
+    let reply = call.request("DELETE", &format!("{path}?delayed={delayed}"), None)?;
+    match reply.status {
+        404 => return Err(CommandFailure::error(exit::UNAVAILABLE, "not_found")),
+        _ if reply.is_success() => {}
+        _ => return Err(api_failure(&reply)),
+    }
+    let has_delayed_messages = || {
+        let path = api_path(&["leveret", "queues", vhost, queue, "messages"]);
+        let page = call.get(&format!("{path}?state=delayed&count=1&truncate=0"));
+        page.is_ok_and(|page| !page["items"][0].is_null())
     };
-    purge()?;
-    if call.is_set("delayed") {
-        delete_delayed(call, vhost, queue)?;
-        // Some messages may have become due in the meantime.
-        purge()?;
-    } else if delayed_messages(call, vhost, queue, 1).is_ok_and(|page| !page.items.is_empty()) {
+    if !delayed && has_delayed_messages() {
         call.warn("the queue still has delayed messages; add --delayed to delete them too");
     }
     Ok(CommandOutput::Nothing)
-}
-
-/// Returns the first `count` delayed messages of a queue, without their bodies.
-fn delayed_messages(
-    call: &Invocation,
-    vhost: &str,
-    queue: &str,
-    count: usize,
-) -> Result<MessagePage, CommandFailure> {
-    let path = api_path(&["leveret", "queues", vhost, queue, "messages"]);
-    decode_body(&call.get(&format!("{path}?state=delayed&count={count}&truncate=1"))?)
-}
-
-fn delete_delayed(call: &Invocation, vhost: &str, queue: &str) -> Result<(), CommandFailure> {
-    const PAGE_SIZE: usize = 1000;
-    let row = call.get(&api_path(&["queues", vhost, queue]))?;
-    // The count ends the loop even if publishers keep adding delayed messages.
-    let mut left = row["messages_delayed"].as_u64().unwrap_or_default();
-    loop {
-        let page = delayed_messages(call, vhost, queue, PAGE_SIZE)?;
-        let is_unreadable = page.items.is_empty() && page.unreadable.is_some();
-        if is_unreadable || !page.skipped_sets.is_empty() {
-            let text = "some delayed messages cannot be read now, and remain in the queue";
-            return Err(CommandFailure::error(exit::UNAVAILABLE, text));
-        }
-        if page.items.is_empty() {
-            return Ok(());
-        }
-        let location = |item: &Value| json!({"set": item["set"], "position": item["position"]});
-        let messages: Vec<Value> = page.items.iter().map(location).collect();
-        let path = api_path(&["leveret", "queues", vhost, queue, "messages"]);
-        let action = json!({"action": "delete", "messages": messages});
-        let reply = call.request("POST", &path, Some(&action))?;
-        if !reply.is_success() {
-            return Err(api_failure(&reply));
-        }
-        left = left.saturating_sub(page.items.len() as u64);
-        if left == 0 {
-            return Ok(());
-        }
-    }
 }
 
 fn change_deliveries(

@@ -1,14 +1,11 @@
 // Purging queues. A purge leaves delayed messages in place, so the dialog offers to delete them too.
-import { Api, path } from './api.js';
+import { path } from './api.js';
 import { confirm } from './dialog.js';
 import { h } from './dom.js';
 import { countOf, plural, sum } from './format.js';
 import { minorityNotice } from './partitions.js';
 
 /** @typedef {import('./page.js').Page} Page */
-
-/** The most messages that one request can browse. */
-const PAGE_SIZE = 1000;
 
 /** Whether this is the holding queue of an `x-delayed-message` exchange. A purge removes all its messages. @param {any} queue */
 const isHoldingQueue = (queue) => queue.name.startsWith('amq.delayed.');
@@ -54,26 +51,5 @@ export async function confirmPurge(queues, { names, ...question }) {
 }
 
 /** Purges a queue. @param {Page} page @param {any} queue @param {{ delayed: boolean }} choice */
-export async function purge(page, queue, { delayed }) {
-  // The delayed messages go first, so that the purge catches those that become due in the meantime.
-  if (delayed && keepsDelayed(queue)) await deleteDelayed(queue);
-  await page.api.delete(path`queues/${queue.vhost}/${queue.name}/contents`);
-}
-
-/** @param {any} queue */
-async function deleteDelayed({ vhost, name }) {
-  // The page's own client would cancel the reads, and leave the purge half done, when the user opens another page.
-  const api = new Api();
-  const at = path`leveret/queues/${vhost}/${name}/messages`;
-  // The count ends the loop even if publishers keep adding delayed messages.
-  let { messages_delayed: left } = await api.get(path`queues/${vhost}/${name}`, { columns: 'messages_delayed' });
-  while (left > 0) {
-    const found = await api.get(at, { state: 'delayed', count: PAGE_SIZE, truncate: 1 });
-    if (found.skipped_sets?.length > 0 || (found.items.length === 0 && found.unreadable > 0))
-      throw new Error(`Queue ${name} was not purged, because some of its delayed messages cannot be read now.`);
-    if (found.items.length === 0) return;
-    const messages = found.items.map((/** @type {any} */ { set, position }) => ({ set, position }));
-    await api.post(at, { action: 'delete', messages });
-    left -= messages.length;
-  }
-}
+export const purge = (page, queue, { delayed }) =>
+  page.api.delete(path`queues/${queue.vhost}/${queue.name}/contents`, { delayed: delayed || undefined });

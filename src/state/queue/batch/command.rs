@@ -67,6 +67,10 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_u8(PURGE_ALL);
             out.put_varint(queue.0);
         }
+        Command::PurgeWaiting { queue } => {
+            out.put_u8(PURGE_WAITING);
+            out.put_varint(queue.0);
+        }
         Command::Purge { queue } => {
             out.put_u8(PURGE);
             out.put_varint(queue.0);
@@ -381,6 +385,9 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             }
         }
         PURGE_ALL => Command::PurgeAll {
+            queue: get_queue(reader)?,
+        },
+        PURGE_WAITING => Command::PurgeWaiting {
             queue: get_queue(reader)?,
         },
         PURGE => Command::Purge {

@@ -55,3 +55,4 @@ pub(super) const DEAD_LETTER_ACCEPTED: u8 = 51;
 pub(super) const MQTT: u8 = 52;
 pub(super) const DELAY_REQUEUE: u8 = 53;
 pub(super) const CHANGE_BY_KEY: u8 = 54;
+pub(super) const PURGE_WAITING: u8 = 55;

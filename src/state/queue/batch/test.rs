@@ -336,6 +336,7 @@ fn every_command_round_trips() {
         },
         Command::Purge { queue: QueueId(1) },
         Command::PurgeAll { queue: QueueId(1) },
+        Command::PurgeWaiting { queue: QueueId(1) },
         Command::EnableLevel {
             level: ClusterLevel(9),
         },

@@ -99,6 +99,9 @@ pub enum Command {
     /// Removes the ready, delayed, leased and retained messages. [`Reply::Count`], which excludes the retained ones. Below
     /// [`ClusterLevel::SIXTH`] it acts as [`Command::Purge`].
     PurgeAll { queue: QueueId },
+    /// Acts as [`Command::Purge`], and also removes the delayed messages. [`Reply::Count`], with the number of both kinds. From
+    /// [`ClusterLevel::SEVENTH`] on.
+    PurgeWaiting { queue: QueueId },
     /// Makes retained messages visible again, or undoes that. With `dry_run`, only reports the effect. [`Reply::Rewound`] or
     /// [`Reply::NoQueue`].
     Rewind {
@@ -284,6 +287,7 @@ impl Command {
             self,
             Self::Purge { .. }
                 | Self::PurgeAll { .. }
+                | Self::PurgeWaiting { .. }
                 | Self::Delete { .. }
                 | Self::Get { .. }
                 | Self::Receive { .. }

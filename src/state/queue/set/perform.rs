@@ -205,6 +205,7 @@ impl SetMachine {
             Command::ExportForwarded { queue } => self.export_forwarded(queue),
             Command::Purge { queue } => self.purge_ready(queue, effects),
             Command::PurgeAll { queue } => self.purge_all(queue, effects),
+            Command::PurgeWaiting { queue } => self.purge_waiting(queue, effects),
             Command::Rewind { queue, to, dry_run } => self.rewind(queue, to, dry_run, effects),
             Command::Inspect { queue, touch } => self.inspect(queue, touch),
             Command::CloseNode {

@@ -1,8 +1,10 @@
-//! The two kinds of purge.
+//! The three kinds of purge. None of them changes a stream.
 //!
-//! AMQP's `queue.purge` removes the ready messages. SQS's `PurgeQueue` and CMQ's `ClearQueue` remove every message that could be delivered
-//! later: ready, delayed, leased and retained ones. A lease ends as if it had timed out, so its holder's credit returns and a late
-//! settlement changes nothing. A queue with groups then also forgets its deduplication keys. Neither kind changes a stream.
+//! AMQP's `queue.purge` removes the ready messages. An operator can ask for the delayed messages too.
+//!
+//! SQS's `PurgeQueue` and CMQ's `ClearQueue` remove every message that could be delivered later: ready, delayed, leased and retained ones.
+//! A lease ends as if it had timed out, so its holder's credit returns and a late settlement changes nothing. A queue with groups then also
+//! forgets its deduplication keys.
 //!
 //! The purged messages in index pages are released by later entries, so that a long backlog does not hold up the other queues.
 
@@ -37,6 +39,22 @@ impl SetMachine {
             self.purge_leases(receiver_of(id), id, effects);
         }
         Reply::Count(count)
+    }
+
+    /// Removes the ready and the delayed messages, and replies with their number.
+    pub(super) fn purge_waiting(&mut self, id: QueueId, effects: &mut Effects) -> Reply {
+        self.dead_letter_overflow(id, effects);
+        let mut delayed = 0;
+        if let Some(queue) = self.queues.get_mut(&id).filter(|queue| !queue.is_stream()) {
+            delayed = queue.delayed().count();
+            let leased = queue.leased_keys(&mut self.context);
+            queue.purge_delayed(&mut self.context);
+            queue.restore_keys(leased, &mut self.context);
+        }
+        match self.purge_ready(id, effects) {
+            Reply::Count(ready) => Reply::Count(ready + delayed),
+            other => other,
+        }
     }
 
     /// Removes all messages, and replies with the number of ready, delayed and leased ones.

@@ -85,6 +85,7 @@ impl SetMachine {
                 Command::Get { queue, .. }
                 | Command::Purge { queue }
                 | Command::PurgeAll { queue }
+                | Command::PurgeWaiting { queue }
                 | Command::DeadLetterAccepted { queue, .. }
                 | Command::DeadLettered { queue, .. } => self
                     .queues

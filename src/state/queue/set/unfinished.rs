@@ -328,7 +328,10 @@ impl SetMachine {
 
     /// Completes the settlements whose results a command depends on.
     pub(super) fn settle_before(&mut self, command: &Command, effects: &mut Effects) {
-        if let Command::Pick { queue, .. } | Command::Rewind { queue, .. } = *command {
+        if let Command::Pick { queue, .. }
+        | Command::Rewind { queue, .. }
+        | Command::PurgeWaiting { queue } = *command
+        {
             self.complete_settlements(queue, effects);
         }
     }

@@ -59,6 +59,7 @@ impl SetMachine {
             }
             Command::SetCredit { .. } if is_below(ClusterLevel::SIXTH) => Reply::NoQueue,
             Command::Transfer(..)
+            | Command::PurgeWaiting { .. }
             | Command::ChangePart {
                 change:
                     PartChange::CountOthers { .. }

@@ -179,6 +179,33 @@ impl Queue {
         }
     }
 
+    /// Returns the records of the leased messages that have a key.
+    pub(in crate::set) fn leased_keys(&self, context: &mut QueueContext) -> Vec<KeyRecord> {
+        let Some(keys) = &self.keys else {
+            return Vec::new();
+        };
+        let leased = self.leased_runs(context);
+        let runs = leased
+            .iter()
+            .map(|piece| piece.run)
+            .filter(|run| run.key != 0);
+        runs.filter_map(|run| keys.record((run.key, run.first), context.store.get_mut()))
+            .collect()
+    }
+
+    /// Adds records again after the keys have been cleared.
+    pub(in crate::set) fn restore_keys(
+        &mut self,
+        records: Vec<KeyRecord>,
+        context: &mut QueueContext,
+    ) {
+        for record in records {
+            self.keys
+                .get_or_insert_default()
+                .add(record, context.store.get_mut());
+        }
+    }
+
     /// Forgets the keys of the ready messages, which have been purged.
     pub(super) fn purge_keys(&mut self, context: &mut QueueContext) {
         self.clear_keys_if_empty(context);

@@ -1,4 +1,4 @@
-//! Tests of the purge that removes messages in every state.
+//! Tests of the purges that remove more than the ready messages.
 
 use super::groups::{publish_delayed, receive, restart};
 use super::script::{Q, TestSet, delivered, plain};
@@ -74,6 +74,18 @@ fn amqp_purge_and_earlier_feature_levels_remove_only_ready_messages() {
         let (mut set, _) = in_every_state(level);
         set.run(purge);
         assert_eq!(counts(&set), [0, 2, 1, 3]);
+    }
+}
+
+#[test]
+fn purge_of_waiting_messages_keeps_the_leased_and_retained_ones() {
+    for (level, left) in [
+        (ClusterLevel::SEVENTH, [0, 2, 0, 3]),
+        (ClusterLevel::SIXTH, [1, 2, 1, 3]),
+    ] {
+        let (mut set, _) = in_every_state(level);
+        set.run(Command::PurgeWaiting { queue: Q });
+        assert_eq!(counts(&set), left, "level {level}");
     }
 }
 

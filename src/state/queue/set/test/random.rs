@@ -275,6 +275,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
             .prop_map(|(s, channel, limit)| Command::LimitChannel { session: SessionId(s), channel, limit }),
         1 => queue().prop_map(|queue| Command::Purge { queue }),
         1 => queue().prop_map(|queue| Command::PurgeAll { queue }),
+        1 => queue().prop_map(|queue| Command::PurgeWaiting { queue }),
         1 => (queue(), any::<bool>(), any::<bool>())
             .prop_map(|(queue, if_unused, if_empty)| Command::Delete { queue, if_unused, if_empty }),
         2 => (queue(), 1..9u64).prop_map(|(queue, id)| Command::DeadLettered { queue, id }),

@@ -351,6 +351,7 @@ impl ReferenceModel {
             }
             Command::Purge { queue } => self.purge_ready(queue),
             Command::PurgeAll { queue } => self.purge_all(queue),
+            Command::PurgeWaiting { queue } => self.purge_waiting(queue),
             Command::EnqueueDeduplicated(publish) => {
                 return self.enqueue_once(source, publish.0, publish.1);
             }

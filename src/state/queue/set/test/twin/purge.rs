@@ -24,6 +24,18 @@ impl ReferenceModel {
         Reply::Count(count)
     }
 
+    pub(super) fn purge_waiting(&mut self, queue: QueueId) -> Reply {
+        if !self.seventh {
+            return Reply::Late;
+        }
+        let q = self.queues.get_mut(&queue).filter(|q| !q.is_stream());
+        let delayed = q.map_or(0, |q| q.delayed.drain(..).count() as u64);
+        match self.purge_ready(queue) {
+            Reply::Count(ready) => Reply::Count(ready + delayed),
+            other => other,
+        }
+    }
+
     pub(super) fn purge_all(&mut self, queue: QueueId) -> Reply {
         let mut holders: Vec<_> = self.leases_of(queue).map(|l| l.consumer).collect();
         let q = self.queues.get_mut(&queue);

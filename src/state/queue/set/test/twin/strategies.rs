@@ -189,7 +189,7 @@ pub(super) fn job_step() -> impl Strategy<Value = Command> {
         10 => (key(), change).prop_map(move |(key, change)| Command::ChangeByKey(queue, key, change)),
         15 => backlog_step().prop_filter("no publish", |command| !matches!(command, Command::Enqueue(_))),
         10 => extra(),
-        1 => Just(Command::Purge { queue }),
+        1 => prop_oneof![Just(Command::Purge { queue }), Just(Command::PurgeWaiting { queue })],
         1 => job_config().prop_map(move |config| Command::Configure { queue, config: Box::new(config) }),
     ]
 }
