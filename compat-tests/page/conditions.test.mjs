@@ -18,7 +18,7 @@ test('the broker evaluates search conditions, and only the visible page is loade
   const names = [await queue(t, `${prefix}.a`, { messages: 3 }), await queue(t, `${prefix}.b`)];
   const page = await visit(t, '#/queues');
   const sent = await search(page, 'queues', `ready>2 consumers=0 ${prefix}`);
-  assert.equal(sent.get('filter'), `messages_ready>2 consumers=0 name~${prefix}`);
+  assert.equal(sent.get('filter').replace('vhost,', ''), `messages_ready>2 consumers=0 name,type,policy,state~${prefix}`);
   assert.equal(sent.get('page_size'), '100');
   const rows = page.getByTestId('table-queues').locator('tbody tr');
   await page.getByTestId('count-queues').getByText('1 of').waitFor();
@@ -60,7 +60,7 @@ test('in a very long list, the broker searches every column that is shown', { sk
   await client(t, name);
   const paused = await queue(t, `${name}.a`);
   await api('PUT', path`queues/%2F/${paused}/pause`);
-  await queue(t, `${name}.b`);
+  const limited = await queue(t, `${name}.b`, { arguments: { 'x-max-length': 1 } });
   const page = await visit(t, '#/connections');
   // The list requests one row to learn its length.
   await page.route(
@@ -75,9 +75,12 @@ test('in a very long list, the broker searches every column that is shown', { sk
   await search(page, 'queues', `paused ${name}`);
   await page.getByTestId('count-queues').getByText(/^1 of/).waitFor();
   await page.getByRole('link', { name: paused }).waitFor();
-  // The arguments of every queue have this key, but no cell shows it.
-  await search(page, 'queues', `${name} x-queue-type`);
-  await page.getByText('the search leaves out these columns: Features').waitFor();
+  await page.getByLabel(`Select ${paused}`).check();
+  // Only the browser knows the text of a badge.
+  await search(page, 'queues', `${name} Lim`);
+  await page.getByTestId('search-all-text').click();
+  await page.getByRole('link', { name: limited }).waitFor();
+  assert.equal(await page.getByText('1 selected').count(), 0, 'a new search ends the selection');
 });
 
 test('plain words find a queue by a column other than its name', async (t) => {

@@ -1,12 +1,13 @@
 // The search syntax of long lists: `type:quorum ready>1000 consumers=0 orders`.
 //
-// A word without an operator is matched against the name. So is a condition on an unknown field, because names can contain colons. Leveret
-// evaluates the conditions on the server (`text`). With other brokers, the UI loads all rows and evaluates them itself (`matches`).
+// A word without an operator must occur in a text column. So must a condition on an unknown field, because names can contain colons.
+// Leveret evaluates the search on the server (`text`). With other brokers, the UI loads all rows and evaluates it itself (`matches`).
 import { argument, pick } from './format.js';
 
 /**
  * @typedef {Record<string, string>} Fields maps each field name to the path of its value in a row
  * @typedef {{ paths: string[], matches: (row: any) => boolean, text: string }} Filter `text` is the API's parameter `filter`
+ * @typedef {{ paths: string[], matches: (row: any, word: string) => boolean }} Words where the broker and the browser look for a word
  */
 
 const CONDITION = /^([a-z_]+)(!=|>=|<=|!~|[:=<>~])(.*)$/i;
@@ -48,29 +49,29 @@ function predicate(operator, operand) {
 }
 
 /**
- * Parses a search text. Returns null if it has no conditions, which makes it a plain name search.
+ * Parses a search text.
  * @param {string} text
  * @param {Fields} fields
- * @returns {Filter | null}
+ * @param {Words} words
+ * @returns {Filter & { hasConditions: boolean }}
  */
-export function filter(text, fields) {
+export function filter(text, fields, words) {
   /** @type {Filter[]} */
   const all = [];
   let conditions = 0;
   for (const word of text.split(/\s+/).filter(Boolean)) {
     const [, name = '', operator = '', operand = ''] = CONDITION.exec(word) ?? [];
-    const path = fields[name.toLowerCase()];
-    if (path === undefined) {
-      const lowered = word.toLowerCase();
-      all.push({ paths: [], matches: (row) => row.name.toLowerCase().includes(lowered), text: `name~${word}` });
+    if (!Object.hasOwn(fields, name.toLowerCase())) {
+      all.push({ paths: [], matches: (row) => words.matches(row, word), text: `${words.paths.join()}~${word}` });
       continue;
     }
+    const path = fields[name.toLowerCase()];
     conditions += 1;
     const matches = predicate(operator, operand);
     if (matches) all.push({ paths: [path], matches: (row) => matches(pick(row, path)), text: `${path}${operator}${operand}` });
   }
-  if (conditions === 0) return null;
   return {
+    hasConditions: conditions > 0,
     paths: all.flatMap((one) => one.paths),
     matches: (row) => all.every((one) => one.matches(row)),
     text: all.map((one) => one.text).join(' '),

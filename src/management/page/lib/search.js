@@ -1,5 +1,5 @@
 // The parts of a table's search that depend on its columns.
-import { textOf } from './dom.js';
+import { h, textOf } from './dom.js';
 import { pick, text } from './format.js';
 
 /** @typedef {import('./table.js').Column} Column */
@@ -17,31 +17,34 @@ export function cellMatches(column, row, matches) {
   return (!isStructured && matches(text(value))) || matches(textOf(column.show ? column.show(row) : column.format?.(value)));
 }
 
-/** Whether a column's text differs from the API's value, so that the broker cannot search it. @param {Column} column */
-const isComputed = ({ value, format }) => Boolean(value ?? format);
-
-/** Says what the broker's search for words has left out. @param {Column[]} columns @param {string | undefined} filter from `wordFilter` */
-export function searchLimit(columns, filter) {
-  if (filter === undefined) return 'This search covers only the names.';
-  const labels = columns.filter((column) => !column.number && isComputed(column)).map(({ label }) => label);
-  return labels.length > 0 && `In a list of this length, the search leaves out these columns: ${labels.join(', ')}.`;
+/**
+ * Returns the fields in which the broker looks for words. It cannot search a column whose text the browser computes.
+ * @param {Column[]} columns the columns that are shown
+ */
+export function wordFields(columns) {
+  const fields = columns.filter(({ number, value, format }) => !(number || value || format)).map(({ id }) => id);
+  return fields.length > 0 ? fields : ['name'];
 }
 
 /** The broker's limits for a filter. */
 const FILTER_MAX = { length: 1024, words: 16, fields: 64 };
 
-/**
- * Returns the API's `filter` that looks for each word in all these columns, or undefined if it would cover only names or be too long.
- * @param {string} pattern
- * @param {Column[]} columns the columns that are shown
- */
-export function wordFilter(pattern, columns) {
-  const fields = columns.filter((column) => !column.number && !isComputed(column)).map(({ id }) => id);
-  const words = pattern.split(/\s+/).filter(Boolean);
-  const filter = words.map((word) => `${fields.join()}~${word}`).join(' ');
-  const fits =
+/** Whether the broker accepts a filter of this size. @param {string} filter */
+export function fitsBroker(filter) {
+  const conditions = filter.split(' ');
+  const fields = conditions.flatMap((condition) => condition.split(/[!:<=>~]/)[0].split(','));
+  return (
     new TextEncoder().encode(filter).length <= FILTER_MAX.length &&
-    words.length <= FILTER_MAX.words &&
-    words.length * fields.length <= FILTER_MAX.fields;
-  return fits && fields.some((id) => id !== 'name') && words.length > 0 ? filter : undefined;
+    conditions.length <= FILTER_MAX.words &&
+    fields.length <= FILTER_MAX.fields
+  );
 }
+
+/** Offers the browser's search after the broker's has found nothing. @param {boolean} namesOnly @param {() => void} onclick */
+export const allTextOffer = (namesOnly, onclick) =>
+  h(
+    'p',
+    { class: 'hint' },
+    `In a list this long, the search ${namesOnly ? 'covers only names' : 'skips badges and other computed text'}. `,
+    h('button', { onclick, 'data-testid': 'search-all-text' }, 'Load all rows and search their text'),
+  );

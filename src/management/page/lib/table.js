@@ -2,14 +2,14 @@
 //
 // Rows come from `path`, sorted and filtered by the server if it can, or from `show(rows)`. The sort order, columns and search pattern are
 // remembered under `id`. Every table can export all of its rows as CSV.
-import { groups } from './columns.js';
+import { groups, openColumnChooser } from './columns.js';
 import { exportCsv } from './csv.js';
 import { glossary } from './components.js';
-import { open, toast } from './dialog.js';
+import { toast } from './dialog.js';
 import { element, h, render } from './dom.js';
 import { filter } from './filter.js';
 import { number, pick, plural, singular, text } from './format.js';
-import { cellMatches, searchLimit, wordFilter } from './search.js';
+import { allTextOffer, cellMatches, fitsBroker, wordFields } from './search.js';
 import { compare, matcher } from './sorting.js';
 import { recall, remember } from './store.js';
 import { choose as chooseView } from './views.js';
@@ -51,7 +51,7 @@ import { choose as chooseView } from './views.js';
  * @property {Action[]} [actions]
  * @property {string[]} [narrow] the columns that a phone shows by default
  * @property {boolean} [search] false hides the search field
- * @property {() => boolean} [localConditions] whether the browser evaluates search conditions, because `prepare` changes their fields
+ * @property {() => boolean} [searchesLocally] whether the browser must evaluate searches, because `prepare` changes the rows
  * @property {import('./filter.js').Fields} [fields] the fields that search conditions can use, as in `ready>1000`
  * @property {import('./views.js').SavedView[]} [views] built-in views, offered alongside the user's saved views
  */
@@ -83,6 +83,10 @@ export function table(page, options) {
   let local = null;
   /** Whether all rows were loaded because the server cannot evaluate the search. */
   let filteredLocally = false;
+  /** Whether the user has asked the browser to search a long list. It lasts until the search changes. */
+  let searchesAllText = false;
+  /** The columns that the browser searches. @type {Column[]} */
+  let searched = [];
   let count = 0;
   let total = 0;
   let rowHeight = 34;
@@ -127,11 +131,23 @@ export function table(page, options) {
 
   const { prepare = (row) => row } = options;
 
-  /** The conditions in the search, if there are any. */
-  const conditions = () => (options.fields && !regex ? filter(pattern, options.fields) : null);
+  /** Whether the text of one of a row's cells matches. @param {any} row @param {string} wanted */
+  function rowMatches(row, wanted) {
+    const matches = matcher(wanted, regex);
+    return !matches || searched.some((column) => cellMatches(column, row, matches));
+  }
+
+  /** The words and conditions of a search that is not a regular expression. */
+  const parseSearch = () => filter(pattern, options.fields ?? {}, { paths: wordFields(included()), matches: rowMatches });
+
+  /** The search, if it has conditions. */
+  function conditions() {
+    const parsed = regex ? null : parseSearch();
+    return parsed?.hasConditions ? parsed : null;
+  }
 
   /** The API's `filter` for the search. Without one, the broker matches the pattern against names. */
-  const brokerFilter = () => conditions()?.text ?? (page.leveret && !regex ? wordFilter(pattern, included()) : undefined);
+  const brokerFilter = () => (page.leveret && !regex && pattern ? parseSearch().text : undefined);
 
   /** Fetches all rows, with only the fields in use if there are conditions. @param {import('./filter.js').Filter | null} parsed */
   const fetchAll = (parsed) =>
@@ -179,8 +195,8 @@ export function table(page, options) {
   async function load() {
     const startedAs = (generation += 1);
     const parsed = conditions();
-    const prefersLocal = parsed ? options.localConditions?.() : pattern;
-    const searchesCells = prefersLocal && (await countAll()) <= MAX_CELL_SEARCH;
+    const needsCells = searchesAllText || options.searchesLocally?.() || !fitsBroker(brokerFilter() ?? '');
+    const searchesCells = pattern && (needsCells || (!parsed && (await countAll()) <= MAX_CELL_SEARCH));
     if (startedAs !== generation) return root;
     if (searchesCells || (parsed && !page.leveret)) {
       const all = await fetchAll(searchesCells ? null : parsed);
@@ -219,14 +235,8 @@ export function table(page, options) {
   function arrange() {
     const all = local ?? [];
     const by = columns.find((column) => column.id === sort);
-    const parsed = conditions();
-    const matches = matcher(pattern, regex);
-    const texts = (filteredLocally ? included() : columns).filter((column) => !column.number);
-    rows = parsed
-      ? all.filter(parsed.matches)
-      : matches
-        ? all.filter((row) => texts.some((column) => cellMatches(column, row, matches)))
-        : [...all];
+    searched = (filteredLocally ? included() : columns).filter((column) => !column.number);
+    rows = all.filter(regex ? (row) => rowMatches(row, pattern) : parseSearch().matches);
     if (by) rows.sort((a, b) => compare(valueOf(by, a), valueOf(by, b)) * (reverse ? -1 : 1));
     total = all.length;
     count = rows.length;
@@ -256,6 +266,17 @@ export function table(page, options) {
       arrange();
       draw();
     }
+  }
+
+  /** Call it when the search changes. A dangerous action must not affect selected rows that the new search hides. */
+  function beginSearch() {
+    if (actions.some((action) => action.danger)) selected.clear();
+    searchesAllText = false;
+  }
+
+  function searchAllText() {
+    searchesAllText = true;
+    applyQuery();
   }
 
   function scrolled() {
@@ -313,29 +334,7 @@ export function table(page, options) {
       // A search covers only the columns that were shown.
       if (filteredLocally || pattern) page.refresh();
     };
-    open('Columns', (close) => [
-      h(
-        'div',
-        { class: 'choices' },
-        groups(columns).map(([group, members]) =>
-          h(
-            'fieldset',
-            { key: group },
-            h('legend', group || 'Columns'),
-            members.map((column) =>
-              h(
-                'label',
-                { key: column.id },
-                h('input', { type: 'checkbox', checked: isShown(column), onchange: toggle(column) }),
-                ' ',
-                column.label || column.title,
-              ),
-            ),
-          ),
-        ),
-      ),
-      h('div', { class: 'buttons' }, h('button', { class: 'primary', onclick: close }, 'Done')),
-    ]);
+    openColumnChooser(columns, isShown, toggle);
   }
 
   const views = () => {
@@ -347,6 +346,7 @@ export function table(page, options) {
         remember(`table.${id}.columns`, Object.assign(columnChoices, view.columns));
         widths.clear();
       }
+      beginSearch();
       applyQuery();
     });
   };
@@ -377,6 +377,7 @@ export function table(page, options) {
             spellcheck: 'false',
             oninput: (/** @type {Event} */ event) => {
               pattern = /** @type {HTMLInputElement} */ (event.target).value;
+              beginSearch();
               clearTimeout(typing);
               typing = setTimeout(applyQuery, 200);
             },
@@ -389,6 +390,7 @@ export function table(page, options) {
               checked: regex,
               onchange: (/** @type {Event} */ event) => {
                 regex = /** @type {HTMLInputElement} */ (event.target).checked;
+                beginSearch();
                 applyQuery();
               },
             }),
@@ -452,7 +454,7 @@ export function table(page, options) {
             'div',
             { class: 'empty' },
             total > 0 || pattern ? h('p', `No ${label} match “${pattern}”.`) : (options.empty ?? h('p', `There are no ${label}.`)),
-            total > 0 && !local && !conditions() && h('p', { class: 'hint' }, searchLimit(included(), brokerFilter())),
+            total > 0 && !local && !conditions() && allTextOffer(brokerFilter() === undefined, searchAllText),
           )
         : scroller,
       below && count > 0 && toolbar(),

@@ -99,7 +99,7 @@ function lists(page) {
     label: 'sessions',
     path: () => page.within('leveret/mqtt/sessions'),
     prepare: (row) => ({ ...row, state: stateName(row, outage) }),
-    localConditions: () => outage !== null,
+    searchesLocally: () => outage !== null,
     fields: { vhost: 'vhost', state: 'state', node: 'node', subscriptions: 'subscription_count', will: 'will.topic' },
     columns: [
       vhost,
