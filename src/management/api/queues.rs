@@ -34,9 +34,13 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult
 pub async fn purge(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     check_exists(context, vhost, name)?;
     let direct = context.direct(vhost);
-    match context.request.is_set("delayed") {
-        true => direct.purge_waiting(name).await?,
-        false => direct.purge(name).await?,
+    match context.request.parameter("delayed") {
+        Some("true") => direct.purge_waiting(name).await?,
+        Some("false") | None => direct.purge(name).await?,
+        Some(other) => {
+            let reason = format!("delayed must be true or false, not '{other}'");
+            return Err(ApiError::bad_request(reason));
+        }
     }
     Ok(ApiResponse::NoContent)
 }

@@ -183,8 +183,11 @@ fn purge_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         let page = call.get(&format!("{path}?state=delayed&count=1&truncate=0"));
         page.is_ok_and(|page| !page["items"][0].is_null())
     };
-    if !delayed && has_delayed_messages() {
-        call.warn("the queue still has delayed messages; add --delayed to delete them too");
+    if has_delayed_messages() {
+        call.warn(match delayed {
+            true => "the queue has delayed messages; either they are new, or the node is older than 0.4.0 and has ignored --delayed",
+            false => "the queue still has delayed messages; add --delayed to delete them too",
+        });
     }
     Ok(CommandOutput::Nothing)
 }

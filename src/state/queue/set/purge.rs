@@ -41,20 +41,23 @@ impl SetMachine {
         Reply::Count(count)
     }
 
-    /// Removes the ready and the delayed messages, and replies with their number.
+    /// Acts as [`Self::purge_ready`], and then removes the delayed messages. Replies with the number of both.
     pub(super) fn purge_waiting(&mut self, id: QueueId, effects: &mut Effects) -> Reply {
-        self.dead_letter_overflow(id, effects);
-        let mut delayed = 0;
-        if let Some(queue) = self.queues.get_mut(&id).filter(|queue| !queue.is_stream()) {
-            delayed = queue.delayed().count();
+        let reply = self.purge_ready(id, effects);
+        let queue = self.queues.get(&id).filter(|queue| !queue.is_stream());
+        let (Reply::Count(ready), Some(queue)) = (&reply, queue) else {
+            return reply;
+        };
+        let count = ready + queue.delayed().count();
+        // A requeue can delay messages for a retry. This comes after the first step, which would remove the dead letters of a rejection.
+        self.complete_settlements(id, effects);
+        if let Some(queue) = self.queues.get_mut(&id) {
             let leased = queue.leased_keys(&mut self.context);
             queue.purge_delayed(&mut self.context);
             queue.restore_keys(leased, &mut self.context);
         }
-        match self.purge_ready(id, effects) {
-            Reply::Count(ready) => Reply::Count(ready + delayed),
-            other => other,
-        }
+        self.release_purged_pages();
+        Reply::Count(count)
     }
 
     /// Removes all messages, and replies with the number of ready, delayed and leased ones.

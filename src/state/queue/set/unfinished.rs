@@ -9,8 +9,8 @@
 //!   are repeated by their nodes, and so is the drain of a link.
 //! - A purge marks the remaining leases, whose messages are then removed instead of requeued.
 //! - A deletion ends the leases of consumers in the same steps. It ends those of gets and HTTP receives at once.
-//! - A rewind or an action on selected messages first completes the settlements. So does a purge or a deletion that would otherwise
-//!   discard dead letters. That does hold up the broker set.
+//! - A rewind, a purge of delayed messages or an action on selected messages completes the settlements. So does a purge or a deletion that
+//!   would otherwise discard dead letters. That does hold up the broker set.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -257,7 +257,7 @@ impl SetMachine {
         }
     }
 
-    fn complete_settlements(&mut self, queue: QueueId, effects: &mut Effects) {
+    pub(super) fn complete_settlements(&mut self, queue: QueueId, effects: &mut Effects) {
         while self.context.unfinished.has_queue(queue) {
             self.continue_settlements(Some(queue), effects);
         }
@@ -328,10 +328,7 @@ impl SetMachine {
 
     /// Completes the settlements whose results a command depends on.
     pub(super) fn settle_before(&mut self, command: &Command, effects: &mut Effects) {
-        if let Command::Pick { queue, .. }
-        | Command::Rewind { queue, .. }
-        | Command::PurgeWaiting { queue } = *command
-        {
+        if let Command::Pick { queue, .. } | Command::Rewind { queue, .. } = *command {
             self.complete_settlements(queue, effects);
         }
     }

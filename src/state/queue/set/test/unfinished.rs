@@ -211,8 +211,8 @@ fn purge_removes_leased_messages_in_steps_and_keeps_later_ones() {
     }
 }
 
-#[test]
-fn purge_keeps_requeued_messages_that_wait_for_a_retry() {
+/// Starts a requeue in steps, whose messages wait for a retry, and then purges. Returns the first entry and the later deliveries.
+fn purge_during_a_delayed_requeue(purge: Command) -> (u64, Vec<u64>) {
     let retry = DelayedRetry {
         failed: true,
         returned: true,
@@ -227,12 +227,21 @@ fn purge_keeps_requeued_messages_that_wait_for_a_retry() {
         &TinyPages::settling_in_steps(),
     );
     set.run(CLOSE);
-    set.run(Command::Purge { queue: Q });
+    set.run(purge);
     (0..20).for_each(|_| drop(set.tick(100)));
-    assert_eq!(
-        delivered_entries(&set.consume(2, 100)),
-        Vec::from_iter(first..first + 20)
-    );
+    (first, delivered_entries(&set.consume(2, 100)))
+}
+
+#[test]
+fn purge_keeps_requeued_messages_that_wait_for_a_retry() {
+    let (first, delivered) = purge_during_a_delayed_requeue(Command::Purge { queue: Q });
+    assert_eq!(delivered, Vec::from_iter(first..first + 20));
+}
+
+#[test]
+fn purge_of_delayed_messages_includes_those_of_an_unfinished_requeue() {
+    let (_, delivered) = purge_during_a_delayed_requeue(Command::PurgeWaiting { queue: Q });
+    assert_eq!(delivered, []);
 }
 
 #[test]
