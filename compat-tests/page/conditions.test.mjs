@@ -80,7 +80,7 @@ test('in a very long list, the broker searches every column that is shown', { sk
   await search(page, 'queues', `${name} Lim`);
   await page.getByTestId('search-all-text').click();
   await page.getByRole('link', { name: limited }).waitFor();
-  assert.equal(await page.getByText('1 selected').count(), 0, 'a new search ends the selection');
+  await page.getByText('1 selected, 1 of them in an earlier search').waitFor();
 });
 
 test('plain words find a queue by a column other than its name', async (t) => {

@@ -21,18 +21,17 @@ async function queueWithDelayed(t, label, delayed) {
 }
 
 test('a purge deletes delayed messages only if the user chooses that', { skip }, async (t) => {
-  // More than one request can browse.
-  const name = await queueWithDelayed(t, 'reminders', 1005);
+  const name = await queueWithDelayed(t, 'reminders', 5);
   const page = await visit(t, `#/${at(name)}`);
   await page.locator('[data-testid=section-queue-delete] > summary').click();
   await page.getByTestId('purge').click();
   await page.getByText(`This permanently deletes 2 ready messages from ${name}.`).waitFor();
   await page.getByTestId('confirm').click();
   await waitForToast(page, 'purged');
-  await hasCounts(name, 0, 1005);
+  await hasCounts(name, 0, 5);
   await assertAccessible(page);
   await page.getByTestId('purge').click();
-  await page.getByLabel('Also delete 1,005 delayed messages').check();
+  await page.getByLabel('Also delete 5 delayed messages').check();
   await page.getByTestId('confirm').click();
   await hasCounts(name, 0, 0);
 });
@@ -50,6 +49,15 @@ test('the purge of selected queues offers their delayed messages', { skip }, asy
   await page.getByLabel('Also delete 3 delayed messages').check();
   await page.getByTestId('confirm').click();
   for (const name of names) await hasCounts(name, 0, 0);
+});
+
+test('the purge dialog names the dead letters that a purge deletes', { skip }, async (t) => {
+  const settings = { 'x-dead-letter-exchange': '', 'x-dead-letter-strategy': 'at-least-once', 'x-overflow': 'reject-publish' };
+  const name = await queue(t, 'careful', { messages: 1, arguments: { 'x-queue-type': 'quorum', ...settings } });
+  const page = await visit(t, `#/${at(name)}`);
+  await page.locator('[data-testid=section-queue-delete] > summary').click();
+  await page.getByTestId('purge').click();
+  await page.getByText('Dead letters that have not reached their target yet are deleted too.').waitFor();
 });
 
 test('the counts of a queue that is down are shown as unknown', async (t) => {

@@ -13,6 +13,14 @@ const isHoldingQueue = (queue) => queue.name.startsWith('amq.delayed.');
 /** Whether a purge would leave delayed messages in this queue. @param {any} queue */
 const keepsDelayed = (queue) => queue.messages_delayed > 0 && !isHoldingQueue(queue);
 
+/** @param {any} queue */
+const hasGroups = (queue) => Boolean(queue.arguments?.['x-message-groups']);
+const GROUPS_EXCEPTION = ', except those that SQS clients have received from a queue with message groups';
+
+/** @param {any} queue */
+const keepsDeadLetters = (queue) =>
+  (queue.arguments?.['x-dead-letter-strategy'] ?? queue.effective_policy_definition?.['dead-letter-strategy']) === 'at-least-once';
+
 /**
  * Asks the user to confirm a purge.
  * @param {any[]} queues
@@ -36,7 +44,9 @@ export async function confirmPurge(queues, { names, ...question }) {
     ),
     queues.some((queue) => queue.counts_partial) && h('p', 'The counts may leave out the messages in unavailable partitions.'),
     minorityNotice(queues),
-    unacked > 0 && h('p', `${plural(unacked, 'unacknowledged message')} will not be purged.`),
+    unacked > 0 &&
+      h('p', `${plural(unacked, 'unacknowledged message')} will not be purged${queues.some(hasGroups) ? GROUPS_EXCEPTION : ''}.`),
+    queues.some(keepsDeadLetters) && h('p', 'Dead letters that have not reached their target yet are deleted too.'),
     optional > 0 && [
       h(
         'label',
@@ -52,4 +62,4 @@ export async function confirmPurge(queues, { names, ...question }) {
 
 /** Purges a queue. @param {Page} page @param {any} queue @param {{ delayed: boolean }} choice */
 export const purge = (page, queue, { delayed }) =>
-  page.api.delete(path`queues/${queue.vhost}/${queue.name}/contents`, { delayed: delayed || undefined });
+  page.api.delete(path`queues/${queue.vhost}/${queue.name}/contents`, { delayed: (delayed && keepsDelayed(queue)) || undefined });

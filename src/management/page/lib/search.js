@@ -1,4 +1,4 @@
-// The parts of a table's search that depend on its columns.
+// A table's search: its controls, and the parts that depend on the table's columns.
 import { h, textOf } from './dom.js';
 import { pick, text } from './format.js';
 
@@ -48,3 +48,31 @@ export const allTextOffer = (namesOnly, onclick) =>
     `In a list this long, the search ${namesOnly ? 'covers only names' : 'skips badges and other computed text'}. `,
     h('button', { onclick, 'data-testid': 'search-all-text' }, 'Load all rows and search their text'),
   );
+
+/**
+ * The search field and the switch for regular expressions.
+ * @param {import('./table.js').Options} options
+ * @param {{ pattern: string, regex: boolean }} search
+ * @param {(change: { pattern?: string, regex?: boolean }) => void} onChange
+ */
+export function searchControls({ id, label, fields }, { pattern, regex }, onChange) {
+  const input = (/** @type {Event} */ event) => /** @type {HTMLInputElement} */ (event.target);
+  return [
+    h('input', {
+      type: 'search',
+      placeholder: `Search ${label}`,
+      title: fields && `Search for words or with conditions, such as ready>1000 consumers=0. Fields: ${Object.keys(fields).join(', ')}.`,
+      'aria-label': `Search ${label}`,
+      'data-testid': `search-${id}`,
+      value: pattern,
+      spellcheck: 'false',
+      oninput: (/** @type {Event} */ event) => onChange({ pattern: input(event).value }),
+    }),
+    h(
+      'label',
+      { class: 'check' },
+      h('input', { type: 'checkbox', checked: regex, onchange: (/** @type {Event} */ event) => onChange({ regex: input(event).checked }) }),
+      ' Regex',
+    ),
+  ];
+}

@@ -9,7 +9,7 @@ import { toast } from './dialog.js';
 import { element, h, render } from './dom.js';
 import { filter } from './filter.js';
 import { number, pick, plural, singular, text } from './format.js';
-import { allTextOffer, cellMatches, fitsBroker, wordFields } from './search.js';
+import { allTextOffer, cellMatches, fitsBroker, searchControls, wordFields } from './search.js';
 import { compare, matcher } from './sorting.js';
 import { recall, remember } from './store.js';
 import { choose as chooseView } from './views.js';
@@ -95,6 +95,8 @@ export function table(page, options) {
   const loadingPages = new Set();
   /** @type {Map<string, any>} */
   const selected = new Map();
+  /** The keys that were selected when the search last changed. @type {string[]} */
+  let selectedEarlier = [];
   let timer = 0;
   let typing = 0;
   /** Column widths only grow during scrolling, so that the layout does not jump. @type {Map<string, number>} */
@@ -268,10 +270,25 @@ export function table(page, options) {
     }
   }
 
-  /** Call it when the search changes. A dangerous action must not affect selected rows that the new search hides. */
+  /** Applies a search once the user has stopped typing. @param {{ pattern?: string, regex?: boolean }} change */
+  function changeSearch(change) {
+    ({ pattern, regex } = { pattern, regex, ...change });
+    beginSearch();
+    clearTimeout(typing);
+    typing = setTimeout(applyQuery, 200);
+  }
+
+  /** Call it when the search changes. */
   function beginSearch() {
-    if (actions.some((action) => action.danger)) selected.clear();
+    selectedEarlier = [...selected.keys()];
     searchesAllText = false;
+  }
+
+  /** The size of the selection. It names the rows that the search hides, because an action affects them too. */
+  function selectionText() {
+    const listed = new Set(selectedEarlier.length > 0 ? rows.filter(Boolean).map(keyOf) : []);
+    const hidden = selectedEarlier.filter((key) => selected.has(key) && !listed.has(key)).length;
+    return `${number(selected.size)} selected${hidden > 0 ? `, ${number(hidden)} of them in an earlier search` : ''}`;
   }
 
   function searchAllText() {
@@ -363,40 +380,7 @@ export function table(page, options) {
     return h(
       'div',
       { class: 'toolbar' },
-      options.search !== false &&
-        many && [
-          h('input', {
-            type: 'search',
-            placeholder: `Search ${label}`,
-            title:
-              options.fields &&
-              `Search by name or with conditions, such as ready>1000 consumers=0. Fields: ${Object.keys(options.fields).join(', ')}.`,
-            'aria-label': `Search ${label}`,
-            'data-testid': `search-${id}`,
-            value: pattern,
-            spellcheck: 'false',
-            oninput: (/** @type {Event} */ event) => {
-              pattern = /** @type {HTMLInputElement} */ (event.target).value;
-              beginSearch();
-              clearTimeout(typing);
-              typing = setTimeout(applyQuery, 200);
-            },
-          }),
-          h(
-            'label',
-            { class: 'check' },
-            h('input', {
-              type: 'checkbox',
-              checked: regex,
-              onchange: (/** @type {Event} */ event) => {
-                regex = /** @type {HTMLInputElement} */ (event.target).checked;
-                beginSearch();
-                applyQuery();
-              },
-            }),
-            ' Regex',
-          ),
-        ],
+      options.search !== false && many && searchControls(options, { pattern, regex }, changeSearch),
       options.search !== false &&
         h(
           'span',
@@ -407,7 +391,7 @@ export function table(page, options) {
         h(
           'span',
           { class: 'chosen' },
-          `${number(selected.size)} selected`,
+          selectionText(),
           actions
             .filter(({ allowed }) => !allowed || [...selected.values()].every(allowed))
             .map((action) =>
