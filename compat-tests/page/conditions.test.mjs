@@ -83,6 +83,14 @@ test('in a very long list, the broker searches every column that is shown', { sk
   await page.getByText('1 selected, 1 of them in an earlier search').waitFor();
 });
 
+test('words beside a condition can match a badge', { skip }, async (t) => {
+  const name = await queue(t, 'limited', { arguments: { 'x-dead-letter-exchange': 'amq.direct' } });
+  const page = await visit(t, '#/queues');
+  await search(page, 'queues', `consumers=0 ${name} DLX`);
+  await page.getByTestId('search-all-text').click();
+  await page.getByRole('link', { name }).waitFor();
+});
+
 test('plain words find a queue by a column other than its name', async (t) => {
   const name = await queue(t, 'typed', { arguments: { 'x-queue-type': 'stream' } });
   const page = await visit(t, '#/queues');

@@ -53,7 +53,7 @@ function predicate(operator, operand) {
  * @param {string} text
  * @param {Fields} fields
  * @param {Words} words
- * @returns {Filter & { hasConditions: boolean }}
+ * @returns {Filter & { hasConditions: boolean, hasWords: boolean }}
  */
 export function filter(text, fields, words) {
   /** @type {Filter[]} */
@@ -72,6 +72,7 @@ export function filter(text, fields, words) {
   }
   return {
     hasConditions: conditions > 0,
+    hasWords: all.some((one) => one.paths.length === 0),
     paths: all.flatMap((one) => one.paths),
     matches: (row) => all.every((one) => one.matches(row)),
     text: all.map((one) => one.text).join(' '),

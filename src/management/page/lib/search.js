@@ -45,7 +45,7 @@ export const allTextOffer = (namesOnly, onclick) =>
   h(
     'p',
     { class: 'hint' },
-    `In a list this long, the search ${namesOnly ? 'covers only names' : 'skips badges and other computed text'}. `,
+    `This search ${namesOnly ? 'covers only names' : 'skips badges and other computed text'}. `,
     h('button', { onclick, 'data-testid': 'search-all-text' }, 'Load all rows and search their text'),
   );
 

@@ -128,6 +128,9 @@ export function table(page, options) {
   }
   const visible = () => columns.filter(isShown);
   const included = () => columns.filter((column) => column.merged || isShown(column));
+  /** The columns that the broker searches. They do not depend on the loaded rows, so that all requests of a search select the same rows. */
+  const searchable = () =>
+    columns.filter((column) => column.merged || (column.sparse ? columnChoices[column.id] !== false : isShown(column)));
   /** @param {Column} column @param {any} row */
   const valueOf = (column, row) => (column.value ? column.value(row) : pick(row, column.id));
 
@@ -140,7 +143,7 @@ export function table(page, options) {
   }
 
   /** The words and conditions of a search that is not a regular expression. */
-  const parseSearch = () => filter(pattern, options.fields ?? {}, { paths: wordFields(included()), matches: rowMatches });
+  const parseSearch = () => filter(pattern, options.fields ?? {}, { paths: wordFields(searchable()), matches: rowMatches });
 
   /** The search, if it has conditions. */
   function conditions() {
@@ -438,7 +441,7 @@ export function table(page, options) {
             'div',
             { class: 'empty' },
             total > 0 || pattern ? h('p', `No ${label} match “${pattern}”.`) : (options.empty ?? h('p', `There are no ${label}.`)),
-            total > 0 && !local && !conditions() && allTextOffer(brokerFilter() === undefined, searchAllText),
+            total > 0 && !local && (regex || parseSearch().hasWords) && allTextOffer(brokerFilter() === undefined, searchAllText),
           )
         : scroller,
       below && count > 0 && toolbar(),
