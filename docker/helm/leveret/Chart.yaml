@@ -3,5 +3,5 @@ name: leveret
 description: A replicated message broker that RabbitMQ clients use unchanged
 type: application
 version: 0.4.0
-appVersion: "0.4.0"
+appVersion: "0.5.0"
 kubeVersion: ">=1.27.0-0"
