@@ -65,7 +65,6 @@ pub use node::lost_queues::watch_lost_queues;
 pub use node::mqtt_shards::ShardAccess;
 pub use node::queue_move_trace::trace_queue_moves;
 pub use node::receipt::parse_outcome;
-pub use node::reply_relay::run as run_relay;
 pub use node::stream_access::TrackingResult;
 pub use node::{AccessConfig, Broker, NodeOptions, ObjectLimits, deadline};
 pub use observe::meters::{

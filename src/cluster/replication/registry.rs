@@ -1,18 +1,27 @@
-//! Maps this node's consumers to the mailboxes of their connections.
+//! Maps this node's consumers to the mailboxes of their connections, and passes on the direct replies from other nodes.
 
-use std::sync::Arc;
+use std::fmt::Debug;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::RwLock;
 
 use leveret_base::{ConsumerId, HashMap, HashSet, NodeId, PipeId, SessionId};
+use leveret_queue::batch::Message;
 
 use super::mailbox::Mailbox;
+
+/// The receiver of the messages that other nodes publish to [`leveret_base::QueueId::DIRECT_REPLIES`].
+pub trait ReplyReceiver: Debug + Send + Sync {
+    /// Passes a reply to its requester, or drops it. The local set is locked meanwhile, so this must not wait.
+    fn receive(&self, reply: &Message);
+}
 
 /// The mailbox of each consumer, and the generator of this node's consumer and session IDs.
 #[derive(Debug)]
 pub struct Registry {
     consumers: RwLock<HashMap<ConsumerId, Arc<Mailbox>>>,
+    reply_receiver: OnceLock<Arc<dyn ReplyReceiver>>,
     prefix: u64,
     next: AtomicU64,
 }
@@ -66,6 +75,7 @@ impl Registry {
     pub fn new(pipe: PipeId) -> Self {
         Self {
             consumers: RwLock::default(),
+            reply_receiver: OnceLock::new(),
             prefix: id_prefix(pipe),
             next: AtomicU64::new(1),
         }
@@ -85,6 +95,18 @@ impl Registry {
     /// Sends the events of a consumer whose ID this node did not generate to `mailbox`.
     pub fn attach(&self, consumer: ConsumerId, mailbox: &Arc<Mailbox>) {
         self.consumers.write().insert(consumer, Arc::clone(mailbox));
+    }
+
+    /// Sets the receiver of direct replies. Only the first call has an effect.
+    pub fn set_reply_receiver(&self, receiver: Arc<dyn ReplyReceiver>) {
+        self.reply_receiver.get_or_init(|| receiver);
+    }
+
+    /// Passes on a direct reply. Until there is a receiver, this node has no requester.
+    pub(crate) fn receive_reply(&self, reply: &Message) {
+        if let Some(receiver) = self.reply_receiver.get() {
+            receiver.receive(reply);
+        }
     }
 
     /// A new session id.

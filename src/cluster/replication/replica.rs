@@ -348,7 +348,7 @@ impl SetReplica {
                     seq,
                 };
                 if let Some(publish) = items.next_publish()? {
-                    self.publish(index, source, &publish, &mut run);
+                    self.publish((index, payload), source, &publish, &mut run);
                 } else {
                     self.flush(&mut run);
                     match items.next_item()? {

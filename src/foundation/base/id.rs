@@ -28,6 +28,12 @@ id!(
     /// Identifies a queue. The topology assigns it and never reuses it, even after the queue is deleted.
     QueueId, u64
 );
+
+impl QueueId {
+    /// The target of a direct reply that is published to its requester's local set. No queue has this ID.
+    pub const DIRECT_REPLIES: Self = Self(u64::MAX);
+}
+
 id!(
     /// Identifies a consumer, or the holder of a channel's `basic.get` leases. Assigned by a node and unique in the cluster.
     ConsumerId, u64

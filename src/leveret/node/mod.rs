@@ -246,10 +246,6 @@ impl Running {
         );
         let dead_letters = broker::run_set_effects(Arc::clone(&node), effects);
         core.spawn_cancellable("dead letters", dead_letters);
-        core.spawn(
-            "replies",
-            broker::run_relay(Arc::clone(&node), core.clone()),
-        );
         start_event_exchange(&node, &config, &core);
         let shovels = Shovels::with_static(
             Arc::clone(&node),

@@ -29,7 +29,6 @@ impl ReplyConsumers {
             .registry()
             .register_consumer(&io.context.mailbox);
         count_consumers(io, 1);
-        node.start_reply_relay();
         let token = node.replies.open(
             node.cluster.node(),
             &io.context.caller.vhost,
@@ -50,7 +49,7 @@ impl ReplyConsumers {
 
     pub fn deliver(&self, io: &mut ClientIo, reply: &DirectReply) {
         self.waiting_bytes
-            .fetch_sub(reply.body.len(), Ordering::Relaxed);
+            .fetch_sub(reply.size(), Ordering::Relaxed);
         let (channel, consumer) = (reply.channel, reply.consumer);
         let message = OutgoingMessage {
             exchange: &reply.exchange,

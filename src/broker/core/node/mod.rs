@@ -19,7 +19,6 @@ pub(crate) mod queue_move_trace;
 pub(crate) mod receipt;
 pub(crate) mod rejected;
 pub(crate) mod replies;
-pub(crate) mod reply_relay;
 pub(crate) mod stream_access;
 pub(crate) mod turns;
 pub(crate) mod visibility;
@@ -53,7 +52,6 @@ use crate::node::limits::back_pressure::BackPressure;
 use crate::node::limits::descriptors::DescriptorBudget;
 use crate::node::polls::LongPolls;
 use crate::node::replies::ReplyRegistry;
-use crate::node::reply_relay::ReplyRelay;
 use crate::observe::log_limit::LogLimit;
 use crate::observe::meters::Meters;
 use crate::observe::stats::Stats;
@@ -129,9 +127,7 @@ pub struct Broker {
     /// Recent failed logins, for each [`crate::LoginTransport`].
     pub(crate) login_failures: [LoginFailures; 2],
     /// Direct reply-to consumers of this node.
-    pub replies: ReplyRegistry,
-    /// Replies from other nodes.
-    pub(crate) relay: ReplyRelay,
+    pub replies: Arc<ReplyRegistry>,
     /// The long polls that are waiting on this node.
     pub(crate) polls: LongPolls,
     /// The messages that are reserved for this node's consumers and gets.
@@ -217,6 +213,10 @@ impl Broker {
         trace: Arc<Trace>,
         supervisor: Supervisor,
     ) -> Arc<Self> {
+        let replies = Arc::<ReplyRegistry>::default();
+        cluster
+            .registry()
+            .set_reply_receiver(Arc::clone(&replies) as _);
         Arc::new(Self {
             cluster,
             options,
@@ -226,8 +226,7 @@ impl Broker {
             clients: Clients::default(),
             authenticators: ArcSwap::from_pointee(vec![Box::new(InternalAuthenticator)]),
             login_failures: Default::default(),
-            replies: ReplyRegistry::default(),
-            relay: ReplyRelay::default(),
+            replies,
             pools: LeasePools::default(),
             polls: LongPolls::default(),
             attempts: ReceiveAttempts::default(),
@@ -247,6 +246,14 @@ impl Broker {
             stream_addresses: parking_lot::Mutex::default(),
             suspended: watch::Sender::new(false),
         })
+    }
+
+    /// Returns whether `node` is another member of the cluster.
+    pub(crate) fn is_peer(&self, node: leveret_base::NodeId) -> bool {
+        node != self.cluster.node()
+            && self
+                .topology()
+                .read(|topology| topology.members().node(node).is_some())
     }
 
     /// Stops or resumes accepting client connections. Existing connections stay open.

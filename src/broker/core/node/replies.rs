@@ -1,8 +1,11 @@
 //! Direct reply-to: maps each reply token to the connection that is waiting for replies.
 //!
 //! A reply is not stored, but goes straight to the requester's connection. It is dropped if that connection is gone or has more than
-//! [`PENDING_BYTES_MAX`] of unsent replies. An address contains the requester's node, so that `relay` can forward a reply that is published
-//! on another node.
+//! [`PENDING_BYTES_MAX`] of unsent replies.
+//!
+//! An address contains the requester's node. Another node publishes the reply to [`leveret_base::QueueId::DIRECT_REPLIES`] in that node's
+//! local set, which passes it on without a queue. The message's exchange field carries the vhost, and the address is added as a blind key
+//! if it differs from the routing key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,10 +16,14 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use leveret_base::{ChannelId, ConsumerId, HashMap, NodeId};
+use leveret_cluster::ReplyReceiver;
+use leveret_queue::batch::Message;
 
 use crate::node::random_name;
 
 const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The memory of an unsent reply, apart from its content.
+const REPLY_OVERHEAD_BYTES: usize = 256;
 
 /// The prefix of a reply-to address, before its token.
 pub(crate) const ADDRESS_PREFIX: &[u8] = leveret_client::admission::REPLY_ADDRESS_PREFIX;
@@ -66,6 +73,13 @@ pub(crate) struct DirectReply {
     pub routing_key: Bytes,
     pub properties: Bytes,
     pub body: Bytes,
+}
+
+impl DirectReply {
+    /// Returns the bytes that it counts towards [`PENDING_BYTES_MAX`].
+    pub fn size(&self) -> usize {
+        self.routing_key.len() + self.properties.len() + self.body.len() + REPLY_OVERHEAD_BYTES
+    }
 }
 
 #[derive(Clone)]
@@ -135,12 +149,10 @@ impl ReplyRegistry {
         let Some(requester) = self.0.read().get(token).cloned() else {
             return node_of(token).map_or(ReplyRouting::Handled, ReplyRouting::Remote);
         };
-        let size: usize = reply.body.iter().map(|part| part.len()).sum();
         let pending = requester.pending_bytes.load(Ordering::Relaxed);
         if *requester.vhost != *vhost || pending > PENDING_BYTES_MAX {
             return ReplyRouting::Handled;
         }
-        requester.pending_bytes.fetch_add(size, Ordering::Relaxed);
         let reply = DirectReply {
             channel: requester.channel,
             consumer: requester.consumer,
@@ -149,15 +161,63 @@ impl ReplyRegistry {
             properties: Bytes::copy_from_slice(reply.properties),
             body: Bytes::from(reply.body.concat()),
         };
+        requester
+            .pending_bytes
+            .fetch_add(reply.size(), Ordering::Relaxed);
         // If the requester is closing right now, the reply is dropped as if it had already closed.
         (requester.post)(reply);
         ReplyRouting::Handled
     }
 }
 
+impl std::fmt::Debug for ReplyRegistry {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReplyRegistry").finish_non_exhaustive()
+    }
+}
+
+impl ReplyReceiver for ReplyRegistry {
+    fn receive(&self, message: &Message) {
+        let reply = ReplyMessage {
+            address: message.bcc_keys.first().unwrap_or(&message.routing_key),
+            routing_key: &message.routing_key,
+            properties: &message.properties,
+            body: &[&message.body],
+        };
+        // If the requester has gone in the meantime, the reply is dropped.
+        let _: ReplyRouting = self.send(&String::from_utf8_lossy(&message.exchange), &reply);
+    }
+}
+
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn empty_replies_to_a_requester_that_does_not_read_are_bounded() {
+        let (registry, posted) = (ReplyRegistry::default(), Arc::new(AtomicUsize::new(0)));
+        let counter = Arc::clone(&posted);
+        let post = move |_| _ = counter.fetch_add(1, Ordering::Relaxed);
+        let almost_full = Arc::new(AtomicUsize::new(PENDING_BYTES_MAX));
+        let token = registry.open(
+            NodeId(1),
+            &"/".into(),
+            ChannelId(1),
+            ConsumerId(1),
+            post,
+            almost_full,
+        );
+        let reply = ReplyMessage {
+            address: &[ADDRESS_PREFIX, token.as_bytes()].concat().into(),
+            routing_key: &Bytes::new(),
+            properties: &Bytes::new(),
+            body: &[],
+        };
+        for _ in 0..3 {
+            assert_eq!(registry.send("/", &reply), ReplyRouting::Handled);
+        }
+        assert_eq!(posted.load(Ordering::Relaxed), 1);
+    }
 
     #[test]
     fn address_identifies_the_requesters_node() {

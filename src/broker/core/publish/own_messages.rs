@@ -14,7 +14,6 @@ use leveret_topology::route::{QueueTarget, RouteInput};
 use crate::node::Broker;
 use crate::node::caller::Caller;
 use crate::node::replies::{ReplyMessage, ReplyRouting};
-use crate::node::reply_relay::RELAY_QUEUE;
 use crate::publish::context::ClientContext;
 use crate::publish::routes::{
     avoid_full_sets, extract_partitioned, group_by_set, select_partitions,
@@ -149,7 +148,7 @@ impl ClientContext {
         };
         self.store(
             SetId::local(node),
-            &[RELAY_QUEUE],
+            &[QueueId::DIRECT_REPLIES],
             PublishOptions::default(),
             &parts,
             None,

@@ -19,6 +19,25 @@ const TENURE_WAIT: Duration = Duration::from_millis(250);
 /// Waits, for a limited time, until the set follows the policies of this epoch.
 pub type PolicyWait = Box<dyn Fn(u64) -> BoxFuture<'static, ()> + Send + Sync>;
 
+/// A message of a peer's pipe.
+pub(super) enum PipeMessage {
+    Batch(Vec<u8>),
+    /// The epoch of the policies that the peer knows.
+    PoliciesEpoch(u64),
+}
+
+impl PipeMessage {
+    /// Reads the next message. The error is the reason why the pipe has ended.
+    pub async fn read(messages: &mut Messages) -> Result<Self, Status> {
+        let message = messages.next().await?;
+        let message = message.ok_or_else(|| Status::cancelled("the peer closed the pipe"))?;
+        Ok(match message[..].try_into() {
+            Ok(epoch) => Self::PoliciesEpoch(u64::from_le_bytes(epoch)),
+            Err(_) => Self::Batch(message),
+        })
+    }
+}
+
 /// The input of a set's proposer. It is open during one tenure.
 #[derive(Default)]
 pub struct ForwardedBatches {
@@ -62,14 +81,14 @@ impl ForwardedBatches {
         };
         let forward = async {
             loop {
-                match messages.next().await {
-                    Ok(Some(message)) => match (message[..].try_into(), &self.await_policies) {
-                        (Ok(epoch), Some(wait)) => wait(u64::from_le_bytes(epoch)).await,
-                        (Ok(_), None) => {}
-                        // If the tenure has ended, the other branch completes.
-                        (Err(_), _) => drop(input.send(message).await),
-                    },
-                    Ok(None) => return Status::cancelled("the peer closed the pipe"),
+                match PipeMessage::read(&mut messages).await {
+                    // If the tenure has ended, the other branch completes.
+                    Ok(PipeMessage::Batch(batch)) => drop(input.send(batch).await),
+                    Ok(PipeMessage::PoliciesEpoch(epoch)) => {
+                        if let Some(wait) = &self.await_policies {
+                            wait(epoch).await;
+                        }
+                    }
                     Err(error) => return error,
                 }
             }

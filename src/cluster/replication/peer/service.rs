@@ -39,6 +39,7 @@ use super::control;
 use super::events::WatchRequest;
 use super::executor::InlineExecutor;
 use super::fencing::{check_incarnation, excluded_error};
+use super::forwarded::PipeMessage;
 use super::frame::{self, Messages};
 use super::hub::{HostedSet, PeerHub};
 use super::links::{CONNECTION_WINDOW, HTTP_FRAME_BYTES, OwnIdentity, STREAM_WINDOW};
@@ -529,9 +530,10 @@ async fn serve_pipe(hosted: HostedSet, messages: Messages) -> Status {
 async fn apply_batches(set: &LocalSet, mut messages: Messages) -> Status {
     loop {
         set.wait_for_room().await;
-        match messages.next().await {
-            Ok(Some(message)) => set.apply_peer_batch(message),
-            Ok(None) => return Status::cancelled("the peer closed the pipe"),
+        match PipeMessage::read(&mut messages).await {
+            Ok(PipeMessage::Batch(batch)) => set.apply_peer_batch(batch),
+            // The owner configures its local queues itself.
+            Ok(PipeMessage::PoliciesEpoch(_)) => {}
             Err(error) => return error,
         }
     }

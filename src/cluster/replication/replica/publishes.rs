@@ -9,13 +9,17 @@ impl SetReplica {
     /// Joins a publish to the run before it, or starts a new one.
     pub(super) fn publish(
         &mut self,
-        index: u64,
+        (index, payload): (u64, &Bytes),
         source: Source,
         publish: &PublishItem<'_>,
         run: &mut Option<OpenRun>,
     ) {
         let mut queues = publish.queues();
         let Some(queue) = queues.next() else { return };
+        if queue == QueueId::DIRECT_REPLIES && self.set.is_local() {
+            self.flush(run);
+            return self.pass_on_reply(source, payload, publish.slot);
+        }
         let size_of = |counts_whole| {
             if counts_whole {
                 publish.whole_size
@@ -79,6 +83,20 @@ impl SetReplica {
                 };
                 self.machine
                     .enqueue_also(source, enqueue, publish.identity, &mut self.effects);
+            }
+        }
+    }
+
+    /// Passes a direct reply from another node to its requester. The state machine only counts its sequence number, and so recognises a
+    /// batch that is sent again. It holds nothing for replies that a repair or a node's failure could delete.
+    fn pass_on_reply(&mut self, source: Source, payload: &Bytes, slot: u32) {
+        if self.machine.apply(source, Command::Tick, &mut self.effects) != Applied::Done {
+            return;
+        }
+        match batch::message(payload, slot) {
+            Ok(reply) => self.registry.receive_reply(&reply),
+            Err(error) => {
+                tracing::error!(node = %source.pipe.node, %error, "a direct reply from another node cannot be read")
             }
         }
     }
