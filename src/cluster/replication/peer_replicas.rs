@@ -8,16 +8,12 @@ use bytes::Bytes;
 use leveret_base::{ClusterLevel, NodeId, PositionRun, SetId};
 use leveret_queue::batch;
 
-use super::peer::{PeerLinks, UNREADABLE};
+use super::peer::{EntryRequest, PeerLinks, UNREADABLE};
 use super::set_handle::ReadError;
 use super::topology_replica::SharedTopology;
 
 /// A replica that does not respond within this time is skipped, because a consumer is waiting for the message.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A fetch requests at most this many runs at a time, until it has about this many bytes or has taken this long.
-const FETCHED_RUNS_MAX: usize = 16;
-const FETCHED_BYTES: usize = 1 << 20;
-const FETCH_DURATION: Duration = Duration::from_millis(50);
 
 /// A reader of messages from the replicas on other nodes.
 #[derive(Clone)]
@@ -54,61 +50,36 @@ impl PeerReplicas {
         })
     }
 
-    /// Returns whether the other nodes serve single runs, also of their local sets. Earlier releases serve only whole entries.
-    pub(crate) fn serve_runs(&self) -> bool {
-        self.topology.read(|topology| topology.level()) >= ClusterLevel::SEVENTH
+    /// Returns the cluster's feature level.
+    pub(crate) fn level(&self) -> ClusterLevel {
+        self.topology.read(|topology| topology.level())
     }
 
-    /// Like [`Self::messages`] for the first of `runs`. Also returns the payloads of some of the next ones.
+    /// Returns whether the other nodes serve single runs, also of their local sets. Earlier releases serve only whole entries.
+    pub(crate) fn serve_runs(&self) -> bool {
+        self.level() >= ClusterLevel::SEVENTH
+    }
+
+    /// Fetches a payload for the first of `runs`, and for some of the next ones, from the first node with an intact copy. `owner` is the
+    /// incarnation of a local set. The `leader` is asked first, because only it reads tiered messages.
     ///
     /// # Errors
-    /// As [`Self::messages`].
-    pub async fn messages_ahead(
+    /// [`ReadError::Gone`] if the owner of a local set no longer has the first run; [`ReadError::NoResponse`]; [`ReadError::NoReplica`].
+    pub async fn messages(
         &self,
         set: SetId,
         runs: &[PositionRun],
         owner: Option<u64>,
         leader: Option<NodeId>,
     ) -> Result<Vec<Bytes>, ReadError> {
-        let Some(first) = runs.first() else {
+        let Some(position) = runs.first().map(|run| run.first) else {
             return Ok(Vec::new());
         };
-        let mut payloads = vec![self.messages(set, *first, owner, leader).await?];
-        let began = tokio::time::Instant::now();
-        loop {
-            let (count, bytes) = (
-                payloads.len(),
-                payloads.iter().map(Bytes::len).sum::<usize>(),
-            );
-            let room = FETCHED_BYTES.saturating_sub(bytes) * count / bytes.max(1);
-            let later = runs[count..].iter().take(room.min(FETCHED_RUNS_MAX));
-            let requests = Vec::from_iter(later.map(|run| self.messages(set, *run, owner, leader)));
-            payloads.extend(
-                futures_util::future::join_all(requests)
-                    .await
-                    .into_iter()
-                    .map_while(Result::ok),
-            );
-            if payloads.len() < count + FETCHED_RUNS_MAX || began.elapsed() >= FETCH_DURATION {
-                return Ok(payloads);
-            }
-        }
-    }
-
-    /// Fetches a payload that holds these messages from the first node with an intact copy. `owner` is the incarnation of a local set.
-    /// The `leader` is asked first, because only it reads tiered messages.
-    ///
-    /// # Errors
-    /// [`ReadError::Gone`] if the owner of a local set no longer has them; [`ReadError::NoResponse`]; [`ReadError::NoReplica`].
-    pub async fn messages(
-        &self,
-        set: SetId,
-        run: PositionRun,
-        owner: Option<u64>,
-        leader: Option<NodeId>,
-    ) -> Result<Bytes, ReadError> {
-        let (position, mut failure) = (run.first, ReadError::NoResponse);
-        let wanted = Some(run).filter(|_| set.is_local() || self.serve_runs());
+        let request = match set.is_local() || self.serve_runs() {
+            true => EntryRequest::runs(runs, owner),
+            false => EntryRequest::Whole(position.index()),
+        };
+        let mut failure = ReadError::NoResponse;
         let mut members = self.topology.read(|topology| {
             let record = topology.members().set(set);
             record.map_or_else(Vec::new, |record| record.members.clone())
@@ -120,15 +91,13 @@ impl PeerReplicas {
             .chain(set.local_node())
             .filter(|node| *node != self.own_node)
         {
-            let request = self.links.entry(node, set, position.index(), wanted, owner);
-            let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT, request).await else {
+            let call = self.links.entry(node, set, &request);
+            let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT, call).await else {
                 tracing::warn!(%set, %node, ?position, "timed out fetching an entry from a peer");
                 continue;
             };
-            match response {
-                Ok(payload) if batch::message(&payload, position.slot()).is_ok() => {
-                    return Ok(payload);
-                }
+            match response.map(|payloads| intact_prefix(payloads, runs)) {
+                Ok(payloads) if !payloads.is_empty() => return Ok(payloads),
                 Ok(_) => {
                     failure = ReadError::NoReplica;
                     tracing::warn!(%set, %node, ?position, "the peer's copy of the message is also corrupt")
@@ -158,4 +127,13 @@ impl PeerReplicas {
             failure
         })
     }
+}
+
+/// Returns the payloads before the first one that lacks an intact copy of its run's first message.
+fn intact_prefix(payloads: Vec<Bytes>, runs: &[PositionRun]) -> Vec<Bytes> {
+    let intact = payloads
+        .into_iter()
+        .zip(runs)
+        .take_while(|(payload, run)| batch::view(payload, run.first.slot()).is_ok());
+    intact.map(|(payload, _)| payload).collect()
 }

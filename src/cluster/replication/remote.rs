@@ -4,8 +4,9 @@
 //! One task watches the set on its owner or on any member, and turns the events into confirms, replies and deliveries, as a local replica
 //! would. A second task forwards the outbox to the leader.
 //!
-//! A broken watch resumes where it stopped, on the same member or another. If that is impossible, because too many events were
-//! missed, the commands in flight are failed and the connections are notified. A local set [ends with its owner](owner).
+//! A broken watch resumes where it stopped, on the same member or another. If that is impossible, because no member
+//! [has the events](super::ring) any more, the commands in flight are failed and the connections are notified.
+//! A local set [ends with its owner](owner).
 //!
 //! Both tasks pause while a replica on this node does their work; see [`handover`].
 
@@ -35,7 +36,7 @@ use super::peer::{Messages, PeerLinks, PipeEvents, RunBodies, WatchHeader, Watch
 use super::peer_replicas::PeerReplicas;
 use super::proposer::{self, ResendTimer};
 use super::registry::Registry;
-use super::ring::PipeEvent;
+use super::ring::{Acknowledger, PipeEvent};
 use super::set_handle::{ReadError, SetHandle};
 
 const RETRY_MIN: Duration = Duration::from_millis(50);
@@ -89,6 +90,7 @@ struct WatchProgress {
     last_received: Instant,
     /// The number of times in a row that a member could not resume the watch.
     refusals: usize,
+    acknowledger: Acknowledger,
 }
 
 impl WatchProgress {
@@ -98,6 +100,7 @@ impl WatchProgress {
             owner: 0,
             last_received: Instant::now(),
             refusals: 0,
+            acknowledger: Acknowledger::default(),
         }
     }
 }
@@ -146,7 +149,7 @@ impl RemoteSet {
         self.fetched_bodies.lock().remove(&position)
     }
 
-    /// Like [`PeerReplicas::messages_ahead`], but waits a while for a member to respond.
+    /// Like [`PeerReplicas::messages`], but waits a while for a member to respond.
     ///
     /// # Errors
     /// No member has provided the first run.
@@ -160,11 +163,7 @@ impl RemoteSet {
             || begin.elapsed() < FETCH_RETRY_MAX && self.losses.load(Ordering::Acquire) == losses;
         loop {
             let leader = *self.leader.borrow();
-            match self
-                .peers
-                .messages_ahead(self.set(), runs, owner, leader)
-                .await
-            {
+            match self.peers.messages(self.set(), runs, owner, leader).await {
                 Err(ReadError::NoResponse) if may_retry() => tokio::time::sleep(RETRY_MAX).await,
                 fetched => return fetched,
             }
@@ -294,10 +293,14 @@ impl RemoteSet {
                 break;
             };
             self.set_leader(events.leader);
+            progress.acknowledger.count(events.events.len());
             for (event, body) in events.events {
                 self.handle_event(event, Some(body));
             }
             self.last_received.store(events.index, Ordering::Release);
+            progress
+                .acknowledger
+                .acknowledge_if_due(&self.outbox, events.index, || self.peers.level());
             progress.after = Some(events.index);
             progress.last_received = Instant::now();
         }

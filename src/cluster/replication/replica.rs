@@ -8,6 +8,8 @@ mod leader_effects;
 pub(crate) mod liveness;
 mod publishes;
 mod reconfigured;
+#[cfg(test)]
+mod test;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +35,7 @@ use super::mailbox::{Event, Mailbox, SkippedEntries};
 use super::outbox::Outbox;
 use super::pages::SetPages;
 use super::registry::{Registry, node_of};
-use super::ring::{EventRing, PipeEvent};
+use super::ring::{Acknowledger, EventRing, PipeEvent};
 use super::tier::SetTier;
 
 /// The time at which the state machine needs a tick, if no other entry arrives first.
@@ -89,6 +91,7 @@ pub struct SetReplica {
     /// The local set's entries. A delivery carries its entry unless that is spilled, because it may be swept before it is read.
     entries: Option<Arc<LocalEntries>>,
     ring: Arc<EventRing>,
+    acknowledger: Acknowledger,
     /// Each node's pipe position (incarnation, sequence number) when a gap was last logged.
     gaps: BTreeMap<NodeId, (u64, u64)>,
     /// While set, this node gets its results from a watch, and the replica does not report them.
@@ -119,6 +122,7 @@ impl SetReplica {
     ) -> Self {
         Self {
             ring,
+            acknowledger: Acknowledger::default(),
             gaps: BTreeMap::new(),
             is_muted: false,
             time_applying: Duration::ZERO,
@@ -306,7 +310,9 @@ impl SetReplica {
         }
         self.run_effects(index);
         self.wake_last_consumer();
-        self.ring.applied(index);
+        self.ring
+            .applied(index, self.machine.clock(), self.machine.level());
+        self.acknowledge_own_results(index);
         if self.machine.tier().windows.requests().next().is_some()
             && let Some(tier) = &self.tier
         {
@@ -352,7 +358,9 @@ impl SetReplica {
                 } else {
                     self.flush(&mut run);
                     match items.next_item()? {
-                        Some(BatchItem::Command(command)) => self.apply_command(source, command),
+                        Some(BatchItem::Command(command)) => {
+                            _ = self.apply_command(source, command)
+                        }
                         Some(_) => return Err(BatchError::Unknown),
                         None => break,
                     }
@@ -391,8 +399,9 @@ impl SetReplica {
         }
     }
 
-    fn apply_command(&mut self, source: Source, command: Command) {
+    fn apply_command(&mut self, source: Source, command: Command) -> Applied {
         let applied = match command {
+            Command::AcknowledgeResults { index } => self.apply_acknowledgement(source, index),
             Command::Create { queue, .. }
             | Command::Declare { queue, .. }
             | Command::Transfer(queue, _)
@@ -403,6 +412,7 @@ impl SetReplica {
         if applied == Applied::Gap {
             self.log_gap(source);
         }
+        applied
     }
 
     /// Logs that a pipe's commands are rejected because of a gap, once until the pipe advances.

@@ -1,14 +1,19 @@
 //! Buffers a set's results for nodes that have no replica of it.
 //!
 //! Such a node reads its confirms, replies and deliveries from any member, and switches to another if that one fails. Every member applies
-//! the same entries, so all buffer the same events, identified by entry index. At most [`EVENTS_MAX`] events are kept per node. A node that
-//! falls further behind must restart its watch.
+//! the same entries, so all buffer the same events, identified by entry index. [`super::peer`] adds the message bodies and sends the events.
 //!
-//! [`super::peer`] adds the message bodies and sends the events.
+//! A node [acknowledges](Acknowledger) its events through the log, so that every member learns of it. A member keeps the events that are
+//! not acknowledged, and always the last [`RECENT_EVENTS`]. The node's own flow control bounds the former, as it bounds a
+//! [mailbox](super::mailbox): the node returns a consumer's credit only after it has received the deliveries, and it sends only a few
+//! batches before it has received their results. A slow node therefore slows only its own deliveries.
+//!
+//! Credit also returns when a lease times out or is settled by its receipt, and the node controls neither. So a node that stays behind for
+//! [`BEHIND_MAX`] loses its events, and must restart its watch.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -16,13 +21,26 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use leveret_base::{ConsumerId, HashSet, NodeId, PipeId, QueueId};
-use leveret_queue::set::{Delivery, OriginalPublish, Refusal, Reply, TimedOut};
+use super::outbox::Outbox;
+use leveret_base::{ClusterLevel, ConsumerId, HashSet, Millis, NodeId, PipeId, QueueId};
+use leveret_queue::set::{Command, Delivery, OriginalPublish, Refusal, Reply, TimedOut};
 
-/// Events kept for one node.
-const EVENTS_MAX: usize = 64 * 1024;
+/// The number of events that are kept for one node even if it has acknowledged them.
+pub(crate) const RECENT_EVENTS: usize = 64 * 1024;
+/// The size that an event has in a watch, without the bodies of its messages.
+pub(crate) const EVENT_BYTES: usize = 128;
+/// The longest time for which events wait for their acknowledgement after they have ceased to be recent.
+pub(crate) const BEHIND_MAX: Millis = Millis(5 * 60 * 1000);
 /// A node that has had no watch for this long no longer keeps the messages of its gets in memory.
 pub(crate) const UNWATCHED_MAX: Duration = Duration::from_secs(60);
+
+/// Returns [`RECENT_EVENTS`], or a number that the lighter load of a simulation exceeds.
+fn recent_events() -> usize {
+    match leveret_base::is_simulated() {
+        true => 512,
+        false => RECENT_EVENTS,
+    }
+}
 
 /// A result of a set for one node's pipe or consumers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,6 +77,55 @@ pub enum PipeEvent {
     Available(QueueId),
 }
 
+impl PipeEvent {
+    /// Returns the messages that a reply hands out. A watch always sends them with the reply.
+    pub(crate) fn replied_messages(&self) -> Vec<Delivery> {
+        match self {
+            Self::Reply(_, Reply::Got { delivery, .. }) => vec![Delivery {
+                count: 1,
+                ..*delivery
+            }],
+            Self::Reply(_, Reply::Received { runs, .. }) => {
+                runs.iter().map(|run| run.delivery).collect()
+            }
+            Self::Reply(_, Reply::Picked(picked)) => picked.clone(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// Counts the events that this node receives from a set, and acknowledges them.
+///
+/// A node with a replica acknowledges too, because the other members buffer its events while it joins or leaves the set.
+#[derive(Debug, Default)]
+pub(crate) struct Acknowledger {
+    unacknowledged: usize,
+}
+
+impl Acknowledger {
+    /// Counts events. A count that is too high does no harm.
+    #[inline]
+    pub fn count(&mut self, events: usize) {
+        self.unacknowledged += events;
+    }
+
+    /// Acknowledges the events of all entries up to `index`, if enough have been counted. Those that remain unacknowledged when a burst
+    /// ends are few enough to be among the recent ones.
+    #[inline]
+    pub fn acknowledge_if_due(
+        &mut self,
+        outbox: &Outbox<Reply>,
+        index: u64,
+        level: impl FnOnce() -> ClusterLevel,
+    ) {
+        if self.unacknowledged >= recent_events() / 4 && level() >= ClusterLevel::EIGHTH {
+            self.unacknowledged = 0;
+            outbox.push(&Command::AcknowledgeResults { index });
+            outbox.kick();
+        }
+    }
+}
+
 /// The entry index, the incarnation whose command caused the event (0 for consumer events), and the event.
 type BufferedEvent = (u64, u64, PipeEvent);
 
@@ -67,6 +134,10 @@ struct NodeBuffer {
     events: VecDeque<BufferedEvent>,
     /// Events of entries up to this index may be missing.
     dropped_through: u64,
+    /// The node needs no event of the entries up to this index.
+    acknowledged: u64,
+    /// An entry that the node must acknowledge within [`BEHIND_MAX`] of this time.
+    awaited: Option<(u64, Millis)>,
     /// The node's watch has passed the events of entries up to this index to the transport.
     sent_through: u64,
     /// The time at which the node was first found to have no watch.
@@ -91,6 +162,8 @@ pub struct EventRing {
     buffers_own: AtomicBool,
     /// The last applied entry. It is changed under the lock of `nodes`.
     applied: AtomicU64,
+    /// The feature level after that entry.
+    level: AtomicU8,
     /// Whether the replica has stopped.
     is_closed: AtomicBool,
     nodes: Mutex<BTreeMap<NodeId, NodeBuffer>>,
@@ -104,6 +177,7 @@ impl EventRing {
             own,
             buffers_own: AtomicBool::new(false),
             applied: AtomicU64::new(0),
+            level: AtomicU8::new(ClusterLevel::FIRST.0),
             is_closed: AtomicBool::new(false),
             remote_nodes: ArcSwap::from_pointee(RemoteNodes::Only(HashSet::default())),
             nodes: Mutex::default(),
@@ -185,22 +259,37 @@ impl EventRing {
             return;
         }
         buffer.events.push_back((index, event_incarnation, event));
-        if buffer.events.len() > EVENTS_MAX
-            && let Some((dropped, ..)) = buffer.events.pop_front()
-        {
-            buffer.dropped_through = buffer.dropped_through.max(dropped);
+    }
+
+    /// Records that `node` has received the events of all entries up to `index`.
+    pub fn acknowledge(&self, node: NodeId, index: u64) {
+        if let Some(buffer) = self.nodes.lock().get_mut(&node) {
+            buffer.acknowledged = index;
         }
     }
 
-    /// Marks the entry at `index` as applied, and wakes the readers of its events.
-    pub fn applied(&self, index: u64) {
-        let nodes = self.nodes.lock();
+    /// Marks the entry at `index` as applied, wakes the readers of its events, and drops the events that are no longer needed. `now` and
+    /// `level` are those of the state machine.
+    pub fn applied(&self, index: u64, now: Millis, level: ClusterLevel) {
+        let mut nodes = self.nodes.lock();
         self.applied.store(index, Ordering::Relaxed);
-        for buffer in nodes.values() {
+        self.level.store(level.0, Ordering::Relaxed);
+        for buffer in nodes.values_mut() {
+            // Below this level, no node acknowledges.
+            if level < ClusterLevel::EIGHTH {
+                buffer.acknowledged = index;
+            }
+            buffer.trim(index, now);
             if buffer.events.back().is_some_and(|(at, ..)| *at == index) {
                 buffer.last.send_replace(index);
             }
         }
+    }
+
+    /// Returns the feature level of the last applied entry, without the state machine's lock.
+    #[must_use]
+    pub fn level(&self) -> ClusterLevel {
+        ClusterLevel(self.level.load(Ordering::Relaxed))
     }
 
     /// Advances all watches to the last applied entry, including those without events. A watch can then resume at a new member, which has
@@ -251,14 +340,15 @@ impl EventRing {
         let mut nodes = self.nodes.lock();
         self.applied.store(index, Ordering::Relaxed);
         for buffer in nodes.values_mut() {
-            buffer.events.clear();
+            (buffer.events, buffer.awaited) = (VecDeque::new(), None);
             buffer.dropped_through = index;
             buffer.last.send_replace(index);
         }
     }
 
     /// Returns the events for `pipe` after entry `after`, and the index of the last entry read. Stops at the first entry boundary after
-    /// `limit` events. Returns `None` if some of the events have been dropped.
+    /// `limit` events, where the messages of replies count as events of their size. Returns `None` if
+    /// some of the events have been dropped.
     #[must_use]
     pub fn read(&self, pipe: PipeId, after: u64, limit: usize) -> Option<(Vec<PipeEvent>, u64)> {
         let mut nodes = self.nodes.lock();
@@ -273,16 +363,22 @@ impl EventRing {
         let done = *buffer.last.borrow();
         let from = buffer.events.partition_point(|(index, ..)| *index <= after);
         let mut end = after;
-        let mut events = Vec::new();
+        let (mut events, mut counted) = (Vec::new(), 0);
         for (index, event_incarnation, event) in buffer.events.range(from..) {
             if *index > done {
                 break;
             }
-            if events.len() >= limit && *index != end {
+            if counted >= limit && *index != end {
                 return Some((events, end));
             }
             end = *index;
             if *event_incarnation == 0 || *event_incarnation == pipe.incarnation {
+                let replied: usize = event
+                    .replied_messages()
+                    .iter()
+                    .map(Delivery::body_bytes)
+                    .sum();
+                counted += 1 + replied / EVENT_BYTES;
                 events.push(event.clone());
             }
         }
@@ -340,110 +436,37 @@ impl NodeBuffer {
         Self {
             events: VecDeque::new(),
             dropped_through,
+            acknowledged: dropped_through,
+            awaited: None,
             sent_through: dropped_through,
             unwatched_since: None,
             last: watch::Sender::new(dropped_through),
         }
     }
+
+    /// Drops the events that are neither recent nor awaited, after the entry at `index`.
+    fn trim(&mut self, index: u64, now: Millis) {
+        let older = self.events.len().saturating_sub(recent_events());
+        if older == 0 {
+            self.awaited = None;
+            return;
+        }
+        let (awaited, since) = *self.awaited.get_or_insert((index, now));
+        if self.acknowledged >= awaited || now.since(since) > BEHIND_MAX {
+            self.acknowledged = self.acknowledged.max(awaited);
+            self.awaited = Some((index, now));
+        }
+        let unneeded = self
+            .events
+            .partition_point(|(at, ..)| *at <= self.acknowledged);
+        if let Some((last, ..)) = self.events.drain(..older.min(unneeded)).next_back() {
+            self.dropped_through = self.dropped_through.max(last);
+        }
+        if self.events.capacity() > 4 * self.events.len() {
+            self.events.shrink_to(2 * self.events.len());
+        }
+    }
 }
 
 #[cfg(test)]
-mod test {
-    use super::*;
-
-    const PIPE: PipeId = PipeId {
-        node: NodeId(9),
-        incarnation: 1,
-    };
-
-    fn ring() -> EventRing {
-        let ring = EventRing::new(NodeId(1));
-        ring.set_remote_nodes([NodeId(9)].into_iter().collect(), 10);
-        ring
-    }
-
-    #[test]
-    fn events_are_buffered_only_for_nodes_without_a_replica() {
-        let ring = ring();
-        assert!(ring.buffers_for(NodeId(9)));
-        assert!(!ring.buffers_for(NodeId(1)) && !ring.buffers_for(NodeId(2)));
-        let all = EventRing::for_all(NodeId(1));
-        assert!(all.buffers_for(NodeId(2)) && !all.buffers_for(NodeId(1)));
-    }
-
-    #[test]
-    fn late_event_for_a_node_with_a_new_replica_is_dropped() {
-        let ring = ring();
-        ring.push(NodeId(9), 11, PipeEvent::Refused(1, Refusal::ByQueue));
-        ring.set_remote_nodes(HashSet::default(), 11);
-        ring.push(NodeId(9), 12, PipeEvent::Refused(2, Refusal::ByQueue));
-        ring.applied(12);
-        assert_eq!(ring.read(PIPE, 10, 9), Some((vec![], 10)));
-    }
-
-    #[test]
-    fn events_are_read_per_entry_after_it_is_applied() {
-        let ring = ring();
-        for seq in 1..=3 {
-            ring.push(NodeId(9), 11, PipeEvent::Refused(seq, Refusal::ByQueue));
-        }
-        assert_eq!(ring.read(PIPE, 10, 2), Some((vec![], 10)));
-        ring.applied(11);
-        ring.push(NodeId(9), 12, PipeEvent::Applied(4));
-        ring.push(NodeId(9), 12, PipeEvent::Applied(5));
-        ring.applied(12);
-        let (events, end) = ring.read(PIPE, 10, 2).unwrap();
-        assert_eq!((events.len(), end), (3, 11));
-        assert_eq!(
-            ring.read(PIPE, 11, 2),
-            Some((vec![PipeEvent::Applied(5)], 12))
-        );
-        assert_eq!(ring.read(PIPE, 12, 2), Some((vec![], 12)));
-    }
-
-    #[test]
-    fn incarnation_receives_only_its_own_command_results() {
-        let ring = ring();
-        let before = PipeId {
-            incarnation: 7,
-            ..PIPE
-        };
-        ring.push_for(before, 11, PipeEvent::Applied(5000));
-        ring.push_for(PIPE, 11, PipeEvent::Applied(1));
-        ring.push(NodeId(9), 11, PipeEvent::Cancelled(ConsumerId(1)));
-        ring.applied(11);
-        let expected = vec![PipeEvent::Applied(1), PipeEvent::Cancelled(ConsumerId(1))];
-        assert_eq!(ring.read(PIPE, 10, 9), Some((expected, 11)));
-    }
-
-    #[test]
-    fn a_watch_without_events_advances_when_progress_is_announced() {
-        let ring = ring();
-        ring.applied(15);
-        assert_eq!(ring.read(PIPE, 10, 9), Some((vec![], 10)));
-        ring.push(NodeId(9), 16, PipeEvent::Refused(1, Refusal::ByQueue));
-        ring.announce_progress();
-        assert_eq!(ring.read(PIPE, 10, 9), Some((vec![], 15)));
-        assert!(ring.has_events_after(NodeId(9), 10) && !ring.has_events_after(NodeId(9), 9));
-        assert!(!ring.has_events_after(NodeId(2), 15));
-    }
-
-    #[test]
-    fn reading_dropped_events_fails() {
-        let ring = ring();
-        assert_eq!(ring.read(PIPE, 9, 1), None, "before keeping began");
-        for index in 11..=(11 + EVENTS_MAX as u64) {
-            ring.push(
-                NodeId(9),
-                index,
-                PipeEvent::Refused(index, Refusal::ByQueue),
-            );
-            ring.applied(index);
-        }
-        assert_eq!(ring.read(PIPE, 10, 1), None);
-        assert_eq!(
-            ring.read(PIPE, 11, 1),
-            Some((vec![PipeEvent::Refused(12, Refusal::ByQueue)], 12))
-        );
-    }
-}
+mod test;

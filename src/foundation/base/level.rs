@@ -30,10 +30,12 @@ impl ClusterLevel {
     /// Delayed exchanges route when the delay ends, downtime does not count as disuse, and internal queues ignore policies.
     /// A delivery without acknowledgement is made at most once. A failed node's queues and consumers are released within seconds.
     pub const SEVENTH: Self = Self(7);
+    /// A broker set keeps the results for a node without a replica until that node has acknowledged them.
+    pub const EIGHTH: Self = Self(8);
     /// The highest level that this build supports.
-    pub const NEWEST: Self = Self::SEVENTH;
+    pub const NEWEST: Self = Self::EIGHTH;
     /// Every level above the first, with a description for operators.
-    pub const ALL: [(Self, &'static str); 6] = [
+    pub const ALL: [(Self, &'static str); 7] = [
         (
             Self::SECOND,
             "Unsent deliveries of a lost consumer are requeued without counting as redeliveries; x-rewind and x-deduplication",
@@ -57,6 +59,10 @@ impl ClusterLevel {
         (
             Self::SEVENTH,
             "Delayed exchanges that route late, expiry that ignores downtime, at-most-once delivery, and internal queues without policies",
+        ),
+        (
+            Self::EIGHTH,
+            "Flow control for deliveries to a node that has no replica of the queue",
         ),
     ];
 }

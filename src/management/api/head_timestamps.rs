@@ -50,9 +50,10 @@ async fn read_head(
         .flatten()
     {
         let payload = handle
-            .load_from_this_node(position.index(), Some(PositionRun::single(position)))
+            .load_from_this_node(&[PositionRun::single(position)])
             .await
-            .ok()?;
+            .ok()?
+            .pop()?;
         let properties = RawProperties(batch::message(&payload, position.slot()).ok()?.properties);
         timestamp = timestamp
             .into_iter()

@@ -1,4 +1,4 @@
-//! Routes and places the messages that the broker publishes itself: dead letters, delayed messages, events, copies and relayed replies.
+//! Routes and places the messages that the broker publishes itself: dead letters, delayed messages, events, copies and direct replies.
 //!
 //! They need no permission, and use no route cache. Their partitions are chosen as for a client's message.
 

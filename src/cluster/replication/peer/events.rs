@@ -140,6 +140,9 @@ impl WatchHeader {
     }
 }
 
+/// Each part of a frame costs an HTTP/2 frame of its own, which is more than a copy of this many bytes.
+const COPIED_BODY_BYTES_MAX: usize = 16 * 1024;
+
 const APPLIED: u8 = 1;
 const REFUSED: u8 = 2;
 const REPLY: u8 = 3;
@@ -158,7 +161,7 @@ const DELETED: u8 = 15;
 const FULL: u8 = 16;
 
 impl PipeEvents {
-    /// Encodes the events as a frame: the fields, followed by the bodies, which are not copied.
+    /// Encodes the events as a frame: the fields, followed by the bodies. Only small bodies are copied.
     #[must_use]
     pub fn encode(self) -> PeerFrame {
         let mut out = Vec::with_capacity(32 + self.events.len() * 32);
@@ -171,8 +174,15 @@ impl PipeEvents {
             out.put_varint(body.len() as u64);
             bodies.push(body);
         }
-        let mut frame = vec![Bytes::from(out)];
-        frame.extend(bodies);
+        let mut frame = Vec::new();
+        for body in bodies {
+            if body.len() <= COPIED_BODY_BYTES_MAX {
+                out.put_slice(&body);
+            } else {
+                frame.extend([std::mem::take(&mut out).into(), body]);
+            }
+        }
+        frame.push(out.into());
         frame
     }
 
@@ -207,10 +217,14 @@ impl PipeEvents {
 pub struct RunBodies(pub Bytes);
 
 impl RunBodies {
-    /// Appends one run's messages to `out`.
-    pub fn put(out: &mut Vec<u8>, body: &Bytes) {
-        out.put_u32_le(u32::try_from(body.len()).unwrap_or(u32::MAX));
-        out.put_slice(body);
+    /// Returns the buffer for the messages of these runs.
+    pub fn join(bodies: impl IntoIterator<Item = Bytes>) -> Bytes {
+        let mut out = Vec::new();
+        for body in bodies {
+            out.put_u32_le(u32::try_from(body.len()).unwrap_or(u32::MAX));
+            out.put_slice(&body);
+        }
+        out.into()
     }
 }
 

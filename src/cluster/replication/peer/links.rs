@@ -24,6 +24,8 @@ use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
 use super::Membership;
+use super::entry::EntryRequest;
+use super::events::RunBodies;
 use super::executor::InlineExecutor;
 use super::fencing::{Fences, Standing};
 use super::frame::{self, Messages};
@@ -33,7 +35,7 @@ use super::{
     AUTH, CLUSTER, INCARNATION, LoadedTls, NODE, NOT_TO, PeerSecurity, SET, TO, TO_INCARNATION,
 };
 use crate::vault::Vault;
-use leveret_base::{HashMap, NodeId, PipeId, PositionRun, SetId};
+use leveret_base::{HashMap, NodeId, PipeId, SetId};
 use leveret_net::tls::describe_error;
 use leveret_raft::{BoxStream, NodeHeartbeats, Peer, PeerFrame, TransportError};
 
@@ -161,6 +163,19 @@ fn is_refusal(error: &(dyn std::error::Error + 'static)) -> bool {
             .downcast_ref::<std::io::Error>()
             .is_some_and(|io| io.kind() == std::io::ErrorKind::ConnectionRefused)
     })
+}
+
+fn single_message(frame: PeerFrame) -> Body {
+    frame::body(futures_util::stream::once(async {
+        Ok::<_, tonic::Status>(frame)
+    }))
+}
+
+async fn first_message(response: &mut Messages) -> Result<Bytes, TransportError> {
+    let message = response.next().await.map_err(transport_error)?;
+    message
+        .map(Bytes::from)
+        .ok_or_else(|| transport_error("the peer sent no response"))
 }
 
 impl PeerLinks {
@@ -295,6 +310,8 @@ impl PeerLinks {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_frame_size(HTTP_FRAME_BYTES)
+            // The late response to a cancelled call counts as a reset, and the count never decreases.
+            .http2_max_local_error_reset_streams(None)
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             // Every pair of nodes has an urgent connection, and neighbour probes use it whenever a node may be unreachable.
@@ -403,12 +420,12 @@ impl PeerLinks {
         set: SetId,
         frame: PeerFrame,
     ) -> Result<Bytes, TransportError> {
-        let once = futures_util::stream::once(async { Ok::<_, tonic::Status>(frame) });
-        let mut response = self.call(to, kind, method, set, frame::body(once)).await?;
-        match response.next().await.map_err(transport_error)? {
-            Some(message) => Ok(Bytes::from(message)),
-            None => Err(transport_error("the peer sent no response")),
-        }
+        first_message(
+            &mut self
+                .call(to, kind, method, set, single_message(frame))
+                .await?,
+        )
+        .await
     }
 
     /// Sends a control request to the node at `address`. See [`super::control`].
@@ -483,33 +500,29 @@ impl PeerLinks {
         call.await.map(drop)
     }
 
-    /// The payload of an entry of `set`, or at least its `wanted` messages, from the replica on `node`. The request is the index, and then
-    /// their first slot and their count. For a local set, its `owner`'s incarnation follows, because each one reuses the indexes.
+    /// Returns a payload for each of the first runs of `request`, from the replica of `set` on `node`.
     ///
     /// # Errors
-    /// The node cannot be reached, or cannot read it either.
+    /// The node cannot be reached, or cannot read the first run either.
     pub async fn entry(
         &self,
         node: NodeId,
         set: SetId,
-        index: u64,
-        wanted: Option<PositionRun>,
-        owner: Option<u64>,
-    ) -> Result<Bytes, TransportError> {
-        let to = self.node_target(node)?;
-        let words = wanted
-            .into_iter()
-            .flat_map(|run| [run.first.slot(), run.count]);
-        let frame = vec![
-            index
-                .to_le_bytes()
-                .into_iter()
-                .chain(words.flat_map(u32::to_le_bytes))
-                .chain(wanted.and(owner).into_iter().flat_map(u64::to_le_bytes))
-                .collect(),
-        ];
-        self.call_unary(&to, ChannelKind::Snapshot, super::ENTRY, set, frame)
-            .await
+        request: &EntryRequest,
+    ) -> Result<Vec<Bytes>, TransportError> {
+        let (to, body) = (
+            self.node_target(node)?,
+            single_message(vec![request.encode()]),
+        );
+        let mut response = self
+            .call(&to, ChannelKind::Snapshot, super::ENTRY, set, body)
+            .await?;
+        let mut payloads = vec![first_message(&mut response).await?];
+        // Reading to the end spares both nodes a reset of the stream.
+        while let Some(further) = response.next().await.map_err(transport_error)? {
+            payloads.extend(RunBodies(further.into()));
+        }
+        Ok(payloads)
     }
 
     /// Streams a snapshot of everything in `set` from its leader `node`.
@@ -580,8 +593,7 @@ impl PeerLinks {
         request: Bytes,
     ) -> Result<Messages, TransportError> {
         let to = self.node_target(node)?;
-        let once = futures_util::stream::once(async { Ok::<_, tonic::Status>(vec![request]) });
-        let body = frame::body(once);
+        let body = single_message(vec![request]);
         self.call(&to, ChannelKind::Pipe, super::WATCH, set, body)
             .await
     }

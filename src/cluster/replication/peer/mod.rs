@@ -5,7 +5,7 @@
 //! | `Request` | one Raft message | one Raft message |
 //! | `Appends` | a stream of entries | a stream of responses, in order |
 //! | `Snapshot` | a stream of a snapshot and the pages and entries that it refers to | one response |
-//! | `Entry` | an index | the entry's payload, for a replica whose copy is corrupt |
+//! | `Entry` | runs of messages | those messages, for a node that has no readable copy; see [`entry`] |
 //! | `Pipe` | one node's sealed batches for a set that this node leads | none; the stream ends when this node stops leading |
 //! | `Watch` | a pipe and the last entry seen | a stream of the set's results for that pipe |
 //! | `Backup` | empty; used by release 0.2.0 | snapshot frames of a set that this node leads |
@@ -17,6 +17,7 @@
 //! | `Relay` | a call of another method, for a node that the sender cannot reach | that node's response |
 
 pub mod control;
+mod entry;
 mod events;
 mod executor;
 mod fencing;
@@ -37,6 +38,7 @@ mod watch;
 #[cfg(feature = "sim")]
 pub mod wire;
 
+pub use entry::EntryRequest;
 pub use events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
 pub use forwarded::{ForwardedBatches, PolicyWait};
 pub use frame::{Messages, messages_sent};

@@ -35,7 +35,6 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
 
-use super::control;
 use super::events::WatchRequest;
 use super::executor::InlineExecutor;
 use super::fencing::{check_incarnation, excluded_error};
@@ -48,10 +47,10 @@ use super::tls_io::AcceptedIo;
 use super::unauthenticated::Unauthenticated;
 use super::watch::watch;
 use super::{AUTH, CLUSTER, INCARNATION, NODE, NOT_TO, PeerSecurity, SET, TO, TO_INCARNATION};
+use super::{control, entry};
 use crate::local_set::LocalSet;
-use crate::set_handle::{ReadError, SetHandle};
-use leveret_base::coding::Reader;
-use leveret_base::{NodeId, Position, PositionRun, SetId};
+use crate::set_handle::SetHandle;
+use leveret_base::{NodeId, SetId};
 use leveret_net::tls::CertificateRefused;
 use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame, TransportError};
 use leveret_runtime::Supervisor;
@@ -385,8 +384,9 @@ impl PeerService {
             super::ENTRY => {
                 let hosted = self.hosted(&head.headers)?;
                 let frame = require_message(messages.next().await?)?;
-                Ok(single_response(
-                    entry(&hosted, &frame, self.own.pipe().incarnation).await?,
+                let responses = entry::serve(&hosted, &frame, self.own.pipe().incarnation).await?;
+                Ok(Box::pin(
+                    futures_util::stream::iter(responses).map(|response| Ok(vec![response])),
                 ))
             }
             super::PIPE => {
@@ -477,40 +477,6 @@ fn until_first_error(messages: Messages) -> impl Stream<Item = Bytes> + Send {
         .into_stream()
         .take_while(|message| std::future::ready(message.is_ok()))
         .filter_map(|message| std::future::ready(message.ok()))
-}
-
-/// Decodes the request of [`super::PeerLinks::entry`].
-fn decode_entry_request(request: &[u8]) -> Option<(u64, Option<PositionRun>, Option<u64>)> {
-    let mut reader = Reader::new(request);
-    let index = reader.u64().ok().filter(|index| *index < 1 << 44)?;
-    if reader.is_empty() {
-        return Some((index, None, None));
-    }
-    let (slot, count) = (reader.u32().ok()?, reader.u32().ok()?);
-    let fits = count > 0 && slot.checked_add(count)? <= Position::SLOTS_MAX;
-    fits.then(|| {
-        (
-            index,
-            Some(PositionRun {
-                first: Position::new(index, slot),
-                count,
-            }),
-            reader.u64().ok(),
-        )
-    })
-}
-
-async fn entry(hosted: &HostedSet, request: &[u8], incarnation: u64) -> Result<Bytes, Status> {
-    let (index, wanted, owner) = decode_entry_request(request)
-        .ok_or_else(|| Status::invalid_argument("invalid request for an entry"))?;
-    let handle = hosted.handle.as_ref();
-    let handle = handle.ok_or_else(|| Status::invalid_argument("the topology has no messages"))?;
-    let payload = if hosted.group.is_none() && owner != Some(incarnation) {
-        Err(ReadError::Gone)
-    } else {
-        handle.load_from_this_node(index, wanted).await
-    };
-    payload.map_err(|error| Status::data_loss(format!("{}{error}", super::UNREADABLE)))
 }
 
 fn group(hosted: &HostedSet) -> Result<&Group, Status> {

@@ -1,4 +1,8 @@
 //! The server side of a watch: reads events from a set's ring, attaches the message bodies, and sends them.
+//!
+//! Each message has the events that are waiting, but only a limited size of delivered messages. The watcher fetches the others when its
+//! clients are ready for them. HTTP/2's flow control paces the messages, so a slow watcher gets more events and no more bodies in each, and
+//! its confirms never wait behind a backlog of bodies.
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
@@ -8,15 +12,40 @@ use tonic::Status;
 use super::events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
 use super::hub::HostedSet;
 use crate::remote::held_bodies::HELD_BYTES_MAX;
-use crate::ring::PipeEvent;
+use crate::ring::{EVENT_BYTES, PipeEvent};
 use crate::set_handle::SetHandle;
 use leveret_base::{ClusterLevel, NodeId, PositionRun};
 use leveret_queue::batch;
-use leveret_queue::set::{Delivery, Reply};
+use leveret_queue::set::Reply;
 use leveret_raft::{Group, Leadership, PeerFrame};
 
-/// The maximum number of events per message. The events of one entry are never split, and may exceed it.
-const EVENTS_PER_MESSAGE: usize = 256;
+/// The most runs that one read from the disk is asked for.
+const READ_RUNS_MAX: usize = 4096;
+
+/// The limits of one message.
+#[derive(Clone, Copy)]
+struct MessageLimits {
+    /// The events of one entry are never split, and may exceed this.
+    events: usize,
+    /// The size of the messages that are sent with deliveries.
+    delivered_bytes: usize,
+}
+
+impl MessageLimits {
+    fn at(level: ClusterLevel) -> Self {
+        let (events, delivered_bytes) = match level {
+            // The watcher may be unable to fetch messages.
+            level if level < ClusterLevel::SEVENTH => (256, usize::MAX),
+            // The watcher may need a request for each run.
+            ClusterLevel::SEVENTH => (256, HELD_BYTES_MAX),
+            _ => (64 * 1024, 8 << 20),
+        };
+        Self {
+            events,
+            delivered_bytes,
+        }
+    }
+}
 
 struct Watch {
     hosted: HostedSet,
@@ -105,10 +134,11 @@ impl Watch {
         loop {
             self.new_events.borrow_and_update();
             let is_closed = self.hosted.ring.is_closed();
+            let limits = MessageLimits::at(self.hosted.ring.level());
             let found = self
                 .hosted
                 .ring
-                .read(self.request.pipe, self.after, EVENTS_PER_MESSAGE);
+                .read(self.request.pipe, self.after, limits.events);
             if let Some((group, epoch)) = &self.epoch
                 && group.epoch() != *epoch
             {
@@ -119,7 +149,7 @@ impl Watch {
             };
             if end > self.after {
                 self.after = end;
-                return Ok(self.events(found).await);
+                return Ok(self.events(found, limits).await);
             }
             if is_closed {
                 return Err(Status::unavailable("the replica here has stopped"));
@@ -128,39 +158,23 @@ impl Watch {
                 new_events = self.new_events.changed() => if new_events.is_err() {
                     return Err(Status::unavailable("events for the watcher are no longer buffered"));
                 },
-                () = changed(&mut self.leadership) => return Ok(self.events(Vec::new()).await),
+                () = changed(&mut self.leadership) => return Ok(self.events(Vec::new(), limits).await),
             }
         }
     }
 
-    /// Returns the index of the event from which deliveries are sent without their messages, because one entry can lease gigabytes. The
-    /// watcher fetches them when it needs them, which earlier releases cannot do.
-    fn end_of_sent_deliveries(&self, found: &[PipeEvent]) -> usize {
-        let mut bytes = 0;
-        let end = found.iter().position(|event| {
-            if let PipeEvent::Deliver(delivery) = event {
-                bytes += delivery.size as usize * delivery.count as usize;
-            }
-            bytes > HELD_BYTES_MAX
-        });
-        let can_fetch = |_: &usize| {
-            self.handle.with(|replica| replica.machine().level()) >= Some(ClusterLevel::SEVENTH)
-        };
-        end.filter(can_fetch).unwrap_or(found.len())
-    }
-
-    async fn events(&self, found: Vec<PipeEvent>) -> PeerFrame {
-        let mut events = Vec::with_capacity(found.len());
-        let end = self.end_of_sent_deliveries(&found);
-        let is_left_out =
-            |at: usize, event: &PipeEvent| at >= end && matches!(event, PipeEvent::Deliver(_));
-        let runs: Vec<PositionRun> = found
+    async fn events(&self, found: Vec<PipeEvent>, limits: MessageLimits) -> PeerFrame {
+        let (chosen, delivered): (Vec<usize>, Vec<PositionRun>) =
+            deliveries_within(&found, limits.delivered_bytes).unzip();
+        let delivered = self.messages(&delivered, limits.delivered_bytes).await;
+        let mut delivered = chosen.into_iter().zip(delivered).peekable();
+        let replied: Vec<PositionRun> = found
             .iter()
-            .enumerate()
-            .filter(|(at, event)| !is_left_out(*at, event))
-            .flat_map(|(_, event)| runs_of(event))
+            .flat_map(PipeEvent::replied_messages)
+            .map(|replied| replied.run())
             .collect();
-        let mut loaded = self.messages(&runs).await.into_iter();
+        let mut replied = self.messages(&replied, usize::MAX).await.into_iter();
+        let mut events = Vec::with_capacity(found.len());
         for (at, event) in found.into_iter().enumerate() {
             if let PipeEvent::Deliver(delivery) | PipeEvent::Reply(_, Reply::Got { delivery, .. }) =
                 &event
@@ -174,16 +188,13 @@ impl Watch {
                 }));
             }
             let body = match &event {
-                _ if is_left_out(at, &event) => Bytes::new(),
-                PipeEvent::Reply(_, Reply::Received { .. } | Reply::Picked(_)) => {
-                    let mut bodies = Vec::new();
-                    for body in loaded.by_ref().take(runs_of(&event).len()) {
-                        RunBodies::put(&mut bodies, &body);
-                    }
-                    bodies.into()
+                PipeEvent::Deliver(_) => {
+                    let body = delivered.next_if(|(chosen, _)| *chosen == at);
+                    body.map(|(_, body)| body).unwrap_or_default()
                 }
-                PipeEvent::Deliver(_) | PipeEvent::Reply(_, Reply::Got { .. }) => {
-                    loaded.next().unwrap_or_default()
+                PipeEvent::Reply(_, Reply::Got { .. }) => replied.next().unwrap_or_default(),
+                PipeEvent::Reply(_, Reply::Received { .. } | Reply::Picked(_)) => {
+                    RunBodies::join(replied.by_ref().take(event.replied_messages().len()))
                 }
                 _ => Bytes::new(),
             };
@@ -198,42 +209,49 @@ impl Watch {
         events.encode()
     }
 
-    /// Returns the messages of each run as a part of their entry, which is empty if they cannot be read.
-    async fn messages(&self, runs: &[PositionRun]) -> Vec<Bytes> {
-        let mut parts = Vec::with_capacity(runs.len());
-        while let rest @ [run, ..] = &runs[parts.len()..] {
+    /// Returns the messages of each run as a part of their entry, which is empty if they cannot be read. Stops once it has `bytes_max`,
+    /// because the size of a delivery does not include its properties.
+    async fn messages(&self, runs: &[PositionRun], bytes_max: usize) -> Vec<Bytes> {
+        let (mut parts, mut bytes) = (Vec::with_capacity(runs.len()), 0);
+        while let rest @ [run, ..] = &runs[parts.len()..]
+            && bytes < bytes_max
+        {
             let payloads = match self.handle.cached(*run) {
                 Some(payload) => Ok(vec![payload]),
                 // The watcher fetches these itself, so that its confirms do not wait for the bucket.
                 None if self.handle.is_tiered(*run) => Ok(vec![Bytes::new()]),
-                None => self.handle.load_many(rest).await,
+                None => {
+                    self.handle
+                        .load_many(&rest[..rest.len().min(READ_RUNS_MAX)])
+                        .await
+                }
             };
             let payloads = payloads.unwrap_or_else(|error| {
                 tracing::error!(position = ?run.first, %error, "failed to read messages for a peer");
                 vec![Bytes::new()]
             });
-            let part = |(payload, run): (Bytes, &PositionRun)| {
-                batch::extract(&[payload], &[run.slots()]).unwrap_or_default()
-            };
-            parts.extend(payloads.into_iter().zip(rest).map(part));
+            for (payload, run) in payloads.into_iter().zip(rest) {
+                let part = batch::extract(&[payload], &[run.slots()]).unwrap_or_default();
+                bytes += part.len();
+                parts.push(part);
+            }
         }
         parts
     }
 }
 
-/// Returns the messages that are sent with an event.
-fn runs_of(event: &PipeEvent) -> Vec<PositionRun> {
-    match event {
-        PipeEvent::Deliver(delivery) => vec![delivery.run()],
-        PipeEvent::Reply(_, Reply::Got { delivery, .. }) => {
-            vec![PositionRun::single(delivery.first)]
-        }
-        PipeEvent::Reply(_, Reply::Received { runs, .. }) => {
-            runs.iter().map(|run| run.delivery.run()).collect()
-        }
-        PipeEvent::Reply(_, Reply::Picked(picked)) => picked.iter().map(Delivery::run).collect(),
-        _ => Vec::new(),
-    }
+/// Returns the index and the messages of each delivery that fits into the remaining `room`.
+fn deliveries_within(
+    events: &[PipeEvent],
+    mut room: usize,
+) -> impl Iterator<Item = (usize, PositionRun)> {
+    events.iter().enumerate().filter_map(move |(at, event)| {
+        let PipeEvent::Deliver(delivery) = event else {
+            return None;
+        };
+        room = room.checked_sub(delivery.body_bytes() + EVENT_BYTES)?;
+        Some((at, delivery.run()))
+    })
 }
 
 async fn changed(leadership: &mut Option<watch::Receiver<Leadership>>) {
@@ -243,5 +261,35 @@ async fn changed(leadership: &mut Option<watch::Receiver<Leadership>>) {
     };
     if !changed {
         std::future::pending::<()>().await;
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use leveret_base::{ConsumerId, Position};
+    use leveret_queue::set::Delivery;
+
+    use super::*;
+
+    #[test]
+    fn delivery_that_is_too_large_leaves_room_for_later_ones() {
+        let deliver = |(count, size)| {
+            PipeEvent::Deliver(Delivery {
+                consumer: ConsumerId(1),
+                first_no: 1,
+                first: Position::new(1, 0),
+                count,
+                size,
+                redelivered: false,
+                acquired: 0,
+                failed: 0,
+                read_ahead: false,
+                offset: None,
+            })
+        };
+        let mut events = [(2, 500), (9, 500), (1, 0), (1, 0)].map(deliver).to_vec();
+        events.insert(1, PipeEvent::Applied(1));
+        let chosen = deliveries_within(&events, 1000 + 2 * EVENT_BYTES);
+        assert_eq!(chosen.map(|(at, _)| at).collect::<Vec<_>>(), [0, 3]);
     }
 }

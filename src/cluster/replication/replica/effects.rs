@@ -10,6 +10,28 @@ impl SetReplica {
         &self.ring
     }
 
+    /// Applies a node's acknowledgement of its results up to entry `index`.
+    pub(super) fn apply_acknowledgement(&mut self, source: Source, index: u64) -> Applied {
+        let command = Command::AcknowledgeResults { index };
+        let applied = self.machine.apply(source, command, &mut self.effects);
+        // After a recovery, a late acknowledgement may name an index that is about to be used again.
+        if applied == Applied::Done && index < self.machine.applied_index() {
+            self.ring.acknowledge(source.pipe.node, index);
+        }
+        applied
+    }
+
+    /// Acknowledges the results that this replica has reported to its own node. The local set needs no acknowledgement, because it has
+    /// no other replica.
+    pub(super) fn acknowledge_own_results(&mut self, index: u64) {
+        // An entry may also report the progress of the pipe.
+        self.acknowledger.count(1);
+        if !self.is_muted && !self.set.is_local() && self.outbox.applied_seq() > 0 {
+            self.acknowledger
+                .acknowledge_if_due(&self.outbox, index, || self.machine.level());
+        }
+    }
+
     /// Posts an event to a consumer's connection on this node, or else buffers it for the consumer's node.
     fn notify_consumer(
         &mut self,
@@ -54,6 +76,7 @@ impl SetReplica {
             self.abort_after(fault);
         }
         let mut effects = std::mem::take(&mut self.effects);
+        self.acknowledger.count(effects.len());
         for effect in effects.drain(..) {
             match effect {
                 Effect::Deliver(delivery) => self.deliver(index, delivery),

@@ -90,7 +90,7 @@ impl SetReplica {
     /// Passes a direct reply from another node to its requester. The state machine only counts its sequence number, and so recognises a
     /// batch that is sent again. It holds nothing for replies that a repair or a node's failure could delete.
     fn pass_on_reply(&mut self, source: Source, payload: &Bytes, slot: u32) {
-        if self.machine.apply(source, Command::Tick, &mut self.effects) != Applied::Done {
+        if self.apply_command(source, Command::Tick) != Applied::Done {
             return;
         }
         match batch::message(payload, slot) {

@@ -9,6 +9,7 @@ use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, SessionId};
 
 use super::config::{decode_config, decode_consumer, encode_consumer, put_configuration};
+use super::fields::{get_option, get_varint_u32, put_option};
 use super::opcodes::*;
 use super::outcome::{decode_outcome, encode_outcome};
 use super::part::{get_change, put_change};
@@ -301,6 +302,10 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(queue.0);
         }
         Command::Tick => out.put_u8(TICK),
+        Command::AcknowledgeResults { index } => {
+            out.put_u8(ACKNOWLEDGE_RESULTS);
+            out.put_varint(*index);
+        }
         Command::Retire { queue } => {
             out.put_u8(RETIRE);
             out.put_varint(queue.0);
@@ -548,6 +553,9 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
             queue: get_queue(reader)?,
         },
         TICK => Command::Tick,
+        ACKNOWLEDGE_RESULTS => Command::AcknowledgeResults {
+            index: reader.varint()?,
+        },
         RETIRE => Command::Retire {
             queue: get_queue(reader)?,
         },
@@ -579,17 +587,4 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
 
 fn get_queue(reader: &mut Reader<'_>) -> Result<QueueId, Truncated> {
     reader.varint().map(QueueId)
-}
-
-pub(super) fn get_varint_u32(reader: &mut Reader<'_>) -> Result<u32, Truncated> {
-    u32::try_from(reader.varint()?).map_err(|_| Truncated)
-}
-
-/// Writes an optional number as a varint: the value plus one, or 0 for `None`.
-pub(super) fn put_option(out: &mut BytesMut, value: Option<u64>) {
-    out.put_varint(value.map_or(0, |value| value.saturating_add(1)));
-}
-
-pub(super) fn get_option(reader: &mut Reader<'_>) -> Result<Option<u64>, Truncated> {
-    Ok(reader.varint()?.checked_sub(1))
 }

@@ -9,7 +9,7 @@ use crate::set::{
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Millis, SessionId};
 
-use super::command::{get_option, get_varint_u32, put_option};
+use super::fields::{get_option, get_varint_u32, put_option};
 
 /// Base version of an encoded queue configuration. A later version is written only for settings that need a higher feature level.
 const CONFIG_VERSION: u8 = 2;

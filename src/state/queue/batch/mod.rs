@@ -35,6 +35,7 @@ mod annotations;
 mod command;
 mod config;
 mod extract;
+mod fields;
 mod merge;
 mod message;
 mod opcodes;

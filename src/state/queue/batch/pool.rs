@@ -2,7 +2,7 @@
 
 use bytes::BufMut;
 
-use super::command::get_varint_u32;
+use super::fields::get_varint_u32;
 use super::opcodes::{CLAIM, CLAIM_RUN, OPEN_POOL, RESIZE_POOL};
 use crate::set::Command;
 use leveret_base::coding::{Reader, Truncated, Writer};

@@ -259,6 +259,7 @@ fn every_command_round_trips() {
     };
     let commands = [
         Command::ShareIndexBudget { shares: 25 },
+        Command::AcknowledgeResults { index: 1 << 40 },
         Command::DeadLetterAccepted {
             queue: QueueId(3),
             id: 12,

@@ -271,6 +271,9 @@ pub enum Command {
     },
     /// Only advances the time, so that deadlines fire.
     Tick,
+    /// Reports that this pipe's node has received its results of all entries up to `index`. The replicas may then drop the copies that
+    /// they keep outside the state machine. From [`ClusterLevel::EIGHTH`] on.
+    AcknowledgeResults { index: u64 },
     /// Switches the state machine to the rules of this feature level. The level never decreases.
     EnableLevel { level: ClusterLevel },
 }

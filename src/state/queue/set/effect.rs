@@ -87,6 +87,12 @@ impl Delivery {
         PositionRun { first, count }
     }
 
+    /// Returns the size of all bodies.
+    #[must_use]
+    pub fn body_bytes(&self) -> usize {
+        self.size as usize * self.count as usize
+    }
+
     /// Returns the delivery number of the last message.
     #[must_use]
     pub fn last_no(&self) -> u64 {

@@ -110,7 +110,7 @@ impl SetMachine {
                 self.release_older(source.pipe, effects);
                 return;
             }
-            Command::Tick => return,
+            Command::Tick | Command::AcknowledgeResults { .. } => return,
             Command::DelayRequeue {
                 consumer,
                 no,

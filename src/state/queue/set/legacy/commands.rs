@@ -17,7 +17,8 @@ impl SetMachine {
         command: &mut Command,
         effects: &mut Effects,
     ) -> ControlFlow<()> {
-        if self.level() >= ClusterLevel::NEWEST {
+        // The only command of a later level leaves the state as it is.
+        if self.level() >= ClusterLevel::SEVENTH {
             return ControlFlow::Continue(());
         }
         remove_later_options(command, self.level());

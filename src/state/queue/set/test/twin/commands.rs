@@ -168,7 +168,10 @@ impl ReferenceModel {
             Command::TrackStream { queue, change } => self.track_stream(queue, change.0, change.1),
             Command::ReadAhead { consumer, count } => return self.set_read_ahead(consumer, count),
             Command::Recall { consumer, first } => return self.recall(consumer, first),
-            Command::DeadLettered { .. } | Command::DeadLetterAccepted { .. } | Command::Tick => {
+            Command::DeadLettered { .. }
+            | Command::DeadLetterAccepted { .. }
+            | Command::AcknowledgeResults { .. }
+            | Command::Tick => {
                 return;
             }
             Command::EnableLevel { level } => {

@@ -63,6 +63,7 @@ pub(super) fn extra() -> impl Strategy<Value = Command> {
         1 => ((0..4u64).prop_map(NodeId), 0..4u64, prop::sample::select(&[NodeFailure::Silent, NodeFailure::Dead][..]))
             .prop_map(|(node, incarnation, failure)| Command::NodeFailed { node, incarnation, failure }),
         1 => Just(Command::NodeReturned),
+        1 => (0..99u64).prop_map(|index| Command::AcknowledgeResults { index }),
         1 => ((1..4u64).prop_map(QueueId), 1..4u64, (1..3u64).prop_map(QueueId))
             .prop_map(|(queue, id, target)| Command::DeadLetterAccepted { queue, id, target }),
         2 => (1..4u64).prop_map(|queue| Command::Expire { queue: QueueId(queue) }),

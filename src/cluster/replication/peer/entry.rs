@@ -1,0 +1,151 @@
+//! The method `Entry`, with which a node fetches messages from another node's replica or local set.
+//!
+//! | Message | Fields |
+//! | --- | --- |
+//! | request | entry index; unless the whole entry is wanted: first slot, count, owner incarnation, and the position and count of each further run |
+//! | first response | a payload with the first run |
+//! | second response, if further runs were read | their [`RunBodies`] |
+//!
+//! Release 0.4.0 neither sends nor reads further runs.
+
+use bytes::{BufMut, Bytes};
+use tonic::Status;
+
+use super::events::RunBodies;
+use super::hub::HostedSet;
+use crate::set_handle::ReadError;
+use leveret_base::coding::Reader;
+use leveret_base::{Position, PositionRun};
+
+/// The most runs in one request.
+const RUNS_MAX: usize = 1024;
+
+/// The messages that a node wants.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum EntryRequest {
+    /// The entry with this index. Releases before 0.4.0 know no other request.
+    Whole(u64),
+    /// The first of these runs, and as many of the next ones as the other node sends.
+    Runs {
+        /// At least one.
+        runs: Vec<PositionRun>,
+        /// For a local set, its owner's incarnation, because each one reuses the indexes. Otherwise 0.
+        owner: u64,
+    },
+}
+
+impl EntryRequest {
+    /// Creates a request for the first of `runs`, which must not be empty.
+    #[must_use]
+    pub fn runs(runs: &[PositionRun], owner: Option<u64>) -> Self {
+        Self::Runs {
+            runs: runs[..runs.len().min(RUNS_MAX)].to_vec(),
+            owner: owner.unwrap_or(0),
+        }
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        match self {
+            Self::Whole(index) => out.put_u64_le(*index),
+            Self::Runs { runs, owner } => {
+                for (at, run) in runs.iter().enumerate() {
+                    out.put_u64_le(run.first.index());
+                    out.put_u32_le(run.first.slot());
+                    out.put_u32_le(run.count);
+                    if at == 0 {
+                        out.put_u64_le(*owner);
+                    }
+                }
+            }
+        }
+        out.into()
+    }
+
+    fn decode(request: &[u8]) -> Option<Self> {
+        let mut reader = Reader::new(request);
+        if request.len() == size_of::<u64>() {
+            return get_index(&mut reader).map(Self::Whole);
+        }
+        let mut runs = vec![get_run(&mut reader)?];
+        // Release 0.4.0 names no owner for a broker set.
+        let owner = reader.u64().unwrap_or(0);
+        while !reader.is_empty() && runs.len() < RUNS_MAX {
+            runs.push(get_run(&mut reader)?);
+        }
+        Some(Self::Runs { runs, owner })
+    }
+}
+
+fn get_index(reader: &mut Reader<'_>) -> Option<u64> {
+    reader.u64().ok().filter(|index| *index < 1 << 44)
+}
+
+fn get_run(reader: &mut Reader<'_>) -> Option<PositionRun> {
+    let (index, slot, count) = (get_index(reader)?, reader.u32().ok()?, reader.u32().ok()?);
+    let fits = count > 0 && slot.checked_add(count)? <= Position::SLOTS_MAX;
+    fits.then(|| PositionRun {
+        first: Position::new(index, slot),
+        count,
+    })
+}
+
+/// Returns the messages of the response. `incarnation` is that of this node.
+pub(super) async fn serve(
+    hosted: &HostedSet,
+    request: &[u8],
+    incarnation: u64,
+) -> Result<Vec<Bytes>, Status> {
+    let request = EntryRequest::decode(request)
+        .ok_or_else(|| Status::invalid_argument("invalid request for an entry"))?;
+    let handle = hosted.handle.as_ref();
+    let handle = handle.ok_or_else(|| Status::invalid_argument("the topology has no messages"))?;
+    let is_replicated = hosted.group.is_some();
+    let payloads = match request {
+        EntryRequest::Whole(index) if is_replicated => {
+            handle.load_entry(index).await.map(|entry| vec![entry])
+        }
+        EntryRequest::Runs { runs, owner } if is_replicated || owner == incarnation => {
+            handle.load_from_this_node(&runs).await
+        }
+        _ => Err(ReadError::Gone),
+    };
+    let mut messages =
+        payloads.map_err(|error| Status::data_loss(format!("{}{error}", super::UNREADABLE)))?;
+    if messages.len() > 1 {
+        let further = RunBodies::join(messages.drain(1..));
+        messages.push(further);
+    }
+    Ok(messages)
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn request_begins_as_release_0_4_0_writes_and_reads_it() {
+        let runs = [(7, 1, 2), (9, 0, 1)].map(|(index, slot, count)| PositionRun {
+            first: Position::new(index, slot),
+            count,
+        });
+        let request = EntryRequest::runs(&runs, Some(5));
+        let bytes = request.encode();
+        assert_eq!(EntryRequest::decode(&bytes), Some(request));
+        assert_eq!(
+            bytes[..24],
+            [
+                7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0
+            ]
+        );
+        for (length, expected) in [
+            (8, Some(EntryRequest::Whole(7))),
+            (12, None),
+            (16, Some(EntryRequest::runs(&runs[..1], None))),
+            (24, Some(EntryRequest::runs(&runs[..1], Some(5)))),
+            (36, None),
+        ] {
+            assert_eq!(EntryRequest::decode(&bytes[..length]), expected, "{length}");
+        }
+    }
+}
