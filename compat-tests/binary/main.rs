@@ -1,10 +1,14 @@
-//! Makes cargo build the `leveret` binary for the other test suites.
+//! The integration tests of plain `cargo test`. They run the real binary, and need neither root nor a system package.
 //!
-//! `cargo test --workspace` builds a package's binaries only if the package has an integration test like this one. The suites in
-//! `compat-tests` run that binary. Without this file, each would compile the broker again, with different dependency features.
+//! The longer suites are in `compat-tests/tests`. They select this test to make cargo build the binary.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod embedded;
+mod guarantees;
+mod lapin_basics;
+mod lapin_headers;
+mod pika;
+mod replies;
 
 use std::process::Command;
 

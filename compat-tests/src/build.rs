@@ -1,7 +1,8 @@
 //! Locates and builds the broker binary. The tests run the real binary, not a library.
 //!
-//! `LEVERET_BIN` names the binary. Otherwise each test process calls cargo once to update it. That call uses the same target directory,
-//! profile and package selection as the test command, and hence the same features, so that nothing is compiled twice.
+//! `LEVERET_BIN` names the binary. Otherwise the tests of the broker's own package find it built, and each other test process calls cargo
+//! once to update it. That call uses the target directory and the profile of the test, and the packages that are usually built with that
+//! profile. It therefore selects the same features, and compiles nothing twice.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -27,8 +28,7 @@ pub fn workspace_dir() -> PathBuf {
 
 /// A cargo command without the package variables set by the cargo that runs this test. Some build scripts (ring's) watch those variables,
 /// so half the dependencies would be rebuilt.
-#[must_use]
-pub fn cargo() -> Command {
+fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()));
     for (name, _) in std::env::vars_os() {
         let prefixes = [
@@ -55,48 +55,34 @@ pub fn binary() -> &'static Path {
         if let Ok(path) = std::env::var("LEVERET_BIN") {
             return PathBuf::from(path);
         }
-        let target = target_dir();
-        let status = cargo()
-            .args([
-                "test",
-                "--quiet",
-                "--profile",
-                profile(),
-                "--workspace",
-                "--no-run",
-                // Selecting this test of the broker's package makes cargo build the binary.
-                "--test",
-                "binary",
-            ])
-            .arg("--target-dir")
-            .arg(&target)
-            .current_dir(workspace_dir())
-            .status()
-            .expect("cargo runs");
-        assert!(status.success(), "the binary does not build");
-        target.join(profile()).join("leveret")
+        // The test is `TARGET/PROFILE/deps/NAME-HASH`.
+        let test = std::env::current_exe().expect("a running test has a path");
+        let profile_dir = test
+            .ancestors()
+            .nth(2)
+            .expect("the test is in a target directory");
+        if !std::env::var("CARGO_PKG_NAME").is_ok_and(|package| package == "leveret") {
+            build(profile_dir);
+        }
+        profile_dir.join("leveret")
     })
 }
 
-/// The broker's build profile: `release` if the tests are a release build, otherwise `quick`.
-#[must_use]
-pub fn profile() -> &'static str {
-    match std::env::current_exe() {
-        Ok(test) if test.starts_with(target_dir().join("release")) => "release",
-        _ => "quick",
+fn build(profile_dir: &Path) {
+    let mut cargo = cargo();
+    // Selecting this test of the broker's package makes cargo build the binary.
+    cargo.args(["test", "--quiet", "--no-run", "--test", "binary"]);
+    if let Some(profile) = profile_dir.file_name().filter(|name| *name != "debug") {
+        cargo.args(["--workspace", "--profile"]).arg(profile);
     }
-}
-
-/// The target directory of the running test.
-///
-/// # Panics
-/// If the test binary is not in one.
-#[must_use]
-pub fn target_dir() -> PathBuf {
-    // `TARGET/PROFILE/deps/NAME-HASH`: three directories up.
-    let test = std::env::current_exe().expect("a running test has a path");
-    test.ancestors()
-        .nth(3)
-        .expect("the test binary is in a target directory")
-        .to_path_buf()
+    let target_dir = profile_dir.parent().expect("a target directory");
+    let status = cargo
+        .arg("--target-dir")
+        .arg(target_dir)
+        .current_dir(workspace_dir())
+        .status();
+    assert!(
+        status.expect("cargo runs").success(),
+        "the binary does not build"
+    );
 }

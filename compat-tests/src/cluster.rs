@@ -31,6 +31,9 @@ pub const METRICS_PORT: u16 = 11_692;
 /// The port of every node's HTTP queue APIs.
 pub const HTTP_PORT: u16 = 11_324;
 
+/// The access node of [`TestCluster::start_with_access_node`].
+pub const ACCESS_NODE: usize = 3;
+
 /// The default cluster secret.
 const SECRET: &str = "a secret of the tests";
 const LOG_LINES_SHOWN: usize = 60;
@@ -122,6 +125,25 @@ impl TestCluster {
         let mut cluster = Self::new(&ClusterSpec::default());
         cluster.start_all();
         cluster.wait_balanced();
+        cluster
+    }
+
+    /// Starts three storage nodes and the [`ACCESS_NODE`], which has no replica of any broker set.
+    #[must_use]
+    pub fn start_with_access_node(mut spec: ClusterSpec<'_>) -> Self {
+        spec.nodes = ACCESS_NODE + 1;
+        spec.node_settings.resize(spec.nodes, Vec::new());
+        spec.node_settings[ACCESS_NODE].push(("leveret.cluster.role", "access".to_owned()));
+        let mut cluster = Self::new(&spec);
+        cluster.start_all();
+        eventually(Duration::from_secs(120), || {
+            let has_no_replica = cluster.sets(ACCESS_NODE)?.keys().all(|set| *set == 0);
+            let sets = cluster.broker_sets();
+            (has_no_replica
+                && sets.len() >= 3
+                && sets.iter().all(|set| cluster.leader(*set).is_some()))
+            .then_some(())
+        });
         cluster
     }
 

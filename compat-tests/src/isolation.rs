@@ -41,7 +41,7 @@ pub fn run_isolated(test: &str) -> bool {
     let mut command = namespace_command(flags, "ip link set lo up && exec \"$0\" \"$@\"");
     command
         .arg(test_binary)
-        .args(["--include-ignored", "--exact", test])
+        .args(["--exact", test])
         .env(ISOLATED_VAR, "1")
         .env("LEVERET_BIN", binary());
     // Standard error goes to the terminal. Standard output is captured as part of this test.

@@ -7,6 +7,7 @@
 //! If `COMPAT_AMQP_URL` is set, the tests use that external broker, and neither restart nor stop it.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
+pub mod amqp;
 mod broker;
 mod build;
 mod certs;
@@ -21,7 +22,7 @@ mod test_node;
 mod wait;
 
 pub use broker::{Broker, Settings, StartupFailure, free_port};
-pub use build::{binary, cargo, profile, suite_dir, target_dir, workspace_dir};
+pub use build::{binary, suite_dir, workspace_dir};
 pub use certs::Certificates;
 pub use disk::SmallDisk;
 pub use isolation::run_isolated;

@@ -97,13 +97,21 @@ pub fn require_tool(client: &str, command: &[&str]) -> bool {
     found
 }
 
-/// Whether `probe` succeeds, after installing the Debian packages if necessary. If not, `client` is [skipped](skip).
+/// Whether `probe` succeeds. If not, `client` is [skipped](skip). Only if `CI` is `true` does this install the Debian packages.
 #[must_use]
 pub fn require_apt_packages(client: &str, packages: &[&str], probe: &[&str]) -> bool {
     let _guard = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
     let probe_succeeds = || succeeds(Command::new(probe[0]).args(&probe[1..]));
     if probe_succeeds() {
         return true;
+    }
+    let packages_text = packages.join(" ");
+    if !std::env::var("CI").is_ok_and(|ci| ci == "true") {
+        skip(
+            client,
+            &format!("install {packages_text}, or set CI=true to let the test do that"),
+        );
+        return false;
     }
     let root = || {
         let id = Command::new("id").arg("-u").output();
@@ -129,10 +137,9 @@ pub fn require_apt_packages(client: &str, packages: &[&str], probe: &[&str]) -> 
     let installed_ok = apt_get(&install) || (apt_get(&["update"]) && apt_get(&install));
     let found = installed_ok && probe_succeeds();
     if !found {
-        let packages = packages.join(" ");
         skip(
             client,
-            &format!("{packages} cannot be installed with apt-get here"),
+            &format!("{packages_text} cannot be installed with apt-get here"),
         );
     }
     found
@@ -236,10 +243,10 @@ pub fn run_suite(node: &TestNode, suite: &str, format: OutputFormat, mut command
         node.print_log();
     }
     println!("{text}");
-    let nodes = if node.node_count() == 1 {
-        "one node"
-    } else {
-        "three nodes"
+    let nodes = match node.node_count() {
+        1 => "one node",
+        3 => "three nodes",
+        _ => "an access node",
     };
     notice(&format!(
         "{suite}, {nodes}: {counts}, {:.1} s",

@@ -1,6 +1,7 @@
-//! The node that a stock client's suite runs against: a single node, or a follower in a cluster of three.
+//! The node that a stock client's suite runs against: a single node, a follower in a cluster of three, or an access node beside three
+//! storage nodes.
 //!
-//! Each suite must pass in both setups, and a suite in another language must be able to restart its node. [`TestNode`] starts the nodes and
+//! Each suite must pass in every setup, and a suite in another language must be able to restart its node. [`TestNode`] starts the nodes and
 //! describes them in the suite's environment:
 //!
 //! | Variable | Meaning |
@@ -14,14 +15,14 @@
 //! | `BROKER_HTTP_TLS_PORT` | the same over TLS, at 127.0.0.1 |
 //! | `BROKER_MAIL_PORT` | the port at 127.0.0.1 to which topics send e-mail; a suite may listen on it |
 //! | `BROKER_CONTROL` | `host:port` of the control server; empty with an external broker |
-//! | `BROKER_NODES` | 1 or 3 |
+//! | `BROKER_NODES` | 1, 3 or 4 |
 //! | `BROKER_IS_OURS` | empty with an external broker |
 //!
 //! The control server takes one line per connection, one command at a time. `restart` stops the client's node gracefully and starts it
 //! again, and `kill` does so with SIGKILL. It responds `ok` when the node accepts clients.
 //!
-//! In a cluster, the client's node leads one of the three broker sets, but not the topology. All declarations, and two queues in three,
-//! therefore go through a leader on another node.
+//! In a cluster of three, the client's node leads one of the three broker sets, but not the topology. All declarations, and two queues in three,
+//! therefore go through a leader on another node. In a cluster of four, it has no replica of any broker set.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -31,14 +32,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::cluster::{ClusterSpec, TestCluster};
+use crate::cluster::{ACCESS_NODE, ClusterSpec, TestCluster};
 use crate::{
     Broker, Certificates, Settings, env_number, eventually, external_broker_url, free_port,
 };
 
 enum Nodes {
     One(Box<Broker>),
-    Three { cluster: TestCluster, client: usize },
+    Cluster { cluster: TestCluster, client: usize },
 }
 
 /// The node that a client suite connects to, with its cluster, certificates and control server.
@@ -57,15 +58,15 @@ impl TestNode {
         Self::with_nodes(env_number("COMPAT_NODES", 1), settings)
     }
 
-    /// Starts one node or three.
+    /// Starts one node, three, or three and an access node.
     ///
     /// # Panics
     /// With any other count, or if a node does not become ready.
     #[must_use]
     pub fn with_nodes(node_count: u64, settings: Settings<'_>) -> Self {
         assert!(
-            matches!(node_count, 1 | 3),
-            "one node or three, not {node_count}"
+            matches!(node_count, 1 | 3 | 4),
+            "one node, three or four, not {node_count}"
         );
         let certificates = Certificates::new();
         certificates.client("client");
@@ -122,22 +123,34 @@ impl TestNode {
                 certificates,
             );
         }
-        let mut cluster = TestCluster::new(&ClusterSpec {
+        let spec = ClusterSpec {
             settings: all.map(|(key, value)| (key, value.to_owned())).collect(),
             node_settings: tls_ports.iter().map(address).collect(),
             ..ClusterSpec::default()
-        });
-        cluster.start_all();
-        cluster.wait_balanced();
-        let leader = eventually(Duration::from_secs(60), || cluster.leader(0));
-        let client = (leader + 1) % cluster.len();
+        };
+        let (cluster, client) = if node_count == 4 {
+            (TestCluster::start_with_access_node(spec), ACCESS_NODE)
+        } else {
+            let mut cluster = TestCluster::new(&spec);
+            cluster.start_all();
+            cluster.wait_balanced();
+            let leader = eventually(Duration::from_secs(60), || cluster.leader(0));
+            (cluster, (leader + 1) % 3)
+        };
         let url = cluster.url(client);
         let management = format!("http://{}", cluster.management_address(client));
         let metrics = format!("http://{}/metrics", cluster.metrics_address(client));
         let http = format!("http://{}", cluster.http_address(client));
         let endpoints = [management, metrics, http, mail];
-        let nodes = Nodes::Three { cluster, client };
-        Self::new(nodes, 3, &url, endpoints, &tls_ports[client], certificates)
+        let nodes = Nodes::Cluster { cluster, client };
+        Self::new(
+            nodes,
+            node_count,
+            &url,
+            endpoints,
+            &tls_ports[client],
+            certificates,
+        )
     }
 
     fn new(
@@ -284,12 +297,12 @@ fn run_command(nodes: &Mutex<Nodes>, command: &str) -> bool {
             broker.restart();
         }
         ("kill", Nodes::One(broker)) => broker.restart(),
-        ("restart", Nodes::Three { cluster, client }) => {
+        ("restart", Nodes::Cluster { cluster, client }) => {
             cluster.terminate(*client);
             cluster.wait_for_clean_exit(*client);
             cluster.start_all();
         }
-        ("kill", Nodes::Three { cluster, client }) => {
+        ("kill", Nodes::Cluster { cluster, client }) => {
             cluster.kill(*client);
             cluster.start_all();
         }

@@ -31,7 +31,6 @@ fn create_vhost(site: &Site, name: &str) -> Address {
 
 /// The checks share one test, because RabbitMQ takes longer to start than most of them take to run.
 #[test]
-#[ignore = "slow: installs and starts RabbitMQ"]
 fn clients_see_the_same_as_with_rabbitmq() {
     let (_rabbitmq, oracles) = match std::env::var("COMPAT_DIFFERENTIAL_URL") {
         Ok(url) => (None, Address::parse_all(&url).unwrap()),

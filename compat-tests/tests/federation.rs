@@ -147,7 +147,6 @@ async fn a_wrong_password_is_named_in_the_status_and_never_shown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: starts a cluster"]
 async fn a_link_resumes_on_another_node_when_its_node_dies() {
     if skip_on_external_broker("starting a cluster") {
         return;
@@ -183,7 +182,6 @@ async fn a_link_resumes_on_another_node_when_its_node_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: installs and starts RabbitMQ"]
 async fn a_ring_with_rabbitmq_delivers_each_message_once_per_site() {
     if skip_on_external_broker("starting three brokers") {
         return;

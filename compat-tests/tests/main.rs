@@ -1,7 +1,7 @@
 //! All integration suites in one binary, so that it is linked once and other suites can run while one waits.
 //!
-//! To run one suite: `cargo test --profile quick --workspace --test suites crash::`.
-//! A test that takes minutes is marked `#[ignore = "slow: REASON"]`. `-- --ignored` runs those tests, and CI runs both kinds.
+//! `.ci/parts.py` assigns each test to `.ci/run` or to a part of `.ci/full`. To run one suite:
+//! `cargo test -p compat-tests --test suites crash::`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
 mod common;
@@ -11,6 +11,7 @@ mod amqprs;
 mod auth_backends;
 mod backup;
 mod blocks;
+mod bursts;
 mod certificates;
 mod cli;
 mod clocks;
@@ -33,8 +34,6 @@ mod http_client;
 mod http_limits;
 mod interceptors;
 mod kubernetes;
-mod lapin_basics;
-mod lapin_headers;
 mod log_messages;
 mod manual;
 mod membership;
@@ -51,7 +50,6 @@ mod redeclaration;
 mod released;
 mod repeated_work;
 mod replica_moves;
-mod replies;
 mod rescue;
 mod rewind;
 mod safe_commands;

@@ -156,7 +156,6 @@ async fn assert_arrive(client: &Client, sent: &[String], was_returned: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: installs and starts RabbitMQ"]
 async fn a_migration_can_be_checked_aborted_and_resumed_after_a_crash() {
     if skip_on_external_broker("starting two brokers") {
         return;
@@ -216,7 +215,6 @@ async fn a_migration_can_be_checked_aborted_and_resumed_after_a_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: installs and starts RabbitMQ"]
 async fn length_limits_delay_queues_and_streams_survive_a_migration() {
     if skip_on_external_broker("starting two brokers") {
         return;

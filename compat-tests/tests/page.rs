@@ -76,13 +76,11 @@ fn run_in_browser(part: &str, test: &str) {
 }
 
 #[test]
-#[ignore = "slow: runs a browser for minutes"]
 fn first_half_of_the_browser_tests_passes() {
     run_in_browser("1/2", "page::first_half_of_the_browser_tests_passes");
 }
 
 #[test]
-#[ignore = "slow: runs a browser for minutes"]
 fn second_half_of_the_browser_tests_passes() {
     run_in_browser("2/2", "page::second_half_of_the_browser_tests_passes");
 }

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use compat_tests::suite::{
-    install_dir, install_once, pytest, python, require_apt_packages, require_tool, run, source_dir,
+    install_dir, install_once, pytest, python, require_apt_packages, require_tool, run, skip,
+    source_dir,
 };
 use compat_tests::{TestNode, binary};
 
@@ -12,25 +13,23 @@ const SUITE: &str = "protocols";
 const S3_TOOLS: &str = "protocols/s3";
 const MQTT_CLIENTS: &str = "protocols/mqtt_clients";
 
-#[test]
-fn every_protocol_test_passes() {
+/// Installs the MQTT clients that are not written in Python. Returns false if the test has to be skipped.
+fn install_mqtt_clients() -> bool {
     let probe = ["sh", "-c", "command -v mosquitto_sub"];
     if !require_tool(SUITE, &["npm", "--version"])
         || !require_apt_packages(SUITE, &["mosquitto-clients"], &probe)
     {
-        return;
+        return false;
     }
     let mut npm = Command::new("npm");
     npm.args("ci --ignore-scripts --no-audit --no-fund --silent".split(' '));
     let installed = source_dir(MQTT_CLIENTS).join("node_modules");
     install_once(MQTT_CLIENTS, &["package-lock.json"], &installed, &mut [npm]);
-    let environment = [("LEVERET_BIN", binary().to_str().expect("a UTF-8 path"))];
-    pytest(&TestNode::start(&[]), SUITE, &environment);
+    true
 }
 
-/// Runs the tests that are marked `long`, and whose names match `keywords`. `.ci/run` runs those marked `idle_host` at its end.
-fn run_long_tests(keywords: &str) {
-    let options = format!("-m 'long and not idle_host and not peers' -k '{keywords}'");
+/// Runs the tests that pytest selects with these options. The tests in this file together select every test once.
+fn run_selected(options: &str) {
     // Maven's local repository is not safe for concurrent downloads, and other suites use the default one.
     let repository = install_dir(SUITE).join("maven");
     let inherited = std::env::var("MAVEN_OPTS").unwrap_or_default();
@@ -38,7 +37,7 @@ fn run_long_tests(keywords: &str) {
     let s3_server = s3_server().display().to_string();
     let environment = [
         ("LEVERET_BIN", binary().to_str().expect("a UTF-8 path")),
-        ("PYTEST_ADDOPTS", &options),
+        ("PYTEST_ADDOPTS", options),
         ("MAVEN_OPTS", &maven),
         ("S3_SERVER", &s3_server),
         // Optimising the C libraries of the clients takes much longer than their scenarios.
@@ -47,8 +46,38 @@ fn run_long_tests(keywords: &str) {
     pytest(&TestNode::start(&[]), SUITE, &environment);
 }
 
+/// Runs the tests that are marked `long`, and whose names match `keywords`.
+fn run_long_tests(keywords: &str) {
+    run_selected(&format!(
+        "-m 'long and not idle_host and not peers' -k '{keywords}'"
+    ));
+}
+
 #[test]
-#[ignore = "slow: kills nodes many times, and waits for timeouts"]
+fn every_protocol_test_passes() {
+    if install_mqtt_clients() {
+        run_selected("-m 'not long and not idle_host and not peers'");
+    }
+}
+
+#[test]
+fn tests_for_an_idle_host_pass() {
+    run_selected("-m 'idle_host and not peers'");
+}
+
+#[test]
+fn tests_with_peers_pass() {
+    if ["RABBITMQ_SERVER", "MOSQUITTO"]
+        .iter()
+        .any(|name| std::env::var_os(name).is_none())
+    {
+        skip("peers", "RABBITMQ_SERVER or MOSQUITTO is not set");
+    } else if install_mqtt_clients() {
+        run_selected("-m peers");
+    }
+}
+
+#[test]
 fn long_protocol_tests_pass() {
     run_long_tests("not _clients.py and not tiered_storage");
 }
@@ -58,7 +87,6 @@ fn s3_server() -> PathBuf {
 }
 
 #[test]
-#[ignore = "slow: installs MinIO, and waits for uploads and deletions"]
 fn tiered_storage_tests_pass() {
     if !require_tool(SUITE, &["micromamba", "--version"]) {
         return;
@@ -74,7 +102,6 @@ fn tiered_storage_tests_pass() {
 }
 
 #[test]
-#[ignore = "slow: compiles clients in five languages"]
 fn compiled_clients_run_their_scenarios() {
     let tools = [
         ["npm", "--version"],
@@ -105,19 +132,21 @@ fn the_protocol_suite_passes_its_lints() {
 }
 
 #[test]
-fn the_benchmark_scripts_pass_their_lints_and_type_checks() {
+fn the_scripts_of_the_benchmarks_and_of_ci_pass_their_lints_and_type_checks() {
     let Some(python) = python(SUITE) else {
         return;
     };
-    for arguments in [
-        "-m ruff check --no-cache",
-        "-m mypy --strict --cache-dir /dev/null .",
-    ] {
-        let mut check = Command::new(&python);
-        check
-            .args(arguments.split(' '))
-            .current_dir(source_dir("../benches/deployed"));
-        let (succeeded, text) = run(&install_dir(SUITE), check);
-        assert!(succeeded, "{text}");
+    for directory in ["../benches/deployed", "../.ci"] {
+        for arguments in [
+            "-m ruff check --no-cache",
+            "-m mypy --strict --cache-dir /dev/null .",
+        ] {
+            let mut check = Command::new(&python);
+            check
+                .args(arguments.split(' '))
+                .current_dir(source_dir(directory));
+            let (succeeded, text) = run(&install_dir(SUITE), check);
+            assert!(succeeded, "{text}");
+        }
     }
 }

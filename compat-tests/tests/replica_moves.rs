@@ -155,7 +155,6 @@ fn wait_for_replicas(cluster: &TestCluster, node: usize, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: moves twelve replicas under load"]
 async fn clients_notice_nothing_while_replicas_leave_a_node_and_return() {
     if skip_on_external_broker("starting a cluster") {
         return;
@@ -289,7 +288,6 @@ async fn pausable_proxy(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: waits until the leaders drop a node that does not respond"]
 async fn a_node_that_was_replaced_while_it_was_paused_deletes_its_replicas_and_serves_clients() {
     if skip_on_external_broker("starting a cluster") {
         return;

@@ -59,7 +59,6 @@ async fn every_shovel_forwards(cluster: &TestCluster, body: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: waits until a node counts as unreachable"]
 async fn shovels_are_spread_and_move_only_from_a_node_that_is_drained_or_lost() {
     if skip_on_external_broker("starting a cluster") {
         return;

@@ -143,7 +143,6 @@ fn python_amqpstorm() {
 
 /// Runs a real worker in each Celery configuration; see `app.py`.
 #[test]
-#[ignore = "slow: runs workers in four configurations"]
 fn python_celery() {
     let test_node = TestNode::start(SETTINGS);
     for mode in ["file", "rpc", "quorum", "sqs"] {

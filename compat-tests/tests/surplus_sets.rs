@@ -13,7 +13,6 @@ use lapin::types::FieldTable;
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: waits for a node's removal and a set's retirement"]
 async fn a_surplus_set_takes_no_new_queues_and_is_deleted_when_it_is_empty() {
     if skip_on_external_broker("starting a cluster") {
         return;

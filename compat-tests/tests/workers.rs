@@ -264,7 +264,6 @@ async fn workers_get_each_message_once_and_none_waits_behind_a_stuck_worker() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: kills nodes of a cluster"]
 async fn no_message_is_lost_when_the_node_of_the_workers_or_the_leader_dies() {
     if skip_on_external_broker("starting a cluster") {
         return;

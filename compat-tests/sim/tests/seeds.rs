@@ -77,7 +77,6 @@ fn word_after<'a>(line: &'a str, key: &str) -> &'a str {
 }
 
 #[test]
-#[ignore = "slow: simulates whole clusters"]
 fn no_confirmed_message_is_lost_with_any_seed() {
     let (next, lines) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let work = || {
@@ -107,7 +106,6 @@ fn no_confirmed_message_is_lost_with_any_seed() {
 }
 
 #[test]
-#[ignore = "slow: simulates whole clusters"]
 fn trace_is_determined_by_the_seed() {
     // Seed 10 has three nodes, SQS clients and backups.
     let trace = |seed| word_after(&run(seed).1, "trace ").to_owned();
@@ -117,7 +115,6 @@ fn trace_is_determined_by_the_seed() {
 }
 
 #[test]
-#[ignore = "slow: simulates whole clusters"]
 fn routing_check_fails_without_topology_leases() {
     let settings = [
         ("SIM_SEED", "10"),

@@ -187,7 +187,6 @@ async fn route_during(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: waits for the end of a lease during each of twelve faults"]
 async fn routing_is_linearizable_with_cut_links_frozen_nodes_and_drifting_clocks() {
     if skip_on_external_broker("starting a cluster") {
         return;

@@ -13,7 +13,6 @@ use super::{ALL, assert_one_cluster};
 const STRICT: &str = "--validate=strict --warnings-as-errors";
 
 #[test]
-#[ignore = "slow: installs and starts a Kubernetes API server"]
 fn chart_and_manifests_are_valid_and_their_pods_form_a_cluster() {
     let Some(tools) = install_tools() else { return };
     let server = ApiServer::start(tools);

@@ -97,7 +97,6 @@ fn a_shovel_that_reconnects_moves_only_the_rest_of_its_count() {
 }
 
 #[test]
-#[ignore = "slow: installs and starts RabbitMQ"]
 fn shovels_and_federation_links_keep_the_messages_that_their_destination_refuses() {
     if skip_on_external_broker("starting two brokers") {
         return;

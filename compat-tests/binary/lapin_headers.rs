@@ -1,7 +1,7 @@
 //! Header values of every AMQP type are delivered unchanged, including those that Python clients cannot send.
 
-use crate::common::{channel_with_queue, connect, persistent};
 use compat_tests::TestNode;
+use compat_tests::amqp::{channel_with_queue, connect, persistent};
 use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 

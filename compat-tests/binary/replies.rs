@@ -1,6 +1,8 @@
 //! Direct reply-to and reply queues in a cluster, where requester and responder are usually on different nodes.
 
-use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
+use std::time::Duration;
+
+use compat_tests::amqp::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
 use compat_tests::cluster::TestCluster;
 use compat_tests::skip_on_external_broker;
 use futures_util::StreamExt;
@@ -42,7 +44,12 @@ async fn a_reply_published_at_any_node_finds_its_requester() {
         .basic_consume(reply_to.into(), "".into(), no_ack, FieldTable::default())
         .await
         .expect("consuming");
-    for node in 0..cluster.len() {
+    // The second round follows the periodic repair of queues, which acts after two checks.
+    for round in 0..2 * cluster.len() {
+        let node = round % cluster.len();
+        if round == cluster.len() {
+            tokio::time::sleep(Duration::from_secs(11)).await;
+        }
         let connection = connect(&cluster.url(node)).await;
         let responder = connection.create_channel().await.expect("a channel");
         let queue = format!("rpc-{node}");
@@ -94,6 +101,38 @@ async fn a_reply_published_at_any_node_finds_its_requester() {
             assert_eq!(reply.routing_key.as_str(), key);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_policies_is_not_mistaken_for_a_batch_to_an_exclusive_queue() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let cluster = TestCluster::start();
+    let (requester, responder) = (
+        connect(&cluster.url(2)).await,
+        connect(&cluster.url(0)).await,
+    );
+    let requester = requester.create_channel().await.expect("a channel");
+    let declare = requester.queue_declare(
+        "replies".into(),
+        QueueDeclareOptions::exclusive(),
+        FieldTable::default(),
+    );
+    declare.await.expect("declared");
+    let responder = channel_with_queue(&responder, "requests", FieldTable::default()).await;
+    for length in 1..=3 {
+        let set_policy =
+            format!("rabbitmqctl set_policy other ^other$ {{\"max-length\":{length}}}");
+        cluster.run_tool(1, &set_policy).expect("the policy is set");
+        assert!(
+            publish_confirmed(&responder, "replies", b"reply")
+                .await
+                .expect("published")
+        );
+    }
+    let log = cluster.log(2);
+    assert!(!log.contains("invalid batch"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

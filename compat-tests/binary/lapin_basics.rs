@@ -1,6 +1,6 @@
 //! lapin against the broker: confirms, returns, nacks, visibility timeouts and shutdown.
 
-use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
+use compat_tests::amqp::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
 use compat_tests::{Broker, TestNode, skip_on_external_broker};
 use futures_util::StreamExt;
 use lapin::options::{

@@ -1,0 +1,88 @@
+"""Installs the programs that the tests do not install themselves. Each function returns the variables with which a test finds them."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+TOOLS = ROOT / "target/tools"
+LATEST_RELEASE = "1d015a93"
+
+Variables = dict[str, str]
+
+
+def run(*command: str | Path, cwd: Path = ROOT, **variables: str) -> None:
+    subprocess.run(command, cwd=cwd, env=os.environ | variables, stdin=subprocess.DEVNULL, check=True, timeout=3600)
+
+
+def apt_get(*arguments: str, cwd: Path = ROOT) -> None:
+    sudo = [] if os.getuid() == 0 else ["sudo", "-n"]
+    command = [*sudo, "env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-qq", "-o", "DPkg::Lock::Timeout=300"]
+    run(*command, "update")
+    run(*command, *arguments, cwd=cwd)
+
+
+def install_packages(**packages: str) -> None:
+    """Installs Debian packages. Each keyword is a program, and its value is the package that has it."""
+    if missing := [package for program, package in packages.items() if not shutil.which(program)]:
+        apt_get("install", "-y", "--no-install-recommends", *missing)
+
+
+def unpack_programs(package: str, *paths: str) -> Variables:
+    """Takes programs out of a Debian package. Installing it would start its server."""
+    directory = TOOLS / package
+    if not (directory / "bin").exists():
+        shutil.rmtree(directory, ignore_errors=True)
+        (directory / "links").mkdir(parents=True)
+        apt_get("download", "-o", "APT::Sandbox::User=root", package, cwd=directory)
+        run("dpkg", "--extract", *directory.glob("*.deb"), directory / "files")
+        for path in paths:
+            (directory / "links" / Path(path).name).symlink_to((directory / "files" / path).resolve(strict=True))
+        (directory / "links").rename(directory / "bin")
+    return {"PATH": f"{directory / 'bin'}:{os.environ['PATH']}"}
+
+
+def prometheus() -> Variables:
+    return unpack_programs("prometheus", "usr/bin/prometheus", "usr/bin/promtool")
+
+
+def rabbitmqadmin() -> Variables:
+    """Both versions: the script of RabbitMQ 3, and the Rust program that has replaced it."""
+    root = TOOLS / "rabbitmqadmin"
+    if not (root / "bin/rabbitmqadmin").exists():
+        run("cargo", "install", "--quiet", "--debug", "--locked", "--root", root, "rabbitmqadmin@2.35.0", CARGO_PROFILE_DEV_DEBUG="0")
+    return unpack_programs("rabbitmq-server", "usr/bin/rabbitmqadmin") | {"RABBITMQADMIN_V2": str(root / "bin/rabbitmqadmin")}
+
+
+def peers() -> Variables:
+    """RabbitMQ, Mosquitto and HAProxy."""
+    prefix = TOOLS / "rabbitmq"
+    if not (prefix / "bin/rabbitmq-server").exists():
+        channel = ["--override-channels", "--channel", "conda-forge"]
+        run("micromamba", "create", "--quiet", "--yes", *channel, "--file", "compat-tests/tests/rabbitmq/tools.txt", "--prefix", prefix)
+    install_packages(mosquitto="mosquitto", haproxy="haproxy")
+    return {"RABBITMQ_SERVER": str(prefix / "bin/rabbitmq-server"), "MOSQUITTO": shutil.which("mosquitto") or "mosquitto"}
+
+
+def image_tools() -> Variables:
+    install_packages(buildah="buildah", debootstrap="debootstrap", curl="curl", ip="iproute2", jq="jq")
+    return {}
+
+
+def latest_release() -> Variables:
+    """Builds the latest release from the history of the repository, unless COMPAT_RELEASED has it or the history is incomplete."""
+    has_commit = subprocess.run(["git", "cat-file", "-e", LATEST_RELEASE], cwd=ROOT, capture_output=True).returncode == 0
+    if "COMPAT_RELEASED" in os.environ or not has_commit:
+        return {}
+    packed, source = TOOLS / "released" / LATEST_RELEASE / "leveret.zst", TOOLS / "released-source"
+    if not packed.exists():
+        shutil.rmtree(source, ignore_errors=True)
+        source.mkdir(parents=True)
+        packed.parent.mkdir(parents=True, exist_ok=True)
+        run("git", "archive", "--output", source / "source.tar", LATEST_RELEASE)
+        run("tar", "--extract", "--file", "source.tar", cwd=source)
+        run("cargo", "build", "--quiet", "--locked", "--target-dir", "target", cwd=source, CARGO_PROFILE_DEV_DEBUG="0")
+        run("zstd", "--quiet", source / "target/debug/leveret", "-o", packed)
+        shutil.rmtree(source)
+    return {"COMPAT_RELEASED": str(TOOLS / "released")}
