@@ -9,6 +9,8 @@
 
 mod matching;
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Number, Value};
 
 use leveret_amqp::attributes::Attributes;
@@ -17,8 +19,9 @@ use leveret_base::network::Network;
 
 const KEYS_MAX: usize = 5;
 const COMBINATIONS_MAX: usize = 150;
-/// The limit on the conditions of a policy, including each value of `anything-but`. Each is compared with every element of a list.
-const CONDITIONS_MAX: usize = 500;
+/// The limit on the comparisons for one value of a message, which bounds the time for a long list of values. The strings and numbers of
+/// `anything-but` are looked up, so only the size of the policy limits their number.
+const COMPARISONS_MAX: usize = 5000;
 const NUMBER_MAX: f64 = 1e9;
 /// Numbers are compared to five decimal places.
 const PRECISION_SCALE: f64 = 1e5;
@@ -62,8 +65,54 @@ impl Comparison {
     }
 }
 
+/// Returns a number in units of its last significant decimal place.
+fn scaled(number: f64) -> f64 {
+    (number * PRECISION_SCALE).round()
+}
+
 fn is_equal(a: f64, b: f64) -> bool {
-    (a * PRECISION_SCALE).round() == (b * PRECISION_SCALE).round()
+    scaled(a) == scaled(b)
+}
+
+/// The values that `anything-but` excludes.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Exclusions {
+    texts: BTreeSet<Text>,
+    /// The [`scaled`] numbers. They are at most [`NUMBER_MAX`], so a message's number that saturates equals none of them.
+    numbers: BTreeSet<i64>,
+    /// The conditions that cannot be looked up, such as `prefix`.
+    others: Vec<Condition>,
+}
+
+impl Exclusions {
+    fn read(items: &[Value]) -> Result<Self, Text> {
+        let mut all = Self::default();
+        for item in items {
+            match (condition(item)?, item.as_f64()) {
+                (Condition::Equals(Value::String(text)), _) => _ = all.texts.insert(text),
+                (_, Some(number)) => _ = all.numbers.insert(scaled(number) as i64),
+                (other, None) => all.others.push(other),
+            }
+        }
+        Ok(all)
+    }
+
+    fn contains(&self, value: &Value) -> bool {
+        let has_number = |number| self.numbers.contains(&(scaled(number) as i64));
+        value.as_str().is_some_and(|text| self.texts.contains(text))
+            || value.as_f64().is_some_and(has_number)
+            || self.others.iter().any(|other| other.matches(value))
+    }
+
+    fn comparisons(&self) -> usize {
+        let lookup = (self.texts.len() + self.numbers.len() + 1).ilog2() as usize;
+        1 + lookup
+            + self
+                .others
+                .iter()
+                .map(Condition::comparisons)
+                .sum::<usize>()
+    }
 }
 
 /// A condition on one value.
@@ -78,7 +127,7 @@ enum Condition {
     Wildcard(Vec<Text>),
     Numeric(Vec<(Comparison, f64)>),
     Cidr(Network),
-    None(Vec<Condition>),
+    AnythingBut(Exclusions),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -165,11 +214,11 @@ fn combinations(rules: &[Rule], depth: usize) -> Result<usize, Text> {
     })
 }
 
-fn count_conditions(rules: &[Rule]) -> usize {
+fn count_comparisons(rules: &[Rule]) -> usize {
     let count = |rule: &Rule| match rule {
-        Rule::Field(_, conditions) => conditions.iter().map(Condition::count).sum(),
-        Rule::Nested(_, rules) => 1 + count_conditions(rules),
-        Rule::AnyOf(branches) => branches.iter().map(|rules| count_conditions(rules)).sum(),
+        Rule::Field(_, conditions) => conditions.iter().map(Condition::comparisons).sum(),
+        Rule::Nested(_, rules) => 1 + count_comparisons(rules),
+        Rule::AnyOf(branches) => branches.iter().map(|rules| count_comparisons(rules)).sum(),
     };
     rules.iter().map(count).sum()
 }
@@ -219,10 +268,10 @@ fn keyword(word: &str, value: &Value) -> Result<Condition, Text> {
             let malformed = |()| "FilterPolicy: Malformed CIDR".to_owned();
             Condition::Cidr(network.map_err(malformed)?)
         }
-        "anything-but" => Condition::None(match value {
-            Value::Array(items) => items.iter().map(condition).collect::<Result<_, _>>()?,
-            one => vec![condition(one)?],
-        }),
+        "anything-but" => Condition::AnythingBut(Exclusions::read(match value {
+            Value::Array(items) => items,
+            one => std::slice::from_ref(one),
+        })?),
         "numeric" => numeric(value)?,
         _ => return Err(format!("FilterPolicy: Unrecognized match type {word}")),
     })
@@ -290,9 +339,9 @@ fn matches_wildcard(parts: &[Text], text: &str) -> bool {
 
 impl Condition {
     /// Returns the number of comparisons that it can take.
-    fn count(&self) -> usize {
+    fn comparisons(&self) -> usize {
         match self {
-            Self::None(others) => 1 + others.iter().map(Self::count).sum::<usize>(),
+            Self::AnythingBut(excluded) => excluded.comparisons(),
             Self::Wildcard(parts) => parts.len(),
             _ => 1,
         }
@@ -319,7 +368,7 @@ impl Condition {
                 let mut ranges = ranges.iter();
                 ranges.all(|(comparison, bound)| comparison.matches(value, *bound))
             }),
-            Self::None(others) => !others.iter().any(|other| other.matches(value)),
+            Self::AnythingBut(excluded) => !excluded.contains(value),
         }
     }
 }
@@ -368,7 +417,9 @@ impl FilterPolicy {
             _ if rules.len() > KEYS_MAX => {
                 "FilterPolicy: Filter policy can not have more than 5 keys".to_owned()
             }
-            Ok(..=COMBINATIONS_MAX) if count_conditions(&rules) <= CONDITIONS_MAX => return Ok(()),
+            Ok(..=COMBINATIONS_MAX) if count_comparisons(&rules) <= COMPARISONS_MAX => {
+                return Ok(());
+            }
             Ok(_) => TOO_COMPLEX.to_owned(),
             Err(reason) => reason,
         };
@@ -397,7 +448,7 @@ impl FilterPolicy {
         } else {
             property_bytes
         };
-        bytes.saturating_mul(PARSING + count_conditions(&self.rules))
+        bytes.saturating_mul(PARSING + count_comparisons(&self.rules))
     }
 
     /// Returns whether a message matches the policy. `attributes` is called only if the policy applies to them.

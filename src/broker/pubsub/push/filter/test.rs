@@ -200,10 +200,33 @@ fn stored_policy_with_an_empty_list_still_filters() {
 }
 
 #[test]
-fn long_exclusion_list_is_refused() {
-    let policy = |count| json!({"a": [{"anything-but": vec![1; count]}]}).to_string();
-    assert!(FilterPolicy::check(&policy(499), true).is_ok());
-    assert!(FilterPolicy::check(&policy(500), true).is_err());
+fn long_exclusion_list_is_accepted_and_takes_few_comparisons() {
+    let values = (0..10_000).flat_map(|number| [json!(number), json!(format!("id {number}"))]);
+    let text = json!({"a": [{"anything-but": values.collect::<Vec<_>>()}]}).to_string();
+    assert_eq!(FilterPolicy::check(&text, true), Ok(()));
+    let policy = FilterPolicy::read(&text, true).unwrap();
+    assert!(count_comparisons(&policy.rules) < 20);
+    for (value, expected) in [
+        (json!(9999), false),
+        (json!(7.000_001), false),
+        (json!(-0.0), false),
+        (json!("id 9999"), false),
+        (json!(7.5), true),
+        (json!(1e300), true),
+        (json!("7"), true),
+        (json!([1, "id 10000"]), true),
+    ] {
+        let body = json!({"a": value}).to_string();
+        let accepted = policy.accepts(Attributes::new, body.as_bytes());
+        assert_eq!(accepted, expected, "{body}");
+    }
+}
+
+#[test]
+fn exclusions_that_cannot_be_looked_up_are_limited() {
+    let policy = |count| json!({"a": [{"anything-but": vec![json!({"prefix": "x"}); count]}]});
+    assert!(FilterPolicy::check(&policy(4999).to_string(), true).is_ok());
+    assert!(FilterPolicy::check(&policy(5000).to_string(), true).is_err());
 }
 
 #[test]
