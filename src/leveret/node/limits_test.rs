@@ -146,3 +146,44 @@ async fn vhost_limit_applies_to_open_connections_until_removed() {
     declared("b").await.expect("declared");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn import_omits_the_delivery_limits_that_a_declaration_must_not_have() {
+    let node = TestNode::start(&[]).await;
+    let cases = [
+        (json!({"x-max-in-flight": 0}), json!({})),
+        (
+            json!({"x-max-in-flight": "many", "x-max-delivery-rate": 5}),
+            json!({"x-max-delivery-rate": 5}),
+        ),
+        (
+            json!({"x-max-delivery-rate": "fast", "x-delivery-burst": 5, "x-message-keys": 1}),
+            json!({}),
+        ),
+        (
+            json!({"x-max-in-flight": 5, "x-parts": 2}),
+            json!({"x-parts": 2}),
+        ),
+        (
+            json!({"x-max-in-flight": 5, "x-queue-type": "stream"}),
+            json!({}),
+        ),
+    ];
+    let import = async |name: &str, arguments| {
+        let queue = json!({"vhost": "/", "name": name, "durable": true, "auto_delete": false, "arguments": arguments});
+        let definitions = json!({"queues": [queue]});
+        node.api("POST", "/definitions", &definitions).await
+    };
+    for (number, (arguments, expected)) in cases.into_iter().enumerate() {
+        let path = format!("/queues/%2F/{number}");
+        let declaration = json!({"durable": true, "arguments": arguments});
+        assert_eq!(node.api("PUT", &path, &declaration).await.0, 400);
+        let (status, response) = import(&number.to_string(), arguments).await;
+        assert_eq!(status, 204, "{response}");
+        let mut stored = node.api("GET", &path, &json!({})).await.1["arguments"].take();
+        stored.as_object_mut().unwrap().remove("x-queue-type");
+        assert_eq!(stored, expected);
+    }
+    assert_eq!(import("other", json!({"x-max-length": -1})).await.0, 400);
+    node.stop().await;
+}

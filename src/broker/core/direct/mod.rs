@@ -236,6 +236,9 @@ impl DirectClient {
 
     /// Creates a queue without checking permissions.
     ///
+    /// It omits an unusable delivery limit or key mode, and logs a warning. RabbitMQ and releases before 0.4.0 accept any value for these
+    /// arguments, so their exports can contain one.
+    ///
     /// # Errors
     /// The topology rejected the declaration.
     pub async fn import_queue(
@@ -259,7 +262,7 @@ impl DirectClient {
             }
             false => vec![cluster.local()],
         };
-        let command = TopologyCommand::DeclareQueue(DeclareQueue {
+        let mut declare = DeclareQueue {
             vhost: self.0.vhost.to_string(),
             name,
             relaxed: false,
@@ -273,7 +276,13 @@ impl DirectClient {
             incarnation: cluster.pipe().incarnation,
             sets,
             user: String::new(),
-        });
+        };
+        let topology = cluster.topology();
+        for error in topology.read(|topology| topology.remove_unusable_limits(&mut declare)) {
+            let reason = error.text.as_str();
+            tracing::warn!(reason, "importing a queue without an unusable argument");
+        }
+        let command = TopologyCommand::DeclareQueue(declare);
         while let TopologyReply::Queue { record, created } =
             self.0.change_topology(command.clone()).await?
             && !self.0.ensure_queue_exists(&record, created).await?

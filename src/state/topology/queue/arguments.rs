@@ -271,12 +271,43 @@ pub(crate) fn validate(
     }
     for (key, kinds, _) in BY_NAME.iter().filter(known) {
         if kinds & bit(kind) == 0 && lookup(arguments, key).is_some() {
-            let module = kind.module();
-            let text = format!("invalid arg '{key}' for {title} of queue type {module}");
-            return Err(precondition(text));
+            return Err(invalid_for_type(key, &title, kind));
         }
     }
     Ok(())
+}
+
+fn invalid_for_type(key: &str, title: &str, kind: QueueKind) -> BrokerError {
+    let module = kind.module();
+    precondition(format!(
+        "invalid arg '{key}' for {title} of queue type {module}"
+    ))
+}
+
+/// Removes the arguments for delivery limits and message keys that [`validate`] refuses, and returns its error for each.
+pub(crate) fn remove_unusable_limits(
+    title: &str,
+    kind: QueueKind,
+    arguments: &mut FieldTable,
+) -> Vec<BrokerError> {
+    let mut errors = Vec::new();
+    // The table lists each rate before its burst, so a burst is removed with the rate that it needs.
+    for (key, kinds, rule) in TABLE {
+        let (ArgumentRule::Limit(_), Some(value)) = (rule, lookup(arguments, key)) else {
+            continue;
+        };
+        if kinds & bit(kind) == 0 {
+            errors.push(invalid_for_type(key, title, kind));
+        } else if let Err(reason) = check((key, *rule), value, arguments, ClusterLevel::NEWEST) {
+            errors.push(invalid(key, title, &reason));
+        } else {
+            continue;
+        }
+        let mut rest = arguments.inner().clone();
+        rest.retain(|name, _| name.as_str() != *key);
+        *arguments = rest.into();
+    }
+    errors
 }
 
 /// The error for an unknown queue type.

@@ -37,6 +37,17 @@ fn check_dead_letter_type(declare: &DeclareQueue) -> Result<(), BrokerError> {
 }
 
 impl Topology {
+    /// Removes the arguments for delivery limits and message keys that would make a declaration fail, and returns the error for each.
+    pub fn remove_unusable_limits(&self, declare: &mut DeclareQueue) -> Vec<BrokerError> {
+        let kind = self.vhosts.settings(&declare.vhost).and_then(|vhost| {
+            QueueKind::from_name(effective_type(declare, &vhost.default_queue_type).as_bytes())
+        });
+        let title = queue_title(&declare.vhost, &declare.name);
+        kind.map_or_else(Vec::new, |kind| {
+            super::arguments::remove_unusable_limits(&title, kind, &mut declare.arguments)
+        })
+    }
+
     pub(crate) fn declare_queue(
         &mut self,
         now: Millis,
