@@ -1,6 +1,7 @@
 //! A parser for the Erlang terms in `rabbitmq.config`, `advanced.config`, `enabled_plugins` and JMS selectors.
 //!
 //! It supports atoms, strings, binaries, numbers, lists, tuples and maps. A term ends with a dot. Nothing is evaluated.
+//! A binary must be text or DER, such as a certificate. The latter is read as `{der, [Byte, …]}`.
 
 /// One term.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -305,6 +306,13 @@ impl<'t> TermReader<'t> {
         loop {
             self.skip_whitespace();
             if self.take(">>") {
+                // A DER sequence of 128 bytes or more starts like this, and UTF-8 never does.
+                if let [0x30, 0x81..=0x83, ..] = bytes[..] {
+                    let number = |byte: &u8| ErlangTerm::Number(byte.to_string());
+                    let bytes = ErlangTerm::List(bytes.iter().map(number).collect());
+                    let tag = ErlangTerm::Atom("der".to_owned());
+                    return Ok(ErlangTerm::Tuple(vec![tag, bytes], self.line));
+                }
                 let text = String::from_utf8(bytes);
                 return text
                     .map(ErlangTerm::Text)

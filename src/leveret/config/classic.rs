@@ -5,6 +5,9 @@
 
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
 use super::classic_names::{RENAMED, conf_key};
 use super::file::{Assignment, ConfigLocation};
 use super::keys::Effect;
@@ -232,6 +235,15 @@ fn listener(term: &ErlangTerm) -> Option<String> {
     }
 }
 
+/// Converts a member of `cacerts`. A certificate in DER becomes base64, and a term of another kind keeps its text.
+fn certificate(term: &ErlangTerm) -> Option<String> {
+    let Some(("der", ErlangTerm::List(bytes), _)) = pair(term) else {
+        return scalar(term).or_else(|| Some(term.to_string()));
+    };
+    let bytes = bytes.iter().map(|byte| scalar(byte)?.parse().ok());
+    Some(STANDARD.encode(bytes.collect::<Option<Vec<u8>>>()?))
+}
+
 /// Converts `{Module, {internal, [{dir, Path}, {http, Timeout}]}}`.
 fn revocation_sources(cache: &ErlangTerm) -> Option<Vec<(String, String)>> {
     let ("ssl_crl_cache" | "ssl_crl_hash_dir", database, _) = pair(cache)? else {
@@ -265,6 +277,11 @@ fn convert_special_form(key: &str, value: &ErlangTerm) -> Option<Vec<(String, St
             Some(vec![own_value("none")])
         }
         (_, ErlangTerm::List(all)) if is_listeners => numbered(all, listener),
+        ("amqp_client.ssl_options.cacerts" | "amqp10_client.ssl_options.cacerts", _) => match value
+        {
+            ErlangTerm::List(all) => numbered(all, certificate),
+            one => numbered(std::slice::from_ref(one), certificate),
+        },
         // A cache of another kind keeps its text, and is then reported as an invalid source.
         _ if key.ends_with(".crl_sources") => {
             revocation_sources(value).or_else(|| Some(vec![("1".to_owned(), value.to_string())]))

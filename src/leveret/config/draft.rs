@@ -57,6 +57,8 @@ pub struct ConfigDraft {
     pub left_out: [bool; 2],
     /// Whether the trust store has a directory, or `enabled_plugins` lists it.
     pub(super) has_trust_store: bool,
+    /// The certificates of each `cacerts` key by its name, for `amqp_client` and for `amqp10_client`.
+    pub(super) link_authorities: [BTreeMap<String, Vec<Vec<u8>>>; 2],
 }
 
 /// One listener's TLS settings, as read from the sources.
@@ -151,6 +153,7 @@ impl ConfigDraft {
             node_port: super::AMQP_PORT,
             left_out: [false; 2],
             has_trust_store: false,
+            link_authorities: Default::default(),
         }
     }
 

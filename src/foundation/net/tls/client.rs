@@ -1,22 +1,30 @@
 //! TLS for the broker's outgoing connections. The server's certificate and host name are verified unless the options turn that off.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use rustls::crypto::ring;
+use rustls::pki_types::CertificateDer;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use super::files::{CERTIFICATE_BEGIN, CERTIFICATE_END};
 use super::revocation::{RevocationChecker, RevocationOptions};
 use super::verify::ServerVerifier;
 use super::{ClientStream, TlsError, files};
 
+/// The start of a value of [`TlsClientOptions::authorities`] that contains the certificates instead of naming their file.
+const PEM_DATA_URL: &str = "data:application/x-pem-file,";
+
 /// The TLS settings of a client, such as the query parameters of an `amqps` URI.
 #[derive(Clone, PartialEq, Eq)]
 pub struct TlsClientOptions {
-    /// The CA certificates that verify the server. Without them, those that the host trusts apply.
+    /// The CA certificates that verify the server: their file, or the `data:` URL that [`Self::set_authorities`] stores. Without them,
+    /// those that the host trusts apply.
     pub authorities: Option<PathBuf>,
     /// The client certificate.
     pub certificate: Option<PathBuf>,
@@ -56,6 +64,18 @@ impl TlsClientOptions {
         self.server_name = (!self.accepts_any_name).then(|| value.to_owned());
     }
 
+    /// Trusts only these CA certificates, which are in DER. If there are none, [`build`] fails.
+    pub fn set_authorities<'a>(&mut self, certificates: impl IntoIterator<Item = &'a Vec<u8>>) {
+        let block = |der| {
+            format!(
+                "{CERTIFICATE_BEGIN}\n{}\n{CERTIFICATE_END}\n",
+                STANDARD.encode(der)
+            )
+        };
+        let pem: String = certificates.into_iter().map(block).collect();
+        self.authorities = Some(format!("{PEM_DATA_URL}{pem}").into());
+    }
+
     /// Reads the files, and performs the handshake with `host`. The files are read each time, so a renewed certificate needs no reload.
     /// The caller sets the deadline.
     ///
@@ -92,7 +112,7 @@ pub fn build(options: &TlsClientOptions) -> Result<ClientConfig, TlsError> {
         let authorities = options
             .authorities
             .as_deref()
-            .map(files::certificates)
+            .map(read_authorities)
             .transpose()?
             .unwrap_or_default();
         let mut roots = if authorities.is_empty() {
@@ -136,6 +156,16 @@ pub fn system_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(found.certs);
     roots
+}
+
+fn read_authorities(source: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    match source
+        .to_str()
+        .and_then(|text| text.strip_prefix(PEM_DATA_URL))
+    {
+        Some(pem) => files::parse_certificates(Path::new("cacerts"), pem.as_bytes()),
+        None => files::certificates(source),
+    }
 }
 
 fn identity(options: &TlsClientOptions) -> Result<Option<Arc<SingleCertAndKey>>, TlsError> {

@@ -1,8 +1,10 @@
-//! Reads certificates and keys from PEM files.
+//! Reads certificates and keys from PEM files, and CA certificates from configuration values.
 
 use std::path::Path;
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use pkcs8::{EncryptedPrivateKeyInfo, SecretDocument};
 use rustls::crypto::ring;
 use rustls::pki_types::pem::{self, PemObject};
@@ -16,6 +18,8 @@ use x509_parser::x509::X509Version;
 use super::TlsError;
 use super::version1::with_readable_key;
 
+pub(super) const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+pub(super) const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 const ENCRYPTED_BEGIN: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
 const ENCRYPTED_END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
 const RSA_BITS_MIN: usize = 2048;
@@ -60,6 +64,31 @@ pub(super) fn parse_certificates(
         true => Err(content_error(path, "no certificate (PEM is expected)")),
         false => Ok(found),
     }
+}
+
+/// Returns the certificates that a value of `cacerts` gives: as PEM, as DER in base64, or as the path of a PEM or DER file.
+/// The result is empty if the value is none of these.
+#[must_use]
+pub fn configured_certificates(value: &str) -> Vec<Vec<u8>> {
+    let is_certificate = |der: &Vec<u8>| parse_x509_certificate(der).is_ok();
+    // A line of rabbitmq.conf cannot contain line breaks, so PEM may lack them or spell them as `\n`.
+    let decode = |text: &str| {
+        let text: String = text.replace("\\n", "").split_whitespace().collect();
+        STANDARD.decode(text).ok().filter(is_certificate)
+    };
+    let from_text = |text: &str| {
+        let blocks = text.split(CERTIFICATE_BEGIN).skip(1);
+        let blocks = blocks.map(|block| decode(block.split_once(CERTIFICATE_END)?.0));
+        match text.contains(CERTIFICATE_BEGIN) {
+            true => blocks.collect(),
+            false => decode(text).map(|der| vec![der]),
+        }
+    };
+    let from_file = || match std::fs::read(value).ok()? {
+        der if is_certificate(&der) => Some(vec![der]),
+        text => from_text(&String::from_utf8_lossy(&text)),
+    };
+    from_text(value).or_else(from_file).unwrap_or_default()
 }
 
 /// Reads the first private key in a file.

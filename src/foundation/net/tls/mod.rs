@@ -34,7 +34,7 @@ pub use client::{
     TlsClientOptions, build as build_client, build_with_roots as build_client_with_roots,
     system_roots,
 };
-pub use files::certificates;
+pub use files::{certificates, configured_certificates};
 pub use handshake::{accept, checked, connect};
 pub use name::{AlternativeName, CertificateInfo, NameFrom, PeerCertificate};
 pub use nodes::InterNodeTls;

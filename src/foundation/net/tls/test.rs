@@ -460,6 +460,13 @@ async fn outgoing_connection_verifies_the_ca_and_the_host_name_unless_told_not_t
         }
         options
     };
+    let listing = |files: &[&str]| {
+        let paths = files.iter().map(|file| case.dir.path().join(file));
+        let found = paths.flat_map(|path| configured_certificates(path.to_str().unwrap()));
+        let mut options = TlsClientOptions::default();
+        options.set_authorities(&found.collect::<Vec<_>>());
+        options
+    };
     let unverified = TlsClientOptions {
         verify: false,
         ..TlsClientOptions::default()
@@ -469,6 +476,13 @@ async fn outgoing_connection_verifies_the_ca_and_the_host_name_unless_told_not_t
         (TlsClientOptions::default(), "localhost", "not trusted"),
         (trusting("other.pem", None), "localhost", "not trusted"),
         (trusting("absent.pem", None), "localhost", "absent.pem"),
+        (listing(&["other.pem", "ca.pem"]), "localhost", "connected"),
+        (listing(&["other.pem"]), "localhost", "not trusted"),
+        (
+            listing(&["absent.pem"]),
+            "localhost",
+            "cacerts: no certificate",
+        ),
         (
             trusting("ca.pem", None),
             "127.0.0.1",

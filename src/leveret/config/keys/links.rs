@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Effect, Remark, ignored, refused, set, text};
+use super::{ConfigKey, Effect, Remark, ignored, set, text};
 use crate::config::source::decrypt_value;
 use leveret_base::erlang::ErlangTerm;
 use leveret_shovel::ShovelDefinition;
@@ -21,6 +21,33 @@ fn path(field: &mut Option<PathBuf>, value: &str) -> Result<Remark, Expected> {
     text(&mut path, value)?;
     *field = Some(path.into());
     Ok(None)
+}
+
+/// As in Erlang's TLS, `cacerts` overrides `cacertfile`, whichever comes first.
+const CACERTS_OVERRIDES: &str =
+    "`cacerts` overrides `cacertfile`, so the certificates in that file are not trusted";
+
+fn authority_file(d: &mut ConfigDraft, _: &str, value: &str) -> Result<Remark, Expected> {
+    match d.link_authorities[0].is_empty() {
+        true => path(&mut d.config.link_tls.authorities, value),
+        false => Ok(Some(CACERTS_OVERRIDES)),
+    }
+}
+
+/// As in RabbitMQ, a value that is not a certificate does not stop the node. The host's CAs never take its place.
+fn authority(d: &mut ConfigDraft, name: &str, value: &str) -> Result<Remark, Expected> {
+    let (listed, options) = (&mut d.link_authorities[0], &mut d.config.link_tls);
+    let certificates = leveret_net::tls::configured_certificates(value);
+    let remark = if certificates.is_empty() {
+        Some(
+            "it is neither a certificate nor a readable file of certificates; links trust only the other entries of `cacerts`",
+        )
+    } else {
+        (listed.is_empty() && options.authorities.is_some()).then_some(CACERTS_OVERRIDES)
+    };
+    listed.insert(name.to_owned(), certificates);
+    options.set_authorities(listed.values().flatten());
+    Ok(remark)
 }
 
 fn server_name(d: &mut ConfigDraft, _: &str, value: &str) -> Result<Remark, Expected> {
@@ -67,18 +94,18 @@ fn amqp10_option(d: &mut ConfigDraft, option: &str, value: &str) -> Result<Remar
         .map(|(row, name)| (row.effect, name))
     {
         Some((Effect::Set(set), name)) => {
-            let swap = |config: &mut crate::config::Config| {
+            let swap = |d: &mut ConfigDraft| {
+                d.link_authorities.swap(0, 1);
                 std::mem::swap(
-                    &mut config.link_tls,
-                    config.amqp10_link_tls.get_or_insert_default(),
+                    &mut d.config.link_tls,
+                    d.config.amqp10_link_tls.get_or_insert_default(),
                 )
             };
-            swap(&mut d.config);
+            swap(d);
             let result = set(d, &name, value);
-            swap(&mut d.config);
+            swap(d);
             result
         }
-        Some((Effect::Refused(remedy), _)) => Err(format!("no such key; {remedy}")),
         _ => Ok(Some(FIXED)),
     }
 }
@@ -106,7 +133,14 @@ pub(super) static TLS: &[ConfigKey] = &[
         "path",
         "",
         "CA certificates; by default, those that the host trusts",
-        |d, _, v| path(&mut d.config.link_tls.authorities, v),
+        authority_file,
+    ),
+    set(
+        "amqp_client.ssl_options.cacerts.$name",
+        "certificate or path",
+        "",
+        "a CA certificate as PEM or as DER in base64, or a file that is read at startup; overrides `cacertfile`",
+        authority,
     ),
     set(
         "amqp_client.ssl_options.certfile",
@@ -150,10 +184,6 @@ pub(super) static TLS: &[ConfigKey] = &[
     REVOCATION[1],
     REVOCATION[2],
     REVOCATION[3],
-    refused(
-        "amqp_client.ssl_options.cacerts.$name",
-        "put the CA certificates into the file that `cacertfile` names",
-    ),
     ignored("amqp_client.ssl_options", "`none` is the default"),
     ignored("amqp_client.ssl_options.*", FIXED).named(&[FIXED_NAMES]),
     set(

@@ -1,6 +1,7 @@
 //! Tests that load files and environment variables, and check the resulting [`Config`] or errors.
 
 mod in_force;
+mod links;
 mod listeners;
 mod sources;
 mod values;

@@ -312,11 +312,6 @@ fn unsupported_restriction_in_erlang_terms_is_an_error() {
             "crl_sources",
         ),
         (
-            "amqp_client",
-            r#"{ssl_options, [{cacerts, [<<"x">>]}]}"#,
-            "cacerts",
-        ),
-        (
             "rabbitmq_auth_backend_ldap",
             "{vhost_acess_query, {constant, false}}",
             "vhost_acess_query",
