@@ -29,7 +29,7 @@ pub mod read;
 pub mod references;
 pub mod secret;
 pub mod source;
-pub use leveret_base::erlang as terms;
+pub mod terms;
 pub mod value;
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -53,6 +53,11 @@ use leveret_trace::CollectorEndpoint;
 
 pub use file::{ConfigError, ConfigErrors, ConfigLocation};
 pub use source::{ListenerOverride, Loaded, Note, Sources, load};
+#[expect(deprecated, reason = "programs of 0.2.0 use these names")]
+pub use {
+    file::{Place, Problems},
+    source::Door,
+};
 
 /// A limit, either as a fraction of memory or in bytes.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -423,15 +428,3 @@ impl Default for Config {
         }
     }
 }
-
-/// The name of [`ListenerOverride`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `ListenerOverride`")]
-pub type Door = ListenerOverride;
-
-/// The name of [`ConfigLocation`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `ConfigLocation`")]
-pub type Place = ConfigLocation;
-
-/// The name of [`ConfigErrors`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `ConfigErrors`")]
-pub type Problems = ConfigErrors;

@@ -1,6 +1,7 @@
 //! Leveret, a replicated message broker that RabbitMQ clients use unchanged.
 //!
 //! A program starts a node through [`config`] and [`node`]. These two modules keep their interface from one release to the next.
+//! `docs/contributing/embedding.md` has the details, and the programs in `compat-tests/binary/embedded` check them.
 //!
 //! **All other modules are internal.** They re-export the workspace's crates for the `leveret` binary, the benchmarks, the fuzz targets
 //! and the simulation, and may change in any release, except for the types that `config` and `node` use.
@@ -27,6 +28,15 @@ pub mod broker {
     #[cfg(feature = "sim")]
     pub use leveret_session::pipe;
     pub use leveret_session::{AmqpServer, AmqpSettings};
+
+    /// The name of [`AccessConfig`] before 0.3.0.
+    #[deprecated(since = "0.3.0", note = "renamed to `AccessConfig`")]
+    pub type Access = AccessConfig;
+
+    /// The socket options of a listener.
+    pub mod listener {
+        pub use leveret_net::socket::SocketOptions;
+    }
 }
 
 /// Internal: the management API and the HTTP front ends.
@@ -46,6 +56,14 @@ pub mod http {
     /// The name of [`PasswordPolicy`] before 0.3.0.
     #[deprecated(since = "0.3.0", note = "renamed to `PasswordPolicy`")]
     pub type Passwords = PasswordPolicy;
+
+    /// The management API.
+    pub mod api {
+        pub use leveret_management::api::*;
+
+        #[expect(deprecated, reason = "programs of 0.2.0 use these names")]
+        pub use super::{Front, Passwords};
+    }
 
     /// The control socket, which [`crate::node::Running::start`] takes.
     pub mod control {
@@ -72,8 +90,13 @@ pub mod http {
 /// Internal: the replicated state machines.
 pub mod model {
     pub use leveret_queue::{Meta, batch, set};
-    pub use leveret_topology as topology;
     pub use leveret_topology::route;
+
+    /// The topology's state machine.
+    pub mod topology {
+        pub use leveret_queue::set::mqtt::RetainedLimits;
+        pub use leveret_topology::*;
+    }
 }
 
 /// Internal: replicas, inter-node RPC and the controller.
@@ -91,6 +114,10 @@ pub mod cluster {
     /// The name of [`LeaveReason`] before 0.3.0.
     #[deprecated(since = "0.3.0", note = "renamed to `LeaveReason`")]
     pub type Leaving = LeaveReason;
+
+    /// The name of [`SetUnavailable`] before 0.3.0.
+    #[deprecated(since = "0.3.0", note = "renamed to `SetUnavailable`")]
+    pub type Refusal = SetUnavailable;
 }
 
 /// Internal: delivery to the endpoints of subscriptions.
@@ -100,6 +127,10 @@ pub mod push {
     /// The name of [`AddressGuard`] before 0.3.0.
     #[deprecated(since = "0.3.0", note = "renamed to `AddressGuard`")]
     pub type Guard = AddressGuard;
+
+    /// The name of [`AllowedTarget`] before 0.3.0.
+    #[deprecated(since = "0.3.0", note = "renamed to `AllowedTarget`")]
+    pub type Place = AllowedTarget;
 }
 
 /// Internal: the state machine of an AMQP 0-9-1 connection.

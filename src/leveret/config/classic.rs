@@ -342,6 +342,10 @@ fn convert_special_form(key: &str, value: &ErlangTerm) -> Option<Vec<(String, St
     }
 }
 
+/// The name of [`ClassicSettings`] before 0.3.0.
+#[deprecated(since = "0.3.0", note = "renamed to `ClassicSettings`")]
+pub type Classic = ClassicSettings;
+
 #[cfg(test)]
 mod tests {
     use super::*;

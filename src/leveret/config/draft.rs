@@ -296,3 +296,11 @@ fn check_tls_files(config: &Config) -> Result<(), InvalidKey> {
 }
 
 const _: () = assert!(AMQP == 0 && MANAGEMENT == 1 && PROMETHEUS == 2 && HTTP == 3);
+
+/// The name of [`ConfigDraft`] before 0.3.0.
+#[deprecated(since = "0.3.0", note = "renamed to `ConfigDraft`")]
+pub type Draft = ConfigDraft;
+
+/// The name of [`InvalidKey`] before 0.3.0.
+#[deprecated(since = "0.3.0", note = "renamed to `InvalidKey`")]
+pub type Wrong = InvalidKey;

@@ -317,6 +317,10 @@ fn conf_files_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+/// The name of [`FileSettings`] before 0.3.0.
+#[deprecated(since = "0.3.0", note = "renamed to `FileSettings`")]
+pub type Said = FileSettings;
+
 #[cfg(test)]
 mod tests {
     use super::*;
