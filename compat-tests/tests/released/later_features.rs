@@ -1,18 +1,19 @@
-//! Puts the commands of the features that came with feature level 6 into a fixture's logs.
+//! Puts the commands of the features that came with feature levels 6 and 7 into a fixture's logs.
 //!
 //! Nothing that expires or is not durable may remain afterwards, because the fixture's definitions must be complete whenever it is opened.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::process::Command;
 
-use compat_tests::{Broker, eventually};
+use compat_tests::{Broker, binary, eventually};
 use futures_util::StreamExt;
 use lapin::options::{BasicConsumeOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Connection};
 use serde_json::json;
 
-use super::{api, publish_mixed, table};
+use super::{api, consume_mixed, publish_mixed, table};
 use crate::common::site::Site;
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
 
@@ -28,6 +29,8 @@ pub async fn exercise(broker: &mut Broker, mqtt_port: u16, stream_port: u16) {
     }
     share_a_backlog(&connection, &channel).await;
     use_exchanges(&site, &channel).await;
+    use_limits_and_keys(&site, &connection, &channel).await;
+    move_a_queue(broker, &site, &channel).await;
     track_a_stream(&site, stream_port);
     let session = use_an_mqtt_session(mqtt_port);
     let expires = json!({"durable": true, "arguments": {"x-expires": 1000}});
@@ -98,6 +101,85 @@ async fn use_exchanges(site: &Site, channel: &Channel) {
             assert!(sent.await.unwrap().await.unwrap().is_ack());
         }
     }
+}
+
+/// Consumes from queues with delivery limits, and publishes, reschedules, cancels and purges messages with keys.
+async fn use_limits_and_keys(site: &Site, connection: &Connection, channel: &Channel) {
+    let cache = json!({"type": "x-message-deduplication", "durable": true, "arguments": {"x-cache-size": 2}});
+    site.write("PUT", "exchanges/%2F/cache", &cache);
+    for (queue, arguments) in [
+        (
+            "one-by-one",
+            json!({"x-max-in-flight": 2, "x-max-in-flight-per-group": 1}),
+        ),
+        (
+            "paced",
+            json!({"x-max-delivery-rate": 50, "x-max-delivery-rate-per-group": 20}),
+        ),
+        ("keep-first", json!({"x-message-keys": "keep-first"})),
+        ("keep-latest", json!({"x-message-keys": "keep-latest"})),
+        ("keep-all", json!({"x-message-keys": "keep-all"})),
+    ] {
+        let path = format!("queues/%2F/{queue}");
+        site.write(
+            "PUT",
+            &path,
+            &json!({"durable": true, "arguments": arguments}),
+        );
+        site.write(
+            "POST",
+            &format!("bindings/%2F/e/cache/q/{queue}"),
+            &json!({}),
+        );
+        for (exchange, header) in [("", "x-message-key"), ("cache", "x-deduplication-header")] {
+            for key in ["a", "b", "a", "c", "d", "a"] {
+                let headers = table(header, AMQPValue::LongString(key.into()));
+                let (options, properties) =
+                    (Default::default(), persistent().with_headers(headers));
+                let sent = channel.basic_publish(
+                    exchange.into(),
+                    queue.into(),
+                    options,
+                    b"keyed",
+                    properties,
+                );
+                assert!(sent.await.unwrap().await.unwrap().is_ack());
+            }
+        }
+        if queue.starts_with("keep-") {
+            let later = json!({"key": "b", "delay": 3_600_000});
+            site.write("POST", &format!("{path}/reschedule"), &later);
+            site.write("POST", &format!("{path}/cancel"), &json!({"key": "c"}));
+        }
+        publish_mixed(channel, queue).await;
+        consume_mixed(connection.create_channel().await.unwrap(), queue).await;
+        site.write(
+            "DELETE",
+            &format!("{path}/contents?delayed=true"),
+            &json!(""),
+        );
+    }
+}
+
+/// Moves a queue with its messages and an unacknowledged delivery to each broker set.
+async fn move_a_queue(broker: &Broker, site: &Site, channel: &Channel) {
+    let declaration = json!({"durable": true, "arguments": {"x-deduplication": 3_600_000}});
+    site.write("PUT", "queues/%2F/moved", &declaration);
+    publish_mixed(channel, "moved").await;
+    let got = channel.basic_get("moved".into(), Default::default()).await;
+    for set in ["1", "2", "1"] {
+        let mut command = Command::new(binary());
+        command
+            .arg("--data-dir")
+            .arg(broker.data_dir().join("data"));
+        let output = command
+            .args(["cluster", "move", "moved", set])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    let acker = got.unwrap().unwrap().delivery.acker;
+    acker.ack(Default::default()).await.unwrap();
 }
 
 fn connect_tcp(port: u16) -> TcpStream {
