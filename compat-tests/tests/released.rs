@@ -5,9 +5,17 @@
 //! a new fixture:
 //! `LEVERET_BIN=leveret COMPAT_WRITE_RELEASED=NAME cargo test --release -p compat-tests --test suites released::writes`.
 //!
-//! The upgrade test runs once for each release in `COMPAT_RELEASED`. That is a binary, a binary packed as `.zst`, or a directory
-//! that holds such files named `leveret*`, directly or in subdirectories. Without the variable, that test is skipped.
+//! `COMPAT_RELEASED` names a directory with a subdirectory `NAME` for each release. That holds its binary, packed as `leveret*.zst`, and
+//! the larger data that [`archive`] checks. Without the variable, the tests that need these files are skipped.
+//!
+//! | Filter | Tests |
+//! | --- | --- |
+//! | `released::data::` | The data and backups of every release |
+//! | `released::data::v0_4_0::` | Those of one release |
+//! | `released::rolling_upgrade::latest::` | The rolling upgrade from the latest release |
+//! | `released::rolling_upgrade::earlier::` | The rolling upgrades from the other releases |
 
+mod archive;
 mod later_features;
 
 use crate::common::load;
@@ -18,11 +26,13 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::archive::{
+    archived_backup_is_restored, archived_data_opens, tiered_backup_is_restored, tiered_data_opens,
+};
 use crate::backup::{download, restore_and_start};
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, cmq, connect, persistent, sqs, web};
 use compat_tests::cluster::TestCluster;
 use compat_tests::history::History;
-use compat_tests::suite::skip;
 use compat_tests::{
     Broker, Settings, binary, eventually_async, free_port, skip_on_external_broker, workspace_dir,
 };
@@ -34,6 +44,53 @@ use lapin::options::{
 use lapin::types::{AMQPValue, FieldTable};
 use load::{Load, LoadPlan, declare, drain};
 use serde_json::{Value, json};
+
+/// Defines the tests of each release from its version, its commit and the checks of its data. The latest release comes first.
+macro_rules! releases {
+    ($($version:ident = $commit:literal: $checks:tt;)*) => {
+        const COMMITS: &[&str] = &[$($commit),*];
+
+        mod data {
+            $(releases!(@data $version $commit $checks);)*
+        }
+
+        mod rolling_upgrade {
+            releases!(@upgrades $($version $commit)*);
+        }
+    };
+    (@data $version:ident $commit:literal [$($check:ident),*]) => {
+        mod $version {
+            $(#[test]
+            fn $check() {
+                if !compat_tests::skip_on_external_broker("the data of a release") {
+                    crate::released::$check($commit);
+                }
+            })*
+        }
+    };
+    (@upgrades $latest:ident $commit:literal $($earlier:tt)*) => {
+        releases!(@upgrade latest $latest $commit);
+        releases!(@upgrade earlier $($earlier)*);
+    };
+    (@upgrade $group:ident $($version:ident $commit:literal)*) => {
+        mod $group {
+            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn $version() {
+                crate::released::upgrade_node_by_node_and_back_under_load($commit).await;
+            })*
+        }
+    };
+}
+
+releases! {
+    v0_4_0 = "1d015a93": [
+        fixture_opens, fixture_backup_is_restored, archived_data_opens, archived_backup_is_restored,
+        tiered_data_opens, tiered_backup_is_restored
+    ];
+    v0_3_0 = "a8fbceeb": [fixture_opens, fixture_backup_is_restored, archived_data_opens, archived_backup_is_restored];
+    v0_2_0 = "6e4279c": [fixture_opens, fixture_backup_is_restored, archived_data_opens, archived_backup_is_restored];
+    v0_1_0 = "6b25ac8": [fixture_opens, archived_data_opens];
+}
 
 const MESSAGES: usize = 30;
 /// The number of messages in each queue that are delivered once and requeued.
@@ -409,11 +466,13 @@ fn writes_a_fixture_on_request() {
     };
     let (mqtt_port, stream_port) = (free_port(), free_port());
     let [mqtt, stream] = [mqtt_port, stream_port].map(|port| format!("127.0.0.1:{port}"));
-    let listeners = [
+    let settings = [
         ("mqtt.listeners.tcp.default", mqtt.as_str()),
         ("stream.listeners.tcp.default", stream.as_str()),
+        // A queue needs a second broker set to move to.
+        ("leveret.cluster.sets_per_node", "2"),
     ];
-    let mut broker = Broker::start_with(&[SMALL_SEGMENTS, &listeners].concat());
+    let mut broker = Broker::start_with(&[SMALL_SEGMENTS, &settings].concat());
     run(later_features::exercise(
         &mut broker,
         mqtt_port,
@@ -442,12 +501,9 @@ fn writes_a_fixture_on_request() {
     assert!(packed.unwrap().success());
 }
 
-/// The paths of the fixtures that have a file with this suffix, without the suffix.
-fn all_stored(suffix: &str) -> Vec<String> {
-    let files = std::fs::read_dir(fixtures()).unwrap();
-    let names = files.map(|file| file.unwrap().path().to_str().unwrap().to_owned());
-    let stored = names.filter_map(|name| Some(name.strip_suffix(suffix)?.to_owned()));
-    stored.collect()
+/// The path of a release's fixture files, without their suffix.
+fn fixture(commit: &str) -> String {
+    fixtures().join(commit).to_str().unwrap().to_owned()
 }
 
 fn start_from_fixture(stored: &str) -> Broker {
@@ -470,31 +526,26 @@ fn assert_complete(broker: &Broker, stored: &str) {
     run(assert_messages(broker));
 }
 
-#[test]
-fn data_of_each_release_opens_completely() {
-    if skip_on_external_broker("a released data directory") {
-        return;
-    }
-    let all = all_stored(".tar.gz");
-    assert!(!all.is_empty(), "no data directory of any release");
-    for stored in all {
-        assert_complete(&start_from_fixture(&stored), &stored);
-    }
+fn fixture_opens(commit: &str) {
+    let stored = fixture(commit);
+    assert_complete(&start_from_fixture(&stored), &stored);
+}
+
+fn fixture_backup_is_restored(commit: &str) {
+    let stored = fixture(commit);
+    let unpacked = Command::new("gzip")
+        .arg("-dc")
+        .arg(format!("{stored}.backup.gz"))
+        .output();
+    assert_complete(&restore_and_start(&unpacked.unwrap().stdout), &stored);
 }
 
 #[test]
-fn the_backup_of_each_release_is_restored_completely() {
-    if skip_on_external_broker("a released backup") {
-        return;
-    }
-    let all = all_stored(".backup.gz");
-    assert!(!all.is_empty(), "no backup of any release");
-    for stored in all {
-        let unpacked = Command::new("gzip")
-            .arg("-dc")
-            .arg(format!("{stored}.backup.gz"))
-            .output();
-        assert_complete(&restore_and_start(&unpacked.unwrap().stdout), &stored);
+fn each_fixture_belongs_to_a_release_with_tests() {
+    for file in std::fs::read_dir(fixtures()).unwrap() {
+        let name = file.unwrap().file_name().into_string().unwrap();
+        let commit = name.split('.').next().unwrap();
+        assert!(COMMITS.contains(&commit), "add {commit} to `releases!`");
     }
 }
 
@@ -509,7 +560,7 @@ async fn message_groups_work_from_the_start_or_the_declaration_is_refused() {
     if skip_on_external_broker("a released data directory") {
         return;
     }
-    let broker = start_from_fixture(fixtures().join("6b25ac8").to_str().unwrap());
+    let broker = start_from_fixture(&fixture("6b25ac8"));
     let connection = connect(broker.url()).await;
     let declare = async || {
         let channel = connection.create_channel().await.unwrap();
@@ -547,7 +598,7 @@ fn a_queue_can_be_paused_only_after_the_upgrade_is_complete() {
     if skip_on_external_broker("a released data directory") {
         return;
     }
-    let mut broker = start_from_fixture(fixtures().join("6e4279c").to_str().unwrap());
+    let mut broker = start_from_fixture(&fixture("6e4279c"));
     api(
         &broker,
         "PUT",
@@ -574,38 +625,6 @@ fn a_queue_can_be_paused_only_after_the_upgrade_is_complete() {
     assert!(queue.contains(r#""paused":true"#), "{queue}");
 }
 
-/// The binaries of releases at or below `path`, packed or not.
-fn releases_in(path: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = std::fs::read_dir(path) else {
-        return vec![path.to_owned()];
-    };
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
-    paths.retain(|path| {
-        path.is_dir()
-            || path
-                .file_name()
-                .unwrap()
-                .to_string_lossy()
-                .starts_with("leveret")
-    });
-    paths.sort();
-    paths.iter().flat_map(|path| releases_in(path)).collect()
-}
-
-/// Returns the binary of a release, which is unpacked into `dir` if necessary.
-fn unpacked(release: &Path, dir: &Path) -> PathBuf {
-    if release.extension().is_none_or(|suffix| suffix != "zst") {
-        return release.to_owned();
-    }
-    let binary = dir.join("leveret");
-    let mut zstd = Command::new("zstd");
-    let done = zstd.arg("-qd").arg(release).arg("-o").arg(&binary).status();
-    assert!(done.expect("zstd is installed").success());
-    let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    std::fs::set_permissions(&binary, executable).unwrap();
-    binary
-}
-
 /// Replaces these nodes one after the other; all queues confirm again after each.
 async fn rolling_replace(
     cluster: &mut TestCluster,
@@ -630,25 +649,14 @@ async fn rolling_replace(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_upgraded_node_by_node_and_back_under_load() {
+async fn upgrade_node_by_node_and_back_under_load(commit: &str) {
     if skip_on_external_broker("an upgrade") {
         return;
     }
-    let Some(location) = std::env::var_os("COMPAT_RELEASED").map(PathBuf::from) else {
-        skip("released", "COMPAT_RELEASED names no release binary");
+    let dir = tempfile::tempdir().unwrap();
+    let Some(old) = archive::unpack_binary(commit, dir.path()) else {
         return;
     };
-    let releases = releases_in(&location);
-    assert!(!releases.is_empty(), "no release in {}", location.display());
-    for release in releases {
-        println!("upgrade from {}", release.display());
-        let dir = tempfile::tempdir().unwrap();
-        upgrade_from(unpacked(&release, dir.path())).await;
-    }
-}
-
-async fn upgrade_from(old: PathBuf) {
     let mut cluster = TestCluster::new(&compat_tests::cluster::ClusterSpec::default());
     for node in 0..cluster.len() {
         cluster.set_binary(node, old.clone());
@@ -671,8 +679,16 @@ async fn upgrade_from(old: PathBuf) {
         }
     }
     let finish = "rabbitmqctl enable_feature_flag all";
-    let refused = cluster.run_tool(0, finish).unwrap_err();
-    assert!(refused.contains("upgrade it first"), "{refused}");
+    let levels = |node| {
+        let flags = cluster.run_tool(node, "rabbitmqctl list_feature_flags");
+        flags.unwrap_or_default().matches("leveret_level_").count()
+    };
+    assert!(levels(0) > 0);
+    // The old node prevents the increase, unless this build adds no feature level to its release.
+    if levels(2) != levels(0) {
+        let refused = cluster.run_tool(0, finish).unwrap_err();
+        assert!(refused.contains("upgrade it first"), "{refused}");
+    }
     rolling_replace(&mut cluster, &load, 2..3, binary()).await;
     cluster.run_tool(0, finish).unwrap();
     let flags = cluster.run_tool(0, "rabbitmqctl list_feature_flags");
