@@ -57,6 +57,8 @@ pub struct ConfigDraft {
     pub left_out: [bool; 2],
     /// Whether the trust store has a directory, or `enabled_plugins` lists it.
     pub(super) has_trust_store: bool,
+    /// The certificates of each `cacerts` key by its name, for `amqp_client` and for `amqp10_client`.
+    pub(super) link_authorities: [BTreeMap<String, Vec<Vec<u8>>>; 2],
 }
 
 /// One listener's TLS settings, as read from the sources.
@@ -151,6 +153,7 @@ impl ConfigDraft {
             node_port: super::AMQP_PORT,
             left_out: [false; 2],
             has_trust_store: false,
+            link_authorities: Default::default(),
         }
     }
 
@@ -293,3 +296,11 @@ fn check_tls_files(config: &Config) -> Result<(), InvalidKey> {
 }
 
 const _: () = assert!(AMQP == 0 && MANAGEMENT == 1 && PROMETHEUS == 2 && HTTP == 3);
+
+/// The name of [`ConfigDraft`] before 0.3.0.
+#[deprecated(since = "0.3.0", note = "renamed to `ConfigDraft`")]
+pub type Draft = ConfigDraft;
+
+/// The name of [`InvalidKey`] before 0.3.0.
+#[deprecated(since = "0.3.0", note = "renamed to `InvalidKey`")]
+pub type Wrong = InvalidKey;
