@@ -58,7 +58,7 @@ PARTS = {
     "clients": Part("Stock clients of AMQP 0-9-1 and the HTTP APIs, on one node", [Suites(f"{CLIENTS} http_client::")], [tools.rabbitmqadmin]),
     "access-node": Part(
         "The same clients, through a node without a replica",
-        [Suites(CLIENTS, ACCESS_NODE, repeats=True), Command(f"{CARGO_TEST} --test binary lapin_", variables=ACCESS_NODE)],
+        [Suites(CLIENTS, ACCESS_NODE, repeats=True), Command(f"{CARGO_TEST} --test basics lapin_", variables=ACCESS_NODE)],
         [tools.rabbitmqadmin],
     ),
     "node": Part(

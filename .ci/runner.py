@@ -41,7 +41,7 @@ def output_of(line: str) -> str:
 
 
 def build() -> Build:
-    output = output_of(f"{CARGO_TEST} --no-run --test binary --test suites --message-format json-render-diagnostics")
+    output = output_of(f"{CARGO_TEST} --no-run --test basics --test suites --message-format json-render-diagnostics")
     artifacts = [message for message in map(json.loads, output.splitlines()) if message.get("executable")]
     programs = {artifact["target"]["name"]: artifact["executable"] for artifact in artifacts}
     listed = output_of(f"{shlex.quote(programs['suites'])} --list --format terse").splitlines()

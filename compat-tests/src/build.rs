@@ -71,7 +71,7 @@ pub fn binary() -> &'static Path {
 fn build(profile_dir: &Path) {
     let mut cargo = cargo();
     // Selecting this test of the broker's package makes cargo build the binary.
-    cargo.args(["test", "--quiet", "--no-run", "--test", "binary"]);
+    cargo.args(["test", "--quiet", "--no-run", "--test", "basics"]);
     if let Some(profile) = profile_dir.file_name().filter(|name| *name != "debug") {
         cargo.args(["--workspace", "--profile"]).arg(profile);
     }

@@ -1,7 +1,7 @@
 //! Leveret, a replicated message broker that RabbitMQ clients use unchanged.
 //!
 //! A program starts a node through [`config`] and [`node`]. These two modules keep their interface from one release to the next.
-//! `docs/contributing/embedding.md` has the details, and the programs in `compat-tests/binary/embedded` check them.
+//! `docs/contributing/embedding.md` has the details, and the programs in `compat-tests/basics/embedded` check them.
 //!
 //! **All other modules are internal.** They re-export the workspace's crates for the `leveret` binary, the benchmarks, the fuzz targets
 //! and the simulation, and may change in any release, except for the types that `config` and `node` use.
