@@ -52,10 +52,16 @@ PARTS = {
         [
             Command(f"{CARGO_TEST} --test seeds --bin leveret-sim --bin leveret-bench", "seeds leveret-sim leveret-bench"),
             Suites(f"{LINTS} bursts:: crash:: manual:: released:: sqs:: sns:: streams::"),
+            # The releases' scripts wait only a few seconds for a response, so no other suite runs beside them.
+            Suites("released::data::"),
         ],
         [tools.latest_release],
     ),
-    "clients": Part("Stock clients of AMQP 0-9-1 and the HTTP APIs, on one node", [Suites(f"{CLIENTS} http_client::")], [tools.rabbitmqadmin]),
+    "clients": Part(
+        "Stock clients of AMQP 0-9-1 and the HTTP APIs, on one node",
+        [Suites(f"{CLIENTS} http_client::")],
+        [tools.rabbitmqadmin],
+    ),
     "access-node": Part(
         "The same clients, through a node without a replica",
         [Suites(CLIENTS, ACCESS_NODE, repeats=True), Command(f"{CARGO_TEST} --test basics lapin_", variables=ACCESS_NODE)],

@@ -30,6 +30,19 @@ fn directory(commit: &str) -> Option<PathBuf> {
     Some(Path::new(&all?).join(commit))
 }
 
+/// Like [`directory`], if that has more than a binary.
+fn archive(commit: &str) -> Option<PathBuf> {
+    let release = directory(commit)?;
+    let has_data = release.join("data.tar.zst").exists();
+    if !has_data {
+        skip(
+            "released",
+            &format!("COMPAT_RELEASED has no data of {commit}"),
+        );
+    }
+    has_data.then_some(release)
+}
+
 fn succeed(command: &mut Command) {
     let output = command.output();
     let output = output.unwrap_or_else(|error| panic!("{command:?}: {error}"));
@@ -105,7 +118,7 @@ fn start(release: &Path, dir: tempfile::TempDir) -> (Broker, Command) {
 }
 
 pub fn archived_data_opens(commit: &str) {
-    let Some(release) = directory(commit) else {
+    let Some(release) = archive(commit) else {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
@@ -123,7 +136,7 @@ pub fn archived_data_opens(commit: &str) {
 }
 
 pub fn archived_backup_is_restored(commit: &str) {
-    let Some(release) = directory(commit) else {
+    let Some(release) = archive(commit) else {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
@@ -150,7 +163,7 @@ pub fn archived_backup_is_restored(commit: &str) {
 }
 
 pub fn tiered_data_opens(commit: &str) {
-    if let Some(release) = directory(commit) {
+    if let Some(release) = archive(commit) {
         run_script(
             script(&release, "check_tiered.py")
                 .arg(binary())
@@ -160,7 +173,7 @@ pub fn tiered_data_opens(commit: &str) {
 }
 
 pub fn tiered_backup_is_restored(commit: &str) {
-    if let Some(release) = directory(commit) {
+    if let Some(release) = archive(commit) {
         run_script(
             script(&release, "check_tiered.py")
                 .arg(binary())
