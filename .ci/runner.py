@@ -128,7 +128,8 @@ def run_step(step: Suites | Command, built: Build, variables: Variables, outcome
 
 
 def run_part(part: Part, built: Build) -> Outcome:
-    outcome, variables, began = Outcome(), {}, time.monotonic()
+    outcome, began = Outcome(), time.monotonic()
+    variables: Variables = {}
     try:
         for install in part.installers:
             variables |= install()

@@ -6,14 +6,15 @@
 # Suites: amqp091-go py-amqp kombu amqpstorm lapin amqprs go-amqp rabbitmq-amqp-go-client rabbitmq-stream-go-client. They expect a broker
 # on the standard ports of localhost, and some name hosts that do not exist, so each runs in its own network namespace, which requires
 # root. Dependencies are fetched and compiled first, outside the namespace. All other files go into a temporary directory, which is kept.
-# The script prints a summary of each suite; the full output is in the suite's `output.txt`.
+# The script prints a summary of each suite; the full output is in the suite's `output.txt`. It fails if a suite does not run to its end,
+# or has a failure that compat-tests/README.md does not explain.
 set -eu
 
 broker=$(realpath -s "$1")
 shift
 here=$(realpath "$(dirname "$0")")
 [ $# -gt 0 ] || set -- amqp091-go py-amqp kombu amqpstorm lapin amqprs go-amqp rabbitmq-amqp-go-client rabbitmq-stream-go-client
-[ "$(id -u)" = 0 ] || { echo "skipped: network namespaces need root" >&2; exit 0; }
+[ "$(id -u)" = 0 ] || { echo "FAILED: network namespaces need root" >&2; exit 1; }
 work=$(mktemp -d)
 echo "in $work"
 
@@ -78,9 +79,9 @@ prepare() {
 suite() {
     case $1 in
     amqp091-go) echo 'AMQP_URL=amqp://guest:guest@127.0.0.1:5672/ go test -v -tags integration -timeout 20m .' ;;
-    py-amqp) echo '../venv/bin/python -m pytest -q -rs -p no:cacheprovider t/integration' ;;
-    kombu) echo '../venv/bin/python -m pytest -q -rs -p no:cacheprovider t/integration/test_py_amqp.py' ;;
-    amqpstorm) echo 'AMQP_HOST=127.0.0.1 AMQP_URI=amqp://guest:guest@127.0.0.1:5672/%2F AMQP_HTTP_URL=http://127.0.0.1:15672 AMQP_USERNAME=guest AMQP_PASSWORD=guest ../venv/bin/python -m pytest -q -rs -p no:cacheprovider amqpstorm/tests/functional' ;;
+    py-amqp) echo '../venv/bin/python -m pytest -q -rfEs -p no:cacheprovider t/integration' ;;
+    kombu) echo '../venv/bin/python -m pytest -q -rfEs -p no:cacheprovider t/integration/test_py_amqp.py' ;;
+    amqpstorm) echo 'AMQP_HOST=127.0.0.1 AMQP_URI=amqp://guest:guest@127.0.0.1:5672/%2F AMQP_HTTP_URL=http://127.0.0.1:15672 AMQP_USERNAME=guest AMQP_PASSWORD=guest ../venv/bin/python -m pytest -q -rfEs -p no:cacheprovider amqpstorm/tests/functional' ;;
     lapin) echo 'AMQP_ADDR=amqp://guest:guest@127.0.0.1:5672/%2f cargo test --offline --tests --no-fail-fast -- --test-threads 1' ;;
     amqprs) echo 'cargo test --offline --tests --no-fail-fast -- --test-threads 1' ;;
     go-amqp) echo 'AMQP_BROKER_ADDR=amqp://guest:guest@127.0.0.1:5672 go test -v -count 1 -timeout 20m -skip TestConcurrentSessionsOpenClose .' ;;
@@ -88,6 +89,19 @@ suite() {
     esac
 }
 
+# Prints a pattern for the lines that report a suite's expected failures.
+expected_failures() {
+    case $1 in
+    py-amqp) echo 'tls' ;;
+    amqpstorm) echo 'test_api_cluster_name' ;;
+    amqprs) echo 'rabbit_?cr_?demo' ;;
+    go-amqp) echo 'TestSenderExactlyOnce|TestSenderNullValue' ;;
+    rabbitmq-amqp-go-client) echo 'not existing exchange|to a deleted queue|Declare With Parameters and Get|alive after token refresh|TestPkg' ;;
+    *) echo '^$' ;;
+    esac
+}
+
+status=0
 for name in "$@"; do
     mkdir "$work/$name"
     cd "$work/$name"
@@ -116,7 +130,20 @@ echo "ended with \$?"
 END
     echo "== $name"
     # The broker ends with its process namespace.
-    unshare --net --pid --fork --mount-proc sh inside.sh
-    grep -E '^(--- (FAIL|SKIP)|FAIL[[:blank:]]|panic:|FAILED|ERROR|SKIPPED|test .* (FAILED|ignored)$|test result|ok  |(SUCCESS|FAIL)! |  \[(FAIL|PANICKED!|TIMEDOUT)\] )|^[0-9=].* (passed|failed)' output.txt || true
+    ending=$(unshare --net --pid --fork --mount-proc sh inside.sh) || ending="the broker did not start"
+    touch output.txt
+    grep -E '^(--- SKIP|SKIPPED|test .* ignored$|test result|ok  |(SUCCESS|FAIL)! )|^[0-9=].* (passed|failed)' output.txt || true
     case $name in amqp091-go | go-amqp) echo "$(grep -c '^--- PASS' output.txt || true) passed" ;; esac
+    grep -E '^(--- FAIL|panic:|FAILED|ERROR |test .* FAILED$|  \[(FAIL|PANICKED!|TIMEDOUT)\] )' output.txt >failures.txt || true
+    grep -iE "$(expected_failures "$name")" failures.txt | sed 's/^/expected: /'
+    grep -ivE "$(expected_failures "$name")" failures.txt >unexpected.txt || true
+    # The test runners end with 1 or 101 if a test has failed.
+    case $ending in
+    "ended with 0") ;;
+    "ended with 1" | "ended with 101") [ -s failures.txt ] || echo "$ending" >>unexpected.txt ;;
+    *) echo "$ending" >>unexpected.txt ;;
+    esac
+    sed "s/^/FAILED $name: /" unexpected.txt
+    [ ! -s unexpected.txt ] || status=1
 done
+exit $status

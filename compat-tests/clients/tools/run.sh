@@ -7,14 +7,15 @@
 # some need RabbitMQ's commands in PATH, so each runs in its own namespaces, which requires root. Dependencies are fetched and compiled
 # first, outside the namespaces. Puppet, Nagios and Netdata are Debian packages, and the first two are installed on the host. All other
 # files go into a temporary directory, which is kept. The script prints how many checks of each tool passed; the full output is in the
-# tool's `output.txt`. With NODES=3, each tool connects to one node of a three-node cluster.
+# tool's `output.txt`. It fails if a check has failed. With NODES=3,
+# each tool connects to one node of a three-node cluster.
 set -eu
 
 broker=$(realpath "$1")
 shift
 here=$(realpath "$(dirname "$0")")
 [ $# -gt 0 ] || set -- rabbit-hole telegraf keda flower ansible puppet nagios netdata
-[ "$(id -u)" = 0 ] || { echo "skipped: namespaces need root" >&2; exit 0; }
+[ "$(id -u)" = 0 ] || { echo "FAILED: namespaces need root" >&2; exit 1; }
 
 # module PATH VERSION: makes a writable copy of a Go module.
 module() {
@@ -98,8 +99,10 @@ tool() {
         export RABBITHOLE_RABBITMQCTL=rabbitmqctl RABBITHOLE_RABBITMQ_PLUGINS=rabbitmq-plugins
         (cd source && sh bin/ci/before_build.sh; go test -timeout 20m . -args -ginkgo.noColor) | tee specs.txt || true
         passed=$(sed -n 's/.* \([0-9]*\) Passed .*/\1/p' specs.txt)
-        failed=$(sed -n 's/.* \([0-9]*\) Failed .*/\1/p' specs.txt)
-        sed -n 's/^\[Fail\]/FAILED/p' specs.txt
+        # These specs use mirrored queues, which RabbitMQ 4 has removed too.
+        mirrored='synchronis|/polic(i)?es.* (returns decoded response|(creates|updates|deletes) the policy)'
+        sed -n 's/^\[Fail\]/FAILED/p' specs.txt | grep -vE "$mirrored" | tee failures.txt
+        failed=$(wc -l <failures.txt)
         ;;
     telegraf)
         data
@@ -190,6 +193,7 @@ END
     tool "$INSIDE" >output.txt 2>&1
     grep '^FAILED' output.txt || true
     echo "$INSIDE: $passed passed, $failed failed"
+    [ "${passed:-0}" -gt 0 ] && [ "$failed" = 0 ]
     exit
 fi
 
@@ -199,10 +203,13 @@ mkdir "$work/bin"
 for name in rabbitmqctl rabbitmq-diagnostics rabbitmq-plugins rabbitmq-queues rabbitmq-streams rabbitmq-upgrade; do
     ln -s "$broker" "$work/bin/$name"
 done
+status=0
 for name in "$@"; do
     echo "== $name"
     mkdir "$work/$name"
     cd "$work/$name"
     prepare "$name"
-    INSIDE=$name unshare --net --mount --pid --fork --mount-proc --kill-child sh "$here/run.sh" "$broker" || echo "$name: did not end well"
+    INSIDE=$name unshare --net --mount --pid --fork --mount-proc --kill-child sh "$here/run.sh" "$broker" ||
+        { echo "FAILED $name" && status=1; }
 done
+exit $status

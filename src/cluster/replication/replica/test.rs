@@ -92,7 +92,7 @@ impl TestSet {
                     exclusive: false,
                     priority: 0,
                     credit: Credit::Window(limits::WINDOW_MESSAGES),
-                    visibility: None,
+                    visibility: Some(Millis(60_000)),
                     timeout_action: None,
                     start: StreamStart::Next,
                 },
