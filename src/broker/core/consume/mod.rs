@@ -193,6 +193,7 @@ impl Receivers {
         let mut sets: Vec<SetId> = all
             .filter(|one| is_closing(one))
             .map(HeldLeases::set)
+            .chain(self.consumers.limited_sets(scope))
             .collect();
         sets.sort_unstable();
         sets.dedup();

@@ -23,6 +23,9 @@ impl Consumers {
                 continue;
             }
             moved.push(*id);
+            // The transfer has copied the limit.
+            self.channel_limits
+                .add_set(consumer.leases().channel(), transfer.to);
             if let Some(subscriber) = self.subscribers.get_mut(&consumer.main())
                 && subscriber.remove_part(*id).is_some()
             {

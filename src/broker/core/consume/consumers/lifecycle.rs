@@ -48,6 +48,7 @@ impl Consumers {
             (needs_home && record.auto_delete) || settings.config.exclusive,
         );
         let may_retire = !record.is_active_in(set);
+        self.channel_limits.send_to(io, channel, set);
         let handle = io.context.caller.set(set)?;
         let leases = HeldLeases::register(io, channel, &record, set, settings.has_receipts);
         let consumer = leases.id();
@@ -201,6 +202,7 @@ impl Consumers {
             let leases = HeldLeases::register(io, channel, &record, set, settings.has_receipts);
             let id = leases.id();
             let mut part = LocalConsumer::new(io, leases, Arc::clone(&settings), Some(main));
+            self.channel_limits.send_to(io, channel, set);
             part.attach(io);
             self.all.insert(id, Box::new(part));
             subscriber.add_part(set, id);
@@ -420,6 +422,7 @@ impl Consumers {
     }
 
     pub(in crate::consume) fn forget_channels(&mut self, io: &mut ClientIo, scope: ChannelScope) {
+        self.channel_limits.forget_channels(scope);
         let closed = self
             .leases()
             .filter(|leases| scope.includes(leases.channel()));

@@ -2,6 +2,7 @@
 //!
 //! [`lifecycle`] attaches and detaches consumers, and [`credit`] shares a client's link credit among the partitions.
 
+mod channel_limits;
 mod credit;
 mod handover;
 mod lifecycle;
@@ -16,12 +17,14 @@ use tokio::time::Instant;
 
 use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
 use leveret_client::{ChannelAnswer, ChannelState, Frontend, Settlement};
-use leveret_queue::set::{Command, Delivery, StreamStart};
+use leveret_queue::set::{Delivery, StreamStart};
 
+use crate::consume::ChannelScope;
 use crate::consume::consumer::{ConsumerStage, LocalConsumer};
 use crate::consume::leases::HeldLeases;
 use crate::node::access::clients::ConsumerView;
 use crate::work::{ClientIo, ConsumerResult, FailedRead, HandoverCount, Posted, Work, WorkQueue};
+use channel_limits::ChannelLimits;
 use subscriber::Subscriber;
 
 /// Messages sent to a no-ack consumer are reported to its broker set within this time, however few they are. Until then, the broker set
@@ -39,8 +42,7 @@ pub(crate) struct Consumers {
     parts_version: u64,
     /// Whether any consumer is a no-ack consumer of an exclusive or non-durable queue, whose front end may drop messages.
     may_drop: bool,
-    /// Whether any channel has its own prefetch limit.
-    has_channel_limit: bool,
+    channel_limits: ChannelLimits,
     /// Whether any consumer has followed a transfer.
     has_followed_transfer: bool,
     handovers: HandoverCount,
@@ -201,7 +203,7 @@ impl Consumers {
         let Some(consumer) = self.all.get_mut(&settlement.consumer) else {
             return false;
         };
-        consumer.settle(io, settlement, self.has_channel_limit);
+        consumer.settle(io, settlement, !self.channel_limits.is_empty());
         if consumer.is_finished() {
             self.forget(io, settlement.consumer);
         }
@@ -219,17 +221,21 @@ impl Consumers {
         }
     }
 
-    /// Sets a channel-wide prefetch limit. It applies per broker set, so a channel that consumes from two may hold twice as many messages.
+    /// Sets a channel-wide prefetch limit.
     pub fn limit_channel(&mut self, io: &mut ClientIo, channel: ChannelId, prefetch: u16) {
-        self.has_channel_limit = true;
-        let limit = Command::LimitChannel {
-            session: io.context.caller.session,
-            channel: channel.0,
-            limit: u32::from(prefetch),
-        };
-        for (set, _) in io.node.cluster.sets() {
-            io.context.push(set, &limit);
-        }
+        let leases = self.all.values().map(|one| one.leases());
+        let sets = leases
+            .filter(|leases| leases.channel() == channel)
+            .map(HeldLeases::set);
+        self.channel_limits.set(io, channel, prefetch, sets);
+    }
+
+    /// Returns the sets that store a prefetch limit of these channels.
+    pub(in crate::consume) fn limited_sets(
+        &self,
+        scope: ChannelScope,
+    ) -> impl Iterator<Item = SetId> {
+        self.channel_limits.sets(scope)
     }
 
     /// Begins [`Work::Next`]. If this returns the end of a lease pool, the connection takes its events and calls [`Self::claim`].
@@ -243,7 +249,7 @@ impl Consumers {
             return io.work.push(Work::Next(id));
         }
         if let Some(consumer) = self.all.get_mut(&id)
-            && consumer.claim(io, end, !self.has_channel_limit)
+            && consumer.claim(io, end, self.channel_limits.is_empty())
         {
             self.pool_waiters.push((consumer.leases().queue(), id));
         }
