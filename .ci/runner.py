@@ -19,7 +19,7 @@ from tools import ROOT, Variables
 STEP_TIMEOUT = "90m"
 FAILED_TEST = re.compile(r"test (\S+) \.\.\. FAILED.*|(FAILED.*)")
 # A test that the harness has skipped, or that a suite in another language has.
-SKIPPED_TEST = re.compile(r"compat: (.*(?:skipped,|SKIP).*)")
+SKIPPED_TEST = re.compile(r"compat: (.*(?:: skipped,|SKIP).*)")
 
 
 @dataclass

@@ -51,7 +51,9 @@ def rabbitmqadmin() -> Variables:
     """Both versions: the script of RabbitMQ 3, and the Rust program that has replaced it."""
     root = TOOLS / "rabbitmqadmin"
     if not (root / "bin/rabbitmqadmin").exists():
-        run("cargo", "install", "--quiet", "--debug", "--locked", "--root", root, "rabbitmqadmin@2.35.0", CARGO_PROFILE_DEV_DEBUG="0")
+        # An unoptimised build is quick. Some commands would fail its debug assertions.
+        profile = {"CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_PROFILE_DEV_DEBUG_ASSERTIONS": "false"}
+        run("cargo", "install", "--quiet", "--debug", "--locked", "--root", root, "rabbitmqadmin@2.35.0", cwd=ROOT, **profile)
     return unpack_programs("rabbitmq-server", "usr/bin/rabbitmqadmin") | {"RABBITMQADMIN_V2": str(root / "bin/rabbitmqadmin")}
 
 

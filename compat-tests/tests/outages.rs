@@ -149,10 +149,12 @@ async fn after_a_long_outage_of_two_of_six_nodes_every_set_serves_and_no_node_ha
         let status = status(&cluster, 0)?;
         let dropped = !group(&status, 3)?.contains(&3) && !group(&status, 6)?.contains(&2);
         // The topology's five voters are listed before its learners.
-        (dropped && group(&status, 0)?[..5].contains(&6)).then_some(status)
+        let has_new_voter = group(&status, 0)?[..5].contains(&6);
+        // A busy node may be slow to notice that it has lost its quorum.
+        let lack_leaders = [1, 2].iter().all(|set| group(&status, *set).is_none());
+        (dropped && has_new_voter && lack_leaders).then_some(status)
     });
     for set in [0, 1] {
-        assert_eq!(group(&replaced, set as u64 + 1), None);
         let members = replaced["sets"][set]["members"].as_array().unwrap();
         let absent = [json!(2), json!(3)];
         assert!(absent.iter().all(|id| members.contains(id)), "{replaced}");

@@ -14,6 +14,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).parent.parent))
 
 URL = os.environ["BROKER_URL"]
 OURS = bool(os.environ.get("BROKER_IS_OURS"))
+HAS_REPLICAS = os.environ.get("BROKER_NODES") != "4"
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
 
 ours_only = pytest.mark.skipif(not OURS, reason="a behaviour of ours, or of RabbitMQ 4 only")

@@ -6,7 +6,7 @@ import urllib.request
 
 import pytest
 
-from conftest import OURS, put, take
+from conftest import HAS_REPLICAS, OURS, put, take
 from dashboards import COUNTERS, GAUGES
 from management import eventually, get
 
@@ -129,14 +129,15 @@ def metrics_of(node):
 def test_objects_have_their_own_lines_where_they_are_asked_for(channel, queue):
     put(channel, queue, b"1", b"22")
 
-    # The length of a queue is told by the node that leads it, its name by every node, a channel by its own.
+    # The length of a queue is told by the node that leads it, its name by every node with a replica, a channel by its own.
     def leads():
         url = metrics_of(get(f"queues/%2F/{queue}")["node"])
         ready = named(scrape("/per-object", url), "rabbitmq_queue_messages_ready")
         return ready.get(f'vhost="/",queue="{queue}"') == 2 and url
     leader = eventually(leads)
     for url in {URL, leader}:
-        assert any(f'queue="{queue}"' in labels for labels in named(scrape("/per-object", url), "rabbitmq_queue_info"))
+        is_named = any(f'queue="{queue}"' in labels for labels in named(scrape("/per-object", url), "rabbitmq_queue_info"))
+        assert is_named == (HAS_REPLICAS or url == leader)
         assert f'queue="{queue}"' not in str(scrape(url=url))
     samples = scrape("/per-object")
     assert total(samples, "rabbitmq_channel_messages_published_total") >= 2

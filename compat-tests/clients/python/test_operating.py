@@ -6,7 +6,7 @@ import urllib.request
 
 import pytest
 
-from conftest import OURS, collect, put, until
+from conftest import HAS_REPLICAS, OURS, collect, put, until
 from management import URL as API, call, done, eventually, get, quote
 
 pytestmark = pytest.mark.skipif(not (API and OURS), reason="a path of ours")
@@ -104,6 +104,7 @@ def test_what_happens_is_told_to_who_asks_and_to_who_listens(name):
         assert call("GET", f"leveret/events?{wrong}").status == 400, wrong
 
 
+@pytest.mark.skipif(not HAS_REPLICAS, reason="only a node with a replica reports these fields")
 def test_a_consumer_says_what_it_has_not_settled_and_for_how_long(connection, other, channel, queue):
     channel.basic_qos(prefetch_count=5)
     got = []

@@ -1,7 +1,7 @@
 //! Buffers a set's results for nodes that have no replica of it.
 //!
 //! Such a node reads its confirms, replies and deliveries from any member, and switches to another if that one fails. Every member applies
-//! the same entries, so all buffer the same events, identified by entry index. [`super::peer`] adds the message bodies and sends the events.
+//! the same entries, so all buffer the same events, identified by entry index. [`super::peer`] adds the message bodies and sends them.
 //!
 //! A node [acknowledges](Acknowledger) its events through the log, so that every member learns of it. A member keeps the events that are
 //! not acknowledged, and always the last [`RECENT_EVENTS`]. The node's own flow control bounds the former, as it bounds a

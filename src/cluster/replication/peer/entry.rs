@@ -2,7 +2,7 @@
 //!
 //! | Message | Fields |
 //! | --- | --- |
-//! | request | entry index; unless the whole entry is wanted: first slot, count, owner incarnation, and the position and count of each further run |
+//! | request | entry index; for runs also the first slot, the count, the owner's incarnation, and each further index, slot and count |
 //! | first response | a payload with the first run |
 //! | second response, if further runs were read | their [`RunBodies`] |
 //!
