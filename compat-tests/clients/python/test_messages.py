@@ -166,6 +166,17 @@ def test_a_global_prefetch_bounds_the_whole_channel(connection, channel, queue):
     assert channel.queue_declare(queue, passive=True).method.message_count == 7
 
 
+def test_a_global_prefetch_ends_with_its_channel(connection, channel, queue):
+    limited = connection.channel(channel_number=77)
+    limited.basic_qos(prefetch_count=1, global_qos=True)
+    limited.basic_cancel(collect(limited, queue, []))
+    limited.close()
+    put(channel, queue, b"1", b"2", b"3")
+    got = []
+    collect(connection.channel(channel_number=77), queue, got)
+    until(connection, lambda: len(got) == 3)
+
+
 def test_without_acks_delivered_is_gone(connection, channel, queue):
     put(channel, queue, b"1", b"2")
     got = []

@@ -193,11 +193,16 @@ impl Receivers {
         let mut sets: Vec<SetId> = all
             .filter(|one| is_closing(one))
             .map(HeldLeases::set)
-            .chain(self.consumers.limited_sets(scope))
             .collect();
         sets.sort_unstable();
         sets.dedup();
         let close = close_session(io, scope);
+        // The client does not wait for a set that stores only a limit.
+        for set in self.consumers.limited_sets(scope) {
+            if !sets.contains(&set) {
+                io.context.push(set, &close);
+            }
+        }
         replies.extend(
             sets.into_iter()
                 .filter_map(|set| io.send_request(set, &close)),
