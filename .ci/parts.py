@@ -52,8 +52,6 @@ PARTS = {
         [
             Command(f"{CARGO_TEST} --test seeds --bin leveret-sim --bin leveret-bench", "seeds leveret-sim leveret-bench"),
             Suites(f"{LINTS} bursts:: crash:: manual:: released:: sqs:: sns:: streams::"),
-            # The releases' scripts wait only a few seconds for a response, so no other suite runs beside them.
-            Suites("released::data::"),
         ],
         [tools.latest_release],
     ),
@@ -89,12 +87,21 @@ PARTS = {
         ],
     ),
     "faults": Part(
-        "Random faults, outages and upgrades from the earlier releases",
+        "Random faults and outages",
+        [Suites("clocks:: deadlines:: downtime:: faults:: outages:: repeated_work:: stale_commands:: stale_topology::")],
+    ),
+    "releases": Part(
+        "Upgrades from the earlier releases, and the archived and tiered data of all",
         [
-            Suites("""
-                clocks:: deadlines:: downtime:: faults:: outages:: released::rolling_upgrade::earlier:: repeated_work:: stale_commands::
-                stale_topology::
-            """)
+            Suites("released::rolling_upgrade::earlier::"),
+            # The releases' scripts wait only a few seconds for a response, so these tests run one at a time.
+            Suites(
+                """
+                released::data::v0_1_0::archived released::data::v0_2_0::archived released::data::v0_3_0::archived
+                released::data::v0_4_0::archived released::data::v0_4_0::tiered
+                """,
+                {"RUST_TEST_THREADS": "1"},
+            ),
         ],
     ),
     "protocols": Part(

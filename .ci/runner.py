@@ -19,7 +19,7 @@ from tools import ROOT, Variables
 STEP_TIMEOUT = "90m"
 FAILED_TEST = re.compile(r"test (\S+) \.\.\. FAILED.*|(FAILED.*)")
 # A test that the harness has skipped, or that a suite in another language has.
-SKIPPED_TEST = re.compile(r"compat: (.*(?:: skipped,|SKIP).*)")
+SKIPPED_TEST = re.compile(r"compat: (.*(?:: skipped,|SKIP|Skipped:|\.\.\. ignored).*)|^((?:--- SKIP|SKIPPED).*)")
 
 
 @dataclass
@@ -122,7 +122,7 @@ def run_step(step: Suites | Command, built: Build, variables: Variables, outcome
             if failed := FAILED_TEST.match(line):
                 failures.append(failed[1] or failed[2])
             elif skipped := SKIPPED_TEST.search(line):
-                outcome.skips.append(skipped[1])
+                outcome.skips.append(skipped[1] or skipped[2])
     if process.returncode != 0:
         outcome.failures += failures or [f"{name}: exit status {process.returncode}"]
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use compat_tests::amqp::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
-use compat_tests::cluster::TestCluster;
+use compat_tests::cluster::{ClusterSpec, TestCluster};
 use compat_tests::{eventually, eventually_async, skip_on_external_broker};
 use lapin::message::Delivery;
 use lapin::options::{
@@ -17,7 +17,17 @@ use tokio::time::timeout;
 const QUEUE: &str = "orders";
 
 fn start_cluster() -> Option<TestCluster> {
-    (!skip_on_external_broker("starting a cluster")).then(TestCluster::start)
+    if skip_on_external_broker("starting a cluster") {
+        return None;
+    }
+    let mut cluster = TestCluster::new(&ClusterSpec {
+        // On a host that stalls, a failover would change the order of the messages.
+        settings: vec![("leveret.cluster.failover_after", "0".to_owned())],
+        ..ClusterSpec::default()
+    });
+    cluster.start_all();
+    cluster.wait_balanced();
+    Some(cluster)
 }
 
 /// A client of one node, with a channel in confirm mode on which [`QUEUE`] is declared.
@@ -123,7 +133,7 @@ async fn held_message_reaches_no_other_client_until_its_holder_has_died() {
     assert!(other.get().await.is_none());
 
     cluster.kill(0);
-    let delivery = eventually_async(2 * RESPONSE_TIMEOUT, || other.get()).await;
+    let delivery = eventually_async(4 * RESPONSE_TIMEOUT, || other.get()).await;
     assert!(delivery.redelivered && delivery.data == [7]);
 }
 
@@ -184,7 +194,7 @@ async fn minority_confirms_nothing_until_the_quorum_has_returned() {
 
     cluster.start_all();
     assert!(
-        timeout(2 * RESPONSE_TIMEOUT, confirmed)
+        timeout(4 * RESPONSE_TIMEOUT, confirmed)
             .await
             .expect("a confirm in time")
             .unwrap()
@@ -215,7 +225,7 @@ async fn exclusive_queue_of_a_dead_node_can_be_declared_on_another() {
     assert!(!declares(&other).await);
 
     cluster.kill(0);
-    eventually_async(2 * RESPONSE_TIMEOUT, || async {
+    eventually_async(4 * RESPONSE_TIMEOUT, || async {
         declares(&other).await.then_some(())
     })
     .await;

@@ -253,11 +253,8 @@ impl Broker {
 
     /// Sends a signal, by its name without SIG.
     pub fn signal(&self, name: &str) {
-        let status = Command::new("kill")
-            .args([&format!("-{name}"), &self.pid().to_string()])
-            .status()
-            .expect("kill runs");
-        assert!(status.success(), "SIG{name} was not sent");
+        let is_sent = crate::signal::send_signal(name, self.pid().into());
+        assert!(is_sent, "SIG{name} was not sent");
     }
 
     /// Waits for a terminated process to exit.

@@ -17,6 +17,7 @@ mod disk;
 pub mod history;
 mod isolation;
 pub mod journal;
+mod signal;
 pub mod suite;
 mod test_node;
 mod wait;

@@ -292,10 +292,8 @@ struct ProcessGroup(std::process::Child);
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        let group = format!("-{}", self.0.id());
-        let mut kill = Command::new("kill");
-        // Usually no process is left, and `kill` fails.
-        let _ended = succeeds(kill.args(["-KILL", "--", &group]));
+        // Usually no process is left, and this fails.
+        crate::signal::send_signal("KILL", -i64::from(self.0.id()));
         drop(self.0.wait());
     }
 }

@@ -101,7 +101,7 @@ tool() {
         passed=$(sed -n 's/.* \([0-9]*\) Passed .*/\1/p' specs.txt)
         # These specs use mirrored queues, which RabbitMQ 4 has removed too.
         mirrored='synchronis|/polic(i)?es.* (returns decoded response|(creates|updates|deletes) the policy)'
-        sed -n 's/^\[Fail\]/FAILED/p' specs.txt | grep -vE "$mirrored" | tee failures.txt
+        sed -nE 's/^\[(Fail|Panic!|Timeout\.*)\]/FAILED/p' specs.txt | grep -vE "$mirrored" | tee failures.txt
         failed=$(wc -l <failures.txt)
         ;;
     telegraf)

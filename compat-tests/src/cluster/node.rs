@@ -192,11 +192,8 @@ impl Node {
 
     pub(super) fn signal(&self, name: &str) {
         let child = self.child.as_ref().expect("a running node");
-        let status = Command::new("kill")
-            .args([&format!("-{name}"), &child.id().to_string()])
-            .status()
-            .expect("kill runs");
-        assert!(status.success(), "SIG{name} was not sent");
+        let is_sent = crate::signal::send_signal(name, child.id().into());
+        assert!(is_sent, "SIG{name} was not sent");
     }
 
     /// Sends SIGSTOP and waits until all threads have stopped. One thread takes the signal and stops the others when it next runs, which on
