@@ -20,14 +20,11 @@ fn start_cluster() -> Option<TestCluster> {
     if skip_on_external_broker("starting a cluster") {
         return None;
     }
-    let mut cluster = TestCluster::new(&ClusterSpec {
+    Some(TestCluster::start_with(&ClusterSpec {
         // On a host that stalls, a failover would change the order of the messages.
         settings: vec![("leveret.cluster.failover_after", "0".to_owned())],
         ..ClusterSpec::default()
-    });
-    cluster.start_all();
-    cluster.wait_balanced();
-    Some(cluster)
+    }))
 }
 
 /// A client of one node, with a channel in confirm mode on which [`QUEUE`] is declared.

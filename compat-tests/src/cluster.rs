@@ -122,7 +122,13 @@ impl TestCluster {
     /// Starts three nodes on loopback addresses and waits until each leads a broker set.
     #[must_use]
     pub fn start() -> Self {
-        let mut cluster = Self::new(&ClusterSpec::default());
+        Self::start_with(&ClusterSpec::default())
+    }
+
+    /// Starts the nodes of `spec`, and waits until their leaders are balanced.
+    #[must_use]
+    pub fn start_with(spec: &ClusterSpec<'_>) -> Self {
+        let mut cluster = Self::new(spec);
         cluster.start_all();
         cluster.wait_balanced();
         cluster

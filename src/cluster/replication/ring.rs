@@ -79,18 +79,19 @@ pub enum PipeEvent {
 
 impl PipeEvent {
     /// Returns the messages that a reply hands out. A watch always sends them with the reply.
-    pub(crate) fn replied_messages(&self) -> Vec<Delivery> {
+    pub(crate) fn replied_messages(&self) -> impl Iterator<Item = Delivery> {
+        let (mut got, mut received, mut picked) = (None, &[][..], &[][..]);
         match self {
-            Self::Reply(_, Reply::Got { delivery, .. }) => vec![Delivery {
-                count: 1,
-                ..*delivery
-            }],
-            Self::Reply(_, Reply::Received { runs, .. }) => {
-                runs.iter().map(|run| run.delivery).collect()
-            }
-            Self::Reply(_, Reply::Picked(picked)) => picked.clone(),
-            _ => Vec::new(),
+            Self::Reply(_, Reply::Got { delivery, .. }) => got = Some(*delivery),
+            Self::Reply(_, Reply::Received { runs, .. }) => received = &runs[..],
+            Self::Reply(_, Reply::Picked(runs)) => picked = &runs[..],
+            _ => {}
         }
+        let got = got.map(|got| Delivery { count: 1, ..got });
+        let received = received.iter().map(|run| run.delivery);
+        got.into_iter()
+            .chain(received)
+            .chain(picked.iter().copied())
     }
 }
 
@@ -375,8 +376,7 @@ impl EventRing {
             if *event_incarnation == 0 || *event_incarnation == pipe.incarnation {
                 let replied: usize = event
                     .replied_messages()
-                    .iter()
-                    .map(Delivery::body_bytes)
+                    .map(|delivery| delivery.body_bytes())
                     .sum();
                 counted += 1 + replied / EVENT_BYTES;
                 events.push(event.clone());

@@ -134,11 +134,11 @@ impl Watch {
         loop {
             self.new_events.borrow_and_update();
             let is_closed = self.hosted.ring.is_closed();
-            let limits = MessageLimits::at(self.hosted.ring.level());
+            let events_max = MessageLimits::at(self.hosted.ring.level()).events;
             let found = self
                 .hosted
                 .ring
-                .read(self.request.pipe, self.after, limits.events);
+                .read(self.request.pipe, self.after, events_max);
             if let Some((group, epoch)) = &self.epoch
                 && group.epoch() != *epoch
             {
@@ -149,7 +149,7 @@ impl Watch {
             };
             if end > self.after {
                 self.after = end;
-                return Ok(self.events(found, limits).await);
+                return Ok(self.events(found).await);
             }
             if is_closed {
                 return Err(Status::unavailable("the replica here has stopped"));
@@ -158,12 +158,14 @@ impl Watch {
                 new_events = self.new_events.changed() => if new_events.is_err() {
                     return Err(Status::unavailable("events for the watcher are no longer buffered"));
                 },
-                () = changed(&mut self.leadership) => return Ok(self.events(Vec::new(), limits).await),
+                () = changed(&mut self.leadership) => return Ok(self.events(Vec::new()).await),
             }
         }
     }
 
-    async fn events(&self, found: Vec<PipeEvent>, limits: MessageLimits) -> PeerFrame {
+    async fn events(&self, found: Vec<PipeEvent>) -> PeerFrame {
+        // The level is read after the events, because the ring learns it with the first entry.
+        let limits = MessageLimits::at(self.hosted.ring.level());
         let (chosen, delivered): (Vec<usize>, Vec<PositionRun>) =
             deliveries_within(&found, limits.delivered_bytes).unzip();
         let delivered = self.messages(&delivered, limits.delivered_bytes).await;
@@ -194,7 +196,7 @@ impl Watch {
                 }
                 PipeEvent::Reply(_, Reply::Got { .. }) => replied.next().unwrap_or_default(),
                 PipeEvent::Reply(_, Reply::Received { .. } | Reply::Picked(_)) => {
-                    RunBodies::join(replied.by_ref().take(event.replied_messages().len()))
+                    RunBodies::join(replied.by_ref().take(event.replied_messages().count()))
                 }
                 _ => Bytes::new(),
             };
