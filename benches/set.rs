@@ -37,6 +37,7 @@ impl Load {
             no_ack: false,
             until_sent: false,
             keep_leases: false,
+            is_mover: false,
             read_only: false,
             exclusive: false,
             priority: 0,

@@ -2,7 +2,7 @@
 
 MALFORMED = "RabbitMQ drops the connection without Close when a frame's fields are malformed. Leveret first sends Close with code 13."
 HUGE_COUNT = "RabbitMQ ignores the count of a list or map and carries out the request. Leveret refuses a count that the frame cannot hold."
-NO_FRAME_LIMIT = "RabbitMQ 4.2 does not enforce `frame_max` on incoming frames. Leveret sends Close with code 14, which bounds its memory."
+NO_FRAME_LIMIT = "RabbitMQ 4.2 does not limit incoming frames. Leveret sends Close with code 14, which bounds its memory."
 NO_SIZE_LIMIT = "RabbitMQ does not apply `max_message_size` to the stream protocol. Leveret applies it to every protocol."
 COMPRESSED = "RabbitMQ's AMQP consumers silently skip compressed batches. Leveret expands a batch when it arrives, so they get its records."
 BAD_ARGUMENT = "RabbitMQ drops the connection when it cannot parse an argument of Create. Leveret answers with code 17."

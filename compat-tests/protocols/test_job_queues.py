@@ -152,13 +152,17 @@ def test_a_delayed_exchange_deduplicates_and_its_messages_have_keys(node):
     assert [next(deliveries)[2] for _ in range(2)] == [b"a", b"c"]
 
 
-def test_the_plugins_queue_drops_duplicates_until_the_acknowledgement(node):
+def test_the_plugins_queue_refuses_duplicates_until_the_acknowledgement(node):
     jobs = Jobs(node, {"x-message-deduplication": True})
-    for body, expected in [("a", ["a"]), ("b", [])]:
-        jobs.publish(body, deduplication_header="key")
+    jobs.publish("a", deduplication_header="key")
+    for expected in [["a"], []]:
+        with pytest.raises(pika.exceptions.NackError):
+            jobs.publish("b", deduplication_header="key")
         assert jobs.take() == expected
     jobs.channel.basic_ack(1)
     jobs.publish("c", deduplication_header="key")
+    jobs.policy({"message-keys": "keep-first"})
+    jobs.publish("confirmed and dropped", deduplication_header="key")
     assert jobs.take() == ["c"]
 
 
@@ -187,6 +191,76 @@ def test_the_plugins_cache_ends_with_its_size_its_ttl_and_its_exchange(node):
         jobs.exchange({})
 
 
+def test_the_plugins_policy_overrides_the_arguments_of_an_exchange(node):
+    jobs = Jobs(node)
+    exchange = jobs.exchange(CACHE)
+    definition = {"x-cache-size": 1, "x-cache-ttl": HOUR, "x-cache-persistence": "memory"}
+    node.api("PUT", f"policies/%2F/{exchange}", {"pattern": exchange, "apply-to": "exchanges", "definition": definition})
+    for key in "aaba":
+        jobs.publish(key, exchange, deduplication_header=key)
+    assert jobs.take() == list("aba")
+
+
+def test_one_request_reschedules_all_messages_of_a_key(node):
+    jobs = Jobs(node, {"x-message-keys": "keep-all"})
+    channel = jobs.channel.connection.channel()
+    channel.tx_select()
+    for _ in range(2500):
+        channel.basic_publish("", jobs.name, "", pika.BasicProperties(headers={"x-message-key": "campaign"}))
+    channel.tx_commit()
+    assert node.request("POST", f"queues/%2F/{jobs.name}/reschedule", body={"key": "campaign", "delay": HOUR}) == (200, {"messages": 2500})
+    assert jobs.take() == []
+
+
+def test_doctor_and_get_name_a_limit_that_the_same_deliveries_fill(node):
+    jobs = Jobs(node, {"x-max-in-flight": 1})
+    for body in "ab":
+        jobs.publish(body)
+    assert jobs.take() == ["a"]
+    assert "max-in-flight holds them back; the same deliveries have filled that limit" in node.cli("get", jobs.name)[1]
+
+    def problems():
+        findings = node.request("GET", "leveret/doctor?threshold=0")[1]["findings"]
+        return [finding["problem"] for finding in findings if jobs.name in finding["subject"]]
+
+    assert "the same deliveries have filled its max-in-flight" in wait_for(problems, "the finding")[0]
+
+
+@pytest.mark.parametrize("scope", ["", "-per-group"])
+def test_limits_do_not_apply_to_an_operators_move(node, scope):
+    jobs, parked = Jobs(node, {f"x-max-in-flight{scope}": 2, f"x-max-delivery-rate{scope}": "1/h"}), Jobs(node)
+    for number in range(20):
+        jobs.publish(str(number), group_id="tenant", order=str(number))
+    shovel = {"src-uri": "amqp://", "src-queue": jobs.name, "dest-uri": "amqp://", "dest-queue": parked.name}
+    shovel |= {"src-delete-after": "queue-length", "filter": {"header": "x-order=17"}}
+    node.api("PUT", f"parameters/shovel/%2F/{jobs.name}", {"value": shovel})
+    assert wait_for(parked.take, "the moved message") == ["17"]
+    assert wait_for(jobs.take, "the end of the move") == ["0"]
+
+
+def test_an_ordinary_user_cannot_ignore_a_limit(node):
+    jobs = Jobs(node, {"x-max-in-flight": 1})
+    node.api("PUT", f"users/{jobs.name}", {"password": "secret", "tags": ""})
+    node.api("PUT", f"permissions/%2F/{jobs.name}", {"configure": ".*", "write": ".*", "read": ".*"})
+    for body in "abc":
+        jobs.publish(body)
+    channel = node.connect(jobs.name, "secret").channel()
+    channel.basic_consume(jobs.name, lambda *_: None, arguments={"x-ignore-limits": True})
+    assert channel.queue_declare(jobs.name, passive=True).method.message_count == 2
+
+
+@pytest.mark.parametrize(("queue_type", "is_transacted"), [("classic", False), ("quorum", True)])
+def test_a_consumer_timeout_closes_the_channel_of_a_classic_queue_or_a_transaction(node, queue_type, is_transacted):
+    jobs = Jobs(node, {"x-queue-type": queue_type, "x-consumer-timeout": 200})
+    jobs.publish("slow")
+    worker = jobs.channel.connection.channel()
+    if is_transacted:
+        worker.tx_select()
+    with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="406.*timed out"):
+        for _, _, body in worker.consume(jobs.name, inactivity_timeout=DEADLINE):
+            assert body == b"slow"
+
+
 @pytest.mark.long
 def test_limits_and_keys_survive_a_move_and_work_in_partitions(tmp_path):
     with cluster(tmp_path, 3) as nodes:
@@ -202,3 +276,10 @@ def test_limits_and_keys_survive_a_move_and_work_in_partitions(tmp_path):
             spread.publish(key, message_key=key)
         assert [spread.change("cancel", key) for key in "abcda"] == [True] * 4 + [False]
         assert sorted(spread.take()) == ["e", "f"]
+
+
+def test_a_queue_without_an_unusable_limit_can_be_declared_with_it(node):
+    jobs = Jobs(node)
+    jobs.channel.queue_declare(jobs.name, durable=True, arguments={"x-max-in-flight": 0})
+    with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="inequivalent"):
+        jobs.channel.queue_declare(jobs.name, durable=True, arguments={"x-max-in-flight": 1})

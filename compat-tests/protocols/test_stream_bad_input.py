@@ -53,11 +53,17 @@ def test_a_malformed_frame_gets_close(streams, bystander, kind):
     assert client.until_closed() == Code.UNKNOWN_FRAME
 
 
-@pytest.mark.parametrize(("frame_max", "size"), [(4096, 5000), (0, 2**20 + 1), (2**20, 2**32 - 1)])
+@pytest.mark.parametrize(("frame_max", "size"), [(4096, 2**24 + 1), (0, 2**24 + 1), (2**20, 2**32 - 1)])
 def test_an_oversized_frame_gets_close_before_its_content_arrives(streams, bystander, frame_max, size):
     client = streams.connect(frame_max=frame_max)
     client.write(u32(size) + u16(Key.PUBLISH) + u16(1))
     assert client.until_closed() == Code.FRAME_TOO_LARGE
+
+
+def test_a_frame_may_exceed_frame_max_up_to_the_size_of_a_message(streams):
+    bodies = ["x" * 1000] * 3000 + ["end"]
+    streams.connect().publisher(streams.name).publish(*bodies)
+    assert len(streams.subscribe(credit=1000).bodies_until(b"end")) == len(bodies)
 
 
 def test_frames_before_open_have_a_lower_limit(streams):

@@ -278,3 +278,43 @@ async fn length_limits_delay_queues_and_streams_survive_a_migration() {
     assert_eq!(bodies(&new.open("due").await.receive(10).await), sent[..10]);
     eventually(LINK_TIMEOUT, || (depth("log")? == 10).then_some(()));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_binding_that_asks_only_for_a_header_routes_as_before() {
+    if skip_on_external_broker("starting two brokers") {
+        return;
+    }
+    let Some(rabbitmq) = RabbitMq::start() else {
+        return;
+    };
+    let (old, url) = (&rabbitmq.site, rabbitmq.site.management_url());
+    declare(old, "audit", &json!({}));
+    let mut exists = lapin::types::FieldTable::default();
+    exists.insert("tenant".into(), AMQPValue::Void);
+    let connection = connect(&old.uri()).await;
+    let channel = connection.create_channel().await.unwrap();
+    let bound = channel.queue_bind(
+        "audit".into(),
+        "amq.headers".into(),
+        "".into(),
+        Default::default(),
+        exists,
+    );
+    bound.await.unwrap();
+
+    let broker = Broker::start();
+    let (new, output) = (
+        Site::of(&broker),
+        migrate(&broker, &["--from", &url, "--detach"]).unwrap(),
+    );
+    assert!(
+        output.contains("binding from 'amq.headers' to 'audit'"),
+        "{output}"
+    );
+    eventually(LINK_TIMEOUT, || {
+        new.list("bindings/%2f/e/amq.headers/q/audit").pop()
+    });
+    let message = json!({"routing_key": "", "payload": "", "payload_encoding": "string", "properties": {"headers": {"tenant": "ada"}}});
+    new.write("POST", "exchanges/%2f/amq.headers/publish", &message);
+    wait_for_depth(&new, "audit", 1);
+}

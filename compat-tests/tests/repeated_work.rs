@@ -101,7 +101,12 @@ async fn consumer_timeout_cancels_the_consumer_unless_it_is_configured_to_be_sil
             ("leveret.silent_consumer_timeout", &silent.to_string()),
         ]);
         let connection = connect(broker.url()).await;
-        let channel = channel_with_queue(&connection, QUEUE, FieldTable::default()).await;
+        let mut quorum = FieldTable::default();
+        quorum.insert(
+            "x-queue-type".into(),
+            AMQPValue::LongString("quorum".into()),
+        );
+        let channel = channel_with_queue(&connection, QUEUE, quorum).await;
         assert!(publish_confirmed(&channel, QUEUE, b"task").await.unwrap());
         let consuming = channel.basic_consume(
             QUEUE.into(),

@@ -499,3 +499,11 @@ def test_tags_choose_what_a_queue_gets(account, topic, cmq, name):
         sent = topic.publish_message(TopicMessage("-".join(tags) or "none", tags))
     got = cmq.receive_message(30)
     assert (got.msgBody, got.msgId) == ("b-a", sent.msgId)
+
+
+def test_a_message_can_name_its_group_and_its_key(form, channel, name):
+    channel.queue_declare(name, durable=True, arguments={"x-max-in-flight-per-group": 1, "x-message-keys": "keep-first"})
+    for body, group, key in [("first", "a", "1"), ("waits", "a", "2"), ("duplicate", "b", "1"), ("last", "b", "3")]:
+        form.good("SendMessage", queueName=name, msgBody=body, msgGroupId=group, msgKey=key)
+    assert list(iter(lambda: channel.basic_get(name)[2], None)) == [b"first", b"last"]
+    assert channel.queue_delete(name).method.message_count == 1

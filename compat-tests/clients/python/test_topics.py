@@ -497,3 +497,14 @@ def test_wrong_requests_are_refused_with_their_codes(sns, topic, key):
     other = boto3.client("sns", endpoint_url=sqs.URL, region_name=sqs.REGION, aws_access_key_id=key[0],
                          aws_secret_access_key="wrong", config=sqs.PATIENT)
     assert code(other.list_topics) == "SignatureDoesNotMatch"
+
+
+@pytest.mark.parametrize("raw", ["true", "false"])
+def test_a_messages_key_reaches_the_queue_of_a_subscription(sns, aws, channel, topic, name, raw):
+    channel.queue_declare(name, durable=True, arguments={"x-message-keys": "keep-all"})
+    url = aws.get_queue_url(QueueName=name)["QueueUrl"]
+    arn = aws.get_queue_attributes(QueueUrl=url, AttributeNames=["QueueArn"])["Attributes"]["QueueArn"]
+    sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=arn, Attributes={"RawMessageDelivery": raw})
+    sns.publish(TopicArn=topic, Message="m", MessageAttributes={"x-message-key": {"DataType": "String", "StringValue": "order-1"}})
+    assert take(channel, name, 60)[1].headers["x-message-key"] == "order-1"
+    channel.queue_delete(name)

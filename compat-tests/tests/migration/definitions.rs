@@ -3,7 +3,7 @@
 use compat_tests::eventually;
 use serde_json::json;
 
-use super::{Pair, get, set_policy};
+use super::{Pair, declare, get, publish, set_policy};
 use crate::common::site::LINK_TIMEOUT;
 
 /// Waits until the migration has copied the definitions once more. Bindings are copied last.
@@ -102,4 +102,27 @@ fn the_end_neither_replaces_an_upstream_nor_repeats_a_finite_shovel() {
     pair.wait_for_phase("finished");
     assert_eq!(get(&pair.new, upstream)["value"]["max-hops"], 2);
     assert_eq!(get(&pair.new, "parameters/shovel"), json!([]));
+}
+
+#[test]
+fn a_session_that_has_ended_here_is_not_copied_again() {
+    let Some(pair) = Pair::start(&[]) else {
+        return;
+    };
+    let session = "stomp-subscription-door";
+    pair.old.declare(session, session);
+    pair.migrate(600);
+    wait_for_binding(&pair, session);
+    wait_for_copy(&pair, "before");
+    let path = format!("queues/%2f/{session}");
+    pair.new.write("DELETE", &path, &json!({}));
+    publish(&pair.old, session, &["for the former session".to_owned()]);
+    wait_for_copy(&pair, "after");
+    assert_eq!(pair.new.request("GET", &path, "").0, 404);
+    declare(&pair.new, session, &json!({}));
+    pair.migrate(1);
+    pair.wait_for_phase("finished");
+    assert_eq!(get(&pair.new, &path)["messages"], 0);
+    let left = get(&pair.new, "leveret/migration")["left_behind"].to_string();
+    assert!(left.contains(session), "{left}");
 }

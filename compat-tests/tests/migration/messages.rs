@@ -267,3 +267,22 @@ fn an_abort_finishes_with_the_messages_before_one_that_the_source_refuses() {
             <= 10
     );
 }
+
+#[test]
+fn stored_messages_arrive_whatever_their_keys_and_return_whatever_the_limits() {
+    let Some(pair) = Pair::start(&[]) else {
+        return;
+    };
+    declare(&pair.old, "updates", &json!({}));
+    let properties = json!({"message_id": "1", "headers": {"x-deduplication-header": "customer"}});
+    for body in numbered("update", 20) {
+        publish_with(&pair.old, "updates", &body, &properties);
+    }
+    let rules = json!({"x-message-deduplication": true, "deduplication": 600_000, "max-delivery-rate": "1/h"});
+    set_policy(&pair.new, "rules", "^updates$", 0, &rules);
+    pair.migrate(600);
+    wait_for_depth(&pair.new, "updates", 20);
+    wait_for_depth(&pair.old, "updates", 0);
+    pair.new.write("DELETE", "leveret/migration", &json!({}));
+    wait_for_depth(&pair.old, "updates", 20);
+}

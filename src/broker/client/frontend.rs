@@ -132,6 +132,11 @@ pub trait Frontend: Send {
         true
     }
 
+    /// Returns whether a consumer timeout must fail the channel although the client supports cancellation.
+    fn expects_close_at_timeout(&mut self, _channel: ChannelId, _is_classic_queue: bool) -> bool {
+        false
+    }
+
     /// Returns the number of messages that may wait for a no-ack consumer while there is no room, if older ones may be dropped.
     fn backlog_limit(&self, _consumer: ConsumerId) -> Option<u32> {
         None

@@ -194,6 +194,9 @@ pub struct LinkOptions {
     pub sequence: Option<SourceSequence>,
     /// Whether a broker has written the message's `x-death` header, so that a further dead-lettering continues it.
     pub is_dead_letter: bool,
+    /// Whether the message belongs to the queue already, because another broker has stored it there. Its keys then make it no duplicate,
+    /// and replace no other message.
+    pub is_migrated: bool,
 }
 
 /// Consecutive publishes whose properties need no validation or rewriting.

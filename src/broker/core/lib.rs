@@ -84,4 +84,6 @@ pub use publish::publish_options::fifo;
 pub use publish::publish_run::AppendToRun;
 pub use rules::death::death_reason;
 pub use rules::filter::{FilterableMessage, MessageFilter};
-pub use rules::headers::{SEQUENCE_HEADER_ARGUMENT, read_sequence, take_sequence};
+pub use rules::headers::{
+    IGNORE_LIMITS_ARGUMENT, SEQUENCE_HEADER_ARGUMENT, read_sequence, take_sequence,
+};

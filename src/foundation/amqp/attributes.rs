@@ -7,11 +7,13 @@
 //! | Binary | byte array | byte array, long string that is not UTF-8 |
 //!
 //! A type that cannot be inferred from the header is stored in the table `x-attribute-types`. Attributes with reserved names (`x-…`, `CC`,
-//! `BCC`) are stored in the table `x-attributes`, so that the broker never acts on an attribute. Headers that start with `x-`, tables,
-//! arrays and headers with invalid attribute names stay in the message, but are not returned as attributes.
+//! `BCC`) are stored in the table `x-attributes`, so that the broker does not act on them. A message's key is also a header.
+//! Headers that start with `x-`, tables, arrays and headers with invalid attribute names stay in the message, but are not returned
+//! as attributes.
 
 use std::collections::BTreeMap;
 
+use super::headers::{MESSAGE_KEY, PLUGIN_KEY};
 use super::value::as_int;
 use super::{AMQPValue, FieldTable, LongString, Properties, RawProperties, ShortString};
 
@@ -132,6 +134,9 @@ pub fn add_to_headers(headers: &mut FieldTable, attributes: &Attributes) {
             let kind = LongString::from(attribute.kind.as_str());
             put(&mut types, name, AMQPValue::LongString(kind));
         }
+        if [MESSAGE_KEY, PLUGIN_KEY].contains(&name.as_str()) {
+            put(headers, name, value.clone());
+        }
         let table = if is_reserved(name) {
             &mut reserved
         } else {
@@ -249,6 +254,7 @@ mod test {
             ("list", "String.Array", "[1]"),
             ("x-delay", "Number", "100000"),
             ("CC", "String", "other"),
+            (MESSAGE_KEY, "String", "order-1"),
         ] {
             sent.insert(name.to_owned(), Attribute::text(kind, value.to_owned()));
         }
@@ -256,6 +262,10 @@ mod test {
         let mut headers = FieldTable::default();
         add_to_headers(&mut headers, &sent);
         assert_eq!(headers.inner().get("n"), Some(&AMQPValue::LongLongInt(42)));
+        assert_eq!(
+            string_header(&headers, MESSAGE_KEY).as_deref(),
+            Some("order-1")
+        );
         for reserved in ["x-delay", "CC"] {
             assert_eq!(
                 headers.inner().get(reserved),

@@ -8,6 +8,7 @@ mod decode;
 pub mod encode;
 mod error;
 mod frame;
+pub mod headers;
 mod layout;
 mod method;
 pub mod native;

@@ -20,6 +20,10 @@ pub struct MigrationRequest {
     pub quiet_period: u64,
     /// Whether only to check the source.
     pub dry_run: bool,
+    /// The operator's confirmation that the nodes in [`MigrationStatus::uncounted_nodes`] have no delayed messages. Earlier releases refuse
+    /// a request with this field.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_delayed_messages: bool,
 }
 
 impl Default for MigrationRequest {
@@ -32,6 +36,7 @@ impl Default for MigrationRequest {
             streams: false,
             quiet_period: 60,
             dry_run: false,
+            no_delayed_messages: false,
         }
     }
 }
@@ -93,6 +98,8 @@ pub struct MigrationStatus {
     pub clients: Vec<String>,
     /// The messages that wait in the source's delayed-message exchanges, or in this cluster's during an abort.
     pub delayed: u64,
+    /// The source's nodes whose delayed messages cannot be counted. The migration does not end by itself while there are any.
+    pub uncounted_nodes: Vec<String>,
     /// At the end: the messages that have stayed on the side that was left, in words.
     pub left_behind: Vec<String>,
     /// Every queue of the source.
@@ -141,6 +148,8 @@ pub struct MigratedQueue {
     pub waits_for_expiry: bool,
     /// If their own TTLs are the reason: the time by which those that were seen have expired, in ms since the Unix epoch.
     pub expires_by: Option<u64>,
+    /// For the queue of an MQTT session or a STOMP subscription: the ID of its copy in this cluster.
+    pub session_queue_id: Option<u64>,
 }
 
 impl SideCounts {

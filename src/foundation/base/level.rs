@@ -31,6 +31,7 @@ impl ClusterLevel {
     /// A delivery without acknowledgement is made at most once. A failed node's queues and consumers are released within seconds.
     pub const SEVENTH: Self = Self(7);
     /// A broker set keeps the results for a node without a replica until that node has acknowledged them.
+    /// A limited queue prefers idle consumers and exempts an operator's moves, and the deduplication plugin's argument refuses duplicates.
     pub const EIGHTH: Self = Self(8);
     /// The highest level that this build supports.
     pub const NEWEST: Self = Self::EIGHTH;
@@ -62,7 +63,7 @@ impl ClusterLevel {
         ),
         (
             Self::EIGHTH,
-            "Flow control for deliveries to a node that has no replica of the queue",
+            "Flow control for nodes without a replica, limits that prefer idle workers and exempt moves, and nacks for duplicates",
         ),
     ];
 }

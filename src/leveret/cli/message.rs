@@ -199,6 +199,26 @@ pub fn get(
                 lost["set"]
             ));
         }
+        let counts = api_request(
+            config,
+            "GET",
+            &api_path(&["queues", vhost, queue]),
+            &Value::Null,
+        )?
+        .value;
+        if let Some(limit) = counts["limited_by"].as_str() {
+            let filled = counts["limit_filled_for"].as_u64();
+            let filled = filled.map(|ms| {
+                format!(
+                    "; the same deliveries have filled that limit for {} s",
+                    ms / 1000
+                )
+            });
+            let (ready, filled) = (&counts["messages_ready"], filled.unwrap_or_default());
+            return Err(format!(
+                "queue '{queue}' has {ready} ready messages, but {limit} holds them back{filled}"
+            ));
+        }
         let hint = delayed_hint(config, vhost, queue);
         return Err(format!("queue '{queue}' has no ready messages{hint}"));
     }

@@ -47,6 +47,9 @@ pub struct MigrateArgs {
     /// End after this long without messages or clients at RabbitMQ
     #[arg(long, value_name = "SECONDS", default_value_t = 60, conflicts_with_all = ["status", "abort", "finish"])]
     quiet_period: u64,
+    /// Confirm that no RabbitMQ node has delayed messages left. A migration from a cluster with a delayed exchange waits for this
+    #[arg(long, conflicts_with_all = ["status", "abort", "finish"])]
+    no_delayed_messages: bool,
     /// Show the progress, or the report of the last migration
     #[arg(long)]
     status: bool,
@@ -152,6 +155,7 @@ fn start(config: &Config, args: &MigrateArgs, from: &str) -> Result<MigrationChe
         streams: args.streams,
         quiet_period: args.quiet_period,
         dry_run: args.dry_run,
+        no_delayed_messages: args.no_delayed_messages,
     };
     // This names the cause if no node is running.
     api_request(config, "GET", PATH, &Value::Null)?;
@@ -239,6 +243,15 @@ fn progress(status: &MigrationStatus) -> String {
             );
         }
     };
+    if !status.uncounted_nodes.is_empty() {
+        line += &format!(
+            "; the delayed messages on {} cannot be counted, so repeat the command with --no-delayed-messages when none are left",
+            status
+                .uncounted_nodes
+                .join(", ")
+                .replace(char::is_control, "?")
+        );
+    }
     if let Some(at) = status.ends_at {
         line += &format!(
             "; it ends in {} s unless either appears",

@@ -18,7 +18,9 @@ use tokio_util::sync::CancellationToken;
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration};
-use leveret_core::{Broker, DirectClient, Overflow, QueueDemand, SEQUENCE_HEADER_ARGUMENT};
+use leveret_core::{
+    Broker, DirectClient, IGNORE_LIMITS_ARGUMENT, Overflow, QueueDemand, SEQUENCE_HEADER_ARGUMENT,
+};
 use leveret_endpoint::{
     AckMode, BrokerUri, DeclaredQueue, Delivery, Disposition, Endpoint, EndpointError, Link, Relay,
     RelayEvent, Settled, SharedConnection, passive_declaration, run_link,
@@ -438,6 +440,7 @@ impl Bridge {
             Some(_) => table([("x-stream-offset", offset)]),
             None => table([
                 ("x-priority", AMQPValue::LongLongInt(-1)),
+                (IGNORE_LIMITS_ARGUMENT, AMQPValue::Boolean(true)),
                 (SEQUENCE_HEADER_ARGUMENT, long_string(&self.sequence_header)),
             ]),
         };

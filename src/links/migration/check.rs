@@ -1,5 +1,6 @@
 //! The dry run: finds what prevents a migration, and what will differ afterwards. It changes nothing on either side.
 
+mod meanings;
 mod obstacles;
 
 use std::collections::BTreeSet;
@@ -138,7 +139,29 @@ pub(crate) async fn check(
         "These queues hold messages above max_message_size; raise it for their publishers",
         largest.map(SourceQueue::title),
     );
-    check_clients(source, &document, &clients, &mut check.warnings).await?;
+    let nodes = source.get("nodes?columns=enabled_plugins").await?;
+    let plugins = rows(&nodes)
+        .iter()
+        .flat_map(|node| rows(&node["enabled_plugins"]));
+    let plugins: Vec<&str> = plugins.filter_map(Value::as_str).collect();
+    if !source.is_leveret().await? {
+        let copied: Vec<_> = queues
+            .iter()
+            .filter(|queue| queue.skip_reason().is_none())
+            .collect();
+        meanings::find(
+            &document,
+            &copied,
+            plugins.contains(&"rabbitmq_message_deduplication"),
+            &mut check.warnings,
+        );
+    }
+    report(
+        &mut check.warnings,
+        "RabbitMQ counts delayed messages for each node. The migration ends only after --no-delayed-messages has confirmed that none are on",
+        source.delayed_messages(&queues).await?.uncounted_nodes,
+    );
+    check_clients(source, &document, (&clients, &plugins), &mut check.warnings).await?;
     Ok(check)
 }
 
@@ -215,12 +238,6 @@ fn check_definitions(
         "Delayed messages move only when they are due, so the migration lasts for the longest delay in",
         delayed,
     );
-    let hashed = named("exchanges", &|row| text(row, "type").ends_with("-hash"));
-    report(
-        warnings,
-        "Keys are hashed to other queues here. To keep each key's order, drain the queues before moving publishers of",
-        hashed,
-    );
 }
 
 fn check_queues(queues: &[SourceQueue], request: &MigrationRequest, warnings: &mut Vec<String>) {
@@ -291,16 +308,15 @@ fn check_queues(queues: &[SourceQueue], request: &MigrationRequest, warnings: &m
 async fn check_clients(
     source: &Source,
     document: &Value,
-    clients: &[Value],
+    (clients, plugins): (&[Value], &[&str]),
     warnings: &mut Vec<String>,
 ) -> Result<(), String> {
-    let nodes = source.get("nodes?columns=enabled_plugins").await?;
-    let plugins = rows(&nodes)
-        .iter()
-        .flat_map(|node| rows(&node["enabled_plugins"]))
-        .filter_map(Value::as_str);
-    let plugins: Vec<String> = plugins.map(str::to_owned).collect();
-    let named = |wanted: fn(&str) -> bool| plugins.iter().filter(move |name| wanted(name)).cloned();
+    let named = |wanted: fn(&str) -> bool| {
+        plugins
+            .iter()
+            .filter(move |name| wanted(name))
+            .map(|name| (*name).to_owned())
+    };
     report(
         warnings,
         "Leveret does not have these plugins",

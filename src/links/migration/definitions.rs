@@ -19,7 +19,7 @@ use leveret_topology::SettingsCommand;
 
 use super::MigrationHost;
 use super::record::{change_setting, copied_rows, store_copied_rows};
-use super::source::{Source, SourceQueue, rows, text};
+use super::source::{Source, SourceQueue, is_session_queue, rows, text};
 
 /// The sections of a definitions document, in the order of import.
 pub(crate) const SECTIONS: [&str; 10] = [
@@ -76,7 +76,7 @@ pub(crate) async fn read(source: &Source, queues: &[SourceQueue]) -> Result<Valu
     }
     let queues: BTreeMap<_, _> = queues
         .iter()
-        .filter(|queue| queue.skip_reason().is_none())
+        .filter(|queue| queue.skip_reason().is_none() || queue.has_ended_here())
         .map(|queue| (queue.key(), queue))
         .collect();
     let queue_of =
@@ -90,6 +90,8 @@ pub(crate) async fn read(source: &Source, queues: &[SourceQueue]) -> Result<Valu
     let is_internal = |row: &Value, key| {
         internal.contains(&(text(row, "vhost").to_owned(), text(row, key).to_owned()))
     };
+    // RabbitMQ shows a void value, such as that of Spring's `where("tenant").exists()`, as the text "undefined".
+    let source_hides_void = !source.is_leveret().await?;
     for section in SECTIONS {
         let Some(list) = document[section].as_array_mut() else {
             continue;
@@ -129,6 +131,15 @@ pub(crate) async fn read(source: &Source, queues: &[SourceQueue]) -> Result<Valu
             "parameters" => row["component"] != "federation",
             _ => true,
         });
+        if section == "bindings" && source_hides_void {
+            let arguments = list
+                .iter_mut()
+                .filter_map(|row| row["arguments"].as_object_mut());
+            let values = arguments.flat_map(|arguments| arguments.values_mut());
+            values
+                .filter(|value| *value == "undefined")
+                .for_each(|value| *value = Value::Null);
+        }
         if section == "policies" {
             // A broad policy would otherwise trim a queue before the policy that overrides it has arrived.
             list.sort_by_key(|row| std::cmp::Reverse(row["priority"].as_i64()));
@@ -145,15 +156,18 @@ fn digest(row: &Value) -> u64 {
 }
 
 /// Returns whether this cluster lacks the queue that a row defines or binds. Such a queue is declared again, because the source's messages
-/// need it.
+/// need it. That does not apply to a session, which only its client ends.
 fn lacks_queue(node: &Broker, section: &str, row: &Value) -> bool {
     let key = match section {
         "queues" => "name",
         "bindings" if row["destination_type"] == "queue" => "destination",
         _ => return false,
     };
-    node.topology()
-        .read(|topology| topology.queue(text(row, "vhost"), text(row, key)).is_none())
+    let (vhost, name) = (text(row, "vhost"), text(row, key));
+    !is_session_queue(name)
+        && node
+            .topology()
+            .read(|topology| topology.queue(vhost, name).is_none())
 }
 
 /// Returns whether importing a row could replace a setting of this cluster, or grant access.

@@ -24,7 +24,7 @@ use super::MigrationHost;
 use super::definitions::{self, DefinitionCopier};
 use super::hold;
 use super::record::{self, JobRecord};
-use super::source::{QueueKey, Source, SourceQueue, describe_client};
+use super::source::{QueueKey, Source, SourceQueue, describe_client, is_session_queue};
 use connections::SourceConnections;
 use expiry::MigratedQueues;
 use queue::{BridgeNeed, QueueJob, RoundContext};
@@ -214,7 +214,7 @@ impl<'a> Job<'a> {
             Some(known) => known,
             None => connections.insert(SourceConnections::new(&self.source).await?),
         };
-        let listed = self.source.queues().await?;
+        let mut listed = self.source.queues().await?;
         let copied = listed.iter().filter(|queue| queue.skip_reason().is_none());
         self.migrated.lock().extend(copied.map(SourceQueue::key));
         if !self.is_aborting() && self.rounds.is_multiple_of(ROUNDS_PER_COPY) {
@@ -227,6 +227,7 @@ impl<'a> Job<'a> {
                 .await?;
         }
         self.rounds = self.rounds.wrapping_add(1);
+        self.mark_ended_sessions(&mut listed);
         let record_of = |queue: &SourceQueue| {
             let (vhost, name) = queue.key();
             self.node
@@ -256,25 +257,15 @@ impl<'a> Job<'a> {
                 == Ok(true);
         }
         is_quiet &= !self.has_held_messages().await?;
-        (self.status.clients, self.status.delayed) = match self.is_aborting() {
-            true => (self.host.clients().await, self.delayed_here().await?),
-            false => (
-                self.source
-                    .clients(connections.open())
-                    .await?
-                    .iter()
-                    .map(describe_client)
-                    .collect(),
-                self.source.delayed_messages(&listed).await?,
-            ),
-        };
+        self.count_clients_and_delayed(&listed, connections).await?;
         if !self.status.clients.is_empty() {
             self.clients_seen_at = Instant::now();
         }
         self.clientless_for = self.clients_seen_at.elapsed();
         self.assign_bridges(&listed, connections).await;
         self.renew_waiting_queues(connections).await;
-        if !(is_quiet && self.status.clients.is_empty() && self.status.delayed == 0) {
+        let has_no_delayed = self.status.delayed == 0 && self.status.uncounted_nodes.is_empty();
+        if !(is_quiet && self.status.clients.is_empty() && has_no_delayed) {
             self.quiet_since = None;
             return Ok(());
         }
@@ -295,6 +286,49 @@ impl<'a> Job<'a> {
         {
             self.end(&listed, connections).await?;
         }
+        Ok(())
+    }
+
+    /// Marks the queues whose clients have ended their sessions in this cluster, so that their messages stay at the source. A later session
+    /// of the same client has a queue with another ID.
+    fn mark_ended_sessions(&mut self, listed: &mut [SourceQueue]) {
+        for queue in listed {
+            let key = queue.key();
+            if !is_session_queue(&key.1) || queue.skip_reason().is_some() {
+                continue;
+            }
+            let id = self
+                .node
+                .topology()
+                .read(|topology| Some(topology.queue(&key.0, &key.1)?.id.0));
+            let copied = &mut self.queues.entry(key).or_default().status.session_queue_id;
+            *copied = copied.or(id);
+            if *copied != id {
+                queue.mark_ended_here();
+            }
+        }
+    }
+
+    /// Updates the status with what remains on the side that is being left, apart from the queues.
+    async fn count_clients_and_delayed(
+        &mut self,
+        listed: &[SourceQueue],
+        connections: &SourceConnections,
+    ) -> Result<(), String> {
+        if self.is_aborting() {
+            (self.status.clients, self.status.delayed) =
+                (self.host.clients().await, self.delayed_here().await?);
+            self.status.uncounted_nodes.clear();
+            return Ok(());
+        }
+        let clients = self.source.clients(connections.open()).await?;
+        let mut delayed = self.source.delayed_messages(listed).await?;
+        delayed
+            .uncounted_nodes
+            .retain(|_| !self.request.no_delayed_messages);
+        self.status.clients = clients.iter().map(describe_client).collect();
+        (self.status.delayed, self.status.uncounted_nodes) =
+            (delayed.counted, delayed.uncounted_nodes);
         Ok(())
     }
 

@@ -76,6 +76,12 @@ pub async fn start(
                 .to_owned(),
         );
     }
+    if request.no_delayed_messages && node.level() < ClusterLevel::EIGHTH {
+        return Err(
+            "--no-delayed-messages needs feature level 8; finish the upgrade of all nodes first"
+                .to_owned(),
+        );
+    }
     let source = Source::new(node, &request)?;
     let running = status(node).filter(|status| !status.phase.has_ended() && !request.dry_run);
     if let Some(running) = running

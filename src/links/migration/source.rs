@@ -1,9 +1,12 @@
 //! Reads the source's management API. Its statistics are up to five seconds old.
 
+mod delayed;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use tokio::sync::OnceCell;
 
 use leveret_api_types::migration::{MigrationRequest, SideCounts};
 use leveret_base::text::percent_encode;
@@ -15,6 +18,8 @@ use leveret_topology::Pattern;
 
 /// The client-provided name of the migration's connections starts with this.
 pub(crate) const CONNECTION_NAME: &str = "Leveret migration";
+/// A column that the migration adds to a row of the source's list of queues.
+const ENDED_HERE: &str = "ended_here";
 const TIMEOUT: Duration = Duration::from_secs(20);
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 const QUEUE_COLUMNS: &str = "vhost,name,type,state,exclusive,auto_delete,arguments,effective_policy_definition,messages_ready,\
@@ -32,6 +37,11 @@ pub(crate) fn rows(list: &Value) -> &[Value] {
 
 pub(crate) fn user_of(uri: &BrokerUri) -> &str {
     uri.login.as_ref().map_or("guest", |(user, _)| user)
+}
+
+/// Returns whether a queue holds the messages of an MQTT session or a durable STOMP subscription, which its client can end.
+pub(crate) fn is_session_queue(name: &str) -> bool {
+    name.starts_with("mqtt-subscription-") || name.starts_with("stomp-subscription-")
 }
 
 /// A queue's vhost and name.
@@ -105,9 +115,22 @@ impl SourceQueue {
         self.has("message-ttl") && self.has("dead-letter-exchange")
     }
 
+    /// Notes that the queue was copied, and that its client has then ended its session in this cluster.
+    pub fn mark_ended_here(&mut self) {
+        self.0[ENDED_HERE] = true.into();
+    }
+
+    pub fn has_ended_here(&self) -> bool {
+        self.0[ENDED_HERE] == true
+    }
+
     /// Returns why neither the queue nor its messages are migrated.
     pub fn skip_reason(&self) -> Option<&'static str> {
         let reasons = [
+            (
+                self.has_ended_here(),
+                "its client has ended the session in this cluster",
+            ),
             (self.0["exclusive"] == true, "exclusive"),
             (self.0["auto_delete"] == true, "auto-delete"),
             (
@@ -137,6 +160,7 @@ pub(crate) struct Source {
     host: String,
     request: MigrationRequest,
     client: HttpClient,
+    is_leveret: OnceCell<bool>,
 }
 
 impl Source {
@@ -182,6 +206,7 @@ impl Source {
             login: login.to_owned(),
             host: host.to_owned(),
             request: request.clone(),
+            is_leveret: OnceCell::new(),
             client: HttpClient::with_tls(
                 &node.supervisor,
                 TIMEOUT,
@@ -207,6 +232,11 @@ impl Source {
                 "{address} responded to /api/{name} with status {status}"
             )),
         }
+    }
+
+    pub async fn is_leveret(&self) -> Result<bool, String> {
+        let ask = async || Ok(!self.get("overview").await?["leveret_version"].is_null());
+        self.is_leveret.get_or_try_init(ask).await.copied()
     }
 
     pub async fn queues(&self) -> Result<Vec<SourceQueue>, String> {
@@ -288,16 +318,6 @@ impl Source {
             .await
             .unwrap_or_default();
         ["max-connections", "max-channels"].map(|name| limits[0]["value"][name].as_u64())
-    }
-
-    /// Returns the number of messages in delayed-message exchanges. If the source is Leveret, its queues report them.
-    pub async fn delayed_messages(&self, queues: &[SourceQueue]) -> Result<u64, String> {
-        let list = self.list("exchanges?columns=messages_delayed").await?;
-        Ok(rows(&list)
-            .iter()
-            .chain(queues.iter().map(|queue| &queue.0))
-            .filter_map(|row| row["messages_delayed"].as_u64())
-            .sum())
     }
 
     /// Returns the source's AMQP address. The default port is the one that the source reports.

@@ -10,6 +10,7 @@ use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_amqp10_codec::message::MessageOverrides;
 use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MAX;
+use leveret_core::IGNORE_LIMITS_ARGUMENT;
 use leveret_core::MessageFilter;
 use leveret_endpoint::BrokerUri;
 use leveret_topology::route::KeyPattern;
@@ -218,6 +219,13 @@ impl DefinitionParser<'_> {
                 VISIBILITY_TIMEOUT_ARGUMENT.into(),
                 AMQPValue::LongLongInt(longest),
             );
+        }
+        // A shovel that ends is an operator's move. One that stays feeds workers, whom the limits are meant for.
+        if delete_after != DeleteAfter::Never
+            && !reads
+            && !consumer_arguments.contains_key(IGNORE_LIMITS_ARGUMENT)
+        {
+            consumer_arguments.insert(IGNORE_LIMITS_ARGUMENT.into(), AMQPValue::Boolean(true));
         }
         if let Some(to) = rewind_to {
             consumer_arguments.insert("x-rewind-to".into(), AMQPValue::LongLongInt(to));

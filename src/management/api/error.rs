@@ -119,6 +119,9 @@ impl From<PublishFailure> for ApiError {
     fn from(refused: PublishFailure) -> Self {
         match refused {
             PublishFailure::Error(error) => error.into(),
+            PublishFailure::Duplicate => {
+                Self::bad_request("rejected A queue already has a message with this key.")
+            }
             PublishFailure::Nack => {
                 Self::bad_request("rejected Unable to publish message. Check queue limits.")
             }

@@ -43,13 +43,12 @@ pub fn policy_key(key: &str) -> Option<&'static str> {
 pub fn policy_warnings(topology: &Topology, policy: &Policy) -> Vec<String> {
     let reason = |key: &str| {
         let is_federation = POLICY_KEYS.contains(&key);
+        let is_for_exchanges = key == "alternate-exchange" || key.starts_with("x-cache-");
         match policy.apply_to {
-            ApplyTo::Exchanges
-                if !is_federation && !["alternate-exchange", "trace"].contains(&key) =>
-            {
+            ApplyTo::Exchanges if !is_federation && !is_for_exchanges && key != "trace" => {
                 Some("the policy applies only to exchanges")
             }
-            ApplyTo::Queues | ApplyTo::Kind(_) if key == "alternate-exchange" => {
+            ApplyTo::Queues | ApplyTo::Kind(_) if is_for_exchanges => {
                 Some("the policy applies only to queues")
             }
             ApplyTo::Kind(QueueKind::Stream) if is_federation => Some("streams are not federated"),

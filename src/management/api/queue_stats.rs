@@ -102,6 +102,11 @@ impl QueueSummary {
         all.retained += stats.retained;
         all.replayed += stats.replayed;
         all.reached_limit = all.reached_limit.or(stats.reached_limit);
+        all.limit_filled_at = all
+            .limit_filled_at
+            .into_iter()
+            .chain(stats.limit_filled_at)
+            .min();
         let all = &mut self.flow;
         all.published += flow.published;
         all.delivered += flow.delivered;
@@ -349,6 +354,7 @@ pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Valu
                 stats.retained,
                 stats.replayed,
                 stats.reached_limit.map(|limit| limit as u64),
+                stats.limit_filled_at.map(|at| at.0),
             ],
             [
                 flow.published,
@@ -417,6 +423,7 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
         replayed: number(0, 9).unwrap_or(0),
         reached_limit: number(0, 10)
             .and_then(|at| leveret_core::ReachedLimit::ALL.get(at as usize).copied()),
+        limit_filled_at: number(0, 11).map(leveret_base::Millis),
     };
     let flow = QueueCounters {
         published: number(1, 0)?,

@@ -17,7 +17,7 @@ use super::{
     Api, ApiResponse, Context, HandlerResult, Rows, balance, channels, history, json as values,
     list, put_response, queue_settings, topics,
 };
-use leveret_base::{HashMap, NodeId, QueueId, SetId};
+use leveret_base::{Clock, HashMap, NodeId, QueueId, SetId, WallClock};
 use leveret_topology::{QueueKind, QueueRecord};
 
 const ROWS_PER_CHUNK: usize = 500;
@@ -391,6 +391,12 @@ fn add_counts(
         "limited_by".to_owned(),
         json!(summary.stats.reached_limit.map(|limit| limit.name())),
     );
+    if let Some(at) = summary.stats.limit_filled_at {
+        row.insert(
+            "limit_filled_for".to_owned(),
+            json!(WallClock.now().since(at).0),
+        );
+    }
     if summary.partial {
         row.insert("counts_partial".to_owned(), json!(true));
     }

@@ -13,6 +13,11 @@ fn unconfirmed(mode: &Mode) -> u64 {
 }
 
 impl Session {
+    pub(crate) fn is_transactional(&mut self, channel: ChannelId) -> bool {
+        let channel = self.channels.get(channel);
+        channel.is_some_and(|channel| matches!(channel.mode, Mode::Tx(_)))
+    }
+
     /// Every channel, by number.
     #[must_use]
     pub fn channel_states(&self) -> Vec<ChannelState> {

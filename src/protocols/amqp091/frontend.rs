@@ -100,6 +100,12 @@ impl Frontend for Session {
         Session::supports_cancel_notify(self)
     }
 
+    fn expects_close_at_timeout(&mut self, channel: ChannelId, is_classic_queue: bool) -> bool {
+        // No RabbitMQ cancels a classic queue's consumer, so frameworks would keep their copies of the requeued messages. A commit would
+        // succeed although its acknowledgements have no effect.
+        is_classic_queue || self.is_transactional(channel)
+    }
+
     fn is_blocked(&self) -> bool {
         Session::is_blocked(self)
     }

@@ -64,6 +64,7 @@ pub use pattern::{Pattern, PatternError};
 pub use policy::internal::{SUBSCRIPTIONS, subscription_queue_name};
 pub use policy::keys::{format_erlang_term, max_age_s};
 pub use policy::{ApplyTo, EffectivePolicy, Policy, PolicyError, PolicyScope, validate_policy};
+pub use queue::arguments::is_extension_argument;
 pub use queue::consumer_arguments::{ConsumerArguments, StreamFilter};
 pub use queue::groups::GroupUsage;
 pub use queue::lease_timeout::UNLIMITED_LEASE;

@@ -25,6 +25,7 @@ use leveret_cluster::{PendingReply, SkippedEntries};
 use leveret_queue::set::{Command, TimedOut};
 
 use crate::node::{Broker, random_name};
+use crate::observe::stats::QueueType;
 use crate::work::ClientIo;
 use consumers::Consumers;
 use gets::Gets;
@@ -116,12 +117,17 @@ impl Receivers {
         self.gets.revoke_where(io, |leases| leases.id() == holder);
     }
 
-    /// Handles a consumer timeout: cancels the consumer if its client supports that, and closes its channel otherwise.
+    /// Handles a consumer timeout: cancels the consumer if its client expects that, and closes its channel otherwise.
     pub fn on_timed_out(&mut self, io: &mut ClientIo, event: TimedOut) {
         let Some(leases) = self.leases_of(event.consumer) else {
             return;
         };
-        let cancels = !event.close && io.frontend.supports_cancel_notify();
+        let expects_close = event.timeout.is_some()
+            && io.frontend.expects_close_at_timeout(
+                leases.channel(),
+                leases.queue_type() == QueueType::Classic,
+            );
+        let cancels = !event.close && !expects_close && io.frontend.supports_cancel_notify();
         leases.report_timeout(io, event.timeout, cancels);
         // A queue that ends without consumers does not wait for this one to continue.
         let queue_stays = io

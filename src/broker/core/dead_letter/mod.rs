@@ -431,7 +431,7 @@ impl Worker {
         let is_delayed = |record: QueueRecord| record.is_delayed_queue();
         let retains = || self.keeps_refused(key, flight.retains);
         match flight.result {
-            PublishResult::Stored => {}
+            PublishResult::Stored | PublishResult::Duplicate => {}
             PublishResult::Refused(_) | PublishResult::Misrouted | PublishResult::Dropped
                 if self.node.record_of(queue).is_some_and(is_delayed) =>
             {

@@ -147,7 +147,7 @@ impl Worker {
         );
         let is_finished = flight.remaining == 0;
         let is_settled = match result {
-            PublishResult::Stored => true,
+            PublishResult::Stored | PublishResult::Duplicate => true,
             PublishResult::Unknown | PublishResult::Dropped => false,
             // No check shows which queue was missed.
             PublishResult::Misrouted if to.len() == count => false,

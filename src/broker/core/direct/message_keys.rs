@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use leveret_base::{BrokerError, ErrorCode};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Position};
 use leveret_queue::set::{Command, KeyChange, MessageKey, Reply};
 use leveret_topology::{Permission, QueueRecord};
 
 use crate::direct::DirectClient;
 use crate::node::caller::Caller;
+use crate::node::deadline::record_progress;
 use crate::publish::message_keys::key_digest;
 use crate::rules::answers::channel_error;
 
@@ -40,7 +41,7 @@ impl Caller {
 }
 
 impl DirectClient {
-    /// Cancels or reschedules the waiting messages with a key.
+    /// Cancels or reschedules the waiting messages with a key, in as many steps as they need.
     ///
     /// # Errors
     /// 403 without the read permission, 404 without the queue, and 406 if it has no keys.
@@ -50,38 +51,49 @@ impl DirectClient {
         key: &str,
         change: KeyChange,
     ) -> Result<KeyOutcome, BrokerError> {
-        let record = self.0.find_keyed_queue(queue)?;
-        let command = Command::ChangeByKey(
-            record.id,
-            MessageKey::new(key_digest(key.as_bytes())),
-            change,
-        );
-        let replies = self.0.request_every_part(&record, &command).await?;
-        if replies.iter().all(|reply| *reply == Reply::NoQueue) {
-            return Err(BrokerError::new(
-                ErrorCode::ResourceError,
-                format!(
+        let mut record = self.0.find_keyed_queue(queue)?;
+        let key = MessageKey::new(key_digest(key.as_bytes()));
+        let start = (self.0.node.level() >= ClusterLevel::EIGHTH).then_some(Position(0));
+        let (mut from, mut changed, mut is_delivered) = (start, 0, false);
+        loop {
+            let command = Command::ChangeByKey(record.id, key, change, from);
+            let replies = self.0.request_every_part(&record, &command).await?;
+            if replies.iter().all(|reply| *reply == Reply::NoQueue) {
+                let text = format!(
                     "{} is being moved or deleted; retry the request",
                     record.title()
-                ),
-            ));
-        }
-        Ok(
-            match replies
-                .iter()
-                .map(|reply| {
-                    if let Reply::Count(count) = reply {
-                        *count
-                    } else {
-                        0
+                );
+                return Err(BrokerError::new(ErrorCode::ResourceError, text));
+            }
+            let is_continuation = std::mem::take(&mut from) != start;
+            for reply in replies {
+                match reply {
+                    Reply::Count(count) => changed += count,
+                    Reply::PartlyChanged { count, next } => {
+                        changed += count;
+                        from = Some(from.map_or(next, |from| from.min(next)));
                     }
-                })
-                .sum()
-            {
-                0 if replies.contains(&Reply::InUse) => KeyOutcome::Delivered,
-                0 => KeyOutcome::NotFound,
-                count => KeyOutcome::Changed(count),
-            },
-        )
+                    reply => is_delivered |= reply == Reply::InUse,
+                }
+            }
+            let moved = self
+                .0
+                .node
+                .record_of(record.id)
+                .filter(|now| !now.sets().eq(record.sets()));
+            if let Some(moved) = moved.filter(|_| is_continuation || from.is_some()) {
+                // Its messages have other positions now.
+                (record, from) = (moved.into(), start);
+            }
+            if from.is_none() {
+                break;
+            }
+            record_progress();
+        }
+        Ok(match changed {
+            0 if is_delivered => KeyOutcome::Delivered,
+            0 => KeyOutcome::NotFound,
+            count => KeyOutcome::Changed(count),
+        })
     }
 }

@@ -71,6 +71,8 @@ pub enum PublishFailure {
     Error(BrokerError),
     /// A queue refused it.
     Nack,
+    /// A queue with `x-message-deduplication` has a message with the same key.
+    Duplicate,
     /// No confirm came in time, or a queue could not be reached. The text names the cause.
     Timeout(String),
 }

@@ -252,9 +252,9 @@ impl DirectClient {
             Some(Ok(false)) => Ok(PickOutcome::Requeued(
                 "the exchange did not route the message to any queue",
             )),
-            Some(Err(PublishFailure::Nack)) => Ok(PickOutcome::Requeued(
-                "the destination queue rejected the message",
-            )),
+            Some(Err(PublishFailure::Nack | PublishFailure::Duplicate)) => Ok(
+                PickOutcome::Requeued("the destination queue rejected the message"),
+            ),
             Some(Err(PublishFailure::Timeout(_))) => Ok(PickOutcome::Requeued(
                 "the destination did not confirm the message in time",
             )),

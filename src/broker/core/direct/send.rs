@@ -110,6 +110,7 @@ impl PendingPublishes {
                 context.on_publish_event(&event, |_, outcome| {
                     let failure = match outcome.result {
                         PublishResult::Stored => return,
+                        PublishResult::Duplicate => PublishFailure::Duplicate,
                         PublishResult::Refused(_) => PublishFailure::Nack,
                         PublishResult::Misrouted | PublishResult::Dropped => {
                             PublishFailure::Timeout(MISROUTED.to_owned())

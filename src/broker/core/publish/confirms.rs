@@ -17,6 +17,8 @@ pub(crate) enum PublishResult {
     /// All its queues have been deleted.
     Dropped,
     Stored,
+    /// A queue has refused it, because it has a message with the same key.
+    Duplicate,
     /// A queue has refused it. It is named if it is known to be full.
     Refused(Option<leveret_base::QueueId>),
     /// It was not stored, because it was routed to a partition that takes no publishes.
@@ -174,6 +176,7 @@ impl PendingConfirms {
     fn refused(&mut self, set: SetId, seq: u64, why: Refusal) {
         let result = match why {
             Refusal::ByQueue => PublishResult::Refused(None),
+            Refusal::Duplicate => PublishResult::Duplicate,
             Refusal::Misrouted => PublishResult::Misrouted,
             Refusal::Full(queue) => PublishResult::Refused(Some(queue)),
             Refusal::Deleted => PublishResult::Dropped,

@@ -11,7 +11,7 @@ use leveret_base::{BrokerError, ChannelId, Clock as _, Millis, QueueId, SetId, W
 use leveret_client::{LinkOptions, PublishRequest};
 use leveret_cluster::{Event, LeaseStatus};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
-use leveret_queue::set::Refusal;
+use leveret_queue::set::{KeyRole, Refusal};
 
 use crate::node::replies::{ADDRESS_PREFIX, ReplyMessage};
 use crate::observe::tally::Tally;
@@ -174,14 +174,18 @@ impl ClientContext {
             // The message was ready in its source queue, so any delay has passed.
             (options.delay, properties) = (None, Cow::Borrowed(message.properties));
         }
+        let mut key_role = self.key_role;
         if let Some(link) = message.link {
+            if link.is_migrated {
+                (options.identity.key, key_role) = (None, KeyRole::Returning);
+            }
             options.identity = link_identity(options.identity.key, link.sequence, || {
                 self.caller.node.level()
             });
         }
         route
             .keys
-            .add_to(&mut options.identity, message.properties, self.key_role);
+            .add_to(&mut options.identity, message.properties, key_role);
         let rotation = self.publisher.next_selector(!route.partitioned.is_empty());
         // An identity always selects the same partition, which is the only one that knows it.
         let rotation = partition_selector(&options.identity).unwrap_or(rotation);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use leveret_amqp::headers::{MESSAGE_KEY, PLUGIN_KEY};
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::QueueId;
@@ -13,7 +14,7 @@ use crate::publish::publish_options::digest;
 
 /// The exchange to which clients publish their requests to cancel or reschedule messages.
 pub(crate) const KEYS_EXCHANGE: &str = "amq.message-keys";
-const PLUGIN_HEADER: &[u8] = b"x-deduplication-header";
+const PLUGIN_HEADER: &[u8] = PLUGIN_KEY.as_bytes();
 
 /// How the queues of a route use the keys of a message.
 #[derive(Clone, Debug, Default)]
@@ -45,7 +46,7 @@ fn header_digest(properties: &RawProperties, header: &[u8]) -> Option<u128> {
 /// Returns the key in a message's headers.
 #[must_use]
 pub fn message_key(properties: &RawProperties) -> Option<MessageKey> {
-    header_digest(properties, b"x-message-key")
+    header_digest(properties, MESSAGE_KEY.as_bytes())
         .or_else(|| header_digest(properties, PLUGIN_HEADER))
         .map(MessageKey::new)
 }

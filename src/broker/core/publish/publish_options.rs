@@ -23,8 +23,8 @@ use crate::publish::routes::Route;
 
 /// The headers for message groups (FIFO and fair queuing) and deduplication.
 pub mod fifo {
-    /// The message group.
-    pub const GROUP: &str = "x-group-id";
+    pub use leveret_amqp::headers::GROUP;
+
     /// If true, the message is scheduled fairly even in a queue without fair queuing. SQS and SNS set it along with [`GROUP`].
     pub const FAIR: &str = "x-fair-queuing";
     /// The deduplication ID.

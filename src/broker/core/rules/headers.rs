@@ -78,6 +78,8 @@ pub(crate) fn with_count_headers(message: &Message, counts: bool, delivery: &Del
 /// The consumer argument that names a header for each delivery's [`SourceSequence`]. A link chooses a random name, so that publishers
 /// cannot forge the header, and so that a broker which ignores the argument never appears to send it.
 pub const SEQUENCE_HEADER_ARGUMENT: &str = "x-sequence-header";
+/// The consumer argument with which a shovel or a migration asks to be exempt from its queue's delivery limits.
+pub const IGNORE_LIMITS_ARGUMENT: &str = "x-ignore-limits";
 
 /// Adds the header that identifies a message in every one of its deliveries. Its value is the source (16 bytes) and the number (8 bytes).
 pub(crate) fn with_sequence(

@@ -207,7 +207,7 @@ fn forwarded_properties(properties: &RawProperties) -> RawProperties {
 /// Classifies the outcome of a publish to a queue.
 pub fn publish_result(queue: &str, outcome: Result<bool, PublishFailure>) -> DeliveryResult {
     match outcome {
-        Ok(true) => DeliveryResult::Delivered,
+        Ok(true) | Err(PublishFailure::Duplicate) => DeliveryResult::Delivered,
         Ok(false) => DeliveryResult::PermanentFailure(format!("there is no queue '{queue}'")),
         // The queue does not accept this message, for example because of its size.
         Err(PublishFailure::Error(error)) if error.code == ErrorCode::PreconditionFailed => {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::topics::header;
 use leveret_amqp::attributes::{self, Attributes, TRACE, string_header};
+use leveret_amqp::headers::{MESSAGE_KEY, PLUGIN_KEY};
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
 use leveret_base::Millis;
@@ -51,11 +52,19 @@ impl PushMessage {
         }
     }
 
-    /// Returns the headers that stay on a message whose body is wrapped in JSON: for ordering, fair queuing, deduplication and tracing.
+    /// Returns the headers that stay on a message whose body is wrapped in JSON: for ordering, fair queuing, deduplication, keys and tracing.
     #[must_use]
     pub fn envelope_headers(&self) -> FieldTable {
         let mut kept = FieldTable::default();
-        for name in [GROUP, FAIR, DEDUPLICATION, SEQUENCE, TRACE] {
+        for name in [
+            GROUP,
+            FAIR,
+            DEDUPLICATION,
+            SEQUENCE,
+            TRACE,
+            MESSAGE_KEY,
+            PLUGIN_KEY,
+        ] {
             if let Some(value) = self.headers.inner().get(name) {
                 kept.insert(name.into(), value.clone());
             }

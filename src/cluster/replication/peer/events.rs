@@ -159,6 +159,7 @@ const ANNOTATIONS: u8 = 13;
 const MISROUTED: u8 = 14;
 const DELETED: u8 = 15;
 const FULL: u8 = 16;
+const REFUSED_DUPLICATE: u8 = 17;
 
 impl PipeEvents {
     /// Encodes the events as a frame: the fields, followed by the bodies. Only small bodies are copied.
@@ -259,6 +260,7 @@ fn put_event(out: &mut Vec<u8>, event: &PipeEvent) {
                 Refusal::ByQueue => REFUSED,
                 Refusal::Misrouted => MISROUTED,
                 Refusal::Deleted => DELETED,
+                Refusal::Duplicate => REFUSED_DUPLICATE,
                 Refusal::Full(_) => FULL,
             });
             out.put_varint(*seq);
@@ -320,6 +322,7 @@ fn get_event(reader: &mut Reader<'_>) -> Result<PipeEvent, Truncated> {
         FENCED => PipeEvent::Fenced(reader.varint()?),
         FULL => PipeEvent::Refused(reader.varint()?, Refusal::Full(QueueId(reader.varint()?))),
         REFUSED => PipeEvent::Refused(reader.varint()?, Refusal::ByQueue),
+        REFUSED_DUPLICATE => PipeEvent::Refused(reader.varint()?, Refusal::Duplicate),
         DELETED => PipeEvent::Refused(reader.varint()?, Refusal::Deleted),
         MISROUTED => PipeEvent::Refused(reader.varint()?, Refusal::Misrouted),
         DUPLICATE => {
@@ -418,6 +421,10 @@ mod test {
             Reply::EndedLease(EndedLease::Redelivered),
             Reply::EndedLease(EndedLease::Removed),
             Reply::Returned(5),
+            Reply::PartlyChanged {
+                count: 1000,
+                next: leveret_base::Position::new(7, 2),
+            },
             Reply::Survey(Box::new(leveret_queue::set::PartSurvey {
                 first_hold: Some(0),
                 has_delayed: true,
@@ -455,6 +462,7 @@ mod test {
             ),
             (PipeEvent::Refused(9, Refusal::Misrouted), Bytes::new()),
             (PipeEvent::Refused(10, Refusal::Deleted), Bytes::new()),
+            (PipeEvent::Refused(10, Refusal::Duplicate), Bytes::new()),
             (
                 PipeEvent::Duplicate(
                     8,

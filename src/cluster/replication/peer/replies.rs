@@ -108,6 +108,11 @@ pub(super) fn put_reply(out: &mut Vec<u8>, reply: &Reply) {
                 .for_each(|delivery| put_delivery(out, delivery));
         }
         Reply::Full => out.put_u8(19),
+        Reply::PartlyChanged { count, next } => {
+            out.put_u8(24);
+            out.put_varint(*count);
+            out.put_varint(next.0);
+        }
         Reply::Keys(keys) => {
             out.put_u8(23);
             keys.encode(out);
@@ -212,6 +217,10 @@ pub(super) fn get_reply(reader: &mut Reader<'_>) -> Result<Reply, Truncated> {
             Reply::Picked(picked)
         }
         19 => Reply::Full,
+        24 => Reply::PartlyChanged {
+            count: reader.varint()?,
+            next: Position(reader.varint()?),
+        },
         23 => Reply::Keys(Box::new(ExportedKeys::decode(reader)?)),
         22 => Reply::Survey(Box::new(get_part_survey(reader)?)),
         20 => Reply::Part(get_part_status(reader)?),

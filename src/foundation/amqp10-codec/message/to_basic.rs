@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use leveret_amqp::headers::GROUP;
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable, PERSISTENT, Properties};
 
@@ -146,6 +147,13 @@ pub(super) fn properties(
             AMQPValue::LongString(value.to_vec().into()),
         )
     }));
+    // RabbitMQ has no message groups, and converts this property only to `app-id`.
+    if let Some(group) = field(10)
+        .text()
+        .filter(|_| is_checked && headers.iter().all(|(name, _)| *name != GROUP))
+    {
+        headers.push((GROUP, long_string(group)));
+    }
     // A confirmed entry of the stream protocol is in its stream, in order, so it is never delayed.
     headers.retain(|(name, _)| is_checked || !matches!(*name, "x-delay" | "x-deliver-at"));
     let reply_to = field(4)

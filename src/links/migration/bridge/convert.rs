@@ -77,8 +77,8 @@ impl Bridge {
                 .without_header(ORIGINAL_EXCHANGE.as_bytes())
                 .without_empty_headers();
         }
-        let is_dead_letter = matches!(self.plan.direction, Direction::In(_))
-            && message.properties.header(b"x-death").is_some();
+        let is_migrated = matches!(self.plan.direction, Direction::In(_));
+        let is_dead_letter = is_migrated && message.properties.header(b"x-death").is_some();
         Outgoing {
             message,
             mandatory: true,
@@ -86,6 +86,7 @@ impl Bridge {
                 queue: Some(self.plan.queue.1.clone().into()),
                 sequence,
                 is_dead_letter,
+                is_migrated,
             })),
         }
     }

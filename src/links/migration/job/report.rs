@@ -27,6 +27,12 @@ pub(super) async fn conclude(
     status
         .left_behind
         .extend((status.delayed > 0).then(|| format!("{} delayed messages", status.delayed)));
+    let uncounted = std::mem::take(&mut status.uncounted_nodes).into_iter();
+    status.left_behind.extend(
+        uncounted
+            .filter(|_| !is_aborting)
+            .map(|node| format!("any delayed messages on {node}")),
+    );
     for holding in holding_queues::list(node, host, &|_| false).await? {
         let cause =
             "they are not due, or their queue is full, deleted or no part of this migration";

@@ -10,6 +10,7 @@
 mod access_keys;
 mod divergence;
 mod expiries;
+mod filled_limits;
 mod findings;
 mod links;
 mod placement;
@@ -286,6 +287,10 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
     let findings = [
         findings::node_findings(&facts),
         api.doctor.trends.expiries.findings(cluster, threshold),
+        api.doctor
+            .trends
+            .filled_limits
+            .findings(cluster, threshold, WallClock.now()),
         links::link_findings(api),
         links::configuration_findings(api),
         links::backend_findings(api),

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::expiries::LeaseExpiries;
+use super::filled_limits::FilledLimits;
 use leveret_base::{HashMap, Millis, QueueId, SessionId, SetId};
 use leveret_cluster::SetHandle;
 use leveret_queue::set::{QueueCounters, QueueStats};
@@ -129,6 +130,7 @@ struct TrendState {
 pub struct Trends {
     state: Mutex<TrendState>,
     pub(super) expiries: LeaseExpiries,
+    pub(super) filled_limits: FilledLimits,
 }
 
 impl Trends {
@@ -190,6 +192,7 @@ impl Trends {
         state.channels.retain(|_, quiet| quiet.last_seen == now);
         state.oldest = oldest;
         self.expiries.finish_scan(now);
+        self.filled_limits.finish_scan(now);
     }
 
     /// Estimates the arrival time of the first ready message in each of these queues of a broker set.
@@ -284,7 +287,10 @@ impl TrendScan<'_> {
             .map(|(queue, stats, _)| (*queue, length(stats)));
         self.trends.record_queues(set, lengths, self.now);
         if is_leader {
-            for (queue, _, counters) in batch {
+            for (queue, stats, counters) in batch {
+                self.trends
+                    .filled_limits
+                    .record((set, *queue), stats, self.now);
                 self.trends
                     .expiries
                     .record((set, *queue), counters, self.now);

@@ -162,6 +162,9 @@ impl From<PublishFailure> for CmqError {
     fn from(refused: PublishFailure) -> Self {
         match refused {
             PublishFailure::Error(error) => error.into(),
+            PublishFailure::Duplicate => {
+                Self::new(INVALID, "the queue already has a message with this key")
+            }
             PublishFailure::Nack => Self::new(FULL, "reach maximum retention number of message"),
             PublishFailure::Timeout(text) => Self::new(INTERNAL, text),
         }

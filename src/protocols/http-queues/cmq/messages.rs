@@ -19,6 +19,7 @@ use super::{ActionResult, CmqCall, empty_response, respond_with};
 use crate::error::uuid;
 use crate::messages::{DEFAULT_VISIBILITY_S, RECEIVED_BYTES_MAX, SENDER};
 use crate::settings::number_setting;
+use leveret_amqp::headers::{GROUP, MESSAGE_KEY};
 use leveret_amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties};
 use leveret_base::limits::DELAY_MS_MAX;
 use leveret_base::{BrokerError, ErrorCode, Millis};
@@ -81,11 +82,20 @@ impl CmqCall {
         Ok(())
     }
 
-    /// Returns the headers that are added to every message.
+    /// Returns the headers that are added to every message of the request. CMQ has no groups or keys, so their parameters are Leveret's.
     pub fn headers(&self) -> FieldTable {
         let mut headers = FieldTable::default();
         let sender = LongString::from(self.user.name());
         headers.insert(SENDER.into(), AMQPValue::LongString(sender));
+        for (parameter, header) in [("msgGroupId", GROUP), ("msgKey", MESSAGE_KEY)] {
+            if let Some(value) = self
+                .parameters
+                .text(parameter)
+                .filter(|value| !value.is_empty())
+            {
+                headers.insert(header.into(), AMQPValue::LongString(value.into()));
+            }
+        }
         headers
     }
 

@@ -86,6 +86,9 @@ impl From<PublishFailure> for SnsError {
     fn from(refused: PublishFailure) -> Self {
         match refused {
             PublishFailure::Error(error) => error.into(),
+            PublishFailure::Duplicate => {
+                Self::invalid("A queue of a subscription already has a message with this key.")
+            }
             PublishFailure::Nack => {
                 Self::unavailable("A queue of a subscription is full.".to_owned())
             }

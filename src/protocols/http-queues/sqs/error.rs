@@ -120,6 +120,9 @@ impl From<PublishFailure> for SqsError {
     fn from(refused: PublishFailure) -> Self {
         match refused {
             PublishFailure::Error(error) => error.into(),
+            PublishFailure::Duplicate => {
+                Self::new(VALUE, "The queue already has a message with this key.")
+            }
             PublishFailure::Nack => Self::new(OVER_LIMIT, "The queue is full."),
             PublishFailure::Timeout(text) => Self::new(UNAVAILABLE, text),
         }

@@ -190,7 +190,7 @@ impl MqttServer {
             {
                 Err(error)
             }
-            PublishFailure::Error(_) | PublishFailure::Nack => Ok(()),
+            PublishFailure::Error(_) | PublishFailure::Nack | PublishFailure::Duplicate => Ok(()),
         }
     }
 }

@@ -358,7 +358,10 @@ impl ProtocolSession for StreamSession {
             match decode_command(
                 input,
                 if self.stage == HandshakeStage::Open {
+                    // Some clients put all that they have buffered into one frame, whatever was negotiated.
+                    let message_bytes_max = u32::try_from(self.peer.message_bytes_max);
                     self.frame_bytes_max
+                        .max(message_bytes_max.unwrap_or(u32::MAX))
                 } else {
                     HANDSHAKE_FRAME_BYTES_MAX
                 },

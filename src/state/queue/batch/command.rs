@@ -129,7 +129,11 @@ pub(super) fn encode(out: &mut BytesMut, command: &Command) {
             out.put_varint(*no);
             super::put_annotations(out, annotations);
         }
-        Command::ChangeByKey(queue, key, change) => {
+        Command::ChangeByKey(queue, key, change, Some(from)) => {
+            out.put_u8(CHANGE_BY_KEY_FROM);
+            crate::set::put_stored(out, &((*queue, *key, *change), *from));
+        }
+        Command::ChangeByKey(queue, key, change, None) => {
             out.put_u8(CHANGE_BY_KEY);
             crate::set::put_stored(out, &(*queue, *key, *change));
         }
@@ -427,7 +431,11 @@ pub(super) fn decode(opcode: u8, reader: &mut Reader<'_>) -> Result<Option<Comma
         },
         CHANGE_BY_KEY => {
             let (queue, key, change) = crate::set::get_stored(reader)?;
-            Command::ChangeByKey(queue, key, change)
+            Command::ChangeByKey(queue, key, change, None)
+        }
+        CHANGE_BY_KEY_FROM => {
+            let ((queue, key, change), from) = crate::set::get_stored(reader)?;
+            Command::ChangeByKey(queue, key, change, Some(from))
         }
         MQTT => Command::Mqtt(
             get_queue(reader)?,

@@ -186,9 +186,15 @@ pub(super) fn encode_consumer(out: &mut BytesMut, config: &ConsumerConfig) {
     };
     let (no_ack, exclusive) = (u8::from(config.no_ack), u8::from(config.exclusive));
     let (until_sent, outlived) = (u8::from(config.until_sent), u8::from(config.keep_leases));
-    let reads = u8::from(config.read_only);
+    let (reads, moves) = (u8::from(config.read_only), u8::from(config.is_mover));
     out.put_u8(
-        no_ack | exclusive << 1 | window << 2 | until_sent << 3 | outlived << 4 | reads << 5,
+        no_ack
+            | exclusive << 1
+            | window << 2
+            | until_sent << 3
+            | outlived << 4
+            | reads << 5
+            | moves << 6,
     );
     out.put_varint(u64::from(credit));
     out.put_i64_le(i64::from(config.priority));
@@ -232,6 +238,7 @@ pub(super) fn decode_consumer(reader: &mut Reader<'_>) -> Result<ConsumerConfig,
         until_sent: flags & 8 != 0,
         keep_leases: flags & 16 != 0,
         read_only: flags & 32 != 0,
+        is_mover: flags & 64 != 0,
         credit: if flags & 4 == 0 {
             Credit::Prefetch(credit)
         } else {

@@ -57,3 +57,4 @@ pub(super) const DELAY_REQUEUE: u8 = 53;
 pub(super) const CHANGE_BY_KEY: u8 = 54;
 pub(super) const PURGE_WAITING: u8 = 55;
 pub(super) const ACKNOWLEDGE_RESULTS: u8 = 56;
+pub(super) const CHANGE_BY_KEY_FROM: u8 = 57;

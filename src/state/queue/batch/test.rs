@@ -234,6 +234,7 @@ fn every_command_round_trips() {
         no_ack: true,
         until_sent: true,
         keep_leases: true,
+        is_mover: true,
         read_only: true,
         exclusive: true,
         priority: -5,

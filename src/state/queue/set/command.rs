@@ -83,8 +83,14 @@ pub enum Command {
     /// Acts on an MQTT shard. From [`ClusterLevel::SEVENTH`] on.
     Mqtt(QueueId, Box<MqttAction>),
     /// Cancels or reschedules the waiting messages with a key. [`Reply::Count`], [`Reply::NoQueue`], or [`Reply::InUse`] if all messages
-    /// with that key are leased. From [`ClusterLevel::SEVENTH`] on.
-    ChangeByKey(QueueId, super::MessageKey, super::KeyChange),
+    /// with that key are leased. From [`ClusterLevel::SEVENTH`] on. It looks at [`limits::MESSAGES_PER_KEY_MAX`] messages. With a position
+    /// (from [`ClusterLevel::EIGHTH`] on), it starts there, and may reply [`Reply::PartlyChanged`].
+    ChangeByKey(
+        QueueId,
+        super::MessageKey,
+        super::KeyChange,
+        Option<Position>,
+    ),
     /// Reads the state of a queue partition (from [`ClusterLevel::SIXTH`] on). [`Reply::Part`] or [`Reply::NoQueue`].
     InspectPart { queue: QueueId },
     /// Reads the next [`limits::DEDUPLICATION_KEYS_PER_COMMAND`] keys of a queue's deduplication window (from [`ClusterLevel::SIXTH`] on).

@@ -14,6 +14,8 @@ use super::part::PartStatus;
 pub enum Refusal {
     /// The queue itself has refused it. A node of an earlier release gives no other reason.
     ByQueue,
+    /// The queue has a message with the same key (from feature level 8 on).
+    Duplicate,
     /// This queue is full.
     Full(QueueId),
     /// The broker set has no partition of the queue that takes publishes. The queue has moved or is still being created, so it may well
@@ -162,6 +164,8 @@ pub enum Reply {
     Returned(u64),
     /// Messages removed (purge, delete).
     Count(u64),
+    /// ChangeByKey has changed this many messages, and others with the key may follow from `next` on.
+    PartlyChanged { count: u64, next: Position },
     /// Inspect.
     Counts {
         ready: u64,

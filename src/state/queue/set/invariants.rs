@@ -11,7 +11,7 @@ use super::queue::Queue;
 use super::sorted::SortedRuns;
 use super::stream::{OffsetRun, StreamIndex};
 use super::{Credit, Overflow, receiver_of};
-use leveret_base::{Millis, Position, QueueId, SessionId, limits};
+use leveret_base::{ConsumerId, Millis, Position, QueueId, SessionId, limits};
 
 impl SetMachine {
     /// Panics with the offending values if an invariant is violated.
@@ -120,14 +120,14 @@ impl SetMachine {
                 readers_may_wait || !queue.readers().has_runnable(),
                 "queue {id}"
             );
-            let leased: Vec<Piece> = self.leased(*id);
+            let leased: Vec<Piece> = self.leased(*id, |_| true);
             if queue.is_stream() {
                 live += leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();
             } else {
                 leased.iter().for_each(|p| add(p.run.first, p.run.count));
             }
             self.check_tracked(queue);
-            let mut locking = leased.clone();
+            let mut locking = self.leased(*id, |holder| queue.locks_groups(holder));
             locking.extend(
                 self.pieces(queue.delayed().runs())
                     .filter(|piece| piece.acquired > 0 && queue.config().delay_locks_group(piece)),
@@ -226,9 +226,13 @@ impl SetMachine {
         assert_eq!(known, tracked, "queue {}", queue.id());
     }
 
-    fn leased(&self, queue: QueueId) -> Vec<Piece> {
-        let consumers = self.context.consumers.values().filter(|c| !c.read_only);
-        let leases = consumers.flat_map(|c| c.leases.all().map(|(_, lease)| lease));
+    fn leased(&self, queue: QueueId, is_wanted: impl Fn(ConsumerId) -> bool) -> Vec<Piece> {
+        let consumers = self
+            .context
+            .consumers
+            .iter()
+            .filter(|(id, c)| !c.read_only && is_wanted(**id));
+        let leases = consumers.flat_map(|(_, c)| c.leases.all().map(|(_, lease)| lease));
         leases
             .filter(|lease| lease.queue == queue)
             .map(|lease| lease.piece)

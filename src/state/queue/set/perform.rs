@@ -116,8 +116,8 @@ impl SetMachine {
                 no,
                 delay,
             } => return self.delay_requeue(consumer, no, delay),
-            Command::ChangeByKey(queue, key, change) => {
-                self.change_by_key(source, queue, key, change, effects)
+            Command::ChangeByKey(queue, key, change, from) => {
+                self.change_by_key(source, queue, (key, from), change, effects)
             }
             Command::Mqtt(queue, action) => self.change_mqtt_shard(queue, *action),
             Command::EnableLevel { level } => {

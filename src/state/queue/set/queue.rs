@@ -12,6 +12,7 @@ pub(super) mod holds;
 mod keyed;
 mod lifecycle;
 mod limiter;
+mod movers;
 mod mqtt;
 mod overhead;
 pub(super) mod paging;
@@ -162,6 +163,7 @@ pub(super) struct Queue {
     exchange_caches: Option<Box<super::deduplication::ExchangeCaches>>,
     keys: Option<Box<super::keys::KeyTable>>,
     limiter: Option<Box<limiter::QueueLimiter>>,
+    movers: Option<Box<movers::Movers>>,
     readers: HistoryReaders,
     waiting_nodes: WaitingNodes,
     tracked: TrackedMessages,
@@ -201,6 +203,7 @@ impl Queue {
             deduplication: None,
             exchange_caches: None,
             keys: None,
+            movers: None,
             readers: HistoryReaders::default(),
             waiting_nodes: WaitingNodes::default(),
             tracked: TrackedMessages::default(),
@@ -313,6 +316,7 @@ impl Queue {
             retained: self.backlog.retained_count(),
             replayed: self.backlog.replay_len(),
             reached_limit: self.reached_limit(),
+            limit_filled_at: self.limit_filled_at(),
         }
     }
 

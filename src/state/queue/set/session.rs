@@ -268,7 +268,7 @@ impl SetMachine {
             }
             if let Some(queue) = self.queues.get_mut(&lease.queue) {
                 touched.insert(lease.queue);
-                queue.end_lease(&lease.piece, &mut self.context);
+                queue.end_lease(id, &lease.piece, &mut self.context);
                 let mut rest = lease.piece;
                 if to_fail > 0 && to_fail < rest.run.count {
                     let failed = rest.split(to_fail);

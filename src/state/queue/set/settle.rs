@@ -243,7 +243,7 @@ impl SetMachine {
             if read_only {
                 self.context.release_entries(&lease.piece);
             } else if let Some(queue) = self.queues.get_mut(&lease.queue) {
-                queue.end_lease(&lease.piece, &mut self.context);
+                queue.end_lease(id, &lease.piece, &mut self.context);
                 each(queue, lease.piece, &mut self.context, effects);
             }
             if touched.last() != Some(&lease.queue) {
@@ -351,7 +351,7 @@ impl SetMachine {
         self.members
             .remove(&(consumer.session, consumer.channel, id));
         if let Some(queue) = self.queues.get_mut(&consumer.queue) {
-            queue.remove_holder(id);
+            queue.remove_consumer(id);
         }
     }
 }

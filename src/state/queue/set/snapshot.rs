@@ -3,7 +3,7 @@
 //! | Field | Size | Content |
 //! | --- | --- | --- |
 //! | Magic `LVQM` | 4 | |
-//! | Version | 1 | By feature level, from [`FIRST`] to [`SIXTH`], and [`VERSION`] from level 7 on |
+//! | Version | 1 | By feature level, from [`FIRST`] to [`SEVENTH`], and [`VERSION`] from level 8 on |
 //! | Body | | Varints; a list is a count and its items, in the state machine's order |
 //! | From version 6 | | The feature level; in-flight runs of no-ack consumers; retained messages |
 //! | From version 7 | | Read-only consumers, and consumers whose leases outlive them |
@@ -21,6 +21,7 @@
 //! | | | Per queue, its groups and skipped messages, its delivery limits, its message keys and the caches of its exchanges |
 //! | | | The frozen and the arriving queues; per queue, the receipts from before a transfer, and the size of older partitions |
 //! | | | The MQTT shards |
+//! | From version 13 | | Per queue, its movers |
 //! | Only after a [rescue](super::rescue) | | The last entry of its replay, and the queues that have lost messages |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
@@ -41,8 +42,10 @@ use leveret_base::coding::Truncated;
 use leveret_base::{ClusterLevel, ConsumerId, QueueId};
 
 const MAGIC: &[u8; 4] = b"LVQM";
-/// The version written from feature level 7 on.
-const VERSION: u8 = 12;
+/// The version written from feature level 8 on.
+const VERSION: u8 = 13;
+/// The version written at feature level 7.
+const SEVENTH: u8 = 12;
 /// The version written at feature level 6.
 const SIXTH: u8 = 11;
 /// The version written at feature level 5.
@@ -72,6 +75,7 @@ impl SetMachine {
             ClusterLevel::FOURTH => FOURTH,
             ClusterLevel::FIFTH => FIFTH,
             ClusterLevel::SIXTH => SIXTH,
+            ClusterLevel::SEVENTH => SEVENTH,
             _ => VERSION,
         });
         let context = &self.context;
@@ -119,6 +123,9 @@ impl SetMachine {
         }
         if self.level() >= ClusterLevel::SEVENTH {
             self.put_seventh(&mut out);
+        }
+        if self.level() >= ClusterLevel::EIGHTH {
+            self.put_queues(QueueSection::Movers, &mut out);
         }
         if self.rescued_until.is_some()
             || self.queues.values().any(|queue| queue.has_raised_limits())
@@ -184,6 +191,10 @@ impl SetMachine {
         if version > SIXTH {
             let seventh = machine.get_seventh(&mut from);
             seventh.map_err(|_| SnapshotError::Damaged)?;
+        }
+        if version > SEVENTH {
+            let movers = machine.get_queues(QueueSection::Movers, &mut from);
+            movers.map_err(|_| SnapshotError::Damaged)?;
         }
         if !from.is_empty() {
             let rescued = machine.get_rescued(&mut from);

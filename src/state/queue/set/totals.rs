@@ -108,6 +108,9 @@ pub struct QueueStats {
     pub replayed: u64,
     /// The limit that holds ready messages back.
     pub reached_limit: Option<super::ReachedLimit>,
+    /// If a limit on leases holds them back: the time since which the same deliveries have filled it. It is later on a replica that has
+    /// loaded a snapshot meanwhile.
+    pub limit_filled_at: Option<leveret_base::Millis>,
 }
 
 /// Message counters of one queue since this replica loaded it, for listings. They are not in snapshots, so they differ between replicas.

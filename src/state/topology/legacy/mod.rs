@@ -8,7 +8,7 @@ mod restart;
 
 use super::Topology;
 use leveret_base::{ClusterLevel, Millis};
-use leveret_queue::set::QueueConfig;
+use leveret_queue::set::{KeyMode, QueueConfig};
 
 /// A rule or feature that the first feature level did not have.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +51,8 @@ pub(crate) enum TopologyRule {
     MqttShards,
     /// Queues have delivery limits and message keys, and the exchange type `x-message-deduplication` exists.
     LimitsAndKeys,
+    /// A declaration with an unusable delivery limit is equivalent to a queue without that argument.
+    UnusableLimitsAreNotCompared,
 }
 
 impl TopologyRule {
@@ -76,6 +78,7 @@ impl TopologyRule {
             | Self::MqttShards
             | Self::LimitsAndKeys
             | Self::HomeSetDeletesQueue => ClusterLevel::SEVENTH,
+            Self::UnusableLimitsAreNotCompared => ClusterLevel::EIGHTH,
         };
         level >= introduced
     }
@@ -123,6 +126,9 @@ pub(crate) fn limit_to_level(
     if !TopologyRule::LimitsAndKeys.holds_at(level) {
         (config.limits, config.keys) = Default::default();
     }
+    if level < ClusterLevel::EIGHTH {
+        config.keys = config.keys.map(KeyMode::without_refusals);
+    }
     config.groups &= TopologyRule::MessageGroups.holds_at(level);
     config.fair &= TopologyRule::FairQueuing.holds_at(level);
 }
@@ -159,6 +165,7 @@ pub(crate) fn policy_key_level(key: &str) -> ClusterLevel {
         "trace" => ClusterLevel::THIRD,
         "receive-limit" => ClusterLevel::FOURTH,
         "fair-queuing" | "max-parts" | "failover" => ClusterLevel::SIXTH,
+        _ if key.starts_with("x-cache-") => ClusterLevel::EIGHTH,
         _ if is_limit_or_keys(key.trim_start_matches("x-")) => ClusterLevel::SEVENTH,
         _ => ClusterLevel::FIRST,
     }

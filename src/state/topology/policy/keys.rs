@@ -309,6 +309,15 @@ const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {
             UserOnly,
             PLUGIN_SWITCH,
         ),
+        ("x-cache-size", ALL, AtLeast(1), UserOnly, "cache size"),
+        ("x-cache-ttl", ALL, AtLeast(1), UserOnly, "cache TTL"),
+        (
+            "x-cache-persistence",
+            ALL,
+            OneOf(&["disk", "memory"]),
+            UserOnly,
+            "cache persistence",
+        ),
         (
             "max-parts",
             ALL,

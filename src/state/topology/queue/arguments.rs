@@ -6,6 +6,7 @@
 
 use std::sync::LazyLock;
 
+use crate::legacy::TopologyRule;
 use crate::policy::keys::{SEGMENT_BYTES_MAX, max_age_s};
 use crate::precondition;
 use crate::queue::delivery_limits::{LimitValue, PLUGIN_SWITCH};
@@ -443,6 +444,14 @@ pub(crate) fn max_age(value: &AMQPValue) -> Result<Millis, String> {
     span.map(Millis).ok_or_else(|| "invalid_max_age".to_owned())
 }
 
+/// Returns whether a queue argument has an effect only in Leveret, and none in RabbitMQ or its plugins.
+#[must_use]
+pub fn is_extension_argument(name: &str) -> bool {
+    let is_later = crate::legacy::argument_level(name) > ClusterLevel::FIRST;
+    (is_later && name != PLUGIN_SWITCH && is_known(name))
+        || ["x-visibility-timeout", "x-strict-lease", "x-parts"].contains(&name)
+}
+
 /// The final checks that RabbitMQ makes when a stream is declared.
 pub(crate) fn check_stream(arguments: &FieldTable) -> Result<(), BrokerError> {
     let value = |key| lookup(arguments, key).and_then(integer);
@@ -475,7 +484,19 @@ pub(crate) fn check_equivalent(
         .iter()
         .filter(known)
         .filter(|(key, ..)| *key != PLUGIN_SWITCH);
-    let keys = first.iter().chain(known.map(|(key, ..)| key));
+    // An import omits an unusable limit, which the queue's clients go on declaring.
+    let was_omitted = |&&(key, _, rule): &&KnownArgument| {
+        let is_unusable = |value| {
+            matches!(rule, ArgumentRule::Limit(_))
+                && check((key, rule), value, arguments, level).is_err()
+        };
+        TopologyRule::UnusableLimitsAreNotCompared.holds_at(level)
+            && lookup(&queue.arguments, key).is_none()
+            && lookup(arguments, key).is_some_and(is_unusable)
+    };
+    let keys = first
+        .iter()
+        .chain(known.filter(|row| !was_omitted(row)).map(|(key, ..)| key));
     for key in keys {
         let current = lookup(&queue.arguments, key);
         equivalent_value(key, &queue.title(), lookup(arguments, key), current)?;

@@ -197,14 +197,24 @@ impl QueueRecord {
         let mode = |own: Option<&AMQPValue>, plugin: Option<&AMQPValue>| {
             own.and_then(key_mode_of)
                 .map(Some)
-                .or_else(|| Some(switch_of(plugin?)?.then_some(KeyMode::KeepFirst)))
+                .or_else(|| Some(switch_of(plugin?)?.then_some(KeyMode::RefuseDuplicates)))
         };
-        mode(
+        let by_policy = mode(self.policy("message-keys"), self.policy(PLUGIN_SWITCH));
+        let selected = mode(
             lookup(&self.arguments, "x-message-keys"),
             lookup(&self.arguments, PLUGIN_SWITCH),
         )
-        .or_else(|| mode(self.policy("message-keys"), self.policy(PLUGIN_SWITCH)))
-        .unwrap_or(self.is_delayed_queue().then_some(KeyMode::KeepAll))
+        .or(by_policy)
+        .unwrap_or(self.is_delayed_queue().then_some(KeyMode::KeepAll));
+        // An operator can thus confirm duplicates without declaring the queue again.
+        let confirms = by_policy == Some(Some(KeyMode::KeepFirst));
+        selected.map(|mode| {
+            if confirms {
+                mode.without_refusals()
+            } else {
+                mode
+            }
+        })
     }
 }
 

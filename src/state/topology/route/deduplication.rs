@@ -47,13 +47,20 @@ impl Exchange {
         self.routes_as() == ExchangeKind::Deduplication
     }
 
+    /// As in the plugin, a policy overrides an argument.
     pub(crate) fn cache(&self) -> Option<ExchangeCache> {
-        let size =
-            positive(lookup(&self.arguments, "x-cache-size").filter(|_| self.deduplicates())?)?;
+        let setting = |key| {
+            let policy = self
+                .effective
+                .as_ref()
+                .and_then(|effective| lookup(&effective.definition, key));
+            policy.or_else(|| lookup(&self.arguments, key))
+        };
+        let size = positive(self.deduplicates().then(|| setting("x-cache-size"))??)?;
         Some(ExchangeCache {
             id: self.cache_id,
             size: u32::try_from(size).unwrap_or(u32::MAX),
-            ttl: lookup(&self.arguments, "x-cache-ttl")
+            ttl: setting("x-cache-ttl")
                 .and_then(cache_ttl)
                 .unwrap_or(Millis(TTL_MS_MAX)),
         })

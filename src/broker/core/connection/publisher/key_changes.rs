@@ -51,7 +51,7 @@ pub(super) fn publish(
     for (set, handle) in handles {
         io.context.publisher.append_command(
             (set, handle),
-            &Command::ChangeByKey(record.id, key, change),
+            &Command::ChangeByKey(record.id, key, change, None),
             ticket,
         );
         io.context.mark_for_flush(set);

@@ -1,7 +1,7 @@
 //! The settings of a consumer. They are derived once from its `basic.consume`, and shared by its partitions.
 
-use leveret_amqp::FieldTable;
 use leveret_amqp::value::as_text;
+use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::WINDOW_MESSAGES;
 use leveret_base::{BrokerError, ChannelId, ClusterLevel};
 use leveret_client::ConsumeRequest;
@@ -10,7 +10,7 @@ use leveret_topology::{ConsumerArguments, QueueKind, QueueRecord, StreamFilter, 
 
 use crate::node::caller::Caller;
 use crate::rules::answers::consumer_features_unavailable;
-use crate::rules::headers::SEQUENCE_HEADER_ARGUMENT;
+use crate::rules::headers::{IGNORE_LIMITS_ARGUMENT, SEQUENCE_HEADER_ARGUMENT};
 use crate::rules::stream::check_consume;
 
 /// The kind of flow control that limits a consumer's deliveries.
@@ -100,7 +100,13 @@ impl ConsumerSettings {
         }
         let flow = FlowKind::of(request, record.kind, record.active_sets().count(), level);
         let is_settled_on_send = request.sends_settled && flow == FlowKind::Link;
+        // A user with this tag could also start a shovel that ignores the limits.
+        let may_move = caller.user.is_administrator()
+            || caller.user.tags().iter().any(|tag| tag == "policymaker");
+        let ignores_limits = request.arguments.inner().get(IGNORE_LIMITS_ARGUMENT)
+            == Some(&AMQPValue::Boolean(true));
         let config = ConsumerConfig {
+            is_mover: ignores_limits && may_move && level >= ClusterLevel::EIGHTH,
             session: caller.session,
             channel: channel.0,
             no_ack: request.no_ack,

@@ -37,16 +37,18 @@ pub(super) struct MessageGroups {
     pub last: Position,
     /// The group from which the current receive has taken a message.
     pub receiving: Option<u32>,
+    /// Set while the queue delivers to its movers, for which no group is locked.
+    pub ignores_locks: bool,
     /// The last millisecond in which runs were skipped, and their number.
     pub skips: (Millis, u64),
 }
 
-fields!(MessageGroups { is_fifo, is_ending, limit, leased, buckets, last, skips } + { awaited, receiving });
+fields!(MessageGroups { is_fifo, is_ending, limit, leased, buckets, last, skips } + { awaited, receiving, ignores_locks });
 
 impl MessageGroups {
     /// Returns the number of a group's messages that its limits let through now.
     pub fn allowance(&self, group: u32, now: Millis, store: &mut PageContext) -> u64 {
-        if group == 0 || !self.limit.is_set() {
+        if group == 0 || !self.limit.is_set() || self.ignores_locks {
             return u64::MAX;
         }
         self.limit.allowance(
@@ -57,7 +59,7 @@ impl MessageGroups {
     }
 
     pub fn is_locked(&self, group: u32, now: Millis, store: &mut PageContext) -> bool {
-        (self.is_fifo && self.leased.contains_key(&group))
+        (self.is_fifo && !self.ignores_locks && self.leased.contains_key(&group))
             || self.awaited.contains(&group)
             || self.allowance(group, now, store) == 0
     }
@@ -251,6 +253,33 @@ impl Backlog {
                     && (groups.limit.in_flight.is_some_and(is_full)
                         || groups.buckets.any_is_empty())
         })
+    }
+
+    /// Returns the groups that have messages waiting for a lease to end.
+    pub(in crate::set) fn full_groups_with_backlog(&self) -> impl Iterator<Item = u32> {
+        let is_waiting = |group| {
+            let mut skipped = self.levels.iter().flat_map(|level| &level.skipped);
+            skipped.any(|skipped| skipped.head_of(group).is_some())
+        };
+        let groups = self
+            .groups
+            .iter()
+            .filter_map(|groups| Some((&groups.leased, groups.limit.in_flight?)));
+        groups
+            .flat_map(|(leased, max)| {
+                leased
+                    .iter()
+                    .filter(move |(_, count)| **count >= max.into())
+            })
+            .map(|(group, _)| *group)
+            .filter(move |group| is_waiting(*group))
+    }
+
+    /// Lifts the locks of all groups, or restores them. They stay while any group has older messages in another partition.
+    pub(in crate::set) fn ignore_locks(&mut self, ignores: bool) {
+        if let Some(groups) = &mut self.groups {
+            groups.ignores_locks = ignores && groups.awaited.is_empty();
+        }
     }
 
     /// Replaces the groups that wait for another partition.

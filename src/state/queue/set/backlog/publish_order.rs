@@ -69,6 +69,7 @@ impl MessageGroups {
             };
             let skipped = level.skipped.as_mut().and_then(|skipped| match wanted {
                 Some(group) => skipped.head_of(group),
+                None if self.ignores_locks => skipped.oldest(),
                 None => skipped.next(|group| self.is_locked(group, now, store)),
             });
             let replayed = level

@@ -165,6 +165,8 @@ pub struct ConsumerConfig {
     pub keep_leases: bool,
     /// The effect of a lease timeout, overriding the queue's setting.
     pub timeout_action: Option<TimeoutAction>,
+    /// The consumer moves messages for an operator, so the queue's delivery limits do not apply to it (from [`ClusterLevel::EIGHTH`] on).
+    pub is_mover: bool,
 }
 
 impl QueueConfig {
@@ -173,6 +175,13 @@ impl QueueConfig {
     pub(in crate::set) fn allows_reserving(&self, level: u8) -> bool {
         let ordinary = self.default_priority > 0 && level >= self.default_priority;
         !self.decides_each_delivery() && (self.max_priority.is_none() || ordinary)
+    }
+
+    /// Whether a leased message can keep other messages from being delivered.
+    pub(in crate::set) fn limits_leases(&self) -> bool {
+        self.groups
+            || self.limits.queue.in_flight.is_some()
+            || self.limits.group.in_flight.is_some()
     }
 
     /// Whether no node may send a message before its lease is committed.

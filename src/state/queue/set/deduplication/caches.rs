@@ -1,16 +1,21 @@
 //! The caches of the `x-message-deduplication` exchanges that route to one queue (feature level 7).
 //!
-//! A cache is in the queue, so that remembering a key and storing its message are one step. A key is due when it expires.
+//! A cache is in the queue, so that remembering a key and storing its message are one step.
+//!
+//! A full cache drops its oldest key, whatever the TTLs. So every key is due after the longest TTL, which sorts the keys by age, and its
+//! value is its expiry. Below feature level 8, a key is due when it expires, and has no value.
 
 use std::collections::BTreeMap;
 
 use super::EXPIRED_KEYS_MAX;
+use crate::set::legacy::OldRule;
 use crate::set::machine::SetMachine;
 use crate::set::page_access::PageContext;
 use crate::set::paged_table::{TimedEntry, TimedTable};
+use crate::set::queue::QueueContext;
 use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::Millis;
 use leveret_base::coding::Truncated;
+use leveret_base::{Millis, limits};
 
 /// The most keys in all caches of a broker set.
 const SET_KEYS_MAX: u64 = 1_000_000 + CACHE_WEIGHT;
@@ -46,13 +51,20 @@ fields!(ExchangeCache { id, size, ttl });
 fields!(CachedKey { name, cache });
 fields!(ExchangeCaches { by_id });
 
-/// Drops up to `max` expired keys, and returns their number.
+fn expiry(entry: &TimedEntry) -> Millis {
+    match entry.value.1 {
+        Millis(0) => entry.due,
+        at => at,
+    }
+}
+
+/// Drops up to `max` expired keys from the front, and returns their number.
 fn expire(cache: &mut TimedTable, max: usize, now: Millis, store: &mut PageContext) -> usize {
     (0..max)
         .map_while(|_| {
             cache
                 .first()
-                .filter(|first| first.due <= now)
+                .filter(|first| expiry(first) <= now)
                 .map(|first| cache.remove(first, store))
         })
         .count()
@@ -67,23 +79,38 @@ impl ExchangeCaches {
         let Some(entry) = cache.find(key.name, store) else {
             return false;
         };
-        if entry.due <= now {
+        if expiry(&entry) <= now {
             cache.remove(entry, store);
         }
-        entry.due > now
+        expiry(&entry) > now
     }
 
     /// Adds a key that [`Self::contains`] has not found.
-    pub fn insert(&mut self, key: CachedKey, now: Millis, store: &mut PageContext) {
-        let cache = self.by_id.entry(key.cache.id).or_default();
-        if cache.len() >= key.cache.size.into() {
+    pub fn insert(&mut self, key: CachedKey, context: &mut QueueContext) {
+        let (cache, now) = (self.by_id.entry(key.cache.id).or_default(), context.now);
+        let expiry = now.plus(key.cache.ttl);
+        // A policy may have lowered the size, so several keys may have to go.
+        let (due, value, dropped_max) =
+            match context.rules.include(OldRule::FullCacheDropsFirstToExpire) {
+                true => (expiry, Millis(0), 1),
+                false => (
+                    now.plus(Millis(limits::TTL_MS_MAX)),
+                    expiry,
+                    EXPIRED_KEYS_MAX as u64,
+                ),
+            };
+        let store = context.store.get_mut();
+        for _ in 0..(cache.len() + 1)
+            .saturating_sub(key.cache.size.into())
+            .min(dropped_max)
+        {
             cache.pop_first(store);
         }
         cache.add(
             TimedEntry {
                 name: key.name,
-                due: now.plus(key.cache.ttl),
-                ..TimedEntry::default()
+                due,
+                value: (0, value),
             },
             store,
         );

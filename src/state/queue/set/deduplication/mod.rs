@@ -48,7 +48,13 @@ impl SetMachine {
             return;
         }
         if !queue.zip(identity.key).is_some_and(|(queue, key)| {
-            queue.record_key(source, run, key, &mut self.context, effects)
+            queue.record_key(
+                source,
+                run,
+                (key, identity.message_key),
+                &mut self.context,
+                effects,
+            )
         }) {
             self.enqueue(source, 0, (run, identity.message_key), effects);
         }

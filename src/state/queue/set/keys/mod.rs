@@ -12,7 +12,7 @@ use super::effect::{Effect, Effects, Refusal, Reply};
 use super::machine::SetMachine;
 use super::stored::{In, Out, Stored, fields, variants};
 use leveret_base::coding::Truncated;
-use leveret_base::{Millis, QueueId};
+use leveret_base::{Millis, Position, QueueId};
 
 /// The rule for a new message whose key is already in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +23,19 @@ pub enum KeyMode {
     KeepLatest,
     /// It keeps both.
     KeepAll,
+    /// Like `KeepFirst`, but a client's publish is refused rather than confirmed, as by RabbitMQ's plugin (feature level 8).
+    RefuseDuplicates,
+}
+
+impl KeyMode {
+    /// Returns the mode that replaces this one below feature level 8.
+    #[must_use]
+    pub fn without_refusals(self) -> Self {
+        match self {
+            Self::RefuseDuplicates => Self::KeepFirst,
+            mode => mode,
+        }
+    }
 }
 
 /// The way in which a message with a key reaches its queue.
@@ -76,7 +89,7 @@ pub enum KeyChange {
     Reschedule(Millis),
 }
 
-variants!(KeyMode { 0 => KeepFirst, 1 => KeepLatest, 2 => KeepAll });
+variants!(KeyMode { 0 => KeepFirst, 1 => KeepLatest, 2 => KeepAll, 3 => RefuseDuplicates });
 variants!(KeyRole { 0 => Published, 1 => Forwarded, 2 => Delayed, 3 => Returning });
 variants!(KeyChange { 0 => Cancel, 1 => Reschedule(delay) });
 fields!(MessageKey { start, rest, role });
@@ -86,14 +99,14 @@ impl SetMachine {
         &mut self,
         source: Source,
         id: QueueId,
-        key: MessageKey,
+        (key, from): (MessageKey, Option<Position>),
         change: KeyChange,
         effects: &mut Effects,
     ) -> Reply {
         let reply = self.queues.get_mut(&id).map_or(Reply::NoQueue, |queue| {
-            queue.change_by_key(key, change, &mut self.context, effects)
+            queue.change_by_key((key, from), change, &mut self.context, effects)
         });
-        if !matches!(reply, Reply::Count(1..)) {
+        if !matches!(reply, Reply::Count(1..) | Reply::PartlyChanged { .. }) {
             // An AMQP client publishes its request, and gets a nack if every partition reports this.
             effects.push(Effect::Refused(source, Refusal::Deleted));
         }

@@ -92,9 +92,9 @@ impl Stored for KeyRecord {
 pub(in crate::set) type KeyTable = PagedTable<KeyRecord>;
 
 impl KeyTable {
-    /// Returns the records of a key, the oldest first.
-    pub fn find(&self, key: MessageKey, store: &mut PageContext) -> Vec<KeyRecord> {
-        let range = ((key.start, Position(0)), (key.start, Position(u64::MAX)));
+    /// Returns the records of a key, the oldest first, from a position on.
+    pub fn find(&self, key: MessageKey, from: Position, store: &mut PageContext) -> Vec<KeyRecord> {
+        let range = ((key.start, from), (key.start, Position(u64::MAX)));
         self.search(
             range,
             limits::MESSAGES_PER_KEY_MAX,

@@ -4,7 +4,8 @@ use std::ops::ControlFlow;
 
 use crate::set::part::PartChange;
 use crate::set::{
-    Command, ConsumerConfig, Effect, Effects, PauseState, QueueConfig, Reply, SetMachine, Source,
+    Command, ConsumerConfig, Effect, Effects, KeyMode, PauseState, QueueConfig, Reply, SetMachine,
+    Source,
 };
 use leveret_base::{ClusterLevel, ConsumerId, QueueId};
 
@@ -17,8 +18,7 @@ impl SetMachine {
         command: &mut Command,
         effects: &mut Effects,
     ) -> ControlFlow<()> {
-        // The only command of a later level leaves the state as it is.
-        if self.level() >= ClusterLevel::SEVENTH {
+        if self.level() >= ClusterLevel::EIGHTH {
             return ControlFlow::Continue(());
         }
         remove_later_options(command, self.level());
@@ -115,7 +115,18 @@ impl SetMachine {
     }
 }
 
+/// `level` is below 8.
 fn remove_later_options(command: &mut Command, level: ClusterLevel) {
+    match command {
+        Command::Subscribe { config, .. } => config.is_mover = false,
+        Command::ChangeByKey(.., from) => *from = None,
+        Command::Create { config, .. }
+        | Command::Declare { config, .. }
+        | Command::Configure { config, .. } => {
+            config.keys = config.keys.map(KeyMode::without_refusals);
+        }
+        _ => {}
+    }
     if let Command::EnqueueDeduplicated(publish) = command
         && level < ClusterLevel::SEVENTH
     {

@@ -64,6 +64,10 @@ pub(super) enum OldRule {
     SkippedMessagesAreLimited,
     /// A visible message has a group only in a queue with `x-message-groups`, and no delayed message is marked as postponed.
     NoDeliveryLimits,
+    /// The consumers of a queue with limited leases take turns, however many messages they hold.
+    FreeSlotGoesToNextInTurn,
+    /// An exchange's full cache drops the key that expires first.
+    FullCacheDropsFirstToExpire,
 }
 
 impl OldRule {
@@ -94,6 +98,9 @@ impl OldRule {
             | Self::NoDeliveryLimits
             | Self::StreamsCountOnlyBodies
             | Self::DeclarationRevivesDeletedQueue => ClusterLevel::SEVENTH,
+            Self::FreeSlotGoesToNextInTurn | Self::FullCacheDropsFirstToExpire => {
+                ClusterLevel::EIGHTH
+            }
         }
     }
 }

@@ -5,8 +5,10 @@
 
 use crate::set::command::{Credit, Overflow};
 use crate::set::effect::{DeathReason, Delivery, Effect, Effects};
-use crate::set::lease::{LeasedRun, Piece, Timer};
+use crate::set::lease::{Consumer, LeasedRun, Piece, Timer};
+use crate::set::legacy::OldRule;
 use crate::set::pages::NEVER;
+use crate::set::queue::movers::Recipients;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use crate::set::tier::Admission;
 use leveret_base::{ConsumerId, Millis, limits};
@@ -30,17 +32,72 @@ impl Queue {
             || context.unfinished.requeues_to(self.id)
     }
 
-    pub fn next_consumer(&mut self, context: &mut QueueContext) -> Option<(ConsumerId, u64, bool)> {
-        let allowed = self.allowance(context);
+    /// Returns the next consumer, the number of messages that it may get, and whether it may get them all at once.
+    fn next_consumer(
+        &mut self,
+        among: Recipients,
+        context: &mut QueueContext,
+    ) -> Option<(ConsumerId, u64, bool)> {
+        let allowed = match among {
+            Recipients::Workers => self.allowance(context),
+            Recipients::Movers => u64::MAX,
+        };
         if allowed == 0 || self.withholds_deliveries(context) {
             return None;
         }
-        let (id, capacity, alone) = self.subscribers.next_with_capacity(
-            &self.config,
-            |one| !self.pools.serve(one.pipe),
-            context,
-        )?;
+        let movers = self.movers.as_ref().filter(|_| self.limits_workers());
+        let is_eligible = |id, one: &Consumer| {
+            let is_mover = movers.is_some_and(|movers| movers.ids.contains(&id));
+            is_mover == (among == Recipients::Movers) && !self.pools.serve(one.pipe)
+        };
+        let (mut id, mut capacity, alone) =
+            self.subscribers
+                .next_with_capacity(&self.config, is_eligible, context)?;
+        // A busy worker's prefetch must not collect the slots that the others wait for.
+        if !alone
+            && self.config.limits_leases()
+            && !context.rules.include(OldRule::FreeSlotGoesToNextInTurn)
+        {
+            (id, capacity) = self
+                .subscribers
+                .prefer_least_busy(id, is_eligible, context)?;
+        }
         Some((id, capacity.min(allowed), alone))
+    }
+
+    fn limits_workers(&self) -> bool {
+        self.config.groups || self.limiter.is_some()
+    }
+
+    fn deliver_backlog(
+        &mut self,
+        among: Recipients,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) {
+        while !self.backlog.is_empty() {
+            let Some((id, capacity, alone)) = self.next_consumer(among, context) else {
+                break;
+            };
+            let Some(level) = self.next_priority(context, effects) else {
+                break;
+            };
+            let max = if alone {
+                self.batch_limit(id, capacity, context)
+            } else {
+                1
+            };
+            let Some(piece) = self.backlog.take_next(level, max, &self.config, context) else {
+                break;
+            };
+            if among == Recipients::Workers {
+                self.take_tokens(&piece, context);
+            }
+            self.deliver(id, piece, None, context, effects);
+            if !alone {
+                self.subscribers.rotate(context.priority_of(id));
+            }
+        }
     }
 
     /// Drops expired heads, and returns the priority level to deliver from. Returns `None` if all are empty, if the next message has not
@@ -99,7 +156,7 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) -> Option<Piece> {
-        while let Some((id, capacity, alone)) = self.next_consumer(context) {
+        while let Some((id, capacity, alone)) = self.next_consumer(Recipients::Workers, context) {
             let allowed =
                 self.backlog
                     .group_allowance(piece.run.group, context.now, context.store.get_mut());
@@ -143,26 +200,11 @@ impl Queue {
             return;
         }
         self.backlog.refill_buckets(context);
-        while !self.backlog.is_empty() {
-            let Some((id, capacity, alone)) = self.next_consumer(context) else {
-                break;
-            };
-            let Some(level) = self.next_priority(context, effects) else {
-                break;
-            };
-            let max = if alone {
-                self.batch_limit(id, capacity, context)
-            } else {
-                1
-            };
-            let Some(piece) = self.backlog.take_next(level, max, &self.config, context) else {
-                break;
-            };
-            self.take_tokens(&piece, context);
-            self.deliver(id, piece, None, context, effects);
-            if !alone {
-                self.subscribers.rotate(context.priority_of(id));
-            }
+        self.deliver_backlog(Recipients::Workers, context, effects);
+        if self.movers.is_some() && self.limits_workers() {
+            self.backlog.ignore_locks(true);
+            self.deliver_backlog(Recipients::Movers, context, effects);
+            self.backlog.ignore_locks(false);
         }
         if !(self.is_rescued || context.unfinished.requeues_to(self.id)) {
             if !self.pools.is_empty() {
@@ -391,8 +433,7 @@ impl Queue {
         {
             channel.unsettled += count;
         }
-        self.backlog.lock_group(&piece);
-        self.unsettled.add(&piece, &mut context.totals);
+        self.begin_lease(id, &piece, context);
         if !self.holders.contains(&id) {
             self.holders.insert(id);
         }
@@ -440,11 +481,5 @@ impl Queue {
             context.totals.got_manual += 1;
             self.counters.got += 1;
         }
-    }
-
-    /// Updates the counters for a lease that has ended.
-    pub fn end_lease(&mut self, piece: &Piece, context: &mut QueueContext) {
-        self.backlog.unlock_group(piece);
-        self.unsettled.remove(piece, &mut context.totals);
     }
 }

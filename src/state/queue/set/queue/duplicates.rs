@@ -6,6 +6,7 @@ use crate::set::deduplication::{
     PublishOutcome,
 };
 use crate::set::effect::{Effect, Effects};
+use crate::set::keys::MessageKey;
 use crate::set::legacy::OldRule;
 use crate::set::queue::{Queue, QueueContext};
 use crate::set::tracking::{StreamTracking, is_stream_publisher};
@@ -61,11 +62,9 @@ impl Queue {
     }
 
     pub fn cache(&mut self, key: CachedKey, context: &mut QueueContext) {
-        self.exchange_caches.get_or_insert_default().insert(
-            key,
-            context.now,
-            context.store.get_mut(),
-        );
+        self.exchange_caches
+            .get_or_insert_default()
+            .insert(key, context);
     }
 
     pub(super) fn export_keys(&self, from: KeyCursor, now: Millis) -> ExportedKeys {
@@ -90,7 +89,7 @@ impl Queue {
         &mut self,
         source: Source,
         run: Enqueue,
-        key: DeduplicationKey,
+        (key, message_key): (DeduplicationKey, Option<MessageKey>),
         context: &mut QueueContext,
         effects: &mut Effects,
     ) -> bool {
@@ -100,7 +99,9 @@ impl Queue {
         };
         let outcome = if rules.include(OldRule::RefusedPublishIsRemembered) {
             PublishOutcome::Unchecked
-        } else if self.refuses(run.size, context) {
+        } else if self.refuses(run.size, context)
+            || message_key.is_some_and(|key| self.refuses_key(key, context))
+        {
             PublishOutcome::Refused
         } else if self.part.has_moved_in() {
             PublishOutcome::StoredAfterMove

@@ -16,9 +16,19 @@ impl Queue {
         self.holders.remove(&id);
     }
 
+    /// Forgets a consumer that is detached and has no leases.
+    pub fn remove_consumer(&mut self, id: ConsumerId) {
+        self.remove_holder(id);
+        self.movers
+            .take_if(|movers| movers.ids.remove(&id) && movers.ids.is_empty());
+    }
+
     pub fn attach(&mut self, id: ConsumerId, config: &ConsumerConfig, context: &mut QueueContext) {
         context.totals.consumers += 1;
         self.abandonment = None;
+        if config.is_mover && !self.is_stream() {
+            self.movers.get_or_insert_default().ids.insert(id);
+        }
         self.subscribers
             .attach(id, config.priority, config.exclusive);
         self.elect_active(context);

@@ -1,13 +1,13 @@
 //! A queue's side of [messages by key](crate::set::keys).
 
 use crate::set::command::{Enqueue, Source};
-use crate::set::effect::{DeathReason, Effects, Reply};
+use crate::set::effect::{DeathReason, Effect, Effects, Refusal, Reply};
 use crate::set::keys::{KeyChange, KeyMode, KeyRecord, KeyRole, MessageKey};
 use crate::set::lease::Piece;
 use crate::set::page_access::PageContext;
 use crate::set::pages::NEVER;
 use crate::set::queue::{Queue, QueueContext};
-use leveret_base::Millis;
+use leveret_base::{Millis, Position, limits};
 
 impl Queue {
     /// Adds one message with a key, unless the queue keeps an earlier one instead.
@@ -22,7 +22,13 @@ impl Queue {
         let mode = self.config.keys.filter(|_| !self.is_rescued);
         match (mode, key.role) {
             (_, KeyRole::Returning) => {}
-            (Some(KeyMode::KeepFirst), _) if self.has_first(key, context) => {
+            (Some(KeyMode::KeepFirst | KeyMode::RefuseDuplicates), _)
+                if self.has_first(key, context) =>
+            {
+                // A link or a delayed exchange would only send the message again.
+                if (mode, key.role) == (Some(KeyMode::RefuseDuplicates), KeyRole::Published) {
+                    effects.push(Effect::Refused(source, Refusal::Duplicate));
+                }
                 return self.counters.duplicates += 1;
             }
             (Some(KeyMode::KeepLatest), KeyRole::Published | KeyRole::Forwarded) => {
@@ -33,10 +39,17 @@ impl Queue {
         self.enqueue(source, 0, (run, mode.and(Some(key))), context, effects);
     }
 
+    /// Returns whether the queue would refuse a message with this key as a duplicate.
+    pub(super) fn refuses_key(&mut self, key: MessageKey, context: &mut QueueContext) -> bool {
+        (self.config.keys, key.role) == (Some(KeyMode::RefuseDuplicates), KeyRole::Published)
+            && !self.is_rescued
+            && self.has_first(key, context)
+    }
+
     /// Returns whether the queue has a message with this key that is leased, or can still be delivered.
     fn has_first(&mut self, key: MessageKey, context: &mut QueueContext) -> bool {
         let (records, now, counts_leased) = (
-            self.records_of(key, context),
+            self.records_of(key, Position(0), context),
             context.now,
             key.role != KeyRole::Forwarded,
         );
@@ -69,7 +82,7 @@ impl Queue {
 
     /// Removes the waiting messages with a key, unless the queue would refuse their successor all the same.
     fn remove_replaced(&mut self, key: MessageKey, size: u32, context: &mut QueueContext) {
-        let records = self.records_of(key, context);
+        let records = self.records_of(key, Position(0), context);
         let waiting = self.take_waiting(&records, context);
         if self.refuses(size, context) {
             return self.restore_waiting(waiting, context);
@@ -83,12 +96,12 @@ impl Queue {
     /// See [`Command::ChangeByKey`](crate::set::Command::ChangeByKey).
     pub fn change_by_key(
         &mut self,
-        key: MessageKey,
+        (key, from): (MessageKey, Option<Position>),
         change: KeyChange,
         context: &mut QueueContext,
         effects: &mut Effects,
     ) -> Reply {
-        let records = self.records_of(key, context);
+        let records = self.records_of(key, from.unwrap_or_default(), context);
         let (mut waiting, now) = (self.take_waiting(&records, context), context.now);
         let is_leased = waiting.len() < records.len();
         for (piece, _) in waiting.extract_if(.., |(piece, _)| {
@@ -96,10 +109,14 @@ impl Queue {
         }) {
             self.dead_letter(piece, DeathReason::Expired, context, effects);
         }
-        let reply = if waiting.is_empty() && is_leased {
-            Reply::InUse
-        } else {
-            Reply::Count(waiting.len() as u64)
+        let count = waiting.len() as u64;
+        let reply = match records.get(limits::MESSAGES_PER_KEY_MAX - 1) {
+            Some(last) if from.is_some() => Reply::PartlyChanged {
+                count,
+                next: Position(last.position.0 + 1),
+            },
+            _ if count == 0 && is_leased => Reply::InUse,
+            _ => Reply::Count(count),
         };
         for (mut piece, old_due) in waiting {
             let KeyChange::Reschedule(delay) = change else {
@@ -120,10 +137,15 @@ impl Queue {
         reply
     }
 
-    fn records_of(&mut self, key: MessageKey, context: &mut QueueContext) -> Vec<KeyRecord> {
-        self.keys
-            .as_mut()
-            .map_or_else(Vec::new, |keys| keys.find(key, context.store.get_mut()))
+    fn records_of(
+        &mut self,
+        key: MessageKey,
+        from: Position,
+        context: &mut QueueContext,
+    ) -> Vec<KeyRecord> {
+        self.keys.as_mut().map_or_else(Vec::new, |keys| {
+            keys.find(key, from, context.store.get_mut())
+        })
     }
 
     /// Takes the messages that are not leased out of their indexes. A delayed one comes with its due time.

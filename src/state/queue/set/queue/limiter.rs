@@ -1,10 +1,13 @@
 //! A queue's side of its [delivery limits](crate::set::delivery_limits). Those of its groups are in [`crate::set::backlog::groups`].
 
+use std::collections::BTreeMap;
+
 use crate::set::delivery_limits::{DeliveryLimits, ReachedLimit, TokenBucket};
 use crate::set::lease::Piece;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::coding::Truncated;
+use leveret_base::{ConsumerId, Millis};
 
 /// The state of a queue that has any limit.
 #[derive(Default)]
@@ -12,9 +15,13 @@ pub(super) struct QueueLimiter {
     bucket: TokenBucket,
     /// The number of messages that wait for a retry, if they count as leased.
     retries: u64,
+    /// The time of the last lease, unless one has ended since. This and the next field are not replicated state.
+    leased_at: Option<Millis>,
+    /// The same for each group, while groups have a limit on leases.
+    group_leased_at: BTreeMap<u32, Millis>,
 }
 
-fields!(QueueLimiter { bucket, retries });
+fields!(QueueLimiter { bucket, retries } + { leased_at, group_leased_at });
 
 impl Queue {
     /// Returns the number of deliveries that the limits of the whole queue allow now.
@@ -24,13 +31,71 @@ impl Queue {
             self.config
                 .limits
                 .queue
-                .allowance(
-                    self.unsettled.count() + limiter.retries,
-                    limiter.bucket,
-                    context.now,
-                )
+                .allowance(self.occupied_slots(limiter), limiter.bucket, context.now)
                 .min(self.backlog.room_for_groups())
         })
+    }
+
+    fn occupied_slots(&self, limiter: &QueueLimiter) -> u64 {
+        let movers = self.movers.as_ref();
+        let exempt = movers.filter(|_| !self.config.limits.queue.keeps_order());
+        self.unsettled.count() + limiter.retries - exempt.map_or(0, |movers| movers.leased)
+    }
+
+    pub fn is_mover(&self, id: ConsumerId) -> bool {
+        self.movers
+            .as_ref()
+            .is_some_and(|movers| movers.ids.contains(&id))
+    }
+
+    /// Returns whether a consumer's leases count towards the limits of their groups.
+    pub fn locks_groups(&self, id: ConsumerId) -> bool {
+        !self.is_mover(id) || self.config.groups || self.config.limits.group.keeps_order()
+    }
+
+    /// Counts a new lease.
+    #[inline]
+    pub(super) fn begin_lease(
+        &mut self,
+        id: ConsumerId,
+        piece: &Piece,
+        context: &mut QueueContext,
+    ) {
+        self.unsettled.add(piece, &mut context.totals);
+        if self.locks_groups(id) {
+            self.backlog.lock_group(piece);
+        }
+        if let Some(movers) = self
+            .movers
+            .as_mut()
+            .filter(|movers| movers.ids.contains(&id))
+        {
+            movers.leased += u64::from(piece.run.count);
+        } else if let Some(limiter) = &mut self.limiter {
+            limiter.leased_at = Some(context.now);
+            if self.config.limits.group.in_flight.is_some() {
+                limiter.group_leased_at.insert(piece.run.group, context.now);
+            }
+        }
+    }
+
+    /// The reverse of [`Self::begin_lease`].
+    #[inline]
+    pub fn end_lease(&mut self, id: ConsumerId, piece: &Piece, context: &mut QueueContext) {
+        self.unsettled.remove(piece, &mut context.totals);
+        if self.locks_groups(id) {
+            self.backlog.unlock_group(piece);
+        }
+        if let Some(movers) = self
+            .movers
+            .as_mut()
+            .filter(|movers| movers.ids.contains(&id))
+        {
+            movers.leased -= u64::from(piece.run.count);
+        } else if let Some(limiter) = &mut self.limiter {
+            limiter.leased_at = None;
+            limiter.group_leased_at.remove(&piece.run.group);
+        }
     }
 
     /// Counts a delivery towards the rates.
@@ -74,7 +139,8 @@ impl Queue {
         if !self.backlog.is_sorted() && self.limiter.is_none() {
             return;
         }
-        self.backlog.reset_locks(&self.leased_runs(context));
+        let locking = self.runs_leased_to(|id| self.locks_groups(id), context);
+        self.backlog.reset_locks(&locking);
         self.limiter
             .iter_mut()
             .for_each(|limiter| limiter.retries = 0);
@@ -104,6 +170,9 @@ impl Queue {
             limiter.bucket = limiter
                 .bucket
                 .converted(old.queue.rate, new.queue.rate, context.now);
+        }
+        if old != new {
+            self.reset_lease_times(context);
         }
         if (old.queue.keeps_order(), old.group.in_flight)
             != (new.queue.keeps_order(), new.group.in_flight)
@@ -138,6 +207,38 @@ impl Queue {
         }
     }
 
+    /// Returns the earliest time since which the same leases have filled a limit that holds messages back. A slot that waits for a
+    /// retry has no time. O(groups with leases).
+    pub(super) fn limit_filled_at(&self) -> Option<Millis> {
+        let limiter = self.limiter.as_ref()?;
+        match self.reached_limit()? {
+            ReachedLimit::InFlight => limiter.leased_at,
+            _ => {
+                let groups = self.backlog.full_groups_with_backlog();
+                groups
+                    .filter_map(|group| limiter.group_leased_at.get(&group).copied())
+                    .min()
+            }
+        }
+    }
+
+    /// Dates the workers' leases from now, because their times are unknown after a snapshot or for a new limit.
+    pub(super) fn reset_lease_times(&mut self, context: &QueueContext) {
+        if self.limiter.is_none() {
+            return;
+        }
+        let leased = self.runs_leased_to(|id| !self.is_mover(id), context);
+        if let Some(limiter) = &mut self.limiter {
+            limiter.leased_at = leased.first().map(|_| context.now);
+            let grouped = leased
+                .iter()
+                .filter(|_| self.config.limits.group.in_flight.is_some());
+            limiter.group_leased_at = grouped
+                .map(|piece| (piece.run.group, context.now))
+                .collect();
+        }
+    }
+
     pub(super) fn reached_limit(&self) -> Option<ReachedLimit> {
         let (limiter, limits) = (
             self.limiter.as_ref().filter(|_| !self.backlog.is_empty())?,
@@ -152,7 +253,7 @@ impl Queue {
         if limits
             .queue
             .in_flight
-            .is_some_and(|max| self.unsettled.count() + limiter.retries >= max.into())
+            .is_some_and(|max| self.occupied_slots(limiter) >= max.into())
         {
             Some(ReachedLimit::InFlight)
         } else if limits.queue.rate.is_some_and(awaits_token) {

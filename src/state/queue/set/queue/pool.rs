@@ -167,7 +167,7 @@ impl Queue {
             if room > 0
                 && self
                     .subscribers
-                    .next_with_capacity(&self.config, |one| one.pipe == pipe, context)
+                    .next_with_capacity(&self.config, |_, one| one.pipe == pipe, context)
                     .is_none()
             {
                 let filled = |at: &usize| {

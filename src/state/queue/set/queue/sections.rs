@@ -12,8 +12,8 @@ use crate::set::queue::overhead::RecentOverhead;
 use crate::set::queue::part::PartFlags;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use crate::set::stored::{In, Out, Stored};
-use leveret_base::Millis;
 use leveret_base::coding::Truncated;
+use leveret_base::{ConsumerId, Millis};
 
 /// State that a snapshot stores only for the queues that have it.
 #[derive(Clone, Copy)]
@@ -44,6 +44,7 @@ pub(in crate::set) enum QueueSection {
     Overhead,
     Moved,
     Mqtt,
+    Movers,
     Rescued,
 }
 
@@ -118,6 +119,7 @@ impl Queue {
             QueueSection::Rescued => self.is_rescued || self.has_raised_limits(),
             QueueSection::StreamTracking => self.tracking.is_some(),
             QueueSection::Mqtt => self.mqtt.is_some(),
+            QueueSection::Movers => self.movers.is_some(),
             QueueSection::SortedBacklog => self.backlog.is_sorted(),
             QueueSection::DeliveryLimits => {
                 self.limiter.is_some() || self.timers.due(QueueTimer::Limits).is_some()
@@ -173,6 +175,7 @@ impl Queue {
             QueueSection::Rescued => (self.is_rescued, self.rescued_size).put(out),
             QueueSection::StreamTracking => self.tracking.put(out),
             QueueSection::Mqtt => self.mqtt.put(out),
+            QueueSection::Movers => self.movers.put(out),
             QueueSection::SortedBacklog => self.backlog.put_sorted(out),
             QueueSection::DeliveryLimits => {
                 self.config.limits.put(out);
@@ -249,10 +252,15 @@ impl Queue {
             QueueSection::Rescued => (self.is_rescued, self.rescued_size) = Stored::get(from)?,
             QueueSection::StreamTracking => self.tracking = Stored::get(from)?,
             QueueSection::Mqtt => self.mqtt = Stored::get(from)?,
+            QueueSection::Movers => {
+                self.movers = Stored::get(from)?;
+                self.reset_lease_times(context);
+            }
             QueueSection::SortedBacklog => self.backlog.get_sorted(from)?,
             QueueSection::DeliveryLimits => {
                 (self.config_mut().limits, self.limiter) = Stored::get(from)?;
                 self.timers.restore(QueueTimer::Limits, Stored::get(from)?);
+                self.reset_lease_times(context);
             }
             QueueSection::MessageKeys => (self.config_mut().keys, self.keys) = Stored::get(from)?,
             QueueSection::ExchangeCaches => self.exchange_caches = Stored::get(from)?,
@@ -269,9 +277,18 @@ impl Queue {
     }
 
     pub(super) fn leased_runs(&self, context: &QueueContext) -> Vec<Piece> {
+        self.runs_leased_to(|_| true, context)
+    }
+
+    pub(super) fn runs_leased_to(
+        &self,
+        is_wanted: impl Fn(ConsumerId) -> bool,
+        context: &QueueContext,
+    ) -> Vec<Piece> {
         let holders = self
             .holders
             .iter()
+            .filter(|id| is_wanted(**id))
             .filter_map(|id| context.consumers.get(id));
         let leases = holders
             .filter(|one| !one.read_only)

@@ -145,13 +145,17 @@ impl Subscribers {
     pub fn next_with_capacity(
         &mut self,
         config: &QueueConfig,
-        is_eligible: impl Fn(&Consumer) -> bool,
+        is_eligible: impl Fn(ConsumerId, &Consumer) -> bool,
         context: &mut QueueContext,
     ) -> Option<(ConsumerId, u64, bool)> {
         if config.single_active {
             let id = self.sole(config)?;
-            let capacity =
-                context.capacity(context.consumers.get(&id).filter(|one| is_eligible(one))?);
+            let capacity = context.capacity(
+                context
+                    .consumers
+                    .get(&id)
+                    .filter(|one| is_eligible(id, one))?,
+            );
             return (capacity > 0).then_some((id, capacity, true));
         }
         for ring in self.rotation.values_mut() {
@@ -165,7 +169,7 @@ impl Subscribers {
                         .consumers
                         .entry(id)
                         .and_modify(|one| one.parked = true);
-                } else if consumer.is_some_and(&is_eligible) {
+                } else if consumer.is_some_and(|one| is_eligible(id, one)) {
                     ring.swap(0, at);
                     return Some((id, capacity, ring.len() == 1));
                 } else {
@@ -174,6 +178,33 @@ impl Subscribers {
             }
         }
         None
+    }
+
+    /// Replaces `next` at the front of its rotation with the eligible consumer that has capacity and holds the fewest messages. Returns that
+    /// one and its capacity. O(consumers of this priority), unless an early one holds nothing.
+    pub fn prefer_least_busy(
+        &mut self,
+        next: ConsumerId,
+        is_eligible: impl Fn(ConsumerId, &Consumer) -> bool,
+        context: &QueueContext,
+    ) -> Option<(ConsumerId, u64)> {
+        let ring = self.rotation.get_mut(&Reverse(context.priority_of(next)))?;
+        let mut best: Option<(usize, &Consumer)> = None;
+        for (at, id) in ring.iter().enumerate() {
+            let candidate = context.consumers.get(id).filter(|one| {
+                best.is_none_or(|(_, best)| one.unsettled < best.unsettled)
+                    && is_eligible(*id, one)
+                    && context.capacity(one) > 0
+            });
+            best = candidate.map(|one| (at, one)).or(best);
+            if candidate.is_some_and(|one| one.unsettled == 0) {
+                break;
+            }
+        }
+        let (at, consumer) = best?;
+        let id = ring.remove(at)?;
+        ring.push_front(id);
+        Some((id, context.capacity(consumer)))
     }
 
     /// Ends the turn of the first consumer with this priority.

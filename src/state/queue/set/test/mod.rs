@@ -5,6 +5,7 @@ mod fair;
 mod groups;
 mod held;
 mod history;
+mod jobs;
 mod late;
 mod moves;
 mod mqtt;

@@ -45,7 +45,14 @@ pub(super) fn config_with_limits() -> impl Strategy<Value = QueueConfig> {
     };
     let keys = prop::option::weighted(
         0.7,
-        prop::sample::select(&[KeyMode::KeepFirst, KeyMode::KeepLatest, KeyMode::KeepAll][..]),
+        prop::sample::select(
+            &[
+                KeyMode::KeepFirst,
+                KeyMode::KeepLatest,
+                KeyMode::KeepAll,
+                KeyMode::RefuseDuplicates,
+            ][..],
+        ),
     );
     (config_without_limits(), limit(), limit(), keys)
         .prop_map(|(config, queue, group, keys)| QueueConfig {
@@ -200,6 +207,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
             no_ack,
             until_sent: exclusive % 2 == 0,
             keep_leases: exclusive % 3 == 1,
+            is_mover: exclusive % 5 == 2,
             read_only: exclusive % 4 < 2
                 && matches!(start, StreamStart::Time(_) | StreamStart::Ago(_)),
             exclusive: exclusive == 0,

@@ -131,6 +131,7 @@ impl TestSet {
             no_ack: false,
             until_sent: false,
             keep_leases: false,
+            is_mover: false,
             read_only: false,
             exclusive: false,
             priority: 0,

@@ -124,8 +124,8 @@ struct ModelQueue {
     receiving_group: Option<u32>,
     lanes: fair::ModelLanes,
     limiter: limiter::ModelLimiter,
-    /// The cache, expiry and name of each key of an exchange.
-    cached: BTreeSet<(u64, u64, u128)>,
+    /// The cache, rank, name and expiry of each key of an exchange. A full cache drops the lowest rank.
+    cached: BTreeSet<(u64, u64, u128, u64)>,
     pools: Vec<pool::ModelPool>,
     waiting_get: Option<(ConsumerId, NodeId, u64)>,
     gets_shared_until: u64,
@@ -161,6 +161,7 @@ impl ModelConsumer {
             no_ack: false,
             until_sent: false,
             keep_leases: false,
+            is_mover: false,
             read_only: false,
             exclusive: false,
             priority: 0,
@@ -218,6 +219,10 @@ struct ReferenceModel {
     sixth: bool,
     /// Feature level 7.
     seventh: bool,
+    /// Feature level 8.
+    eighth: bool,
+    /// Set while a queue delivers to its movers.
+    serves_movers: bool,
     required_epoch: u64,
     /// The read-only consumers that got messages in this step.
     readers: BTreeSet<ConsumerId>,
@@ -505,6 +510,7 @@ impl ReferenceModel {
                 retained: q.retained.len() as u64,
                 replayed: q.replayed_positions().len() as u64,
                 reached_limit: None,
+                limit_filled_at: None,
             };
             (*id, stats)
         };
@@ -520,8 +526,11 @@ fn retention_delay(rewind: u64) -> u64 {
 /// Removes the settings that need a higher feature level.
 fn supported_config(
     mut config: QueueConfig,
-    [second, fourth, fifth, sixth, seventh]: [bool; 5],
+    [second, fourth, fifth, sixth, seventh, eighth]: [bool; 6],
 ) -> QueueConfig {
+    if !eighth && config.keys == Some(KeyMode::RefuseDuplicates) {
+        config.keys = Some(KeyMode::KeepFirst);
+    }
     if !seventh || config.stream.is_some() {
         (config.limits, config.keys) = Default::default();
     }

@@ -168,6 +168,8 @@ impl SetMachine {
         {
             let channels = frozen.channels();
             has_waited = frozen.state.clock() < self.clock();
+            // The source may have reached a new level first. A snapshot at a lower level would omit some of the queue's state.
+            self.enable_level(frozen.state.level());
             frozen.state.move_queue(id, self);
             self.moved.remove(&id);
             self.deleted.remove(id);

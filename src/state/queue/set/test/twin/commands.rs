@@ -76,7 +76,7 @@ impl ReferenceModel {
                 no_ack,
             } => return self.claim(source.pipe, queue, consumer, (no, count), no_ack),
             Command::Enqueue(run) => return self.enqueue(source, run, None),
-            Command::ChangeByKey(queue, key, change) => {
+            Command::ChangeByKey(queue, key, change, _) => {
                 self.change_by_key(source, queue, key, change)
             }
             Command::Settle {
@@ -179,6 +179,7 @@ impl ReferenceModel {
                 self.fourth |= level >= ClusterLevel::FOURTH;
                 self.fifth |= level >= ClusterLevel::FIFTH;
                 self.sixth |= level >= ClusterLevel::SIXTH;
+                self.eighth |= level >= ClusterLevel::EIGHTH;
                 if !self.seventh && level >= ClusterLevel::SEVENTH {
                     self.seventh = true;
                     self.deleted.clear();
@@ -271,6 +272,7 @@ impl ReferenceModel {
                         self.fifth,
                         self.sixth,
                         self.seventh,
+                        self.eighth,
                     ];
                     ModelQueue {
                         never_used,
@@ -296,6 +298,7 @@ impl ReferenceModel {
                         self.fifth,
                         self.sixth,
                         self.seventh,
+                        self.eighth,
                     ];
                     let old = std::mem::replace(&mut q.config, supported_config(*config, levels));
                     (q.config.stream, q.config.groups) = (stream_rules, groups);

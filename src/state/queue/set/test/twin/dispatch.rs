@@ -50,7 +50,7 @@ impl ReferenceModel {
     /// The next consumer: the first of the highest priority that has capacity. Consumers without capacity leave the rotation.
     pub(super) fn next_consumer(&mut self, queue: QueueId) -> Option<ConsumerId> {
         if self.is_paused(queue)
-            || self.is_limited(queue, None)
+            || (self.is_limited(queue, None) && !self.serves_movers)
             || self.queues[&queue].is_wholly_held()
             || self.awaited_recall(queue).is_some()
         {
@@ -59,7 +59,35 @@ impl ReferenceModel {
         if self.queues[&queue].waits_for_pool(None) {
             return None;
         }
-        self.next_with_capacity(queue, |q, pipe| !q.waits_for_pool(pipe))
+        let next = self.next_with_capacity(queue, |q, pipe| !q.waits_for_pool(pipe))?;
+        let q = &self.queues[&queue];
+        let limits = [q.config.limits.queue, q.config.limits.group];
+        let has_slots = q.config.groups || limits.iter().any(|limit| limit.in_flight.is_some());
+        if !(self.eighth && has_slots) || q.config.single_active {
+            return Some(next);
+        }
+        let priority = Reverse(self.consumers[&next].config.priority);
+        let candidates = q.ring[&priority].iter().copied().filter(|id| {
+            self.capacity(*id) > 0
+                && self.is_served(queue, *id)
+                && !q.waits_for_pool(self.consumers[id].pipe)
+        });
+        let best = candidates.min_by_key(|id| self.held(*id)).unwrap();
+        let ring = self
+            .queues
+            .get_mut(&queue)
+            .unwrap()
+            .ring
+            .get_mut(&priority)
+            .unwrap();
+        ring.retain(|id| *id != best);
+        ring.push_front(best);
+        Some(best)
+    }
+
+    /// Whether the consumer is of the kind, worker or mover, to which the queue is delivering.
+    fn is_served(&self, queue: QueueId, id: ConsumerId) -> bool {
+        self.serves_movers == (self.consumers[&id].config.is_mover && self.limits_workers(queue))
     }
 
     pub(super) fn next_with_capacity(
@@ -68,8 +96,11 @@ impl ReferenceModel {
         on_node: impl Fn(&ModelQueue, Option<PipeId>) -> bool,
     ) -> Option<ConsumerId> {
         let q = &self.queues[&queue];
-        let can_take =
-            |id: &ConsumerId| self.capacity(*id) > 0 && on_node(q, self.consumers[id].pipe);
+        let can_take = |id: &ConsumerId| {
+            self.capacity(*id) > 0
+                && self.is_served(queue, *id)
+                && on_node(q, self.consumers[id].pipe)
+        };
         if q.config.single_active {
             return q
                 .active
@@ -172,13 +203,22 @@ impl ReferenceModel {
         if self.queues[&queue].is_stream() {
             return self.dispatch_stream(queue);
         }
-        while !self.queues[&queue].ready.is_empty()
-            && let Some(id) = self.next_consumer(queue)
-            && let Some(index) = self.next_unexpired(queue)
-        {
-            let message = self.take_next(queue, index);
-            self.deliver(queue, id, message);
+        let has_movers = self.limits_workers(queue)
+            && self
+                .consumers
+                .values()
+                .any(|c| c.queue == queue && c.config.is_mover && c.read.is_none());
+        for serves_movers in [false, true].into_iter().take(1 + usize::from(has_movers)) {
+            self.serves_movers = serves_movers;
+            while !self.queues[&queue].ready.is_empty()
+                && let Some(id) = self.next_consumer(queue)
+                && let Some(index) = self.next_unexpired(queue)
+            {
+                let message = self.take_next(queue, index);
+                self.deliver(queue, id, message);
+            }
         }
+        self.serves_movers = false;
         self.fill_pools(queue);
         if self.queues[&queue].pools.is_empty() {
             self.dispatch_read_ahead(queue);

@@ -102,7 +102,9 @@ impl ReferenceModel {
         if q.priority(&message) == q.default_level() {
             q.lanes.last_turn = message.level;
         }
-        q.take_tokens(message.group);
+        if !self.serves_movers {
+            q.take_tokens(message.group);
+        }
         message
     }
 }

@@ -5,6 +5,10 @@ use super::*;
 impl ReferenceModel {
     /// Whether a message of this group is leased or waiting for a retry.
     pub(super) fn is_locked(&self, queue: QueueId, group: u32) -> bool {
+        let mut awaited = self.queues[&queue].holds.awaited.iter().flatten();
+        if self.serves_movers && awaited.next().is_none() {
+            return false;
+        }
         let retries = self.queues[&queue].delayed.iter();
         let mut retries = retries.filter(|(_, m)| m.acquired > 0);
         let mut leases = self.leases_of(queue);

@@ -259,6 +259,7 @@ impl ReferenceModel {
             queue,
             config: ConsumerConfig {
                 keep_leases: config.keep_leases && !q.is_stream(),
+                is_mover: config.is_mover && self.eighth,
                 ..config
             },
             attached: true,

@@ -22,13 +22,26 @@ impl ModelQueue {
     }
 
     pub(super) fn is_cached(&mut self, key: CachedKey, now: u64) -> bool {
-        self.cached.retain(|(_, expiry, _)| *expiry > now);
+        let own = Vec::from_iter(
+            self.cached
+                .iter()
+                .filter(|(id, ..)| *id == key.cache.id)
+                .copied(),
+        );
+        // An expired key keeps its place until it is the first, or is looked up.
+        let mut is_first = true;
+        for entry @ (_, _, name, expiry) in own {
+            is_first &= expiry <= now;
+            if expiry <= now && (is_first || name == key.name) {
+                self.cached.remove(&entry);
+            }
+        }
         self.cached
             .iter()
-            .any(|(id, _, name)| (*id, *name) == (key.cache.id, key.name))
+            .any(|(id, _, name, _)| (*id, *name) == (key.cache.id, key.name))
     }
 
-    pub(super) fn cache(&mut self, CachedKey { name, cache }: CachedKey, now: u64) {
+    pub(super) fn cache(&mut self, CachedKey { name, cache }: CachedKey, now: u64, eighth: bool) {
         let own = Vec::from_iter(
             self.cached
                 .iter()
@@ -38,7 +51,14 @@ impl ModelQueue {
         if own.len() >= cache.size as usize {
             self.cached.remove(&own[0]);
         }
-        self.cached.insert((cache.id, now + cache.ttl.0, name));
+        let rank = now
+            + if eighth {
+                limits::TTL_MS_MAX
+            } else {
+                cache.ttl.0
+            };
+        self.cached
+            .insert((cache.id, rank, name, now + cache.ttl.0));
     }
 }
 
@@ -85,9 +105,12 @@ impl ReferenceModel {
                 .and_then(|q| q.config.keys),
         );
         match mode.zip(key) {
-            Some((KeyMode::KeepFirst, key))
+            Some((mode @ (KeyMode::KeepFirst | KeyMode::RefuseDuplicates), key))
                 if key.role != KeyRole::Returning && self.has_first(run.queue, key) =>
             {
+                if (mode, key.role) == (KeyMode::RefuseDuplicates, KeyRole::Published) {
+                    self.seen.refused.push((source, Refusal::Duplicate));
+                }
                 return;
             }
             Some((KeyMode::KeepLatest, key))

@@ -74,6 +74,11 @@ impl ReferenceModel {
         });
         let leased = self
             .leases_of(queue)
+            .filter(|lease| {
+                !self.consumers[&lease.consumer].config.is_mover
+                    || limit.in_flight == Some(1)
+                    || group.is_some() && q.config.groups
+            })
             .map(|lease| &lease.message)
             .chain(retries)
             .filter(|m| group.is_none_or(|group| m.group == group));
@@ -86,6 +91,11 @@ impl ReferenceModel {
                 .is_some_and(|(rate, used)| {
                     used + rate.period.0 > u64::from(rate.burst) * rate.period.0
                 })
+    }
+
+    pub(super) fn limits_workers(&self, queue: QueueId) -> bool {
+        let config = &self.queues[&queue].config;
+        config.groups || config.limits.is_set()
     }
 
     /// Advances the time.

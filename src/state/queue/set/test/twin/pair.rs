@@ -230,6 +230,7 @@ impl Pair {
                     id,
                     QueueStats {
                         reached_limit: None,
+                        limit_filled_at: None,
                         ..stats
                     }
                 ))
@@ -293,7 +294,7 @@ proptest! {
         config in job_config(),
         steps in prop::collection::vec((job_step(), 0..5u64, 0..16u8, 0..2usize, 1..3u64), 1..150),
     ) {
-        compare_runs(7, vec![config], steps);
+        compare_runs(if steps.len() % 4 == 0 { 6 } else { 7 }, vec![config], steps);
     }
 
     /// Most random queues and consumers cannot have a pool, so this test starts with ones that can.

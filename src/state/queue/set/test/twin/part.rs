@@ -110,7 +110,9 @@ impl ReferenceModel {
         if self.seen.refused.len() == refused
             && let Some(q) = self.queues.get_mut(&run.queue)
         {
-            cached.into_iter().for_each(|key| q.cache(key, now));
+            cached
+                .into_iter()
+                .for_each(|key| q.cache(key, now, self.eighth));
             self.forwarded.extend(number);
         }
     }

@@ -79,7 +79,7 @@ pub(super) fn extra() -> impl Strategy<Value = Command> {
             if export { Command::ExportWindow { queue, after } } else { Command::InspectPart { queue } }
         }),
         1 => (1..4u64).prop_map(|queue| Command::ExportForwarded { queue: QueueId(queue) }),
-        1 => prop_oneof![Just(ClusterLevel::SECOND), Just(ClusterLevel::THIRD), Just(ClusterLevel::FOURTH), Just(ClusterLevel::FIFTH), Just(ClusterLevel::SIXTH), Just(ClusterLevel::SEVENTH)]
+        1 => prop_oneof![Just(ClusterLevel::SECOND), Just(ClusterLevel::THIRD), Just(ClusterLevel::FOURTH), Just(ClusterLevel::FIFTH), Just(ClusterLevel::SIXTH), Just(ClusterLevel::SEVENTH), Just(ClusterLevel::EIGHTH)]
             .prop_map(|level| Command::EnableLevel { level }),
         4 => ((1..7u64).prop_map(ConsumerId), 1..20u64, outcome())
             .prop_map(|(consumer, no, outcome)| Command::SettleByReceipt { consumer, no, outcome, claim: None }),
@@ -187,7 +187,15 @@ pub(super) fn job_step() -> impl Strategy<Value = Command> {
     });
     prop_oneof![
         30 => publish,
-        10 => (key(), change).prop_map(move |(key, change)| Command::ChangeByKey(queue, key, change)),
+        10 => (key(), change, prop::option::of(Just(Position(0))))
+            .prop_map(move |(key, change, from)| Command::ChangeByKey(queue, key, change, from)),
+        4 => (2..5u64, 1..5u32).prop_map(move |(id, prefetch)| {
+            let getter = ModelConsumer::getter(queue, SessionId(id), 1).config;
+            let config = ConsumerConfig { credit: Credit::Prefetch(prefetch), is_mover: id == 4, ..getter };
+            Command::Subscribe { consumer: ConsumerId(id), queue, config }
+        }),
+        8 => ((2..5u64).prop_map(ConsumerId), 0..20u64, outcome())
+            .prop_map(|(consumer, last, outcome)| Command::Settle { consumer, first: 0, last, outcome }),
         15 => backlog_step().prop_filter("no publish", |command| !matches!(command, Command::Enqueue(_))),
         10 => extra(),
         1 => prop_oneof![Just(Command::Purge { queue }), Just(Command::PurgeWaiting { queue })],

@@ -1,0 +1,30 @@
+//! The consumers that move a queue's messages elsewhere for an operator. [Limits](super::limiter) are for workers, so a *mover* takes
+//! whatever the workers leave, without tokens and regardless of locked groups.
+//!
+//! A mover's leases count towards a limit only where that limit keeps the order. A worker would otherwise overtake a message that the mover
+//! holds and later returns.
+
+use std::collections::BTreeSet;
+
+use crate::set::stored::{In, Out, Stored, fields};
+use leveret_base::ConsumerId;
+use leveret_base::coding::Truncated;
+
+/// The movers of one queue, including the detached ones that still have leases.
+#[derive(Default)]
+pub(super) struct Movers {
+    pub ids: BTreeSet<ConsumerId>,
+    /// The number of messages that are leased to them.
+    pub leased: u64,
+}
+
+fields!(Movers { ids, leased });
+
+/// The consumers among which a queue selects the next one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recipients {
+    /// All except the movers of a queue that has limits or message groups.
+    Workers,
+    /// Those movers.
+    Movers,
+}
