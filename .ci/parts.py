@@ -109,6 +109,11 @@ PARTS = {
         # The tests of the second step have time limits of a few seconds, so they run alone.
         [Suites("protocols::"), Suites("protocols::tests_for_an_idle_host")],
     ),
+    "site": Part(
+        "A small production site with stock frameworks",
+        [Command(f"sh compat-tests/site/run.sh {BROKER}", "compat-tests/site/run.sh")],
+        [tools.latest_release, tools.site_tools],
+    ),
     "web-ui": Part("The web UI in a browser", [Suites("page::")]),
     "rabbitmq": Part("Comparison with RabbitMQ, migration and federation", [Suites("differential:: federation:: migration::")]),
     "peers": Part(

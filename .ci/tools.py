@@ -67,6 +67,11 @@ def peers() -> Variables:
     return {"RABBITMQ_SERVER": str(prefix / "bin/rabbitmq-server"), "MOSQUITTO": shutil.which("mosquitto") or "mosquitto"}
 
 
+def site_tools() -> Variables:
+    install_packages(haproxy="haproxy", ip="iproute2")
+    return {}
+
+
 def image_tools() -> Variables:
     install_packages(buildah="buildah", debootstrap="debootstrap", curl="curl", ip="iproute2", jq="jq")
     return {}

@@ -11,11 +11,11 @@ DEADLINE = 120
 _reservations = []
 
 
-def wait_for(condition, description, deadline=DEADLINE):
+def wait_for(condition, description, deadline=DEADLINE, interval=0.02):
     end = time.monotonic() + deadline
     while not (result := condition()):
         assert time.monotonic() < end, f"timed out waiting for {description}"
-        time.sleep(0.02)
+        time.sleep(interval)
     return result
 
 

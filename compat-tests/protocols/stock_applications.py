@@ -32,11 +32,11 @@ def java(name):
     return ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f".:jars/{name}/*", f"{name}Application"]
 
 
-def run_if_changed(step, inputs, *command):
-    stamp, digest = BUILD / f"{step}.stamp", hashlib.sha256(b"".join(path.read_bytes() for path in inputs)).hexdigest()
+def run_if_changed(step, inputs, *command, directory=BUILD):
+    stamp, digest = directory / f"{step}.stamp", hashlib.sha256(b"".join(path.read_bytes() for path in inputs)).hexdigest()
     if not stamp.exists() or stamp.read_text() != digest:
-        shutil.rmtree(BUILD / step, ignore_errors=True)
-        subprocess.run(command, cwd=BUILD, check=True, timeout=BUILD_DEADLINE)
+        shutil.rmtree(directory / step, ignore_errors=True)
+        subprocess.run(command, cwd=directory, check=True, timeout=BUILD_DEADLINE)
         stamp.write_text(digest)
 
 

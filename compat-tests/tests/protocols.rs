@@ -119,13 +119,13 @@ fn compiled_clients_run_their_scenarios() {
 }
 
 #[test]
-fn the_protocol_suite_passes_its_lints() {
+fn the_protocol_suite_and_the_site_pass_their_lints() {
     let Some(python) = python(SUITE) else {
         return;
     };
     let mut ruff = Command::new(python);
-    // The rules are in the suite's `ruff.toml`.
-    ruff.args(["-m", "ruff", "check", "--no-cache"])
+    // The rules are in each suite's `ruff.toml`.
+    ruff.args(["-m", "ruff", "check", "--no-cache", ".", "../site"])
         .current_dir(source_dir(SUITE));
     let (succeeded, text) = run(&install_dir(SUITE), ruff);
     assert!(succeeded, "{text}");

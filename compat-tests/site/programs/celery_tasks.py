@@ -1,0 +1,37 @@
+"""Celery with results. Of ten tasks, one is retried and one has a countdown."""
+
+import concurrent.futures
+import sys
+
+from celery import Celery, signals
+
+from events import amqp_url, jobs, report
+
+ROLE, HOST = sys.argv[1:]
+RESULT_TIMEOUT = 10
+app = Celery("shop", broker=amqp_url(HOST), backend="rpc://")
+
+
+@app.task(name="double", bind=True)
+def double(self, number):
+    if number % 10 == 3 and not self.request.retries:
+        raise self.retry(countdown=1)
+    return 2 * number
+
+
+def call(number):
+    try:
+        result = double.apply_async([number], countdown=2 if number % 10 == 7 else None).get(timeout=RESULT_TIMEOUT)
+        assert result == 2 * number, f"the result is {result}"
+        report("done", number)
+    except Exception as error:
+        report("failed", number, repr(error))
+
+
+if ROLE == "worker":
+    signals.worker_ready.connect(lambda **_: report("ready"), weak=False)
+    app.worker_main(["worker"])
+else:
+    with concurrent.futures.ThreadPoolExecutor(6) as pool:
+        for job in jobs():
+            pool.submit(call, job)

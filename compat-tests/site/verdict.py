@@ -1,0 +1,110 @@
+"""Decides whether the applications and the nodes have behaved.
+
+While the operator stops nodes, a job may fail, wait or run twice, and the nodes may warn. A confirmed job of a reliable application must be
+done all the same. At any other time, nothing of this may happen.
+"""
+
+import contextlib
+import os
+import re
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+# Seconds from the submission of a job to its result. Some jobs have a delay of two seconds.
+WAIT_MAX, BURST_WAIT_MAX = 10, 45
+MIB = 1 << 20
+# What a node may keep beyond its first level: a share of that, and an amount. A broker set frees its log in whole segments.
+SLACK = {"memory": (0.25, 32 * MIB), "disk": (0.1, 192 * MIB), "descriptors": (0.1, 16)}
+COMPLAINT = re.compile(r"\[(warning|error|critical)\]|panicked|repair|completing an interrupted")
+EXAMPLES_MAX = 3
+
+
+@dataclass
+class Disturbance:
+    start: float
+    # The length of each node's log at the start and at the end.
+    log_offsets: dict
+    end: float = float("inf")
+
+
+def resources(host):
+    process = Path("/proc", str(host.process.pid))
+    disk = 0
+    for path in host.data.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            disk += path.stat().st_blocks * 512
+    memory = int(re.search(r"RssAnon:\s+(\d+)", (process / "status").read_text())[1]) << 10
+    return {"memory": memory, "disk": disk, "descriptors": len(os.listdir(process / "fd"))}
+
+
+class Verdict:
+    def __init__(self, hosts):
+        self.hosts, self.disturbances, self.problems, self.levels = hosts, [], [], {}
+
+    def begin_disturbance(self):
+        offsets = {host: [host.log.stat().st_size if host.log.exists() else 0, None] for host in self.hosts}
+        self.disturbances.append(Disturbance(time.monotonic(), offsets))
+
+    def end_disturbance(self):
+        disturbance = self.disturbances[-1]
+        disturbance.end = time.monotonic()
+        for host, offsets in disturbance.log_offsets.items():
+            offsets[1] = host.log.stat().st_size
+
+    def is_disturbed(self, start, end):
+        return any(one.start <= end and start <= one.end for one in self.disturbances)
+
+    def fail(self, problem):
+        self.problems.append(problem)
+        print(f"FAILED {problem}")
+
+    def report(self, subject, problem, examples):
+        if examples:
+            self.fail(f"{subject}: {len(examples)} {problem}, such as {', '.join(map(str, examples[:EXAMPLES_MAX]))}")
+
+    def check_doctor(self, host):
+        status, output = host.attempt("leveret doctor")
+        if status != 0:
+            self.fail(f"doctor on {host.name}: {' '.join(output.split())}")
+
+    def check_resources(self):
+        """Compares each node with the first time of this call. Call it after a silence."""
+        for host in self.hosts:
+            now = resources(host)
+            first = self.levels.setdefault(host, now)
+            print(f"    {host.name}: {now['memory'] // MIB} MiB of memory, {now['disk'] // MIB} MiB on disk, {now['descriptors']} descriptors")
+            for name, (share, amount) in SLACK.items():
+                if now[name] > first[name] * (1 + share) + amount:
+                    self.fail(f"{host.name} has not returned to its level of {name}: {first[name]} at first, and {now[name]} now")
+
+    def check_logs(self):
+        for host in self.hosts:
+            log = bytearray(host.log.read_bytes())
+            panics = [line for line in log.decode(errors="replace").splitlines() if "panicked" in line]
+            for disturbance in reversed(self.disturbances):
+                del log[slice(*disturbance.log_offsets[host])]
+            lines = log.decode(errors="replace").splitlines()
+            self.report(host.name, "complaints in the log", panics or list(filter(COMPLAINT.search, lines)))
+
+    def check_application(self, application):
+        name, faults, waits = application.kind.name, {"lost": [], "failed": [], "late": [], "repeated": []}, {False: [0], True: [0]}
+        for number, job in enumerate(application.jobs):
+            wait_max = BURST_WAIT_MAX if job.is_in_burst else WAIT_MAX
+            if self.is_disturbed(job.sent_at, min([job.sent_at + wait_max, *job.done_at])):
+                faults["lost"] += [number] * (application.kind.is_reliable and job.is_confirmed and not job.done_at)
+                continue
+            if job.failure or not job.done_at:
+                faults["failed"].append(f"{number} ({job.failure or 'no result'})")
+                continue
+            wait = job.done_at[0] - job.sent_at
+            waits[job.is_in_burst].append(wait)
+            faults["late"] += [f"{number} ({wait:.1f} s)"] * (wait > wait_max)
+            faults["repeated"] += [number] * any(not self.is_disturbed(at, at) for at in job.done_at[1:])
+        done = sum(bool(job.done_at) for job in application.jobs)
+        longest = f"longest wait {max(waits[False]):.1f} s, in a burst {max(waits[True]):.1f} s"
+        print(f"    {name}: {done} of {len(application.jobs)} jobs done; {longest}")
+        for fault, jobs in faults.items():
+            self.report(name, f"jobs {fault}", jobs)
+        exits = [at for program in (application.producer, application.consumer) for at in program.exits if not self.is_disturbed(at, at)]
+        self.report(name, "exits without a cause", [f"{time.monotonic() - at:.0f} s ago" for at in exits])
