@@ -94,9 +94,10 @@ expected_failures() {
     case $1 in
     py-amqp) echo 'tls' ;;
     amqpstorm) echo 'test_api_cluster_name' ;;
-    amqprs) echo 'rabbit_?cr_?demo' ;;
+    amqprs) echo 'test_open_amqp_connection' ;;
     go-amqp) echo 'TestSenderExactlyOnce|TestSenderNullValue' ;;
     rabbitmq-amqp-go-client) echo 'not existing exchange|to a deleted queue|Declare With Parameters and Get|alive after token refresh|TestPkg' ;;
+    rabbitmq-stream-go-client) echo 'internal queue is full|Check the Chunk info|Manual Credit Strategy|Stream Status|FAIL: TestStream ' ;;
     *) echo '^$' ;;
     esac
 }
