@@ -152,10 +152,15 @@ def test_the_headers_priority_orders_a_priority_queue(amqp):
     assert bodies(amqp.session.receiver(address).take(3)) == [9, 5, 1]
 
 
+def without_group(headers):
+    """Only Leveret converts `group-id` to a header, which test_groups_and_keys.py tests."""
+    return {name: value for name, value in (headers or {}).items() if name != "x-group-id"}
+
+
 def test_properties_convert_to_0_9_1(amqp):
     header, annotations = {"durable": True, "priority": 3, "ttl": 600_000}, {"x-basic-type": "greeting"}
     properties, body = to_091(amqp, message(b"one", header, annotations, **PROPERTIES) + section(types.DATA, b"two") + FOOTER)
-    assert (body, properties.headers or None) == (b"onetwo", None)
+    assert (body, without_group(properties.headers)) == (b"onetwo", {})
     assert present(properties) | {"headers": None} == {
         "headers": None,
         "delivery_mode": 2,
@@ -188,7 +193,7 @@ def test_values_that_do_not_fit_0_9_1_properties_become_headers_or_are_dropped(a
     long = "x" * 256
     properties = to_091(amqp, message(message_id=b"\xff\0", correlation_id=long, reply_to=long, group_id=long))[0]
     assert (properties.message_id, properties.correlation_id, properties.reply_to, properties.app_id) == (None,) * 4
-    assert properties.headers == {"x-message-id": b"\xff\0", "x-correlation-id": long}
+    assert without_group(properties.headers) == {"x-message-id": b"\xff\0", "x-correlation-id": long}
 
 
 @pytest.mark.parametrize("body", [b"\0\x53\x77\xa1\4text", b"\0\x53\x76\xc0\2\1\x41" * 2], ids=["value", "sequence"])

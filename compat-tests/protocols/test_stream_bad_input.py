@@ -62,7 +62,7 @@ def test_an_oversized_frame_gets_close_before_its_content_arrives(streams, bysta
 
 def test_a_frame_may_exceed_frame_max_up_to_the_size_of_a_message(streams):
     bodies = ["x" * 1000] * 3000 + ["end"]
-    streams.connect().publisher(streams.name).publish(*bodies)
+    streams.create().publish(*bodies)
     assert len(streams.subscribe(credit=1000).bodies_until(b"end")) == len(bodies)
 
 

@@ -73,7 +73,8 @@ class Verdict:
         for host in self.hosts:
             now = resources(host)
             first = self.levels.setdefault(host, now)
-            print(f"    {host.name}: {now['memory'] // MIB} MiB of memory, {now['disk'] // MIB} MiB on disk, {now['descriptors']} descriptors")
+            memory, disk = now["memory"] // MIB, now["disk"] // MIB
+            print(f"    {host.name}: {memory} MiB of memory, {disk} MiB on disk, {now['descriptors']} descriptors")
             for name, (share, amount) in SLACK.items():
                 if now[name] > first[name] * (1 + share) + amount:
                     self.fail(f"{host.name} has not returned to its level of {name}: {first[name]} at first, and {now[name]} now")
