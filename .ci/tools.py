@@ -43,6 +43,14 @@ def unpack_programs(package: str, *paths: str) -> Variables:
     return {"PATH": f"{directory / 'bin'}:{os.environ['PATH']}"}
 
 
+def from_conda_forge(name: str, program: str, *packages: str) -> str:
+    """Installs packages in a directory of their own unless it has the program, and returns the program's path."""
+    prefix = TOOLS / name
+    if not (prefix / program).exists():
+        run("micromamba", "create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix", prefix, *packages)
+    return str(prefix / program)
+
+
 def prometheus() -> Variables:
     return unpack_programs("prometheus", "usr/bin/prometheus", "usr/bin/promtool")
 
@@ -59,12 +67,11 @@ def rabbitmqadmin() -> Variables:
 
 def peers() -> Variables:
     """RabbitMQ, Mosquitto and HAProxy."""
-    prefix = TOOLS / "rabbitmq"
-    if not (prefix / "bin/rabbitmq-server").exists():
-        channel = ["--override-channels", "--channel", "conda-forge"]
-        run("micromamba", "create", "--quiet", "--yes", *channel, "--file", "compat-tests/tests/rabbitmq/tools.txt", "--prefix", prefix)
-    install_packages(mosquitto="mosquitto", haproxy="haproxy")
-    return {"RABBITMQ_SERVER": str(prefix / "bin/rabbitmq-server"), "MOSQUITTO": shutil.which("mosquitto") or "mosquitto"}
+    rabbitmq = from_conda_forge("rabbitmq", "bin/rabbitmq-server", "--file", "compat-tests/tests/rabbitmq/tools.txt")
+    # The list of Mosquitto's differences is for this version. Debian's is older.
+    mosquitto = from_conda_forge("mosquitto", "sbin/mosquitto", "mosquitto=2.0.20")
+    install_packages(haproxy="haproxy")
+    return {"RABBITMQ_SERVER": rabbitmq, "MOSQUITTO": mosquitto}
 
 
 def site_tools() -> Variables:

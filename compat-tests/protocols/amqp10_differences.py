@@ -28,6 +28,9 @@ DIFFERENCES = {
     "test_a_handle_in_use_ends_the_session": "RabbitMQ 4.2 attaches a second link with the same handle. Leveret refuses it, as 4.3 does.",
     "test_a_session_and_a_publishing_link_answer_echo": "RabbitMQ answers `echo` only for a consumer. Leveret answers every `echo`.",
     "test_the_largest_credit_works": "RabbitMQ's session crashes on a credit of 2³² - 1. Leveret accepts any credit.",
+    "test_a_settled_delivery_that_waits_for_the_window_does_not_return_to_its_queue": (
+        "RabbitMQ has no visibility timeout, so it does not deliver an unsettled message again. Leveret does when the lease ends."
+    ),
     "test_an_aborted_delivery_is_discarded": "RabbitMQ ignores `aborted` and stores the fragment. Leveret discards it.",
     "test_a_malformed_message_detaches_only_its_link[no-section]": (
         "RabbitMQ's session crashes on bytes that are no section. Leveret detaches only the link."

@@ -196,7 +196,10 @@ def test_waiting_and_retained_messages_expire_and_report_their_remaining_time(mq
     mqtt.publish(f"{topic}/a", "short", retain=True, message_expiry=1)
     mqtt.publish(f"{topic}/b", "long", retain=True, message_expiry=3600)
     expired, queue = time.time() + 2, f"queues/%2F/mqtt-subscription-{topic}qos1"
-    wait_for(lambda: time.time() > expired and mqtt.broker.api("GET", queue).get("messages") == 1, "the first message to expire")
+    wait_for(lambda: time.time() > expired, "the expiry interval to pass")
+    # Mosquitto has no HTTP API. It checks the expiry when it delivers.
+    if hasattr(mqtt.broker, "api"):
+        wait_for(lambda: mqtt.broker.api("GET", queue).get("messages") == 1, "the first message to expire")
     waiting, *others = mqtt.received(mqtt.resume(topic), f"{topic}/c")
     assert payloads(others) == []
     assert mqtt.retained(f"{topic}/a", f"{topic}/a") == []

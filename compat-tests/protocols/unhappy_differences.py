@@ -23,6 +23,11 @@ ACCEPTED = [
         "socket closed",
     ),
     Difference(
+        "After a refused login, RabbitMQ's Java client may also tell its listener about it. That is a race in the client.",
+        "wrong_(vhost|password)-amqp10-rabbitmq-java",
+        r"^login: connection (RECOVERING|CLOSING) .*",
+    ),
+    Difference(
         "RabbitMQ gives `amqp:resource-deleted` no description. Leveret names the cause.",
         "deleted_.*-amqp10",
         r"""(, ")?the link's queue has been deleted(, or [a-z ]*consumer)?"?|Received error from remote peer without description""",
