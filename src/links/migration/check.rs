@@ -158,7 +158,8 @@ pub(crate) async fn check(
     }
     report(
         &mut check.warnings,
-        "RabbitMQ counts delayed messages for each node. The migration ends only after --no-delayed-messages has confirmed that none are on",
+        "RabbitMQ counts delayed messages for each node. The migration ends only after \
+         --no-delayed-messages has confirmed that none are on",
         source.delayed_messages(&queues).await?.uncounted_nodes,
     );
     check_clients(source, &document, (&clients, &plugins), &mut check.warnings).await?;

@@ -52,7 +52,8 @@ impl PushMessage {
         }
     }
 
-    /// Returns the headers that stay on a message whose body is wrapped in JSON: for ordering, fair queuing, deduplication, keys and tracing.
+    /// Returns the headers that stay on a message whose body is wrapped in JSON.
+    /// They are for ordering, fair queuing, deduplication, keys and tracing.
     #[must_use]
     pub fn envelope_headers(&self) -> FieldTable {
         let mut kept = FieldTable::default();

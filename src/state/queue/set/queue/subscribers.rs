@@ -180,8 +180,8 @@ impl Subscribers {
         None
     }
 
-    /// Replaces `next` at the front of its rotation with the eligible consumer that has capacity and holds the fewest messages. Returns that
-    /// one and its capacity. O(consumers of this priority), unless an early one holds nothing.
+    /// Replaces `next` at the front of its rotation with the eligible consumer that has capacity and holds the fewest messages.
+    /// Returns that one and its capacity. O(consumers of this priority), unless an early one holds nothing.
     pub fn prefer_least_busy(
         &mut self,
         next: ConsumerId,
