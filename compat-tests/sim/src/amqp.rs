@@ -259,6 +259,16 @@ impl Client {
 
     /// basic.consume, with at most `prefetch` unsettled; without acks if that is `None`.
     pub async fn consume(&mut self, queue: &str, prefetch: Option<u16>) -> Option<()> {
+        self.consume_with(queue, prefetch, &[]).await
+    }
+
+    /// Like [`Self::consume`], with consumer arguments.
+    pub async fn consume_with(
+        &mut self,
+        queue: &str,
+        prefetch: Option<u16>,
+        arguments: &[(&str, Field)],
+    ) -> Option<()> {
         let mut qos = BytesMut::new();
         qos.put_u32(0);
         qos.put_u16(prefetch.unwrap_or(0));
@@ -269,7 +279,7 @@ impl Client {
         short(&mut consume, queue);
         short(&mut consume, CONSUMER_TAG);
         consume.put_u8(u8::from(prefetch.is_none()) << 1);
-        consume.put_u32(0);
+        table(&mut consume, arguments);
         self.call((60, 20), &consume).await
     }
 

@@ -15,14 +15,21 @@ use crate::clients::{RETRY_EVERY, connect, pause, request};
 use crate::node::Services;
 use crate::world::{Phase, World};
 
-/// The first has limits as a whole, and the second for each group. The others are named after their `x-message-keys`.
-pub const QUEUES: [&str; 5] = [
+/// The first three have delivery limits. The next three are named after their `x-message-keys`.
+pub const QUEUES: [&str; 7] = [
     "limited",
-    "limited-per-group",
+    PER_GROUP,
+    WITH_MOVERS,
     "keep-first",
     "keep-latest",
     "keep-all",
+    REFUSING,
 ];
+const PER_GROUP: &str = "limited-per-group";
+/// Consumers that ignore the limits take messages from it too.
+const WITH_MOVERS: &str = "limited-with-movers";
+/// It has `x-message-deduplication`.
+const REFUSING: &str = "refuse-duplicates";
 /// It routes to `keep-all`.
 const EXCHANGE: &str = "deduplicating";
 const IN_FLIGHT: u32 = 2;
@@ -38,7 +45,7 @@ struct Deliveries {
     acknowledged: BTreeSet<Bytes>,
 }
 
-type SharedDeliveries = Arc<Mutex<BTreeMap<(usize, u8), Deliveries>>>;
+type SharedDeliveries = Arc<Mutex<BTreeMap<(&'static str, u8), Deliveries>>>;
 
 pub async fn run(world: World) {
     while world.phase() == Phase::Load && timeout(TIMEOUT, declare(&world)).await != Ok(Some(())) {
@@ -51,6 +58,9 @@ pub async fn run(world: World) {
             work(world.clone(), Arc::clone(&seen), start),
         ));
         tokio::spawn(timeout(TIMEOUT, check_one_key(world.clone())));
+        if world.pick(&[true, false, false, false]) {
+            tokio::spawn(timeout(TIMEOUT, move_one_job(world.clone())));
+        }
         pause(&world, 200..800).await;
     }
     for queue in QUEUES {
@@ -73,7 +83,7 @@ pub async fn run(world: World) {
 
 async fn declare(world: &World) -> Option<()> {
     let mut client = connect(world, world.any_node(), usize::MAX).await?;
-    for (queue, scope) in QUEUES.into_iter().zip(["", "-per-group"]) {
+    for (queue, scope) in QUEUES.into_iter().zip(["", "-per-group", ""]) {
         let (in_flight, rate) = (
             format!("x-max-in-flight{scope}"),
             format!("x-max-delivery-rate{scope}"),
@@ -88,10 +98,12 @@ async fn declare(world: &World) -> Option<()> {
             )
             .await?;
     }
-    for &mode in &QUEUES[2..] {
-        client
-            .declare(mode, &[("x-message-keys", Field::Text(mode.to_owned()))])
-            .await?;
+    for &queue in &QUEUES[3..] {
+        let argument = match queue {
+            REFUSING => ("x-message-deduplication", Field::True),
+            mode => ("x-message-keys", Field::Text(mode.to_owned())),
+        };
+        client.declare(queue, &[argument]).await?;
     }
     client
         .declare_exchange(
@@ -107,20 +119,20 @@ async fn declare(world: &World) -> Option<()> {
 async fn work(world: World, seen: SharedDeliveries, start: Duration) -> Option<()> {
     let (mut client, queue) = (
         connect(&world, world.any_node(), usize::MAX).await?,
-        world.pick(&[0, 1]),
+        world.pick(&QUEUES[..3]),
     );
     for group in [1, 1, 1, 2] {
         client.publish(
-            ("", QUEUES[queue]),
+            ("", queue),
             "",
             0,
             &[("x-group-id", Field::Number(group))],
             &format!("{group}-{}", world.client()),
         );
     }
-    client.consume(QUEUES[queue], Some(1)).await?;
+    client.consume(queue, Some(1)).await?;
     while let Incoming::Delivered { tag, body, .. } = client.receive().await? {
-        let scope = (queue, body[0] * queue as u8);
+        let scope = (queue, if queue == PER_GROUP { body[0] } else { 0 });
         {
             let mut seen = seen.lock();
             let seen = seen.entry(scope).or_default();
@@ -131,10 +143,12 @@ async fn work(world: World, seen: SharedDeliveries, start: Duration) -> Option<(
             let elapsed = (world.now() - start + world.now() / 5).as_secs() as u32 + 2;
             let too_fast =
                 seen.count > RATE * elapsed && !world.with(|state| state.history.clocks_jumped);
-            if seen.held.len() > IN_FLIGHT as usize || too_fast {
+            // A mover may have taken a requeued message, which then counts as held here but has no slot.
+            let too_many = seen.held.len() > IN_FLIGHT as usize && queue != WITH_MOVERS;
+            if too_many || too_fast {
                 world.violation(format!(
-                    "exceeded limit: {} has {:?} in flight, after {} deliveries in {elapsed} s",
-                    QUEUES[queue], seen.held, seen.count
+                    "exceeded limit: {queue} has {:?} in flight, after {} deliveries in {elapsed} s",
+                    seen.held, seen.count
                 ));
             }
         }
@@ -148,10 +162,28 @@ async fn work(world: World, seen: SharedDeliveries, start: Duration) -> Option<(
     Some(())
 }
 
+/// Takes a message as an operator's move does, and then acknowledges it, requeues it or disconnects.
+async fn move_one_job(world: World) -> Option<()> {
+    let mut client = connect(&world, world.any_node(), usize::MAX).await?;
+    let arguments = [("x-ignore-limits", Field::True)];
+    client
+        .consume_with(WITH_MOVERS, Some(1), &arguments)
+        .await?;
+    let Incoming::Delivered { tag, .. } = client.receive().await? else {
+        return None;
+    };
+    pause(&world, 0..1000).await;
+    match world.pick(&[Some(true), Some(false), None])? {
+        true => client.ack(tag),
+        false => client.nack(tag, true),
+    }
+    Some(())
+}
+
 /// Publishes a new key twice. Its queue must then have one such message, and none after a cancellation.
 async fn check_one_key(world: World) -> Option<()> {
-    let (queue, key) = (world.pick(&QUEUES[2..]), world.client().to_string());
-    for _ in 0..2 {
+    let (queue, key) = (world.pick(&QUEUES[3..]), world.client().to_string());
+    for is_duplicate in [false, true] {
         let mut client = connect(&world, world.any_node(), usize::MAX).await?;
         client.enable_confirms().await?;
         let headers = [
@@ -165,11 +197,11 @@ async fn check_one_key(world: World) -> Option<()> {
             &headers,
             "job",
         );
-        matches!(
-            client.receive().await?,
-            Incoming::Confirm { acked: true, .. }
-        )
-        .then_some(())?;
+        let Incoming::Confirm { acked, .. } = client.receive().await? else {
+            return None;
+        };
+        // Below feature level 8, that queue confirms a duplicate too.
+        (acked || (is_duplicate && queue == REFUSING)).then_some(())?;
         pause(&world, 0..1000).await;
     }
     let later = KeyChange::Reschedule(Millis(DELAY_MS.into()));
