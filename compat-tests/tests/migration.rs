@@ -1,6 +1,7 @@
 //! `leveret migrate` against a real RabbitMQ. The submodules use a second Leveret as the source.
 
 mod definitions;
+mod delayed;
 mod delivery_limits;
 mod endings;
 mod messages;

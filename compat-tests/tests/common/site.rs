@@ -18,6 +18,7 @@ use super::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, web};
 /// Links reach any state that a test waits for within this time.
 pub const LINK_TIMEOUT: Duration = Duration::from_secs(120);
 
+#[derive(Clone)]
 pub struct Site {
     host: String,
     amqp_port: u16,
