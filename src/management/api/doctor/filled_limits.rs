@@ -11,9 +11,10 @@ use super::findings::{Finding, FindingKind, Severity, format_duration};
 use leveret_base::{HashMap, Millis, QueueId, SetId};
 use leveret_cluster::Cluster;
 use leveret_queue::set::{QueueStats, ReachedLimit};
+use leveret_topology::QueueKind;
 
-/// If a consumer holds several of the queue's slots, it may not be working on them all. That stops every worker, so it is reported this
-/// many times sooner. With one slot for each consumer, the tasks are probably just long.
+/// On a classic queue, Celery's workers hold their waiting retries. So a consumer with several of such a queue's slots is reported this
+/// many times sooner. Anywhere else, the tasks are probably just long.
 const THRESHOLD_DIVISOR: u32 = 20;
 const ACTION: &str = "If the tasks do not take that long, a worker holds messages that it is not working on, such as Celery's retries and \
     countdowns on a classic queue. Find it with `leveret ctl list_consumers`, or raise the limit";
@@ -41,11 +42,11 @@ impl FilledLimits {
             let stats = cluster
                 .set(set)?
                 .with(|replica| replica.machine().queue_stats(queue))??;
-            let problem = describe(&stats, threshold, now)?;
-            let title = cluster.topology().read(|topology| {
+            let (title, kind) = cluster.topology().read(|topology| {
                 let record = topology.queue_by_id(queue)?;
-                (!record.is_paused()).then(|| record.title())
+                (!record.is_paused()).then(|| (record.title(), record.kind))
             })?;
+            let problem = describe(&stats, kind, threshold, now)?;
             Some(
                 Finding::new(Severity::Warning, FindingKind::Consumer, title, problem)
                     .with_action(ACTION),
@@ -55,11 +56,16 @@ impl FilledLimits {
     }
 }
 
-fn describe(stats: &QueueStats, threshold: Duration, now: Millis) -> Option<String> {
+fn describe(
+    stats: &QueueStats,
+    kind: QueueKind,
+    threshold: Duration,
+    now: Millis,
+) -> Option<String> {
     let duration = Duration::from_millis(now.since(stats.limit_filled_at?).0);
-    let holds_several = stats.unsettled > stats.consumers.max(1).into();
+    let holds_several = stats.consumers > 0 && stats.unsettled > stats.consumers.into();
     let (limit, threshold) = match stats.reached_limit? {
-        ReachedLimit::InFlight if holds_several => {
+        ReachedLimit::InFlight if holds_several && kind == QueueKind::Classic => {
             ("its max-in-flight", threshold / THRESHOLD_DIVISOR)
         }
         ReachedLimit::InFlight => ("its max-in-flight", threshold),
@@ -80,8 +86,8 @@ mod test {
     use super::*;
 
     #[test]
-    fn limit_is_reported_early_only_if_a_consumer_holds_several_slots() {
-        let at = |consumers, now| {
+    fn limit_is_reported_early_only_if_a_consumer_holds_several_slots_of_a_classic_queue() {
+        let of_kind = |kind, consumers, now| {
             let stats = QueueStats {
                 ready: 7,
                 unsettled: 5,
@@ -90,8 +96,16 @@ mod test {
                 limit_filled_at: Some(Millis(1_000)),
                 ..QueueStats::default()
             };
-            describe(&stats, super::super::DEFAULT_STALL_THRESHOLD, Millis(now))
+            describe(
+                &stats,
+                kind,
+                super::super::DEFAULT_STALL_THRESHOLD,
+                Millis(now),
+            )
         };
+        let at = |consumers, now| of_kind(QueueKind::Classic, consumers, now);
+        assert_eq!(of_kind(QueueKind::Quorum, 1, 600_999), None);
+        assert_eq!(at(0, 600_999), None, "workers that poll are no consumers");
         assert_eq!((at(1, 30_999), at(5, 600_999)), (None, None));
         let expected = "the same deliveries have filled its max-in-flight for 30 s, and the queue has 7 ready messages";
         assert_eq!(at(1, 31_000).as_deref(), Some(expected));
