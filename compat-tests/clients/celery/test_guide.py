@@ -15,6 +15,7 @@ from stage import PATIENCE, name
 GUIDE = pathlib.Path(__file__).parents[3] / "docs/guides/frameworks.md"
 MORE = """
 app.conf.update(task_default_queue={queue!r}, task_default_exchange={queue!r}, task_default_routing_key={queue!r})
+app.conf.task_routes = {routes!r}
 
 @app.task(bind=True)
 def fail_once(self, countdown):
@@ -40,12 +41,15 @@ def put(path, body):
 
 
 @pytest.mark.skipif(os.environ["COMPAT_MODE"] != "quorum", reason="only in mode quorum")
-def test_waiting_tasks_block_neither_a_worker_nor_a_limit(tmp_path):
-    queue = name("guide").replace(".", "-")
+@pytest.mark.parametrize("is_routed", [False, True])
+def test_waiting_tasks_block_neither_a_worker_nor_a_limit(tmp_path, is_routed):
+    default = name("guide").replace(".", "-")
+    queue = f"{default}-routed" if is_routed else default
+    more = MORE.format(queue=default, routes={"tasks.*": {"queue": queue}} if is_routed else None)
     source = re.search(r"```py\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1]
-    (tmp_path / "tasks.py").write_text(re.sub(r'amqp://[^"]*', os.environ["BROKER_URL"], source) + MORE.format(queue=queue))
+    (tmp_path / "tasks.py").write_text(re.sub(r'amqp://[^"]*', os.environ["BROKER_URL"], source) + more)
     put(f"/api/policies/%2F/{queue}", {"pattern": f"^{queue}$", "apply-to": "queues", "definition": {"max-in-flight": 2}})
-    command = [sys.executable, *f"-m celery -A tasks worker --concurrency 2 --without-mingle --hostname {queue}@compat".split()]
+    command = [sys.executable, *f"-m celery -A tasks worker --concurrency 2 --without-mingle -Q {queue} --hostname {queue}@compat".split()]
     with subprocess.Popen(command, cwd=tmp_path) as worker:
         try:
             subprocess.run([sys.executable, "-c", CALLS], cwd=tmp_path, check=True)
