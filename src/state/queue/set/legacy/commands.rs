@@ -122,7 +122,8 @@ fn remove_later_options(command: &mut Command, level: ClusterLevel) {
         Command::ChangeByKey(.., from) => *from = None,
         Command::Create { config, .. }
         | Command::Declare { config, .. }
-        | Command::Configure { config, .. } => {
+        | Command::Configure { config, .. }
+        | Command::ConfigureAt { config, .. } => {
             config.keys = config.keys.map(KeyMode::without_refusals);
         }
         _ => {}

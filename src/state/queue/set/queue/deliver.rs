@@ -5,7 +5,7 @@
 
 use crate::set::command::{Credit, Overflow};
 use crate::set::effect::{DeathReason, Delivery, Effect, Effects};
-use crate::set::lease::{Consumer, LeasedRun, Piece, Timer};
+use crate::set::lease::{LeasedRun, Piece, Timer};
 use crate::set::legacy::OldRule;
 use crate::set::pages::NEVER;
 use crate::set::queue::movers::Recipients;
@@ -45,24 +45,31 @@ impl Queue {
         if allowed == 0 || self.withholds_deliveries(context) {
             return None;
         }
-        let movers = self.movers.as_ref().filter(|_| self.limits_workers());
-        let is_eligible = |id, one: &Consumer| {
-            let is_mover = movers.is_some_and(|movers| movers.ids.contains(&id));
-            is_mover == (among == Recipients::Movers) && !self.pools.serve(one.pipe)
-        };
-        let (mut id, mut capacity, alone) =
+        let movers = self.movers.as_deref().filter(|_| self.limits_workers());
+        let is_eligible = among.filter(movers, &self.pools);
+        let (id, capacity, alone) =
             self.subscribers
                 .next_with_capacity(&self.config, is_eligible, context)?;
-        // A busy worker's prefetch must not collect the slots that the others wait for.
-        if !alone
-            && self.config.limits_leases()
-            && !context.rules.include(OldRule::FreeSlotGoesToNextInTurn)
-        {
-            (id, capacity) = self
-                .subscribers
-                .prefer_least_busy(id, is_eligible, context)?;
-        }
         Some((id, capacity.min(allowed), alone))
+    }
+
+    /// Returns the consumer that gets a single message in the turn of `next`. A busy worker's prefetch must not collect the slots that
+    /// the others wait for. This searches the consumers, so call it only when there is a message.
+    fn recipient(
+        &mut self,
+        next: ConsumerId,
+        among: Recipients,
+        context: &QueueContext,
+    ) -> ConsumerId {
+        if !self.config.limits_leases() || context.rules.include(OldRule::FreeSlotGoesToNextInTurn)
+        {
+            return next;
+        }
+        let movers = self.movers.as_deref().filter(|_| self.limits_workers());
+        let is_eligible = among.filter(movers, &self.pools);
+        self.subscribers
+            .prefer_least_busy(next, is_eligible, context)
+            .unwrap_or(next)
     }
 
     fn limits_workers(&self) -> bool {
@@ -82,10 +89,10 @@ impl Queue {
             let Some(level) = self.next_priority(context, effects) else {
                 break;
             };
-            let max = if alone {
-                self.batch_limit(id, capacity, context)
+            let (id, max) = if alone {
+                (id, self.batch_limit(id, capacity, context))
             } else {
-                1
+                (self.recipient(id, among, context), 1)
             };
             let Some(piece) = self.backlog.take_next(level, max, &self.config, context) else {
                 break;
@@ -163,10 +170,10 @@ impl Queue {
             if allowed == 0 || self.withholds(&piece) {
                 break;
             }
-            let max = if alone {
-                self.batch_limit(id, capacity.min(allowed), context)
+            let (id, max) = if alone {
+                (id, self.batch_limit(id, capacity.min(allowed), context))
             } else {
-                1
+                (self.recipient(id, Recipients::Workers, context), 1)
             };
             let all = max >= u64::from(piece.run.count);
             let part = if all { piece } else { piece.split(max as u32) };

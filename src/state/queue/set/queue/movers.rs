@@ -6,6 +6,8 @@
 
 use std::collections::BTreeSet;
 
+use super::pool::QueuePools;
+use crate::set::lease::Consumer;
 use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::ConsumerId;
 use leveret_base::coding::Truncated;
@@ -27,4 +29,18 @@ pub(super) enum Recipients {
     Workers,
     /// Those movers.
     Movers,
+}
+
+impl Recipients {
+    /// Returns the test for these consumers. It excludes those that a lease pool serves.
+    pub fn filter<'a>(
+        self,
+        movers: Option<&'a Movers>,
+        pools: &'a QueuePools,
+    ) -> impl Fn(ConsumerId, &Consumer) -> bool + 'a {
+        move |id, consumer| {
+            let is_mover = movers.is_some_and(|movers| movers.ids.contains(&id));
+            is_mover == (self == Self::Movers) && !pools.serve(consumer.pipe)
+        }
+    }
 }

@@ -181,13 +181,13 @@ impl Subscribers {
     }
 
     /// Replaces `next` at the front of its rotation with the eligible consumer that has capacity and holds the fewest messages.
-    /// Returns that one and its capacity. O(consumers of this priority), unless an early one holds nothing.
+    /// Returns that one. O(consumers of this priority), unless an early one holds nothing.
     pub fn prefer_least_busy(
         &mut self,
         next: ConsumerId,
         is_eligible: impl Fn(ConsumerId, &Consumer) -> bool,
         context: &QueueContext,
-    ) -> Option<(ConsumerId, u64)> {
+    ) -> Option<ConsumerId> {
         let ring = self.rotation.get_mut(&Reverse(context.priority_of(next)))?;
         let mut best: Option<(usize, &Consumer)> = None;
         for (at, id) in ring.iter().enumerate() {
@@ -201,10 +201,9 @@ impl Subscribers {
                 break;
             }
         }
-        let (at, consumer) = best?;
-        let id = ring.remove(at)?;
+        let id = ring.remove(best?.0)?;
         ring.push_front(id);
-        Some((id, context.capacity(consumer)))
+        Some(id)
     }
 
     /// Ends the turn of the first consumer with this priority.

@@ -59,12 +59,16 @@ impl ReferenceModel {
         if self.queues[&queue].waits_for_pool(None) {
             return None;
         }
-        let next = self.next_with_capacity(queue, |q, pipe| !q.waits_for_pool(pipe))?;
+        self.next_with_capacity(queue, |q, pipe| !q.waits_for_pool(pipe))
+    }
+
+    /// The consumer that gets a message when it is the turn of `next`.
+    pub(super) fn recipient(&mut self, queue: QueueId, next: ConsumerId) -> ConsumerId {
         let q = &self.queues[&queue];
         let limits = [q.config.limits.queue, q.config.limits.group];
         let has_slots = q.config.groups || limits.iter().any(|limit| limit.in_flight.is_some());
         if !(self.eighth && has_slots) || q.config.single_active {
-            return Some(next);
+            return next;
         }
         let priority = Reverse(self.consumers[&next].config.priority);
         let candidates = q.ring[&priority].iter().copied().filter(|id| {
@@ -82,7 +86,7 @@ impl ReferenceModel {
             .unwrap();
         ring.retain(|id| *id != best);
         ring.push_front(best);
-        Some(best)
+        best
     }
 
     /// Whether the consumer is of the kind, worker or mover, to which the queue is delivering.
@@ -214,6 +218,7 @@ impl ReferenceModel {
                 && let Some(id) = self.next_consumer(queue)
                 && let Some(index) = self.next_unexpired(queue)
             {
+                let id = self.recipient(queue, id);
                 let message = self.take_next(queue, index);
                 self.deliver(queue, id, message);
             }

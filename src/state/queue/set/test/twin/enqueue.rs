@@ -78,6 +78,7 @@ impl ReferenceModel {
                     .get_mut(&run.queue)
                     .unwrap()
                     .take_tokens(message.group);
+                let id = self.recipient(run.queue, id);
                 self.deliver(run.queue, id, message);
             } else if alone && ttl == Some(Millis(0)) {
                 self.dead_letter(run.queue, message, DeathReason::Expired);
