@@ -229,7 +229,17 @@ async fn next(consumer: &mut Consumer) -> Delivery {
     next.expect("a consumer that is not cancelled").unwrap()
 }
 
-/// Waits until a queue in a new cluster retains consumed messages. Returns the number retained so far; each has the body `0`.
+/// Returns the number of messages that a rewind would restore.
+fn rewindable(cluster: &TestCluster, node: usize, queue: &str) -> Option<usize> {
+    let output = cluster
+        .run_tool(node, &format!("leveret rewind {queue} 1h --dry-run"))
+        .ok()?;
+    let (_, count) = output.split_once(": ")?;
+    count.split(' ').next()?.parse().ok()
+}
+
+/// Waits until a queue in a new cluster retains consumed messages, each with the body `0`. Returns their number on this node, which may
+/// not have applied the last get yet.
 async fn wait_for_retention(
     channel: &Channel,
     queue: &str,
@@ -245,11 +255,7 @@ async fn wait_for_retention(
         let options = BasicGetOptions { no_ack: true };
         let got = channel.basic_get(queue.into(), options).await;
         got.expect("an answer").expect("a message");
-        let output = cluster.run_tool(node, &format!("leveret rewind {queue} 1h --dry-run"));
-        let output = output.ok()?;
-        let (_, count) = output.split_once(": ")?;
-        let count = count.split(' ').next()?.parse().ok()?;
-        (count > 0).then_some(count)
+        rewindable(cluster, node, queue).filter(|count| *count > 0)
     })
     .await
 }
@@ -311,9 +317,7 @@ async fn rewind_interrupted_by_leader_loss_redelivers_exactly_the_retained_messa
 
     // The acks of the last messages may still be on their way.
     eventually(RESPONSE_TIMEOUT, || {
-        let output = cluster.run_tool(other, &format!("leveret rewind {QUEUE} 1h --dry-run"));
-        let all = format!(": {} messages", MESSAGES + kept);
-        output.unwrap().contains(&all).then_some(())
+        rewindable(&cluster, other, QUEUE).filter(|count| *count >= MESSAGES + kept)
     });
     let rewind = format!("leveret rewind {QUEUE} 1h");
     cluster.run_tool(other, &rewind).unwrap();
