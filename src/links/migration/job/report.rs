@@ -50,7 +50,7 @@ pub(super) async fn conclude(
         MigrationPhase::Finished
     };
     for messages in &status.left_behind {
-        tracing::warn!(messages, "the migration has left messages behind");
+        tracing::warn!("the migration has left messages behind: {messages}");
     }
     Ok(())
 }
