@@ -23,6 +23,11 @@ ACCEPTED = [
         "socket closed",
     ),
     Difference(
+        "After a refused login, Qpid JMS may also report that the socket was closed. That is a race in the client.",
+        "wrong_vhost-amqp10-qpid-jms",
+        r"^login: error: socket closed$",
+    ),
+    Difference(
         "After a refused login, RabbitMQ's Java client may also tell its listener about it. That is a race in the client.",
         "wrong_(vhost|password)-amqp10-rabbitmq-java",
         r"^login: connection (RECOVERING|CLOSING) .*",

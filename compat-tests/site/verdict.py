@@ -16,6 +16,9 @@ WAIT_MAX, BURST_WAIT_MAX = 10, 45
 MIB = 1 << 20
 # What a node may keep beyond its first level: a share of that, and an amount. A broker set frees its log in whole segments.
 SLACK = {"memory": (0.25, 32 * MIB), "disk": (0.1, 192 * MIB), "descriptors": (0.1, 16)}
+SETTLING_MAX = 30
+# A framework may drop a connection without closing it, as Celery has done when its threads first published together. RabbitMQ warns too.
+DROPPED_CONNECTION, DROPPED_MAX = "client unexpectedly closed TCP connection", 2
 COMPLAINT = re.compile(r"\[(warning|error|critical)\]|panicked|repair|completing an interrupted")
 EXAMPLES_MAX = 3
 
@@ -36,6 +39,10 @@ def resources(host):
             disk += path.stat().st_blocks * 512
     memory = int(re.search(r"RssAnon:\s+(\d+)", (process / "status").read_text())[1]) << 10
     return {"memory": memory, "disk": disk, "descriptors": len(os.listdir(process / "fd"))}
+
+
+def exceeded(first, now):
+    return [name for name, (share, amount) in SLACK.items() if now[name] > first[name] * (1 + share) + amount]
 
 
 class Verdict:
@@ -73,11 +80,15 @@ class Verdict:
         for host in self.hosts:
             now = resources(host)
             first = self.levels.setdefault(host, now)
+            # A node needs more memory while it cleans a segment of its log.
+            deadline = time.monotonic() + SETTLING_MAX
+            while exceeded(first, now) and time.monotonic() < deadline:
+                time.sleep(1)
+                now = resources(host)
             memory, disk = now["memory"] // MIB, now["disk"] // MIB
             print(f"    {host.name}: {memory} MiB of memory, {disk} MiB on disk, {now['descriptors']} descriptors")
-            for name, (share, amount) in SLACK.items():
-                if now[name] > first[name] * (1 + share) + amount:
-                    self.fail(f"{host.name} has not returned to its level of {name}: {first[name]} at first, and {now[name]} now")
+            for name in exceeded(first, now):
+                self.fail(f"{host.name} has not returned to its level of {name}: {first[name]} at first, and {now[name]} now")
 
     def check_logs(self):
         for host in self.hosts:
@@ -86,6 +97,8 @@ class Verdict:
             for disturbance in reversed(self.disturbances):
                 del log[slice(*disturbance.log_offsets[host])]
             lines = log.decode(errors="replace").splitlines()
+            if sum(DROPPED_CONNECTION in line for line in lines) <= DROPPED_MAX:
+                lines = [line for line in lines if DROPPED_CONNECTION not in line]
             self.report(host.name, "complaints in the log", panics or list(filter(COMPLAINT.search, lines)))
 
     def check_application(self, application):
