@@ -150,17 +150,23 @@ fn crates_depend_only_on_their_own_directory_and_lower_layers() {
 }
 
 #[test]
-fn state_machines_name_a_feature_level_only_in_their_legacy_modules_and_encodings() {
+fn only_the_legacy_modules_and_encodings_of_the_state_machines_name_a_feature_level() {
     const ENCODINGS: [&str; 2] = ["/snapshot.rs", "/codec.rs"];
     for (name, text) in sources() {
         let is_exempt =
             name.contains("/legacy/") || ENCODINGS.iter().any(|file| name.ends_with(file));
-        if name.starts_with("state/") && !is_test(&name) && !is_exempt {
+        let is_exempt =
+            (is_exempt && name.starts_with("state/")) || name == "foundation/base/level.rs";
+        if !is_test(&name) && !is_exempt {
             for line in code(&text) {
                 let line = line
                     .replace("ClusterLevel::NEWEST", "")
-                    .replace("ClusterLevel::FIRST", "");
-                assert!(!line.contains("ClusterLevel::"), "{name}: {line}");
+                    .replace("ClusterLevel::FIRST", "")
+                    .replace("ClusterLevel::ALL", "");
+                assert!(
+                    !line.contains("ClusterLevel::"),
+                    "{name} must ask for a `Feature`: {line}"
+                );
             }
         }
     }

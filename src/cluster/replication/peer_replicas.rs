@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use leveret_base::{ClusterLevel, NodeId, PositionRun, SetId};
+use leveret_base::{ClusterLevel, Feature, NodeId, PositionRun, SetId};
 use leveret_queue::batch;
 
 use super::peer::{EntryRequest, PeerLinks, UNREADABLE};
@@ -57,7 +57,7 @@ impl PeerReplicas {
 
     /// Returns whether the other nodes serve single runs, also of their local sets. Earlier releases serve only whole entries.
     pub(crate) fn serve_runs(&self) -> bool {
-        self.level() >= ClusterLevel::SEVENTH
+        self.level().has(Feature::FetchingRuns)
     }
 
     /// Fetches a payload for the first of `runs`, and for some of the next ones, from the first node with an intact copy. `owner` is the

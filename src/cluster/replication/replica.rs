@@ -20,7 +20,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SetId};
+use leveret_base::{ConsumerId, Feature, Millis, NodeId, PipeId, Position, QueueId, SetId};
 use leveret_queue::Meta;
 use leveret_queue::batch::{self, Batch, BatchError, BatchItem, PublishItem};
 use leveret_queue::set::{
@@ -564,7 +564,7 @@ impl Machine for SetReplica {
     }
 
     fn allows_blocks(&self) -> bool {
-        self.machine.level() >= leveret_base::ClusterLevel::SEVENTH
+        self.machine.level().has(Feature::BlockFiles)
     }
 
     fn leadership(&mut self, leading: bool, _term: u64) {

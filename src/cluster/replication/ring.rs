@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::outbox::Outbox;
-use leveret_base::{ClusterLevel, ConsumerId, HashSet, Millis, NodeId, PipeId, QueueId};
+use leveret_base::{ClusterLevel, ConsumerId, Feature, HashSet, Millis, NodeId, PipeId, QueueId};
 use leveret_queue::set::{Command, Delivery, OriginalPublish, Refusal, Reply, TimedOut};
 
 /// The number of events that are kept for one node even if it has acknowledged them.
@@ -119,7 +119,7 @@ impl Acknowledger {
         index: u64,
         level: impl FnOnce() -> ClusterLevel,
     ) {
-        if self.unacknowledged >= recent_events() / 4 && level() >= ClusterLevel::EIGHTH {
+        if self.unacknowledged >= recent_events() / 4 && level().has(Feature::WatchFlowControl) {
             self.unacknowledged = 0;
             outbox.push(&Command::AcknowledgeResults { index });
             outbox.kick();
@@ -277,7 +277,7 @@ impl EventRing {
         self.level.store(level.0, Ordering::Relaxed);
         for buffer in nodes.values_mut() {
             // Below this level, no node acknowledges.
-            if level < ClusterLevel::EIGHTH {
+            if !level.has(Feature::WatchFlowControl) {
                 buffer.acknowledged = index;
             }
             buffer.trim(index, now);

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::queue_uses::{QueueUse, QueueUses};
 use leveret_base::coding::{Reader, Truncated, Writer};
-use leveret_base::{ClusterLevel, Millis, NodeId, PipeId, QueueId, SetId};
+use leveret_base::{Feature, Millis, NodeId, PipeId, QueueId, SetId};
 use leveret_queue::Meta;
 use leveret_queue::batch::{Batch, BatchError, BatchItem};
 use leveret_raft::{Machine, MachineError, epoch_of};
@@ -53,6 +53,12 @@ impl SharedTopology {
     /// Reads under the lock: no await inside.
     pub fn read<T>(&self, read: impl FnOnce(&Topology) -> T) -> T {
         read(&self.topology.read())
+    }
+
+    /// Returns whether the cluster's feature level enables a feature.
+    #[must_use]
+    pub fn has(&self, feature: Feature) -> bool {
+        self.read(|topology| topology.has(feature))
     }
 
     /// As [`Self::read`]; also returns an epoch, which is higher for every later version of the topology. It includes the clock, so
@@ -190,7 +196,7 @@ impl SharedTopology {
     fn publish(&self, topology: &Topology) {
         let has_peers = topology.members().nodes().nth(1).is_some();
         self.needs_lease.store(
-            has_peers && topology.level() >= ClusterLevel::SEVENTH,
+            has_peers && topology.has(Feature::TopologyLeases),
             Ordering::Release,
         );
         let pairs = [
@@ -361,11 +367,11 @@ impl TopologyReplica {
     }
 
     fn has_epochs(&self) -> bool {
-        self.shared.read(Topology::level) >= ClusterLevel::SIXTH
+        self.shared.has(Feature::PipeEpochs)
     }
 
     fn records_failures(&self) -> bool {
-        self.shared.read(Topology::level) >= ClusterLevel::SEVENTH
+        self.shared.has(Feature::NodeFailures)
     }
 
     fn advance_epoch(&mut self, pipe: PipeId) {

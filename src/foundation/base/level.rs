@@ -1,4 +1,4 @@
-//! Cluster feature levels.
+//! Cluster feature levels, and the features that each enables.
 //!
 //! During a rolling upgrade, nodes of two releases form one cluster, and any node may be downgraded until the upgrade is finalised. Each
 //! build supports levels up to [`ClusterLevel::NEWEST`]. A cluster runs at the lowest level of its members, and a command in each state
@@ -12,60 +12,31 @@
 pub struct ClusterLevel(pub u8);
 
 impl ClusterLevel {
-    /// The level of the first release.
+    /// The level of release 0.1.0, which has no [`Feature`].
     pub const FIRST: Self = Self(1);
-    /// Unsent messages of no-ack consumers are requeued, and only the message that a crashed consumer was processing counts as a failed
-    /// delivery. Adds message retention and deduplication.
+    /// A level of release 0.2.0.
     pub const SECOND: Self = Self(2);
-    /// Adds consuming retained messages, leases that outlive their connection, settlement by receipt, and message tracing.
+    /// A level of release 0.2.0.
     pub const THIRD: Self = Self(3);
-    /// Adds receiving without a connection, removing selected messages from a queue, and access keys.
+    /// A level of release 0.2.0.
     pub const FOURTH: Self = Self(4);
-    /// Adds ordered delivery within message groups, and leases beyond the prefetch for fast consumers.
+    /// The highest level of release 0.2.0.
     pub const FIFTH: Self = Self(5);
-    /// Abandoned commands expire, queues move in order and can be paused, and a refused message is not remembered as a duplicate.
-    /// Adds fair queuing, SMS subscriptions, federation, lease pools, a purge that removes messages in every state, and the state that
-    /// MQTT, AMQP 1.0 and the stream protocol need.
+    /// The level of release 0.3.0.
     pub const SIXTH: Self = Self(6);
-    /// Delayed exchanges route when the delay ends, downtime does not count as disuse, and internal queues ignore policies.
-    /// A delivery without acknowledgement is made at most once. A failed node's queues and consumers are released within seconds.
+    /// The level of release 0.4.0.
     pub const SEVENTH: Self = Self(7);
-    /// A broker set keeps the results for a node without a replica until that node has acknowledged them.
-    /// A limited queue prefers idle consumers and exempts an operator's moves, and the deduplication plugin's argument refuses duplicates.
+    /// The level of release 0.5.0.
     pub const EIGHTH: Self = Self(8);
     /// The highest level that this build supports.
     pub const NEWEST: Self = Self::EIGHTH;
-    /// Every level above the first, with a description for operators.
-    pub const ALL: [(Self, &'static str); 7] = [
-        (
-            Self::SECOND,
-            "Unsent deliveries of a lost consumer are requeued without counting as redeliveries; x-rewind and x-deduplication",
-        ),
-        (
-            Self::THIRD,
-            "Consumers with x-rewind-to, leases that outlive their connection, receipt handles, traced messages",
-        ),
-        (
-            Self::FOURTH,
-            "Receiving messages over HTTP, selecting messages anywhere in a queue, and access keys",
-        ),
-        (
-            Self::FIFTH,
-            "Message groups, and read-ahead for fast consumers",
-        ),
-        (
-            Self::SIXTH,
-            "Expiry of abandoned commands, ordered moves, paused and fair queues, full SQS purges, SMS, MQTT, and safe membership changes",
-        ),
-        (
-            Self::SEVENTH,
-            "Delayed exchanges that route late, expiry that ignores downtime, at-most-once delivery, and internal queues without policies",
-        ),
-        (
-            Self::EIGHTH,
-            "Flow control for nodes without a replica, limits that prefer idle workers and exempt moves, and nacks for duplicates",
-        ),
-    ];
+
+    /// Returns whether this level enables a feature.
+    #[inline]
+    #[must_use]
+    pub const fn has(self, feature: Feature) -> bool {
+        self.0 >= feature.level().0
+    }
 }
 
 impl Default for ClusterLevel {
@@ -77,5 +48,216 @@ impl Default for ClusterLevel {
 impl std::fmt::Display for ClusterLevel {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+/// Declares each level's features. A feature with a text appears in the level's description for operators. The first must have one.
+macro_rules! features {
+    ($($level:ident {
+        $(#[$first_doc:meta])+ $first:ident = $first_text:literal,
+        $($(#[$doc:meta])+ $feature:ident $(= $text:literal)?,)*
+    })*) => {
+        /// A command, format or rule that a node may use only when all nodes support it.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum Feature {
+            $($(#[$first_doc])+ $first, $($(#[$doc])+ $feature,)*)*
+        }
+
+        impl Feature {
+            /// Returns the first level with this feature.
+            #[inline]
+            #[must_use]
+            pub const fn level(self) -> ClusterLevel {
+                match self {
+                    $(Self::$first $(| Self::$feature)* => ClusterLevel::$level,)*
+                }
+            }
+        }
+
+        impl ClusterLevel {
+            /// Every level above the first, with a description for operators.
+            pub const ALL: [(Self, &'static str); Self::NEWEST.0 as usize - 1] =
+                [$((Self::$level, concat!($first_text $($(, "; ", $text)?)*))),*];
+        }
+    };
+}
+
+features! {
+    SECOND {
+        /// A queue can retain acknowledged messages, and recognise duplicates.
+        RetentionAndDeduplication = "Rewind and deduplication",
+        /// The unsent messages of a no-ack consumer are requeued. Only the message that a crashed consumer was processing has failed.
+        RequeueOfUnsentMessages = "requeuing of unsent deliveries without counting them as redeliveries",
+        /// A broker set can forget a queue that has moved away and was then deleted.
+        PruningOfMovedQueues,
+    }
+    THIRD {
+        /// A consumer can read retained messages, or have leases that outlive its connection.
+        ConsumerModes = "Consumers with x-rewind-to, and leases that outlive their connection",
+        /// Any client can settle a delivery with its receipt.
+        Receipts = "receipt handles",
+        /// A queue can trace its messages.
+        Tracing = "message tracing",
+    }
+    FOURTH {
+        /// A client can receive messages without a connection.
+        ReceivingOverHttp = "Receiving messages over HTTP",
+        /// An operator can act on selected messages of a queue.
+        MessageSelection = "selecting messages anywhere in a queue",
+        /// Users have access keys, and each vhost has an account number.
+        Accounts = "access keys",
+        /// A queue has settings and tags.
+        QueueSettings,
+        /// A queue records when it was declared and changed.
+        QueueTimes,
+    }
+    FIFTH {
+        /// The messages of a group are delivered in order.
+        MessageGroups = "Message groups",
+        /// A fast consumer leases messages beyond its prefetch.
+        ReadAhead = "read-ahead for fast consumers",
+    }
+    SIXTH {
+        /// The MQTT listener accepts clients.
+        Mqtt = "MQTT",
+        /// Clients and shovels can use AMQP 1.0.
+        Amqp10 = "AMQP 1.0",
+        /// The stream listener accepts clients.
+        StreamProtocol = "the stream protocol",
+        /// Federation links run, and the exchange type `x-federation-upstream` exists.
+        Federation = "federation",
+        /// A migration from RabbitMQ can start.
+        Migration = "migration",
+        /// A queue can serve its groups in turn.
+        FairQueuing = "fair queues",
+        /// A topic can have SMS subscriptions.
+        Sms = "SMS subscriptions",
+        /// A purge can remove messages in every state.
+        FullPurge = "full SQS purges",
+        /// Nodes report their load, and the controller moves, spreads and fails over queues.
+        Scheduling = "scheduling",
+        /// A partition can be sealed, held and inspected, so that a queue keeps its order when it moves.
+        OrderedMoves = "ordered moves",
+        /// Nodes have zones and roles, and the controller removes broker sets that the cluster no longer needs.
+        Layout = "zones and access nodes",
+        /// A replica is deleted only when its leader releases it, or its broker set was removed.
+        ReplicaRelease = "safe membership changes",
+        /// A pipe has epochs, so the commands that its node has abandoned expire.
+        PipeEpochs = "expiry of abandoned commands",
+        /// A broker set applies no further command of a node that it has declared lost, and forgets a removed node.
+        FencingOfLostNodes,
+        /// A node that has left the cluster cannot announce a start.
+        DepartedNodesStayOut,
+        /// A node reports the members that it suspects, so it need not probe all of them.
+        SharedSuspicions,
+        /// The topology assigns each shovel and federation link to a node.
+        AssignedRunners,
+        /// One entry can have the batches of several pipes.
+        MergedBatches,
+        /// A consumer reads a stream without leases.
+        StreamCursors,
+        /// A consumer's leases can follow its link credit.
+        LinkCredit,
+        /// Clients can declare `amq.rabbitmq.event`.
+        EventExchange,
+        /// A pattern is searched in bounded time, and one that cannot be is refused.
+        BoundedPatterns,
+        /// The IDs of nodes and broker sets go beyond 1,023.
+        WideIds,
+    }
+    SEVENTH {
+        /// Old messages can move to a bucket.
+        TieredStorage = "Tiered storage",
+        /// A queue can move with its messages, and their receipts follow them.
+        Transfers = "moves with messages",
+        /// Queues have delivery limits and message keys, and the exchange type `x-message-deduplication` exists.
+        LimitsAndKeys = "delivery limits and message keys",
+        /// A delayed exchange keeps its messages in a holding queue.
+        DelayedQueues = "delayed exchanges that route when the delay ends",
+        /// An outage counts towards the expiry of neither a queue nor an MQTT session.
+        ExpiryIgnoresOutages = "expiry that ignores outages",
+        /// A node announces a no-ack delivery before it sends it, and reports those that it cannot read.
+        AtMostOnceDelivery = "at-most-once delivery",
+        /// A node acts on its copy of the topology only while it has a lease.
+        TopologyLeases = "topology leases",
+        /// A failed node's queues and consumers are released within seconds, and its clients learn what they have lost.
+        NodeFailures = "the quick release of failed nodes",
+        /// An operator can recover a broker set that has lost its quorum, while the cluster runs.
+        OnlineRecovery = "recovery of lost quorums",
+        /// No policy applies to an internal queue.
+        InternalQueuesHaveNoPolicy = "internal queues without policies",
+        /// The sessions and retained messages of MQTT are in the broker sets.
+        MqttShards,
+        /// The exchange type `x-jms-topic` exists.
+        JmsExchanges,
+        /// A non-durable exchange stays when the node that declared it restarts.
+        ExchangesOutliveTheirNode,
+        /// The record of a deleted queue stays until its dead letters have been published.
+        DeadLettersOutliveTheirQueue,
+        /// A broker set records which targets have accepted a dead letter.
+        DeadLetterAcceptances,
+        /// A publisher learns that a broker set has dropped its message, or does not know its queue.
+        ReportsOfMissedQueues,
+        /// Only a queue's oldest partition expires or auto-deletes it.
+        HomeSetDeletesQueue,
+        /// A queue with message groups can have several partitions.
+        GroupsSpread,
+        /// Publishers can switch to a partition that is not empty, and partitions share a length limit. More queues can thus fail over.
+        CooperatingPartitions,
+        /// A queue's configuration has an epoch, so an old one cannot replace a newer one.
+        ConfigurationEpochs,
+        /// Delayed messages can be purged, and a queue that has some is not empty.
+        DelayedMessagesCount,
+        /// A consumer can requeue a message with a delay.
+        DelayedRequeue,
+        /// A publish can have both a deduplication key and a link's sequence number.
+        KeysWithSequences,
+        /// Several nodes can have a lease pool for one queue.
+        SharedLeasePools,
+        /// The indexes of a node's broker sets share a memory budget.
+        IndexBudget,
+        /// A replica moves old messages from its log to block files.
+        BlockFiles,
+        /// A node serves single runs of messages to its peers, instead of whole entries.
+        FetchingRuns,
+        /// A load report has the node's disk times and alarms.
+        DiskLoadReports,
+        /// An operator can end a migration at once.
+        ForcedEndOfMigration,
+    }
+    EIGHTH {
+        /// A broker set keeps the results for a node without a replica until that node has acknowledged them.
+        WatchFlowControl = "Flow control for nodes without a replica",
+        /// A limited queue prefers idle consumers, and exempts the consumer of a move or a migration.
+        Movers = "delivery limits that prefer idle workers and exempt moves",
+        /// The deduplication plugin's argument refuses duplicates, and its policy keys apply.
+        RefusalOfDuplicates = "nacks for duplicates",
+        /// A change by key can continue after a position.
+        ChangesByKeyInSteps,
+        /// A declaration with an unusable delivery limit is equivalent to a queue without that argument.
+        UnusableLimitsAreNotCompared,
+        /// A migration records the operator's confirmation that the source has no delayed messages.
+        ConfirmationOfDelayedMessages,
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_level_has_its_own_and_all_earlier_features() {
+        assert!(!ClusterLevel::SIXTH.has(Feature::TieredStorage));
+        assert!(ClusterLevel::SEVENTH.has(Feature::TieredStorage));
+        assert!(ClusterLevel::NEWEST.has(Feature::TieredStorage));
+    }
+
+    #[test]
+    fn the_descriptions_list_the_features_of_each_level_in_order() {
+        let levels = ClusterLevel::ALL.map(|(level, _)| level.0);
+        assert!(levels.into_iter().eq(2..=ClusterLevel::NEWEST.0));
+        let fifth = "Message groups; read-ahead for fast consumers";
+        assert_eq!(ClusterLevel::ALL[3], (ClusterLevel::FIFTH, fifth));
     }
 }

@@ -27,5 +27,5 @@ pub use id::{
     ChannelId, ConsumerId, LiveRun, NodeId, PipeId, Position, PositionRun, QueueId, SessionId,
     SetId, SourceSequence,
 };
-pub use level::ClusterLevel;
+pub use level::{ClusterLevel, Feature};
 pub use timestamp::{TimeFormat, UtcTime, date_and_time};

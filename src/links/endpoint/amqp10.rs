@@ -11,7 +11,7 @@ use leveret_amqp10_codec::frame::{IncomingFrame, put_frame};
 use leveret_amqp10_codec::message::MessageOverrides;
 use leveret_amqp10_codec::types::Value::{self, Null, UByte, UInt};
 use leveret_amqp10_codec::types::descriptor;
-use leveret_base::{ClusterLevel, ConsumerId};
+use leveret_base::{ConsumerId, Feature};
 use leveret_client::{ChannelAnswer, ChannelRequest};
 use leveret_core::{Broker, Publication};
 
@@ -52,7 +52,7 @@ impl Amqp10Endpoint {
         name: &str,
         terminus: Terminus,
     ) -> Result<Self, EndpointError> {
-        if node.level() < ClusterLevel::SIXTH {
+        if !node.has(Feature::Amqp10) {
             return Err(EndpointError::Other("AMQP 1.0 needs feature level 6"));
         }
         let (mut sender, mut receiver) = (SendingLink::default(), ReceivingLink::default());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::as_text;
-use leveret_base::{ClusterLevel, Digest, SetId};
+use leveret_base::{Digest, Feature, SetId};
 use leveret_topology::{EffectivePolicy, Pattern, QueueKind, Topology};
 
 use super::upstream::{UPSTREAM_SETS, UPSTREAMS, Upstream, set_members};
@@ -162,7 +162,7 @@ pub fn upstreams_of(topology: &Topology, vhost: &str, definition: &FieldTable) -
 #[must_use]
 pub fn defined_links(topology: &Topology) -> BTreeMap<LinkKey, Arc<LinkDefinition>> {
     let mut links = BTreeMap::new();
-    if topology.level() < ClusterLevel::SIXTH
+    if !topology.has(Feature::Federation)
         || topology
             .parameter_table()
             .parameters_of(UPSTREAMS)

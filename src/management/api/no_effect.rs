@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::json as values;
 use leveret_amqp::AMQPValue;
-use leveret_base::ClusterLevel;
+use leveret_base::Feature;
 use leveret_endpoint::BrokerUri;
 use leveret_federation::{
     POLICY_KEYS, UPSTREAM_SETS, UPSTREAMS, Upstream, set_members, upstreams_of,
@@ -57,7 +57,7 @@ pub fn policy_warnings(topology: &Topology, policy: &Policy) -> Vec<String> {
             {
                 Some("it selects no upstream")
             }
-            _ if is_federation && topology.level() < ClusterLevel::SIXTH => {
+            _ if is_federation && !topology.has(Feature::Federation) => {
                 Some("links start only when every node has been upgraded")
             }
             _ => policy_key(key),

@@ -12,7 +12,7 @@ use super::error::ApiError;
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, json as values};
 use leveret_amqp::FieldTable;
-use leveret_base::{ClusterLevel, Millis};
+use leveret_base::{Feature, Millis};
 use leveret_core::DirectClient;
 use leveret_topology::{
     ACCOUNT_DIGITS, QueueRecord, TopologyCommand, format_account, parse_account,
@@ -97,7 +97,7 @@ pub async fn import(direct: &DirectClient, name: &str, row: &JsonBody) -> Result
     Ok(())
 }
 
-/// Whether a queue definition has settings or tags, which require [`ClusterLevel::FOURTH`].
+/// Whether a queue definition has settings or tags, which require [`Feature::QueueSettings`].
 pub fn has_settings(row: &JsonBody) -> bool {
     row.get("settings").is_some() || matches!(row.get("tags"), Some(Value::Object(_)))
 }
@@ -108,7 +108,7 @@ pub async fn settings_supported(context: &Context) -> bool {
     let topology = &context.node().cluster.topology();
     let mut changes = topology.changes();
     let enabled = async {
-        while topology.read(|topology| topology.level()) < ClusterLevel::FOURTH {
+        while !topology.has(Feature::QueueSettings) {
             if changes.changed().await.is_err() {
                 return false;
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode};
+use leveret_base::{BrokerError, ErrorCode, Feature};
 use leveret_core::mqtt::MqttMessage;
 use leveret_core::{BindingChange, ClientHandle};
 use leveret_runtime::BoxedTask;
@@ -116,10 +116,7 @@ impl SessionOwner {
 
     async fn open(&self, mut terms: SessionTerms) -> Result<Box<OpenedSession>, BrokerError> {
         let (broker, (vhost, client_id)) = (&self.server.broker, &self.key);
-        if !broker
-            .await_level(ClusterLevel::SIXTH, Duration::ZERO)
-            .await
-        {
+        if !broker.await_feature(Feature::Mqtt, Duration::ZERO).await {
             return Err(BrokerError::new(
                 ErrorCode::InternalError,
                 "MQTT is unavailable until every node has been upgraded",
@@ -147,7 +144,7 @@ impl SessionOwner {
             |topology: &Topology| Ok(!topology.queues_without_client_id(&self.key).is_empty());
         if broker.authorized(&self.user, lacks_client_id).await?
             && broker
-                .await_level(ClusterLevel::SEVENTH, Duration::ZERO)
+                .await_feature(Feature::MqttShards, Duration::ZERO)
                 .await
         {
             self.server
@@ -307,7 +304,7 @@ pub(crate) fn give_up_session(
     let last = client
         .frontend()
         .last_state()
-        .filter(|_| server.broker.level() >= ClusterLevel::SIXTH)?;
+        .filter(|_| server.broker.has(Feature::Mqtt))?;
     let owner = SessionOwner::of(server, client);
     Some(Box::pin(async move {
         let stopped = async {

@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 
-use leveret_base::{BrokerError, ChannelId, ClusterLevel, Millis};
+use leveret_base::{BrokerError, ChannelId, Feature, Millis};
 use leveret_client::{ChannelRequest, Credentials, Frontend, SourceSequence};
 use leveret_core::{AppendToRun, ConnectionInfo, LoginError, Principal, Publication};
 
@@ -134,8 +134,8 @@ pub trait ProtocolSession: Frontend + Sized + 'static {
     /// The protocol's name for the log.
     const NAME: &'static str;
 
-    /// The feature level that the protocol needs.
-    const LEVEL: ClusterLevel = ClusterLevel::FIRST;
+    /// The feature that the protocol needs.
+    const FEATURE: Option<Feature> = None;
 
     /// Returns the name that the client has given itself, for the log. It may be empty.
     fn client_id(&self) -> &str {

@@ -6,10 +6,9 @@ use super::access::Permissions;
 use super::command::{InitialDefinitions, Removed, TopologyCommand, TopologyReply};
 use super::{Topology, Vhost};
 use crate::access::password::Hashing;
-use crate::legacy::TopologyRule;
 use crate::vhost::exchanges::check_alternate_type;
 use crate::{DeclareExchange, Principal, VhostSettings};
-use leveret_base::{BrokerError, Millis, NodeId, QueueId};
+use leveret_base::{BrokerError, Feature, Millis, NodeId, QueueId};
 use leveret_queue::Meta;
 
 impl Topology {
@@ -161,7 +160,7 @@ impl Topology {
         incarnation: u64,
         first: Option<InitialDefinitions>,
     ) -> TopologyReply {
-        if self.follows(TopologyRule::DepartedNodesStayOut) && self.members.has_left(node) {
+        if self.has(Feature::DepartedNodesStayOut) && self.members.has_left(node) {
             return TopologyReply::Removed(Removed::default());
         }
         if let Some(seed) =
@@ -270,13 +269,13 @@ impl Topology {
 
     /// Restarts the timers of the MQTT sessions without an owner. It is called for a [`resumption`](leveret_queue::batch::resumption).
     pub fn resume(&mut self, now: Millis) {
-        if self.follows(TopologyRule::OutageIsNoAbsence) {
+        if self.has(Feature::ExpiryIgnoresOutages) {
             self.mqtt.resume(now);
         }
     }
 
     pub(super) fn assign_missing_accounts(&mut self) {
-        if self.follows(TopologyRule::Accounts) {
+        if self.has(Feature::Accounts) {
             self.vhosts.assign_missing_accounts();
         }
     }

@@ -10,10 +10,9 @@ use std::collections::BTreeMap;
 
 use super::route::{QueueTarget, Router};
 use super::{Exchange, ExchangeKind, QueueRecord, Topology, UpdateQueue, Vhost, precondition};
-use crate::legacy::TopologyRule;
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::{BrokerError, QueueId};
+use leveret_base::{BrokerError, Feature, QueueId};
 
 /// The name prefix of holding queues. Clients cannot use it.
 pub(crate) const DELAYED_PREFIX: &str = "amq.delayed.";
@@ -103,7 +102,7 @@ impl Router<'_> {
     /// Returns whether the exchange needs a holding queue, and has none that is open.
     #[must_use]
     pub fn lacks_delayed_queue(&self, exchange: &Exchange) -> bool {
-        self.follows(TopologyRule::DelayedQueues)
+        self.has(Feature::DelayedQueues)
             && exchange.kind == ExchangeKind::Delayed
             && self.open_delayed_queue(exchange).is_none()
     }

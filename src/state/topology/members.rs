@@ -15,12 +15,11 @@ use bytes::BufMut;
 use super::command::{CodecError, Removed, TopologyReply};
 use super::{RetireSet, Runners, Topology};
 use crate::Exchange;
-use crate::legacy::TopologyRule;
 use crate::members::layout::NodeProfile;
 use crate::queue::parts::{get_parts, put_parts};
 use crate::queue::record::{Part, QueueRecord};
 use leveret_base::coding::{Reader, Writer};
-use leveret_base::{BrokerError, ClusterLevel, NodeId, QueueId, SetId};
+use leveret_base::{BrokerError, ClusterLevel, Feature, NodeId, QueueId, SetId};
 
 /// The intended role of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,7 +115,7 @@ impl Topology {
             self.remove_queue(id, &mut removed);
         }
         self.deleted.remove_where(is_owned);
-        if self.follows(TopologyRule::ExchangesOutliveTheirNode) {
+        if self.has(Feature::ExchangesOutliveTheirNode) {
             return removed;
         }
         let is_owned = |exchange: &Exchange| {
@@ -394,7 +393,7 @@ impl Topology {
         &mut self,
         command: MembersCommand,
     ) -> Result<TopologyReply, BrokerError> {
-        let has_wide_ids = self.follows(TopologyRule::WideIds);
+        let has_wide_ids = self.has(Feature::WideIds);
         let (members, version) = (&mut self.members, &mut self.version);
         match command {
             MembersCommand::Form(formation) => {

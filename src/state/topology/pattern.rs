@@ -10,8 +10,7 @@ use std::sync::OnceLock;
 use fancy_regex::{Expr, Regex, RegexBuilder};
 
 use super::automaton::Automaton;
-use crate::legacy::TopologyRule;
-use leveret_base::ClusterLevel;
+use leveret_base::{ClusterLevel, Feature};
 
 /// Backtracking steps after which a search is abandoned.
 const STEPS_MAX: usize = 100_000;
@@ -72,7 +71,7 @@ impl Pattern {
 
     /// Checks `source` by the rules of a feature level.
     pub(super) fn check_at(level: ClusterLevel, source: &str) -> Result<(), PatternError> {
-        if TopologyRule::BoundedPatterns.holds_at(level) {
+        if level.has(Feature::BoundedPatterns) {
             automaton(source)?;
         }
         compile(source)
@@ -100,7 +99,7 @@ impl Pattern {
                 .filter(|built| !built.is_plain())
                 .map(Box::new)
         };
-        if TopologyRule::BoundedPatterns.holds_at(level)
+        if level.has(Feature::BoundedPatterns)
             && let Some(automaton) = self.automaton.get_or_init(build)
         {
             return automaton.search(name);

@@ -14,14 +14,14 @@ use std::sync::Arc;
 use super::pattern::Pattern;
 use super::pattern::PatternError;
 use super::table::integer;
-use crate::legacy::{TopologyRule, policy_key_level};
+use crate::legacy::policy_key_level;
 use crate::policy::keys::{
     CLASSIC, MergeRule, QUORUM, STREAM, format_erlang_term, is_valid_value, key_row,
 };
 use crate::queue::delivery_limits::{lower_rate, merge_bursts};
 use crate::queue::record::{QueueKind, QueueRecord};
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::ClusterLevel;
+use leveret_base::{ClusterLevel, Feature};
 
 /// Distinguishes user policies from operator policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,7 +190,7 @@ impl PolicySubject {
     /// Returns whether the object belongs to the broker, so that no policy applies to it.
     fn is_exempt(self, level: ClusterLevel, name: &str) -> bool {
         self != Self::Exchange
-            && TopologyRule::InternalQueuesHaveNoPolicy.holds_at(level)
+            && level.has(Feature::InternalQueuesHaveNoPolicy)
             && QueueRecord::is_internal_name(name)
     }
 }

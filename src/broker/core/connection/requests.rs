@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use leveret_base::{BrokerError, ChannelId, ClusterLevel, ErrorCode};
+use leveret_base::{BrokerError, ChannelId, ErrorCode, Feature};
 use leveret_client::{
     ChannelAnswer, ChannelRequest, ConsumeRequest, FailedOperation, PublishRequest, Settlement,
 };
@@ -380,7 +380,7 @@ impl Connection {
     /// Returns a wait for the topology, if a node of an earlier release may just have declared the missing resource.
     fn catch_up_for(&mut self, error: BrokerError) -> Result<ResumeWhen, BrokerError> {
         if error.code != ErrorCode::NotFound
-            || self.io.node.level() >= ClusterLevel::SEVENTH
+            || self.io.node.has(Feature::TopologyLeases)
             || !self.gate.take_topology_wait()
         {
             return Err(error);

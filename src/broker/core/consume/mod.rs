@@ -19,7 +19,7 @@ mod pool_access;
 mod replies;
 
 use leveret_amqp::FieldTable;
-use leveret_base::{ChannelId, ClusterLevel, ConsumerId, QueueId, SetId};
+use leveret_base::{ChannelId, ConsumerId, Feature, QueueId, SetId};
 use leveret_client::{ChannelAnswer, Lease, SettleOutcome, Settlement};
 use leveret_cluster::{PendingReply, SkippedEntries};
 use leveret_queue::set::{Command, TimedOut};
@@ -189,7 +189,7 @@ impl Receivers {
         self.gets.stop_waiting(io, scope);
         if matches!(scope, ChannelScope::All)
             && io.node.supervisor.is_stopping()
-            && io.node.level() >= ClusterLevel::SEVENTH
+            && io.node.has(Feature::ExpiryIgnoresOutages)
         {
             self.consumers.keep_auto_delete_queues(io);
         }

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use leveret_base::limits::RETAINED_IN_FLIGHT_MAX;
-use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
+use leveret_base::{Feature, HashMap, QueueId, SetId};
 use leveret_cluster::{Event, LeaseStatus, SetEffect};
 use leveret_queue::set::{Command, DeadLetter};
 use leveret_runtime::BoxedTask;
@@ -186,7 +186,7 @@ impl Worker {
             self.proof.covers(key) || self.node.cluster.topology_group().is_up_to_date();
         if self
             .proof
-            .admit(key, has_proof || self.node.level() >= ClusterLevel::SEVENTH)
+            .admit(key, has_proof || self.node.has(Feature::TopologyLeases))
         {
             self.send(set, letter, LetterRoute::new(has_proof)).await;
         }
@@ -269,7 +269,7 @@ impl Worker {
         let record = self.node.record_of(queue);
         if record.is_some_and(|record| {
             !record.has_part_in(set)
-                || (self.node.level() >= ClusterLevel::SEVENTH && record.home != set)
+                || (self.node.has(Feature::HomeSetDeletesQueue) && record.home != set)
         }) {
             return;
         }

@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 
-use leveret_base::{ChannelId, ClusterLevel, QueueId, SetId};
+use leveret_base::{ChannelId, Feature, QueueId, SetId};
 use leveret_queue::batch::{MessageFlags, MessageParts};
 use leveret_queue::set::{Command, Reply};
 
@@ -52,7 +52,7 @@ impl Worker {
             .iter()
             .for_each(|trace| trace.record(&self.node));
         let (level, needs_each) = (self.node.level(), retains && !letter.is_after_delay);
-        let is_checked = needs_each || level < ClusterLevel::SEVENTH;
+        let is_checked = needs_each || !level.has(Feature::ReportsOfMissedQueues);
         let queues_max = match (needs_each || self.retained.is_retry(key), is_checked) {
             (true, _) => 1,
             (false, true) => CHECKED_QUEUES_MAX,
@@ -170,7 +170,7 @@ impl Worker {
     /// Tells the state machine which targets have a dead letter that will be retried, because another leader or broker set may do that.
     fn record_acceptances(&mut self, key @ (set, queue, id): DeadLetterKey) {
         let targets = self.retained.take_unrecorded(key);
-        if !targets.is_empty() && self.node.level() >= ClusterLevel::SEVENTH {
+        if !targets.is_empty() && self.node.has(Feature::DeadLetterAcceptances) {
             for &target in targets {
                 self.context
                     .push(set, &Command::DeadLetterAccepted { queue, id, target });

@@ -6,14 +6,14 @@
 
 use tokio::sync::oneshot;
 
-use leveret_base::{ClusterLevel, QueueId};
+use leveret_base::{ClusterLevel, Feature, QueueId};
 use leveret_queue::set::{Command, Reply};
 
 use crate::publish::confirms::PublishResult;
 
 /// Returns the request that checks a queue. Only at level 6 can a partition be sealed without a refusal that says so.
 pub(super) fn request(level: ClusterLevel, queue: QueueId) -> Command {
-    if level == ClusterLevel::SIXTH {
+    if level.has(Feature::OrderedMoves) && !level.has(Feature::ReportsOfMissedQueues) {
         return Command::InspectPart { queue };
     }
     let touch = false;

@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 
 use futures_util::future::try_join_all;
 
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId, SetId};
+use leveret_base::{BrokerError, ErrorCode, Feature, QueueId, SetId};
 use leveret_cluster::LeaseStatus;
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{QueueRecord, TopologyCommand};
@@ -163,7 +163,7 @@ impl Caller {
         if_empty: bool,
     ) -> Result<Reply, BrokerError> {
         let several = record.parts.len() > 1;
-        if if_empty && self.node.level() >= ClusterLevel::SEVENTH {
+        if if_empty && self.node.has(Feature::DelayedMessagesCount) {
             // A broker set that is still at a lower feature level would ignore delayed messages.
             for set in record.sets() {
                 self.node.send_feature_level(self.set(set)?);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ::leveret_trace as trace;
 
 use leveret_amqp::FieldTable;
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId};
+use leveret_base::{BrokerError, ErrorCode, Feature, QueueId};
 use leveret_client::{self as client, ChannelAnswer};
 use leveret_cluster::LeaseStatus;
 use leveret_queue::set::{Command, Reply};
@@ -208,7 +208,12 @@ impl Caller {
         let topology = self.node.cluster.topology();
         let exists = || topology.read(|topology| topology.queue(&self.vhost, queue).is_some());
         let needs_groups = QueueRecord::requests_groups(arguments) && !exists();
-        match !needs_groups || self.node.await_message_groups(upgrade_timeout).await {
+        match !needs_groups
+            || self
+                .node
+                .await_feature(Feature::MessageGroups, upgrade_timeout)
+                .await
+        {
             true => Ok(()),
             false => {
                 let text = format!(
@@ -378,7 +383,7 @@ impl Caller {
 
     /// Removes a queue's messages in every state. Below feature level 6, it does the same as `queue.purge`.
     pub async fn purge_all(&self, queue: &str) -> Result<ChannelAnswer, BrokerError> {
-        if self.node.level() < ClusterLevel::SIXTH {
+        if !self.node.has(Feature::FullPurge) {
             return self.purge(queue).await;
         }
         let record = self.await_queue(queue, Permission::Read).await?;
@@ -391,7 +396,7 @@ impl Caller {
         if record.is_delayed_queue() {
             return self.send_purge_all(&record).await;
         }
-        if self.node.level() < ClusterLevel::SEVENTH {
+        if !self.node.has(Feature::DelayedMessagesCount) {
             let text = "purging delayed messages needs feature level 7; finish the upgrade of all nodes first";
             return Err(BrokerError::new(ErrorCode::PreconditionFailed, text));
         }

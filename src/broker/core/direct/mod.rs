@@ -26,7 +26,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use leveret_amqp::{FieldTable, RawProperties};
-use leveret_base::{BrokerError, ClusterLevel, QueueId};
+use leveret_base::{BrokerError, Feature, QueueId};
 use leveret_client::{self as client, ChannelAnswer, SettleOutcome};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{
@@ -250,7 +250,7 @@ impl DirectClient {
         auto_delete: bool,
         arguments: FieldTable,
     ) -> Result<(), BrokerError> {
-        if QueueRecord::requests_groups(&arguments) && self.0.node.level() < ClusterLevel::FIFTH {
+        if QueueRecord::requests_groups(&arguments) && !self.0.node.has(Feature::MessageGroups) {
             allow_wait(UPGRADE_TIMEOUT);
         }
         self.0

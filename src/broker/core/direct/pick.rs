@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, RawProperties};
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Position, SetId};
+use leveret_base::{BrokerError, ErrorCode, Feature, Position, SetId};
 use leveret_cluster::SetHandle;
 use leveret_queue::batch;
 use leveret_queue::batch::Message;
@@ -78,7 +78,7 @@ impl DirectClient {
         let record = self.0.find_any_queue(queue, Permission::Read)?;
         check_not_stream(&record, "actions on individual messages")?;
         let node = &self.0.node;
-        if node.level() < ClusterLevel::FOURTH {
+        if !node.has(Feature::MessageSelection) {
             let text = "actions on individual messages are not available until every node has been upgraded";
             return Err(channel_error(
                 ErrorCode::PreconditionFailed,

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use leveret_amqp::RawProperties;
 use leveret_amqp::value::as_int;
 use leveret_base::uuid::uuid_from_bytes;
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, Position, QueueId, SetId};
+use leveret_base::{BrokerError, ErrorCode, Feature, Millis, Position, QueueId, SetId};
 use leveret_client::Lease;
 use leveret_cluster::{PendingReply, SetHandle, SetUnavailable};
 use leveret_queue::batch;
@@ -302,7 +302,7 @@ impl DirectClient {
     fn find_receivable_queue(&self, queue: &str) -> Result<Arc<QueueRecord>, BrokerError> {
         let record = self.0.find_queue(queue, Permission::Read)?;
         check_not_stream(&record, "receiving")?;
-        if self.0.node.level() < ClusterLevel::FOURTH {
+        if !self.0.node.has(Feature::ReceivingOverHttp) {
             let text = "receiving messages without a connection is unavailable until every node has been upgraded";
             return Err(channel_error(
                 ErrorCode::PreconditionFailed,

@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 use leveret_base::limits::POOLED_MESSAGES_MAX;
-use leveret_base::{ClusterLevel, ConsumerId, HashMap, QueueId, SetId};
+use leveret_base::{ConsumerId, Feature, HashMap, QueueId, SetId};
 use leveret_cluster::{Event, Mailbox, Outbox};
 use leveret_queue::set::{Command, Delivery, Reply};
 use leveret_topology::QueueRecord;
@@ -97,8 +97,8 @@ impl Broker {
                 .can_open_pool(queue, self.cluster.pipe(), backlog_for)
         });
         // A node without a replica can only try.
-        let is_seventh = self.level() >= ClusterLevel::SEVENTH;
-        if !accepts.unwrap_or(is_seventh && prefetch.is_some()) {
+        let is_shared = self.level().has(Feature::SharedLeasePools);
+        if !accepts.unwrap_or(is_shared && prefetch.is_some()) {
             return;
         }
         let size = wanted.clamp(SIZE_MIN, POOLED_MESSAGES_MAX);
@@ -112,7 +112,7 @@ impl Broker {
             queue,
             outbox: Arc::clone(handle.outbox()),
             mailbox,
-            claims_runs: is_seventh,
+            claims_runs: is_shared,
             state: Mutex::new(PoolState {
                 size,
                 checked_at: Some(Instant::now()),

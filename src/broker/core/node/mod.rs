@@ -32,7 +32,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId, SessionId, SetId};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Feature, QueueId, SessionId, SetId};
 use leveret_client::MessageInterceptors;
 use leveret_cluster::{Cluster, DecryptedAccessKey, SetHandle, SharedTopology};
 use leveret_net::tls::{NameFrom, TlsClientOptions};
@@ -172,21 +172,22 @@ impl Broker {
         self.cluster.topology().read(|topology| topology.level())
     }
 
-    /// Waits up to `upgrade_timeout` for the feature level that supports message groups, and returns whether it was reached. A newly formed
-    /// cluster is given at least [`INITIAL_LEVEL_TIMEOUT`].
-    pub async fn await_message_groups(&self, upgrade_timeout: Duration) -> bool {
-        self.await_level(ClusterLevel::FIFTH, upgrade_timeout).await
+    /// Returns whether the cluster's feature level enables a feature.
+    #[must_use]
+    pub fn has(&self, feature: Feature) -> bool {
+        self.level().has(feature)
     }
 
-    /// Like [`Self::await_message_groups`], for any feature level.
-    pub async fn await_level(&self, level: ClusterLevel, upgrade_timeout: Duration) -> bool {
+    /// Waits up to `upgrade_timeout` for a feature, and returns whether it was enabled. A newly formed cluster is given at least
+    /// [`INITIAL_LEVEL_TIMEOUT`].
+    pub async fn await_feature(&self, feature: Feature, upgrade_timeout: Duration) -> bool {
         let limit = match self.cluster.is_new() {
             true => INITIAL_LEVEL_TIMEOUT.max(upgrade_timeout),
             false => upgrade_timeout,
         };
         let mut changes = self.cluster.topology().changes();
         let enabled = async {
-            while self.level() < level {
+            while !self.has(feature) {
                 if changes.changed().await.is_err() {
                     return false;
                 }

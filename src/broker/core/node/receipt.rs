@@ -16,9 +16,7 @@ use bytes::Bytes;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MAX;
-use leveret_base::{
-    BrokerError, ClusterLevel, ConsumerId, ErrorCode, Millis, Position, QueueId, SetId,
-};
+use leveret_base::{BrokerError, ConsumerId, ErrorCode, Feature, Millis, Position, QueueId, SetId};
 use leveret_client::Lease;
 use leveret_cluster::Cluster;
 use leveret_queue::set::{Command, Outcome, ReceiptClaim};
@@ -85,7 +83,7 @@ impl Receipt {
             .topology()
             .read(|topology| Some(topology.queue_by_id(queue)?.keys.set_of(key)));
         match node.present_set(queue, present.unwrap_or(set)) {
-            present if present != set && node.level() >= ClusterLevel::SEVENTH => {
+            present if present != set && node.has(Feature::Transfers) => {
                 (present, command.after_move_from(set, queue))
             }
             _ => (set, command),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use leveret_base::{ChannelId, ClusterLevel, QueueId, SetId};
+use leveret_base::{ChannelId, Feature, QueueId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::QueueRecord;
 
@@ -79,7 +79,7 @@ impl PendingDeadLetters {
 
     /// Completes when the queues have no dead letters waiting to be published, or the deadlines have passed.
     pub async fn published(&self, node: &Broker) {
-        if node.level() < ClusterLevel::SIXTH {
+        if !node.has(Feature::OrderedMoves) {
             return;
         }
         for &(set, queue, deadline) in &self.0 {

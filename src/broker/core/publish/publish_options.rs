@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::limits::MESSAGE_DELAY_MS_MAX;
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Feature, Millis};
 use leveret_client::SourceSequence;
 use leveret_client::admission::read_stored;
 use leveret_queue::batch::PublishOptions;
@@ -257,7 +257,7 @@ pub(super) fn link_identity(
 ) -> PublishIdentity {
     let key = key.filter(|key| key.number == 0);
     // Earlier releases cannot read a publish that has both.
-    let sequence = sequence.filter(|_| key.is_none() || level() >= ClusterLevel::SEVENTH);
+    let sequence = sequence.filter(|_| key.is_none() || level().has(Feature::KeysWithSequences));
     PublishIdentity {
         key,
         sequence,

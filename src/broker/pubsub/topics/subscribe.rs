@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::record::{SUBSCRIPTIONS, Subscription, SubscriptionProtocol};
 use super::service::TopicService;
 use super::{TopicError, wiring};
-use leveret_base::{BrokerError, Clock, ClusterLevel, ErrorCode, WallClock};
+use leveret_base::{BrokerError, Clock, ErrorCode, Feature, WallClock};
 use leveret_core::DirectClient;
 use leveret_topology::{Permission, Resource};
 
@@ -42,9 +42,11 @@ impl TopicService {
 
     /// Checks that every node can deliver SMS, because any of them may serve the subscription.
     async fn check_sms_level(&self) -> Result<(), BrokerError> {
-        // A newly formed cluster enables all of its feature levels in one step, which this call waits for.
-        self.node().await_message_groups(Duration::ZERO).await;
-        if self.read(|topology| topology.level()) >= ClusterLevel::SIXTH {
+        if self
+            .node()
+            .await_feature(Feature::Sms, Duration::ZERO)
+            .await
+        {
             return Ok(());
         }
         let text = "SMS subscriptions are available after every node has been upgraded";

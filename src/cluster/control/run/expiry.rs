@@ -20,10 +20,9 @@ use tokio::time::{Instant, sleep};
 use crate::LeaseStatus;
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
-use leveret_base::{ClusterLevel, NodeId};
+use leveret_base::{Feature, NodeId};
 use leveret_queue::batch::resumption;
 use leveret_queue::set::Command;
-use leveret_topology::Topology;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 const SUSPENSION_MAX: Duration = Duration::from_secs(600);
@@ -103,8 +102,7 @@ async fn restart_timers(cluster: &Cluster, disruption: &Mutex<Disruption>) {
     loop {
         sleep(INTERVAL).await;
         let earlier = std::mem::replace(&mut silent, silent_nodes(cluster));
-        if cluster.topology().read(Topology::level) < ClusterLevel::SEVENTH
-            || !may_be_split(cluster, &silent)
+        if !cluster.topology().has(Feature::ExpiryIgnoresOutages) || !may_be_split(cluster, &silent)
         {
             continue;
         }

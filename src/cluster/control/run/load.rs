@@ -21,7 +21,7 @@ use self::sampler::Sampler;
 use crate::run::balance::{BalanceMode, BalanceOptions};
 use crate::run::sets::{Cluster, ClusterOptions};
 use leveret_base::limits::disk_check_interval;
-use leveret_base::{Clock, ClusterLevel, Millis, NodeId, QueueId, SetId, WallClock};
+use leveret_base::{Clock, ClusterLevel, Feature, Millis, NodeId, QueueId, SetId, WallClock};
 use leveret_raft::Group;
 use leveret_replication::load_report::{ClusterLoad, Decision, LoadReport, NodeResources};
 use leveret_replication::peer::PeerLinks;
@@ -119,7 +119,7 @@ pub async fn run(cluster: Arc<Cluster>) {
         let next = Instant::now() + monitor.time_to_next_report();
         monitor.advance_history();
         let level = cluster.topology().read(|topology| topology.level());
-        if level >= ClusterLevel::SIXTH {
+        if level.has(Feature::Scheduling) {
             let mut report = LoadReport {
                 node: cluster.node(),
                 resources: *monitor.resources.lock(),
@@ -128,7 +128,7 @@ pub async fn run(cluster: Arc<Cluster>) {
                 last_decision: monitor.last_decision(),
                 ..LoadReport::default()
             };
-            if level >= ClusterLevel::SEVENTH {
+            if level.has(Feature::DiskLoadReports) {
                 report.disk_times.clone_from(&sampler.disk_times);
                 report.blocked_by.extend(
                     cluster
@@ -242,7 +242,7 @@ impl LoadMonitor {
         let sets: Vec<SetId> = self
             .topology
             .read(|topology| topology.members().sets().map(|set| set.id).collect());
-        let supported = self.topology.read(|topology| topology.level()) >= ClusterLevel::SIXTH;
+        let supported = self.topology.has(Feature::Scheduling);
         let (mut history, now) = (self.history.lock(), Instant::now());
         if !supported || !self.topology_group.is_leader() {
             *history = None;

@@ -37,7 +37,7 @@ pub(super) use self::place::{StoredMessages, with_active};
 pub use self::rules::Movable;
 pub(super) use self::rules::QueueRules;
 use crate::run::sets::Cluster;
-use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
+use leveret_base::{ClusterLevel, Feature, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, PartStatus, PartSurvey, Reply};
 use leveret_topology::{MembersCommand, Part, QueueRecord, TopologyCommand, TopologyReply};
 
@@ -120,12 +120,12 @@ impl Mover {
 
     /// Returns whether the feature level supports sealing and holding partitions.
     fn supports_ordered_moves(&self) -> bool {
-        self.level() >= ClusterLevel::SIXTH
+        self.level().has(Feature::OrderedMoves)
     }
 
     /// Returns whether the feature level lets publishers switch to a partition that is not empty.
     pub(super) fn holds_only_new_messages(&self) -> bool {
-        self.level() >= ClusterLevel::SEVENTH
+        self.level().has(Feature::CooperatingPartitions)
     }
 
     fn level(&self) -> ClusterLevel {

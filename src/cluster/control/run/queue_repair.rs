@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::run::moves::retire::has_messages;
 use crate::run::moves::with_active;
 use crate::run::sets::Cluster;
-use leveret_base::{ClusterLevel, HashMap, QueueId, SetId};
+use leveret_base::{Feature, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply, TransferAction};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::set_handle::SetHandle;
@@ -55,7 +55,7 @@ fn differences(topology: &Topology, set: SetId, queues: &Queues) -> Repairs {
         .filter(|id| topology.queue_by_id(**id).is_none());
     let mut repairs: Repairs = deleted.map(|id| (*id, QueueRepair::Delete)).collect();
     for record in topology.queues() {
-        if topology.level() >= ClusterLevel::SEVENTH
+        if topology.has(Feature::Transfers)
             && !record.has_part_in(set)
             && queues.contains_key(&record.id)
         {

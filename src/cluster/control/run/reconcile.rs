@@ -17,9 +17,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use leveret_base::{ClusterLevel, HashSet, NodeId, SetId};
+use leveret_base::{Feature, HashSet, NodeId, SetId};
 use leveret_runtime::Supervisor;
-use leveret_topology::{NodeRecord, SetRecord, Topology};
+use leveret_topology::{NodeRecord, SetRecord};
 
 use crate::run::reconcile::leftovers::Leftovers;
 use crate::run::reconcile::release::Releases;
@@ -82,7 +82,7 @@ pub async fn run(reconciler: Arc<Reconciler>, supervisor: Supervisor) {
 pub async fn follow_reassigned(reconciler: Arc<Reconciler>) {
     let cluster = &reconciler.cluster;
     let node = cluster.node();
-    while cluster.topology().read(Topology::level) < ClusterLevel::SIXTH {
+    while !cluster.topology().has(Feature::ReplicaRelease) {
         tokio::time::sleep(FOLLOW_INTERVAL).await;
         let mut requests = Vec::new();
         for (set, group) in cluster.broker_groups() {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use leveret_base::{ClusterLevel, NodeId};
+use leveret_base::{Feature, NodeId};
 use leveret_topology::{
     MembersCommand, NodeRecord, NodeState, ParameterKey, Runners, Topology, TopologyCommand,
 };
@@ -91,7 +91,7 @@ impl RunnerAssignments {
     /// Returns whether this node should run a parameter now.
     #[must_use]
     pub fn runs_here(&self, topology: &Topology, parameter: &ParameterKey) -> bool {
-        match topology.level() >= ClusterLevel::SIXTH {
+        match topology.has(Feature::AssignedRunners) {
             true => {
                 topology.parameter_table().runner_of(parameter) == Some(self.cluster.node())
                     && self.is_valid()
@@ -120,7 +120,7 @@ impl RunnerAssignments {
     /// Returns each parameter with its node. Returns none below feature level 6.
     fn current(&self) -> Vec<(ParameterKey, Option<NodeId>)> {
         self.cluster.topology().read(|topology| {
-            let is_supported = topology.level() >= ClusterLevel::SIXTH;
+            let is_supported = topology.has(Feature::AssignedRunners);
             let keys = topology
                 .parameter_table()
                 .parameters_of(self.component)

@@ -28,11 +28,10 @@ use crate::run::reconcile::Reconciler;
 use crate::run::sets::Cluster;
 use crate::run::sets::lifecycle::LeaveReason;
 use crate::run::sets::placement::has_quorum;
-use leveret_base::{ClusterLevel, NodeId, SetId};
+use leveret_base::{Feature, NodeId, SetId};
 use leveret_replication::peer::control::{
     PeerRequest, PeerResponse, RecoveryRequest, RecoveryStep, ReplicaSurvey,
 };
-use leveret_topology::Topology;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The command waits this long for the recovered set's leader.
@@ -214,9 +213,7 @@ impl SetRecovery {
     async fn plan(&self, set: SetId) -> Result<RecoveryPlan, String> {
         let (cluster, title) = (&self.cluster, set.title());
         // A node that is starting may have applied nothing yet. Nodes of earlier releases refuse the survey in any case.
-        if cluster.lifecycle().is_serving()
-            && cluster.topology().read(Topology::level) < ClusterLevel::SEVENTH
-        {
+        if cluster.lifecycle().is_serving() && !cluster.topology().has(Feature::OnlineRecovery) {
             return Err(
                 "the cluster is not at feature level 7; stop all nodes, and use `leveret rescue`"
                     .to_owned(),

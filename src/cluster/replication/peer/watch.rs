@@ -14,7 +14,7 @@ use super::hub::HostedSet;
 use crate::remote::held_bodies::HELD_BYTES_MAX;
 use crate::ring::{EVENT_BYTES, PipeEvent};
 use crate::set_handle::SetHandle;
-use leveret_base::{ClusterLevel, NodeId, PositionRun};
+use leveret_base::{ClusterLevel, Feature, NodeId, PositionRun};
 use leveret_queue::batch;
 use leveret_queue::set::Reply;
 use leveret_raft::{Group, Leadership, PeerFrame};
@@ -33,12 +33,14 @@ struct MessageLimits {
 
 impl MessageLimits {
     fn at(level: ClusterLevel) -> Self {
-        let (events, delivered_bytes) = match level {
-            // The watcher may be unable to fetch messages.
-            level if level < ClusterLevel::SEVENTH => (256, usize::MAX),
+        let (events, delivered_bytes) = if level.has(Feature::WatchFlowControl) {
+            (64 * 1024, 8 << 20)
+        } else if level.has(Feature::FetchingRuns) {
             // The watcher may need a request for each run.
-            ClusterLevel::SEVENTH => (256, HELD_BYTES_MAX),
-            _ => (64 * 1024, 8 << 20),
+            (256, HELD_BYTES_MAX)
+        } else {
+            // The watcher may be unable to fetch messages.
+            (256, usize::MAX)
         };
         Self {
             events,

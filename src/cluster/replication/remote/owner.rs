@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{RemoteSet, WatchProgress};
-use leveret_base::ClusterLevel;
+use leveret_base::Feature;
 use leveret_queue::set::Reply;
 use leveret_topology::Topology;
 
@@ -77,7 +77,7 @@ impl RemoteSet {
         let is_overdue =
             progress.last_received.elapsed() >= OWNER_UNREACHABLE_MAX && self.outbox.is_busy();
         let has_ended = |now: &Topology| {
-            !self.has_queues(now) || (is_overdue && now.level() < ClusterLevel::SEVENTH)
+            !self.has_queues(now) || (is_overdue && !now.has(Feature::NodeFailures))
         };
         if self.set().is_local() && is_used && self.peers.topology().read(has_ended) {
             self.reopen_pipe();

@@ -1,6 +1,6 @@
 //! Applies the publishes of an entry. Consecutive ones to the same queue are one step of the state machine.
 
-use leveret_base::ClusterLevel;
+use leveret_base::Feature;
 use leveret_queue::set::Refusal;
 
 use super::*;
@@ -120,7 +120,7 @@ impl SetReplica {
         mut queues: impl Iterator<Item = QueueId>,
     ) {
         if queues.all(|queue| self.machine.drops_publishes_to(queue))
-            && self.machine.level() >= ClusterLevel::SEVENTH
+            && self.machine.level().has(Feature::ReportsOfMissedQueues)
         {
             let sources =
                 (first.seq..first.seq + u64::from(count)).map(|seq| Source { seq, ..first });

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use leveret_base::{BrokerError, ChannelId, ClusterLevel, ConsumerId, HashMap};
+use leveret_base::{BrokerError, ChannelId, ConsumerId, Feature, HashMap};
 use leveret_client::{ChannelRequest, Settlement};
 use leveret_core::AppendToRun;
 use leveret_transport::{CloseCode, LoginFailure, ProtocolSession, SessionIo, SessionRequest};
@@ -198,7 +198,7 @@ impl ProtocolSession for Amqp10Connection {
     type TaskResult = Amqp10Lookup;
 
     const NAME: &'static str = "AMQP 1.0";
-    const LEVEL: ClusterLevel = ClusterLevel::SIXTH;
+    const FEATURE: Option<Feature> = Some(Feature::Amqp10);
 
     fn io(&mut self) -> &mut SessionIo {
         &mut self.io

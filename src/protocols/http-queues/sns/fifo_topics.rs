@@ -15,6 +15,7 @@ use crate::settings::parse_switch;
 use crate::sqs;
 use leveret_amqp::attributes::string_header;
 use leveret_amqp::{AMQPValue, FieldTable, LongString};
+use leveret_base::Feature;
 use leveret_core::fifo::{self, DEDUPLICATION, GROUP, SEQUENCE};
 use leveret_pubsub::topics::{Topic, TopicMessage};
 use leveret_queue::set::OriginalPublish;
@@ -173,7 +174,12 @@ impl SnsCall {
                 "Topic Name Reason: a name that ends in .fifo needs the attribute FifoTopic=true";
             return Err(SnsError::invalid(text));
         }
-        match self.queues.node.await_message_groups(Duration::ZERO).await {
+        match self
+            .queues
+            .node
+            .await_feature(Feature::MessageGroups, Duration::ZERO)
+            .await
+        {
             true => Ok(()),
             // This happens during an upgrade. SDKs retry on this error.
             false => Err(SnsError::unavailable(

@@ -16,7 +16,7 @@ use crate::purges::PURGE_COOLDOWN;
 use crate::settings::parse_switch;
 use crate::visibility::may_see;
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::ClusterLevel;
+use leveret_base::Feature;
 use leveret_base::limits::PARTS_MAX;
 use leveret_topology::QueueRecord;
 
@@ -70,7 +70,7 @@ impl SqsCall {
         for (setting, value) in &requested {
             settings.insert(setting.clone(), value.clone());
         }
-        if !fifo && self.queues.node.level() >= ClusterLevel::SIXTH {
+        if !fifo && self.queues.node.has(Feature::Scheduling) {
             // A standard queue promises no order, so the controller may spread it.
             settings.insert("max-parts".into(), AMQPValue::LongLongInt(PARTS_MAX as i64));
         }
@@ -83,7 +83,12 @@ impl SqsCall {
 
     /// Checks that the cluster supports message groups, which it may not during an upgrade. SDKs retry on this error.
     async fn check_groups(&self) -> Result<(), SqsError> {
-        match self.queues.node.await_message_groups(Duration::ZERO).await {
+        match self
+            .queues
+            .node
+            .await_feature(Feature::MessageGroups, Duration::ZERO)
+            .await
+        {
             true => Ok(()),
             false => Err(SqsError::new(
                 error::UNAVAILABLE,

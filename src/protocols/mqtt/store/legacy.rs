@@ -8,7 +8,7 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, timeout};
 
 use leveret_amqp::value::as_text;
-use leveret_base::{BrokerError, Clock, ErrorCode, SessionId, SystemClock};
+use leveret_base::{BrokerError, Clock, ErrorCode, Feature, SessionId, SystemClock};
 use leveret_core::Client;
 use leveret_core::mqtt::{
     MqttDutyId, MqttDutyKind, MqttMessage, MqttSessionRecord, MqttWill, mqtt_filter_matches,
@@ -178,7 +178,7 @@ impl MqttServer {
         tokio::select! {
             biased;
             () = self.close_displaced_connections() => {}
-            () = self.broker.topology().until(|topology| topology.level() >= leveret_base::ClusterLevel::SEVENTH) => {}
+            () = self.broker.topology().until(|topology| topology.has(Feature::MqttShards)) => {}
             () = self.handle_deadlines() => {}
         }
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, QueueId};
+use leveret_base::{BrokerError, ErrorCode, Feature, QueueId};
 use leveret_core::Reply;
 use leveret_core::mqtt::{MqttAction, MqttQuery, MqttTotals};
 use leveret_topology::{MqttCommand, MqttShards, Principal, TopologyCommand};
@@ -59,7 +59,7 @@ impl MqttServer {
     }
 
     fn uses_shards(&self) -> bool {
-        self.broker.level() >= ClusterLevel::SEVENTH
+        self.broker.has(Feature::MqttShards)
     }
 
     fn all_open_shards(&self) -> Vec<QueueId> {

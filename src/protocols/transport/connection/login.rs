@@ -164,7 +164,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             self.client.endpoints(),
             S::NAME,
         );
-        if broker.level() < S::LEVEL {
+        if S::FEATURE.is_some_and(|feature| !broker.has(feature)) {
             let text = format!("{name} is unavailable until every node has been upgraded");
             return Err((LoginFailure::Limit(text.clone()), text));
         }

@@ -3,9 +3,8 @@
 //! At those levels, [`TopologyCommand::OpenNode`] deletes them with their bindings, and replicas of earlier releases cannot apply another
 //! rule. The node therefore declares them again in the commands that follow.
 
-use leveret_base::{NodeId, SessionId};
+use leveret_base::{Feature, NodeId, SessionId};
 
-use super::TopologyRule;
 use crate::{
     Bind, BindingRef, DeclareExchange, Destination, Exchange, Resource, Topology, TopologyCommand,
 };
@@ -14,7 +13,7 @@ impl Topology {
     /// Returns the commands that restore the exchanges and bindings which the restart of `node` is about to delete.
     #[must_use]
     pub fn redeclarations_after_restart(&self, node: NodeId) -> Vec<TopologyCommand> {
-        if self.follows(TopologyRule::ExchangesOutliveTheirNode) {
+        if self.has(Feature::ExchangesOutliveTheirNode) {
             return Vec::new();
         }
         let owned = || {

@@ -6,11 +6,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{MqttCommand, MqttSessionKey, MqttState, mqtt_client_id_argument, mqtt_queue_names};
-use crate::legacy::TopologyRule;
 use crate::{DeclareQueue, QueueRecord, Removed, Topology, TopologyReply, precondition};
 use leveret_amqp::value::{long_string, table};
 use leveret_base::coding::{Reader, Truncated, Writer};
-use leveret_base::{BrokerError, Digest, NodeId, QueueId, SessionId, SetId};
+use leveret_base::{BrokerError, Digest, Feature, NodeId, QueueId, SessionId, SetId};
 
 pub(crate) const SHARD_PREFIX: &str = "amq.mqtt.";
 
@@ -168,9 +167,9 @@ impl Topology {
         &mut self,
         command: MqttCommand,
     ) -> Result<TopologyReply, BrokerError> {
-        let ended = if self.follows(TopologyRule::MqttShards) {
+        let ended = if self.has(Feature::MqttShards) {
             self.change_mqtt_definitions(command)?
-        } else if self.follows(TopologyRule::Mqtt) {
+        } else if self.has(Feature::Mqtt) {
             self.mqtt.change(command, &self.vhosts)?
         } else {
             return Err(precondition("MQTT needs feature level 6".to_owned()));

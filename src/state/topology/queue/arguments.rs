@@ -6,7 +6,6 @@
 
 use std::sync::LazyLock;
 
-use crate::legacy::TopologyRule;
 use crate::policy::keys::{SEGMENT_BYTES_MAX, max_age_s};
 use crate::precondition;
 use crate::queue::delivery_limits::{LimitValue, PLUGIN_SWITCH};
@@ -19,7 +18,7 @@ use leveret_base::limits::{
     PARTS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN, TTL_MS_MAX,
     VISIBILITY_TIMEOUT_MS_MAX, VISIBILITY_TIMEOUT_MS_MIN,
 };
-use leveret_base::{BrokerError, ClusterLevel, Millis};
+use leveret_base::{BrokerError, ClusterLevel, Feature, Millis};
 
 #[derive(Clone, Copy)]
 enum ArgumentRule {
@@ -360,8 +359,8 @@ fn check(
         ArgumentRule::Groups if *value == AMQPValue::Boolean(true) => {
             let others = ["x-max-priority", "x-rewind"].into_iter();
             let mut others = others.filter(|other| lookup(arguments, other).is_some());
-            let parts = QueueRecord::requested_parts(arguments) > 1
-                && !crate::legacy::TopologyRule::GroupsSpread.holds_at(level);
+            let parts =
+                QueueRecord::requested_parts(arguments) > 1 && !level.has(Feature::GroupsSpread);
             let other = others.next().or(parts.then_some("x-parts"));
             other.map_or(Ok(()), |other| {
                 Err(format!("\"not together with {other}\""))
@@ -490,7 +489,7 @@ pub(crate) fn check_equivalent(
             matches!(rule, ArgumentRule::Limit(_))
                 && check((key, rule), value, arguments, level).is_err()
         };
-        TopologyRule::UnusableLimitsAreNotCompared.holds_at(level)
+        level.has(Feature::UnusableLimitsAreNotCompared)
             && lookup(&queue.arguments, key).is_none()
             && lookup(arguments, key).is_some_and(is_unusable)
     };

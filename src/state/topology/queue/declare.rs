@@ -8,7 +8,6 @@ use std::sync::Arc;
 use crate::access::principal::Principal;
 use crate::command::{DeclareQueue, Removed, TopologyReply};
 use crate::delayed::DELAYED_PREFIX;
-use crate::legacy::TopologyRule;
 use crate::policy::PolicySubject;
 use crate::queue::arguments::{
     check_equivalent, check_relaxed_equivalent, check_stream, inequivalent, unsupported_type,
@@ -20,7 +19,7 @@ use crate::table::{format_value, lookup, text};
 use crate::{Topology, Vhost, locked, precondition, refused};
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Millis, QueueId, SetId};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Feature, Millis, QueueId, SetId};
 
 pub(crate) const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
 
@@ -114,7 +113,7 @@ impl Topology {
             settings: QueueSettings::default(),
             pause: leveret_queue::set::PauseState::INITIAL,
         };
-        if self.follows(TopologyRule::QueueTimes) {
+        if self.has(Feature::QueueTimes) {
             (record.settings.created, record.settings.modified) = (now, now);
         }
         record.set_effective(effective);
@@ -168,7 +167,7 @@ impl Topology {
     }
 
     pub(crate) fn remove_queue(&mut self, id: QueueId, removed: &mut Removed) {
-        if self.follows(TopologyRule::DeadLettersOutliveTheirQueue) {
+        if self.has(Feature::DeadLettersOutliveTheirQueue) {
             self.deleted
                 .keep(id, &self.queues, &self.scheduling, self.mqtt.now);
         }

@@ -1,12 +1,12 @@
 //! Determines which queues use the group of a message: those with `x-message-groups`, and those with fair queuing, which the argument
 //! `x-fair-queuing` or else the policy key `fair-queuing` enables.
 
-use crate::legacy::TopologyRule;
 use crate::queue::record::QueueRecord;
 use crate::queue::table::QueueFeature;
 use crate::route::{QueueTarget, Router};
 use crate::table::{integer, lookup};
 use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_base::Feature;
 use leveret_base::limits::FAIR_PRIORITY_MAX;
 
 /// How the target queues of a publish use its message group.
@@ -46,11 +46,11 @@ impl Router<'_> {
     /// Returns how these queues use a message's group.
     #[must_use]
     pub fn group_usage(&self, targets: &[QueueTarget]) -> GroupUsage {
-        let fair_on_request = self.follows(TopologyRule::FairQueuing);
+        let fair_on_request = self.has(Feature::FairQueuing);
         GroupUsage {
-            ordered: self.follows(TopologyRule::MessageGroups)
+            ordered: self.has(Feature::MessageGroups)
                 && self.queues().any_has(QueueFeature::MessageGroups, targets),
-            stored: self.follows(TopologyRule::LimitsAndKeys)
+            stored: self.has(Feature::LimitsAndKeys)
                 || (fair_on_request && self.queues().any_has(QueueFeature::FairQueuing, targets)),
             fair_on_request,
         }

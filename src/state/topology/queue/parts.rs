@@ -3,11 +3,10 @@
 use bytes::BufMut;
 
 use crate::command::{CodecError, TopologyCommand, TopologyReply};
-use crate::legacy::TopologyRule;
 use crate::queue::record::{Part, PartState, QueueRecord};
 use crate::{PartitionKeys, QueueTable, Topology, precondition};
 use leveret_base::coding::{Reader, Writer};
-use leveret_base::{BrokerError, ClusterLevel, QueueId, SetId};
+use leveret_base::{BrokerError, ClusterLevel, Feature, QueueId, SetId};
 
 impl QueueRecord {
     /// Returns whether the queue's partition in this broker set takes publishes.
@@ -60,7 +59,7 @@ impl QueueRecord {
     #[must_use]
     pub fn removal(&self, sets: Vec<SetId>, level: ClusterLevel) -> TopologyCommand {
         let id = self.id;
-        match TopologyRule::HomeSetDeletesQueue.holds_at(level) {
+        match level.has(Feature::HomeSetDeletesQueue) {
             true => TopologyCommand::CompleteDeletion { id, sets },
             false => TopologyCommand::DeleteQueue { id },
         }
@@ -102,11 +101,11 @@ impl Topology {
         }
         let mut record = record.clone();
         record.parts = parts;
-        if !record.has_part_in(record.home) || !self.follows(TopologyRule::HomeSetDeletesQueue) {
+        if !record.has_part_in(record.home) || !self.has(Feature::HomeSetDeletesQueue) {
             (record.home, record.has_failed_over) = (record.parts[0].set, false);
         }
-        let lacks_home = self.scheduling.is_unavailable(record.home)
-            && self.follows(TopologyRule::HomeSetDeletesQueue);
+        let lacks_home =
+            self.scheduling.is_unavailable(record.home) && self.has(Feature::HomeSetDeletesQueue);
         record.has_failed_over =
             (record.has_failed_over || lacks_home) && !record.is_active_in(record.home);
         self.insert_queue(record.clone());

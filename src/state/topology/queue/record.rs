@@ -5,14 +5,13 @@
 
 use std::sync::Arc;
 
-use crate::legacy::TopologyRule;
 use crate::policy::{EffectivePolicy, stricter_limit};
 use crate::queue::arguments::max_age;
 use crate::queue::lease_timeout::CONSUMER_TIMEOUT_DEFAULT;
 use crate::queue::settings::QueueSettings;
 use crate::table::{integer, lookup, text};
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::{ClusterLevel, Millis, NodeId, QueueId, SessionId, SetId};
+use leveret_base::{ClusterLevel, Feature, Millis, NodeId, QueueId, SessionId, SetId};
 use leveret_queue::set::{
     DelayedRetry, Overflow, PauseState, QueueConfig, RetainConfig, StreamRules,
 };
@@ -350,7 +349,7 @@ impl QueueRecord {
     ) -> QueueConfig {
         let mut config = self.config(defaults, level);
         self.divide_limits(&mut config.limits);
-        if set != self.home && TopologyRule::HomeSetDeletesQueue.holds_at(level) {
+        if set != self.home && level.has(Feature::HomeSetDeletesQueue) {
             (config.expires, config.auto_delete) = (None, false);
         }
         config

@@ -1,13 +1,13 @@
 //! Selects the queues and exchanges whose messages are traced, by the argument `x-trace` or else the policy key `trace`.
 //! `leveret_core::message_trace` records the events, and handles messages that request tracing themselves.
 
-use crate::legacy::TopologyRule;
 use crate::policy::EffectivePolicy;
 use crate::queue::record::QueueRecord;
 use crate::queue::table::QueueFeature;
 use crate::route::{QueueTarget, Router};
 use crate::table::lookup;
 use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_base::Feature;
 
 /// Specifies which publishes are traced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Router<'_> {
     /// Returns the trace mode for publishes to `exchange` that are routed to `targets`.
     #[must_use]
     pub fn trace_mode(&self, vhost: &str, exchange: &str, targets: &[QueueTarget]) -> TraceMode {
-        if !self.follows(TopologyRule::Tracing) {
+        if !self.has(Feature::Tracing) {
             return TraceMode::Never;
         }
         let queue = self.queues().any_has(QueueFeature::Tracing, targets);

@@ -2,13 +2,12 @@
 //! it keeps a copy of its cache.
 
 use super::{QueueTarget, Router};
-use crate::legacy::TopologyRule;
 use crate::queue::table::QueueFeature;
 use crate::table::{integer, lookup, text};
 use crate::{Exchange, ExchangeKind, precondition};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::TTL_MS_MAX;
-use leveret_base::{BrokerError, Millis};
+use leveret_base::{BrokerError, Feature, Millis};
 use leveret_queue::set::ExchangeCache;
 
 /// The plugin also accepts a number in a string.
@@ -71,7 +70,7 @@ impl Router<'_> {
     /// Returns whether any of these queues uses the key of a message.
     #[must_use]
     pub fn uses_message_keys(&self, targets: &[QueueTarget]) -> bool {
-        self.follows(TopologyRule::LimitsAndKeys)
+        self.has(Feature::LimitsAndKeys)
             && self.queues().any_has(QueueFeature::MessageKeys, targets)
     }
 }

@@ -8,13 +8,12 @@ use super::topic::{self, STEPS_MAX};
 use super::{BindingIndex, QueueTarget, RouteInput, RouteResult, Target, Targets};
 use crate::delayed::DELAYED_PREFIX;
 use crate::graph::{ExchangeGraph, ExchangeState};
-use crate::legacy::TopologyRule;
 use crate::{
     Exchange, ExchangeKind, QueueTable, Vhost, VhostTable, history_queue, no_exchange, precondition,
 };
 use leveret_amqp::{AMQPValue, RawProperties, native};
 use leveret_amqp10_codec::filter::JmsHeaders;
-use leveret_base::{BrokerError, ClusterLevel, QueueId};
+use leveret_base::{BrokerError, ClusterLevel, Feature, QueueId};
 use leveret_queue::set::ExchangeCache;
 
 /// The routing of one message in several slices.
@@ -163,8 +162,8 @@ impl<'t> Router<'t> {
         }
     }
 
-    pub(crate) fn follows(&self, rule: TopologyRule) -> bool {
-        rule.holds_at(self.level)
+    pub(crate) fn has(&self, feature: Feature) -> bool {
+        self.level.has(feature)
     }
 
     pub(crate) fn vhosts(&self) -> &'t VhostTable {

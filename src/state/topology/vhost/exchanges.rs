@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use crate::VhostSettings;
 use crate::command::{DeclareExchange, Removed};
-use crate::legacy::TopologyRule;
 use crate::policy::PolicySubject;
 use crate::queue::arguments::{equivalent_value, inequivalent};
 use crate::queue::record::exchange_title;
@@ -20,7 +19,7 @@ use crate::vhost::exchange_record::{
 use crate::{Vhost, default_refused, precondition, refused};
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::type_name;
-use leveret_base::{BrokerError, ClusterLevel, NodeId};
+use leveret_base::{BrokerError, ClusterLevel, Feature, NodeId};
 
 pub(crate) const ALTERNATE: &str = "alternate-exchange";
 
@@ -155,9 +154,9 @@ impl Vhost {
 pub(crate) fn known_kind(kind: &str, level: ClusterLevel) -> Result<ExchangeKind, BrokerError> {
     ExchangeKind::from_name(kind)
         .filter(|kind| match kind {
-            ExchangeKind::FederationUpstream => TopologyRule::FederationExchanges.holds_at(level),
-            ExchangeKind::Deduplication => TopologyRule::LimitsAndKeys.holds_at(level),
-            ExchangeKind::JmsTopic => TopologyRule::JmsExchanges.holds_at(level),
+            ExchangeKind::FederationUpstream => level.has(Feature::Federation),
+            ExchangeKind::Deduplication => level.has(Feature::LimitsAndKeys),
+            ExchangeKind::JmsTopic => level.has(Feature::JmsExchanges),
             _ => true,
         })
         .ok_or_else(|| precondition(format!("unknown exchange type '{kind}'")))
@@ -208,7 +207,7 @@ pub(crate) fn reserved_prefix(name: &str) -> BrokerError {
 }
 
 fn is_event_exchange(name: &str, level: ClusterLevel) -> bool {
-    name == EVENT_EXCHANGE && TopologyRule::EventExchange.holds_at(level)
+    name == EVENT_EXCHANGE && level.has(Feature::EventExchange)
 }
 
 pub(crate) fn check_deletable(vhost: &str, name: &str) -> Result<(), BrokerError> {

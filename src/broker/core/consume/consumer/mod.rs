@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use leveret_base::{ClusterLevel, ConsumerId};
+use leveret_base::{ConsumerId, Feature};
 use leveret_client::{CreditReport, Settlement};
 use leveret_cluster::{PendingReply, SetHandle};
 use leveret_queue::set::{Command, Delivery, StreamStart, StreamView};
@@ -241,7 +241,7 @@ impl LocalConsumer {
         self.report_sent(io);
         self.mark_unread(io);
         // The broker set itself takes back what a no-ack consumer was not sent.
-        if self.settings.config.until_sent && io.node.level() >= ClusterLevel::SEVENTH {
+        if self.settings.config.until_sent && io.node.has(Feature::AtMostOnceDelivery) {
             let consumer = self.leases.id();
             io.context
                 .push(self.leases.set(), &Command::Detach { consumer });
@@ -375,7 +375,7 @@ impl LocalConsumer {
             && self.leases.set().local_node() != Some(io.node.cluster.pipe().node)
             && self.leases.queue_type() != QueueType::Stream
             && self.stage != ConsumerStage::Cancelled
-            && io.node.level() >= ClusterLevel::SEVENTH
+            && io.node.has(Feature::AtMostOnceDelivery)
     }
 
     pub fn announce(&self, io: &mut ClientIo) {

@@ -3,7 +3,7 @@
 use leveret_amqp::value::as_text;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::WINDOW_MESSAGES;
-use leveret_base::{BrokerError, ChannelId, ClusterLevel};
+use leveret_base::{BrokerError, ChannelId, ClusterLevel, Feature};
 use leveret_client::ConsumeRequest;
 use leveret_queue::set::{ConsumerConfig, Credit};
 use leveret_topology::{ConsumerArguments, QueueKind, QueueRecord, StreamFilter, UNLIMITED_LEASE};
@@ -33,8 +33,7 @@ impl FlowKind {
         partitions: usize,
         level: ClusterLevel,
     ) -> Self {
-        let is_sixth = level >= ClusterLevel::SIXTH;
-        if is_sixth && kind == QueueKind::Stream {
+        if level.has(Feature::StreamCursors) && kind == QueueKind::Stream {
             Self::Cursor
         } else if request.no_ack {
             Self::Window
@@ -42,7 +41,7 @@ impl FlowKind {
             // The partitions share the prefetch, and each gets at least one.
             let partitions = u32::try_from(partitions.max(1)).unwrap_or(u32::MAX);
             Self::Prefetch(u32::from(request.prefetch).div_ceil(partitions))
-        } else if is_sixth && request.credit.is_some() {
+        } else if level.has(Feature::LinkCredit) && request.credit.is_some() {
             Self::Link
         } else {
             Self::Window
@@ -92,7 +91,7 @@ impl ConsumerSettings {
         arguments.apply_defaults(record, &caller.node.options.queue_defaults);
         check_consume(record, request)?;
         let (level, reads) = (caller.node.level(), arguments.reads_retained(record));
-        if (reads || arguments.keep_leases) && level < ClusterLevel::THIRD {
+        if (reads || arguments.keep_leases) && !level.has(Feature::ConsumerModes) {
             return Err(consumer_features_unavailable());
         }
         if reads {
@@ -106,7 +105,7 @@ impl ConsumerSettings {
         let ignores_limits = request.arguments.inner().get(IGNORE_LIMITS_ARGUMENT)
             == Some(&AMQPValue::Boolean(true));
         let config = ConsumerConfig {
-            is_mover: ignores_limits && may_move && level >= ClusterLevel::EIGHTH,
+            is_mover: ignores_limits && may_move && level.has(Feature::Movers),
             session: caller.session,
             channel: channel.0,
             no_ack: request.no_ack,
@@ -133,7 +132,7 @@ impl ConsumerSettings {
             has_receipts: arguments.receipts
                 && !request.no_ack
                 && !reads
-                && level >= ClusterLevel::THIRD,
+                && level.has(Feature::Receipts),
             has_groups: record.has_groups(),
             sequence_header: sequence_header.and_then(as_text).map(str::to_owned),
             filter: arguments.filter,

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use leveret_base::{
-    BrokerError, ChannelId, ClusterLevel, ConsumerId, ErrorCode, HashMap, QueueId, SetId,
+    BrokerError, ChannelId, ConsumerId, ErrorCode, Feature, HashMap, QueueId, SetId,
 };
 use leveret_client::{ChannelAnswer, SettleOutcome, Settlement};
 use leveret_queue::batch::{Message, MessageFlags};
@@ -185,7 +185,7 @@ impl Gets {
             .ids
             .entry((channel, record.id, set))
             .or_insert_with(|| {
-                let has_receipts = record.has_receipts() && io.node.level() >= ClusterLevel::THIRD;
+                let has_receipts = record.has_receipts() && io.node.has(Feature::Receipts);
                 let leases = HeldLeases::register(io, channel, record, set, has_receipts);
                 let id = leases.id();
                 self.holders.insert(id, Box::new(GetHolder::new(leases)));

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::{table, table_to_bytes};
 use leveret_base::{
-    BrokerError, ChannelId, Clock, ClusterLevel, ConsumerId, ErrorCode, Millis, QueueId, SetId,
+    BrokerError, ChannelId, Clock, ConsumerId, ErrorCode, Feature, Millis, QueueId, SetId,
     WallClock,
 };
 use leveret_client::{FailedOperation, Lease, SettleOutcome, Settlement};
@@ -174,7 +174,7 @@ impl HeldLeases {
             .get(leveret_client::DELIVERY_TIME)
             .and_then(leveret_amqp::value::as_int)
             .and_then(|due| u64::try_from(due).ok());
-        if let Some(due) = due.filter(|_| io.node.level() >= ClusterLevel::SEVENTH) {
+        if let Some(due) = due.filter(|_| io.node.has(Feature::DelayedRequeue)) {
             io.context.push(
                 self.set,
                 &Command::DelayRequeue {

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::run::controller::Controller;
-use leveret_base::{ClusterLevel, HashMap, NodeId, QueueId, SetId};
+use leveret_base::{Feature, HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, NodeFailure};
 use leveret_replication::set_handle::SetHandle;
 use leveret_topology::Topology;
@@ -61,7 +61,7 @@ impl Controller {
             }
             let moved = handle.with(|replica| {
                 let machine = replica.machine();
-                let prunes = machine.level() >= ClusterLevel::SECOND;
+                let prunes = machine.level().has(Feature::PruningOfMovedQueues);
                 machine.moved().filter(|_| prunes).collect::<Vec<_>>()
             });
             let is_unknown = |queue: &QueueId| {
@@ -96,7 +96,7 @@ impl Controller {
     fn nodes_to_check(&self, handle: &SetHandle) -> BTreeMap<NodeId, u64> {
         let found = handle.with(|replica| {
             let machine = replica.machine();
-            let forgets = machine.level() >= ClusterLevel::SIXTH;
+            let forgets = machine.level().has(Feature::FencingOfLostNodes);
             (machine.holders(), forgets.then(|| machine.known_nodes()))
         });
         let (holders, known) = found.unwrap_or_default();
@@ -186,9 +186,7 @@ impl Controller {
                     continue;
                 }
                 // A node that has restarted is not lost, so its auto-delete queues stay.
-                if restarted
-                    && self.cluster.topology().read(Topology::level) >= ClusterLevel::SEVENTH
-                {
+                if restarted && self.cluster.topology().has(Feature::NodeFailures) {
                     handle.push(&Command::NodeFailed {
                         node,
                         incarnation,

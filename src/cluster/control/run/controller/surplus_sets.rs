@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use leveret_base::{ClusterLevel, SetId};
+use leveret_base::{Feature, SetId};
 use leveret_topology::{
     Layout, MembersCommand, NodeRecord, NodeRole, RetireSet, RetirementStep, TopologyCommand,
     TopologyReply,
@@ -140,7 +140,7 @@ impl Controller {
         self.cluster.topology().read(|topology| {
             let nodes: Vec<NodeRecord> = topology.members().nodes().cloned().collect();
             let keep = sets_to_keep(&nodes, topology.members().layout())
-                .filter(|_| topology.level() >= ClusterLevel::SIXTH)?;
+                .filter(|_| topology.has(Feature::Layout))?;
             let sets = topology.members().sets().map(|record| SetUsage {
                 set: record.id,
                 queues: topology.queue_table().partitions_in(record.id),

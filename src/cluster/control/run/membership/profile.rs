@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use leveret_base::ClusterLevel;
+use leveret_base::Feature;
 use leveret_topology::{MembersCommand, NodeProfile, NodeRole, SetRecord, TopologyCommand};
 
 use crate::run::sets::Cluster;
@@ -41,7 +41,7 @@ pub(crate) async fn store(cluster: &Arc<Cluster>) -> Result<(), SetUnavailable> 
 }
 
 fn supports_profiles(cluster: &Cluster) -> bool {
-    cluster.topology().read(|topology| topology.level()) >= ClusterLevel::SIXTH
+    cluster.topology().has(Feature::Layout)
 }
 
 async fn store_profile(cluster: &Cluster) -> Result<(), SetUnavailable> {

@@ -18,7 +18,7 @@ use super::place::with_active;
 use super::{MoveError, QueueRules, STEP_TIMEOUT};
 use crate::run::controller::UNREACHABLE_AFTER;
 use crate::run::moves::Mover;
-use leveret_base::{QueueId, SetId};
+use leveret_base::{Feature, QueueId, SetId};
 use leveret_topology::{FailoverMode, QueueRecord, SchedulingCommand, Topology, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -82,7 +82,7 @@ pub(super) async fn reroute(mover: &Arc<Mover>) {
 
 /// Returns whether clients wait for a draining partition in an unavailable set, because it could still expire or auto-delete their queue.
 fn has_lost_old_home(topology: &Topology, record: &QueueRecord) -> bool {
-    topology.level() >= leveret_base::ClusterLevel::SEVENTH
+    topology.has(Feature::HomeSetDeletesQueue)
         && topology.scheduling().is_unavailable(record.home)
         && !record.is_active_in(record.home)
         && record.ends_with_home()

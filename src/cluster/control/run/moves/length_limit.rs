@@ -4,7 +4,7 @@
 //! they accept a publish.
 
 use super::{MoveError, Mover, QueueSnapshot};
-use leveret_base::{ClusterLevel, SetId};
+use leveret_base::{Feature, SetId};
 use leveret_queue::set::{Overflow, PartChange};
 use leveret_replication::peer::control::TransferCall;
 use leveret_topology::QueueRecord;
@@ -23,7 +23,8 @@ impl Mover {
     }
 
     fn shares_length_limit(&self, record: &QueueRecord) -> bool {
-        self.cluster.config_of(record).has_length_limit() && self.level() >= ClusterLevel::SEVENTH
+        self.cluster.config_of(record).has_length_limit()
+            && self.level().has(Feature::CooperatingPartitions)
     }
 
     /// Shares the limit again if the sizes are no longer `shared`. An idle queue therefore causes no log writes.

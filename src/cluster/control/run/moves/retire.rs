@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{MoveError, QueueSnapshot};
 use crate::run::moves::Mover;
 use crate::run::queue_repair::remove_record;
-use leveret_base::{ClusterLevel, HashMap, NodeId, QueueId, SetId};
+use leveret_base::{Feature, HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::set_handle::SetHandle;
@@ -183,7 +183,7 @@ impl Mover {
     /// Returns whether a draining home has deleted the queue, and not merely retired its partition.
     async fn is_deleted_in_home(&self, record: &QueueRecord) -> Result<bool, MoveError> {
         let report = self.cluster.creation_of(record, record.home);
-        Ok(self.level() >= ClusterLevel::SEVENTH
+        Ok(self.level().has(Feature::HomeSetDeletesQueue)
             && self.command_set(record.home, &report).await? == Reply::NoQueue)
     }
 

@@ -3,7 +3,7 @@
 //! A [transfer](super::transfer) keeps a partition in one piece, so no feature limits it. The other changes add a partition.
 
 use super::MoveError;
-use leveret_base::ClusterLevel;
+use leveret_base::Feature;
 use leveret_queue::set::{KeyMode, QueueConfig};
 use leveret_topology::FailoverMode::{self, Available, Ordered, Wait};
 use leveret_topology::{QueueKind, QueueRecord, Topology};
@@ -158,7 +158,7 @@ pub(in crate::run) struct QueueRules {
 
 impl QueueRules {
     pub fn of(record: &QueueRecord, config: &QueueConfig, topology: &Topology) -> Self {
-        let is_seventh = topology.level() >= ClusterLevel::SEVENTH;
+        let can_cooperate = topology.has(Feature::CooperatingPartitions);
         let used = FEATURES
             .iter()
             .filter(|feature| (feature.is_used)(record, config, topology));
@@ -167,7 +167,7 @@ impl QueueRules {
                 feature.name,
                 feature
                     .below_level_7
-                    .filter(|_| !is_seventh)
+                    .filter(|_| !can_cooperate)
                     .unwrap_or(feature.allows),
             )
         });
@@ -202,9 +202,9 @@ impl QueueRules {
                 _ if record.is_local() => Some(MoveError::Local),
                 _ if record.is_mqtt_shard() => Some(MoveError::MqttShard),
                 QueueKind::Stream => Some(MoveError::Stream),
-                _ => (record.has_groups() && !is_seventh).then_some(MoveError::Groups),
+                _ => (record.has_groups() && !can_cooperate).then_some(MoveError::Groups),
             },
-            can_transfer: is_seventh && !record.is_local(),
+            can_transfer: can_cooperate && !record.is_local(),
             redirectable: movables.max().unwrap_or(Movable::Always),
             one_backlog: first(&|Allowance(movable, ..)| movable != Movable::Always),
             one_part,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Neighbour, Neighbours, ProbeResult};
-use leveret_base::{ClusterLevel, NodeId};
+use leveret_base::{Feature, NodeId};
 use leveret_queue::set::NodeFailure;
 
 /// A running member sends a probe about every second.
@@ -35,7 +35,7 @@ impl Neighbours {
     /// Returns the failed members, each with its incarnation. Earlier releases cannot tell their clients what these have lost, so no
     /// member counts as failed below feature level 7.
     pub(in crate::run) fn failures(&self) -> BTreeMap<NodeId, (u64, NodeFailure)> {
-        if self.topology.read(|topology| topology.level()) < ClusterLevel::SEVENTH {
+        if !self.topology.has(Feature::NodeFailures) {
             return BTreeMap::new();
         }
         let (others, now) = (self.others(), Instant::now());

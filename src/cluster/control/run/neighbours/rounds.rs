@@ -10,9 +10,9 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Neighbours, ProbeResult, StatusChange, schedule};
-use leveret_base::{ClusterLevel, NodeId};
+use leveret_base::{Feature, NodeId};
 use leveret_replication::peer::CONNECTION_REFUSED;
-use leveret_topology::{NodeRecord, Topology};
+use leveret_topology::NodeRecord;
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before probing a node again that did not respond.
@@ -67,8 +67,7 @@ impl Neighbours {
         is_suspected: bool,
     ) -> BTreeSet<NodeId> {
         // Nodes of older releases do not report the members that they suspect.
-        if self.topology.read(Topology::level) < ClusterLevel::SIXTH
-            || members.len() <= schedule::PROBE_ALL_MAX
+        if !self.topology.has(Feature::SharedSuspicions) || members.len() <= schedule::PROBE_ALL_MAX
         {
             return BTreeSet::new();
         }

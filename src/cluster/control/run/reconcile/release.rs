@@ -16,9 +16,9 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 
-use leveret_base::{ClusterLevel, SetId};
+use leveret_base::{Feature, SetId};
 use leveret_raft::Group;
-use leveret_topology::{SetRecord, Topology};
+use leveret_topology::SetRecord;
 
 use crate::run::reconcile::Reconciler;
 use crate::run::reconcile::leftovers::Leftovers;
@@ -43,7 +43,7 @@ impl Reconciler {
         releases: &mut Releases,
         leftovers: &mut Leftovers,
     ) {
-        if self.cluster.topology().read(Topology::level) < ClusterLevel::SIXTH {
+        if !self.cluster.topology().has(Feature::ReplicaRelease) {
             return;
         }
         let before = std::mem::take(&mut releases.0);

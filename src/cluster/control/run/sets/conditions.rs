@@ -4,7 +4,7 @@ use crate::run::balance::{DISK_ALARM, DISK_FULL};
 use crate::run::moves::QueueRules;
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
-use leveret_base::SetId;
+use leveret_base::{Feature, SetId};
 use leveret_replication::load_report::SetLoad;
 use leveret_topology::{FailoverMode, QueueRecord, Topology};
 
@@ -117,7 +117,7 @@ impl Cluster {
     pub fn balance_status(&self) -> (Option<String>, Option<String>) {
         let Some(load) = self.load().summary() else {
             let level = self.topology.read(|topology| topology.level());
-            let reason = match level < leveret_base::ClusterLevel::SIXTH {
+            let reason = match !level.has(Feature::Scheduling) {
                 true => "scheduling needs feature level 6",
                 false => "this node has no recent answer from the controller",
             };

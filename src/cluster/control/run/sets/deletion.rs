@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, NodeId, QueueId, SetId};
+use leveret_base::{BrokerError, ErrorCode, Feature, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, NodeFailure};
 
 /// The interval at which a waiting deletion checks whether the members of its set have died.
@@ -25,7 +25,9 @@ impl Cluster {
     fn may_serve_apart(&self, set: SetId) -> bool {
         let members = self.topology.read(|topology| {
             let record = topology.members().set(set)?;
-            (topology.level() >= ClusterLevel::SEVENTH).then(|| record.members.clone())
+            topology
+                .has(Feature::TopologyLeases)
+                .then(|| record.members.clone())
         });
         let Some(members) = members else {
             return false;

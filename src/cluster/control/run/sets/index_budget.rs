@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leveret_base::{ClusterLevel, NodeId, SetId};
+use leveret_base::{Feature, NodeId, SetId};
 use leveret_queue::set::{Command, IndexBudget};
 
 use crate::run::sets::Cluster;
@@ -48,7 +48,7 @@ pub async fn run(cluster: Arc<Cluster>) {
                 .max(IndexBudget::SHARES_MIN);
             let must_change = handle.with(|replica| {
                 replica.is_leader()
-                    && replica.machine().level() >= ClusterLevel::SEVENTH
+                    && replica.machine().level().has(Feature::IndexBudget)
                     && replica.machine().budget_shares() != shares
             });
             if must_change == Some(true) {

@@ -21,7 +21,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use leveret_base::{ClusterLevel, QueueId, SetId};
+use leveret_base::{ClusterLevel, Feature, QueueId, SetId};
 use leveret_queue::set::{Command, IfMissing, QueueConfig};
 use leveret_topology::{NodeRecord, QueueRecord};
 
@@ -155,7 +155,9 @@ async fn find_missed_changes(
     handle: &SetHandle,
     first_version: &AtomicU64,
 ) -> Vec<Command> {
-    if handle.with(|replica| replica.machine().level()) < Some(ClusterLevel::SEVENTH) {
+    if handle.with(|replica| replica.machine().level().has(Feature::ConfigurationEpochs))
+        != Some(true)
+    {
         return Vec::new();
     }
     drop(
@@ -220,9 +222,7 @@ async fn synchronise(
         (settings_version, only)
     });
     // The node's lease covers its local set, so this happens before the change is answered.
-    if set.is_local()
-        && before.version != version
-        && cluster.topology.read(|topology| topology.level()) >= ClusterLevel::SEVENTH
+    if set.is_local() && before.version != version && cluster.topology.has(Feature::TopologyLeases)
     {
         cluster
             .options
@@ -230,7 +230,8 @@ async fn synchronise(
             .policies_epoch()
             .store(epoch, Ordering::Release);
     }
-    if level >= ClusterLevel::SEVENTH && only.as_ref().is_none_or(|only| !only.is_empty()) {
+    if level.has(Feature::ConfigurationEpochs) && only.as_ref().is_none_or(|only| !only.is_empty())
+    {
         // A queue may look right now, although an older configuration is on its way.
         handle
             .request(&Command::RequireEpoch { epoch, replaces })
@@ -329,7 +330,7 @@ impl Cluster {
         });
         (
             Box::new(config),
-            (level >= ClusterLevel::SEVENTH).then_some(epoch),
+            level.has(Feature::ConfigurationEpochs).then_some(epoch),
         )
     }
 
@@ -374,7 +375,7 @@ impl Cluster {
         let (mut nodes, sets) = self.records();
         let unreachable = self.neighbours.unreachable_ids();
         nodes.retain(|node| !unreachable.contains(&node.id));
-        if self.topology.read(|topology| topology.level()) < ClusterLevel::SEVENTH {
+        if !self.topology.has(Feature::TopologyLeases) {
             // There are no topology leases, and a node of an earlier release confirms no set.
             drop(
                 timeout(

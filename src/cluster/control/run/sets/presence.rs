@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::run::sets::Cluster;
-use leveret_base::{ClusterLevel, NodeId, SetId};
+use leveret_base::{Feature, NodeId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_replication::outbox::Outbox;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
@@ -203,7 +203,7 @@ pub async fn renew_in_sets(cluster: Arc<Cluster>) {
     let interval = cluster.presence.validity / (2 * CHECK_INS_PER_VALIDITY);
     loop {
         tokio::time::sleep(interval.clamp(CHECK_IN_INTERVAL_MIN, RENEW_CHECK_MAX)).await;
-        if cluster.topology.read(|topology| topology.level()) < ClusterLevel::SIXTH {
+        if !cluster.topology.has(Feature::FencingOfLostNodes) {
             continue;
         }
         for (set, outbox) in cluster.table.outboxes() {

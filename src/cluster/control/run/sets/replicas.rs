@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use leveret_base::{Millis, NodeId, SetId};
+use leveret_base::{Feature, Millis, NodeId, SetId};
 use leveret_log::PageFiles;
 use leveret_queue::set::{Reply, SetMachine};
 use leveret_raft::{Group, StateChecksum};
@@ -132,7 +132,7 @@ async fn start_set(
     };
     options.hub.host(set, hosted);
     let replica = Arc::clone(&clock);
-    let may_merge = move || replica.lock().machine().level() >= leveret_base::ClusterLevel::SIXTH;
+    let may_merge = move || replica.lock().machine().level().has(Feature::MergedBatches);
     let proposer = Proposer {
         outbox: Arc::clone(&outbox),
         group: group.clone(),

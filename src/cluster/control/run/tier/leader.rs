@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::{TierOptions, note_problem};
 use crate::run::sets::Cluster;
 use leveret_api_types::tier::{RECALL_PARAMETER, SetTierStatus};
-use leveret_base::{ClusterLevel, Millis, NodeId, SetId};
+use leveret_base::{Feature, Millis, NodeId, SetId};
 use leveret_bucket::Bucket;
 use leveret_queue::batch;
 use leveret_queue::set::SetMachine;
@@ -79,7 +79,8 @@ impl TierLeader {
                 replica.machine().tier().objects().next().is_some(),
             )
         })?;
-        if level < ClusterLevel::SEVENTH || !(has_objects || cluster.tier().bucket().is_some()) {
+        if !level.has(Feature::TieredStorage) || !(has_objects || cluster.tier().bucket().is_some())
+        {
             return None;
         }
         let term = group.leadership().borrow().term;
