@@ -19,6 +19,8 @@ pub mod peer;
 pub mod peer_replicas;
 pub mod proposer;
 pub mod queue_uses;
+#[cfg(test)]
+mod recorded_test;
 pub mod registry;
 pub mod remote;
 pub mod replica;

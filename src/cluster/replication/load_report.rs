@@ -1,8 +1,7 @@
 //! The load report that each node sends to the controller, and the summary that it gets in return.
 
-use bytes::BufMut;
-
-use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::coding::Trailing;
+use leveret_base::fields;
 use leveret_base::{Millis, NodeId, QueueId, SetId};
 
 /// The state of a node's CPU, disk and alarms.
@@ -133,148 +132,38 @@ impl ClusterLoad {
     }
 }
 
-/// A value in a load report or a summary.
-pub trait LoadCodec: Sized {
-    fn put(&self, out: &mut Vec<u8>);
-    fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated>;
-}
-
-/// Implements [`LoadCodec`] for a type that is written as one varint.
-macro_rules! wire_number {
-    ($($type:ty: $to:expr, $from:expr;)*) => {$(
-        impl LoadCodec for $type {
-            fn put(&self, out: &mut Vec<u8>) {
-                let to: fn(Self) -> u64 = $to;
-                out.put_varint(to(*self));
-            }
-
-            fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-                let from: fn(u64) -> Option<Self> = $from;
-                from(reader.varint()?).ok_or(Truncated)
-            }
-        }
-    )*};
-}
-
-wire_number! {
-    u64: |value| value, Some;
-    u8: u64::from, |value| value.try_into().ok();
-    bool: u64::from, |value| Some(value != 0);
-    Millis: |time| time.0, |value| Some(Millis(value));
-    NodeId: |id| id.0, |value| Some(NodeId(value));
-    QueueId: |id| id.0, |value| Some(QueueId(value));
-    SetId: |id| id.0.into(), |value| value.try_into().ok().map(SetId);
-}
-
-/// Implements [`LoadCodec`] for structures, which are written as their fields in this order.
-macro_rules! wire_fields {
-    ($($type:ty: $($field:ident),*;)*) => {$(
-        impl LoadCodec for $type {
-            fn put(&self, out: &mut Vec<u8>) {
-                $(self.$field.put(out);)*
-            }
-
-            fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-                Ok(Self { $($field: LoadCodec::get(reader)?),* })
-            }
-        }
-    )*};
-}
-
-wire_fields! {
-    NodeResources: cpu, disk_used, disk_free, memory_alarm, disk_alarm;
-    SetLoad: set, utilisation, rate, commit_micros, live_bytes, log_bytes;
-    QueueLoad: queue, rate, has_publishes, has_exclusive_consumer, is_empty;
-    LoadSample: sets, sent;
-    Decision: at, text;
-    ClusterLoad: mode, waiting, nodes, sets;
-}
-
-fn get_if_present<T: LoadCodec + Default>(reader: &mut Reader<'_>) -> Result<T, Truncated> {
-    if reader.is_empty() {
-        Ok(T::default())
-    } else {
-        T::get(reader)
-    }
-}
-
-/// A report must be the end of its request, because its last fields are optional.
-impl LoadCodec for LoadReport {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.node.put(out);
-        self.resources.put(out);
-        self.leads.put(out);
-        self.sample.put(out);
-        self.last_decision.put(out);
-        if !(self.disk_times.is_empty() && self.blocked_by.is_empty()) {
-            self.disk_times.put(out);
-            self.blocked_by.put(out);
-        }
-    }
-
-    fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        Ok(Self {
-            node: LoadCodec::get(reader)?,
-            resources: LoadCodec::get(reader)?,
-            leads: LoadCodec::get(reader)?,
-            sample: LoadCodec::get(reader)?,
-            last_decision: LoadCodec::get(reader)?,
-            disk_times: get_if_present(reader)?,
-            blocked_by: get_if_present(reader)?,
-        })
-    }
-}
-
-impl LoadCodec for String {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.put_blob(self.as_bytes());
-    }
-
-    fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        reader.text()
-    }
-}
-
-impl<A: LoadCodec, B: LoadCodec> LoadCodec for (A, B) {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.0.put(out);
-        self.1.put(out);
-    }
-
-    fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        Ok((A::get(reader)?, B::get(reader)?))
-    }
-}
-
-impl<T: LoadCodec> LoadCodec for Option<T> {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.put_u8(u8::from(self.is_some()));
-        if let Some(value) = self {
-            value.put(out);
-        }
-    }
-
-    fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        reader.flag()?.then(|| T::get(reader)).transpose()
-    }
-}
-
-impl<T: LoadCodec> LoadCodec for Vec<T> {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.len() as u64);
-        for item in self {
-            item.put(out);
-        }
-    }
-
-    fn get(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        let mut items = Self::new();
-        for _ in 0..reader.varint()? {
-            items.push(T::get(reader)?);
-        }
-        Ok(items)
-    }
-}
+// A report must be the end of its request, because its last fields are optional.
+fields!(LoadReport { node, resources, leads, sample, last_decision, disk_times as Trailing, blocked_by as Trailing });
+fields!(NodeResources {
+    cpu,
+    disk_used,
+    disk_free,
+    memory_alarm,
+    disk_alarm
+});
+fields!(SetLoad {
+    set,
+    utilisation,
+    rate,
+    commit_micros,
+    live_bytes,
+    log_bytes
+});
+fields!(QueueLoad {
+    queue,
+    rate,
+    has_publishes,
+    has_exclusive_consumer,
+    is_empty
+});
+fields!(LoadSample { sets, sent });
+fields!(Decision { at, text });
+fields!(ClusterLoad {
+    mode,
+    waiting,
+    nodes,
+    sets
+});
 
 #[cfg(test)]
 mod test {

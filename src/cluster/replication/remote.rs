@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use leveret_base::coding::Stored;
 use leveret_base::{HashMap, Millis, NodeId, PipeId, Position, PositionRun, SetId};
 use leveret_queue::set::{Reply, receiver_of};
 use leveret_runtime::Supervisor;
@@ -249,7 +250,10 @@ impl RemoteSet {
             owner: progress.owner,
             knows_misrouted: true,
         };
-        let opened = self.links.watch(node, self.set(), request.encode()).await;
+        let opened = self
+            .links
+            .watch(node, self.set(), request.to_bytes().into())
+            .await;
         let mut messages = match opened {
             Ok(messages) => messages,
             Err(error) => {
@@ -259,7 +263,7 @@ impl RemoteSet {
         };
         let Some(head) = next(&mut messages)
             .await
-            .and_then(|bytes| WatchHeader::decode(&bytes).ok())
+            .and_then(|bytes| WatchHeader::from_bytes(&bytes).ok())
         else {
             return false;
         };

@@ -12,7 +12,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::queue_uses::{QueueUse, QueueUses};
-use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::coding::CodecError;
+use leveret_base::coding::{Reader, Stored, Writer};
 use leveret_base::{Feature, Millis, NodeId, PipeId, QueueId, SetId};
 use leveret_queue::Meta;
 use leveret_queue::batch::{Batch, BatchError, BatchItem};
@@ -250,24 +251,6 @@ const SNAPSHOT_VERSION_EPOCHS: u8 = 2;
 /// The version with the number of recoveries and the failed nodes, written from feature level 7 on.
 const SNAPSHOT_VERSION_FAILURES: u8 = 3;
 
-fn put_by_node(out: &mut Vec<u8>, by_node: &BTreeMap<NodeId, (u64, u64)>) {
-    out.put_varint(by_node.len() as u64);
-    for (node, (incarnation, value)) in by_node {
-        out.put_varint(node.0);
-        out.put_varint(*incarnation);
-        out.put_varint(*value);
-    }
-}
-
-fn get_by_node(reader: &mut Reader<'_>) -> Result<BTreeMap<NodeId, (u64, u64)>, Truncated> {
-    let mut by_node = BTreeMap::new();
-    for _ in 0..reader.varint()? {
-        let node = NodeId(reader.varint()?);
-        by_node.insert(node, (reader.varint()?, reader.varint()?));
-    }
-    Ok(by_node)
-}
-
 /// The value that `by_node` has for this incarnation of a node, or 0.
 fn value_for_pipe(by_node: &BTreeMap<NodeId, (u64, u64)>, pipe: PipeId) -> u64 {
     match by_node.get(&pipe.node) {
@@ -424,19 +407,19 @@ impl TopologyReplica {
         pipe.incarnation >= known && seq == self.last_seq(pipe) + 1
     }
 
-    fn restore_from(&mut self, bytes: &[u8]) -> Result<(), Truncated> {
+    fn restore_from(&mut self, bytes: &[u8]) -> Result<(), CodecError> {
         let mut reader = Reader::new(bytes);
         let version = reader.u8()?;
         if !(SNAPSHOT_VERSION..=SNAPSHOT_VERSION_FAILURES).contains(&version) {
-            return Err(Truncated);
+            return Err(CodecError::UnknownVersion(version));
         }
         self.last = Millis(reader.u64()?);
         self.shared.clock.store(self.last.0, Ordering::Release);
-        self.pipes = get_by_node(&mut reader)?;
+        self.pipes = Stored::get(&mut reader)?;
         self.epochs.clear();
         self.recoveries = 0;
         if version >= SNAPSHOT_VERSION_EPOCHS {
-            self.epochs = get_by_node(&mut reader)?;
+            self.epochs = Stored::get(&mut reader)?;
         }
         let mut closed_at = BTreeMap::new();
         if version >= SNAPSHOT_VERSION_FAILURES {
@@ -447,7 +430,7 @@ impl TopologyReplica {
         }
         *self.shared.closed_at.lock() = closed_at;
         let mut topology = Topology::new();
-        topology.restore(reader.rest()).map_err(|_| Truncated)?;
+        topology.restore(reader.rest())?;
         {
             let mut current = self.shared.topology.write();
             topology.continue_versions_of(&current);
@@ -522,9 +505,9 @@ impl Machine for TopologyReplica {
             SNAPSHOT_VERSION
         });
         out.put_u64_le(self.last.0);
-        put_by_node(&mut out, &self.pipes);
+        self.pipes.put(&mut out);
         if has_epochs {
-            put_by_node(&mut out, &self.epochs);
+            self.epochs.put(&mut out);
         }
         if self.records_failures() {
             out.put_varint(self.recoveries);

@@ -1,19 +1,56 @@
 //! A bounds-checked reader for all binary formats, and the matching writers. Integers are little-endian or LEB128 varints.
 //!
+//! A structure that is stored or sent lists its fields once, in [`fields!`](crate::fields) or [`variants!`](crate::variants). Only publishes,
+//! log records and packed flags have hand-written encoders.
+//!
 //! Every length is checked against the remaining input before anything is allocated or sliced.
 
+mod formats;
+mod macros;
+mod stored;
+
 use bytes::BufMut;
+
+pub use self::formats::{
+    Bits, Boxed, DefaultIsNone, Fixed, Format, List, Map, Maybe, Nested, Plain, PlusOne, Raw,
+    Trailing,
+};
+pub use self::stored::{Stored, Translation, put_all};
 
 /// The input ended before the value did, or a varint is longer than 10 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("input ends inside a value")]
 pub struct Truncated;
 
+/// The reason why bytes are not a valid [`Stored`] value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CodecError {
+    /// The input ends inside a value, or text is not UTF-8.
+    #[error(transparent)]
+    Truncated(#[from] Truncated),
+    /// Written by a newer release.
+    #[error("unknown version {0}")]
+    UnknownVersion(u8),
+    /// No such command, value type or kind.
+    #[error("unknown tag {0}")]
+    UnknownTag(u8),
+    /// Tables nested deeper than `TABLE_DEPTH_MAX`.
+    #[error("tables nested too deep")]
+    TooDeep,
+    /// A table name longer than 255 bytes.
+    #[error("name longer than 255 bytes")]
+    NameTooLong,
+    /// A value is out of range, or contradicts another.
+    #[error("invalid or inconsistent value")]
+    Inconsistent,
+}
+
 /// Reads values from the front of a byte slice.
 #[derive(Clone, Copy, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
     start_len: usize,
+    translation: Option<&'a dyn Translation>,
 }
 
 macro_rules! fixed {
@@ -38,7 +75,23 @@ impl<'a> Reader<'a> {
         Self {
             rest: bytes,
             start_len: bytes.len(),
+            translation: None,
         }
+    }
+
+    /// Returns a reader that translates every [`Stored`] time and position.
+    #[must_use]
+    pub fn translating(self, translation: Option<&'a impl Translation>) -> Self {
+        Self {
+            translation: translation.map(|to| to as _),
+            ..self
+        }
+    }
+
+    /// Returns the reader's translation, if it has one of this type.
+    #[must_use]
+    pub fn translation<T: Translation>(&self) -> Option<&'a T> {
+        (self.translation? as &dyn std::any::Any).downcast_ref()
     }
 
     /// Bytes consumed so far.
@@ -67,6 +120,7 @@ impl<'a> Reader<'a> {
     fixed!(u32, u32);
     fixed!(u64, u64);
     fixed!(i64, i64);
+    fixed!(u128, u128);
 
     /// Reads a LEB128 varint.
     ///

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use bytes::BufMut;
 
+use leveret_base::coding::Stored;
 use leveret_base::coding::{Reader, Truncated};
 use leveret_base::{ClusterLevel, NodeId, PipeId};
 use leveret_cluster::Membership;
@@ -437,7 +438,7 @@ fn encode(
     out.put_u64_le(token);
     let mut formation = Vec::new();
     if let Some(membership) = membership {
-        membership.formation.encode(&mut formation);
+        membership.formation.put(&mut formation);
     }
     out.put_u32_le(formation.len() as u32);
     out.put_slice(&formation);

@@ -2,9 +2,7 @@
 
 mod codec;
 pub(crate) mod settings;
-pub(crate) mod settings_codec;
 
-pub(super) use self::codec::{get_texts, put_texts};
 use super::members::MembersCommand;
 use super::scheduling::SchedulingCommand;
 use crate::access::keys::KeyCommand;
@@ -13,31 +11,7 @@ use crate::queue::pause::PauseQueue;
 use crate::queue::record::{ExchangeName, QueueRecord};
 use crate::queue::settings::UpdateQueue;
 use leveret_amqp::FieldTable;
-use leveret_base::coding::Truncated;
 use leveret_base::{BrokerError, NodeId, QueueId, SessionId, SetId};
-
-/// An error decoding a topology command or snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CodecError {
-    /// The input ends inside a value, or text is not UTF-8.
-    #[error(transparent)]
-    Truncated(#[from] Truncated),
-    /// Written by a newer release.
-    #[error("unknown version {0}")]
-    UnknownVersion(u8),
-    /// No such command, value type or kind.
-    #[error("unknown tag {0}")]
-    UnknownTag(u8),
-    /// Tables nested deeper than `TABLE_DEPTH_MAX`.
-    #[error("tables nested too deep")]
-    TooDeep,
-    /// A table name longer than 255 bytes.
-    #[error("name longer than 255 bytes")]
-    NameTooLong,
-    /// A snapshot that contradicts itself.
-    #[error("inconsistent snapshot")]
-    Inconsistent,
-}
 
 /// The default vhost and user, with the user's permissions, that the first node creates in an empty topology.
 #[derive(Clone, Debug, PartialEq, Eq)]

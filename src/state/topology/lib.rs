@@ -43,10 +43,11 @@ pub use access::{
     OPERATOR, Permission, Permissions, Resource, TopicPermissions, User, display_user_name,
 };
 pub use command::{
-    Bind, CodecError, DeclareExchange, DeclareQueue, Destination, InitialDefinitions, Removed,
-    TopologyCommand, TopologyReply,
+    Bind, DeclareExchange, DeclareQueue, Destination, InitialDefinitions, Removed, TopologyCommand,
+    TopologyReply,
 };
 pub use delayed::{delayed_queue, delayed_queue_arguments};
+pub use leveret_base::coding::CodecError;
 pub use members::layout::{
     Layout, NodeProfile, NodeRole, TOPOLOGY_VOTERS, ZONES_MIN, without_even_voter,
 };

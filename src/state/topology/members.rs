@@ -10,16 +10,14 @@ pub(crate) mod layout;
 pub(crate) mod retirement;
 pub(crate) mod table;
 
-use bytes::BufMut;
-
-use super::command::{CodecError, Removed, TopologyReply};
+use super::command::{Removed, TopologyReply};
 use super::{RetireSet, Runners, Topology};
 use crate::Exchange;
 use crate::members::layout::NodeProfile;
-use crate::queue::parts::{get_parts, put_parts};
 use crate::queue::record::{Part, QueueRecord};
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::{CodecError, Fixed, Reader, Stored};
 use leveret_base::{BrokerError, ClusterLevel, Feature, NodeId, QueueId, SetId};
+use leveret_base::{fields, variants};
 
 /// The intended role of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,49 +133,6 @@ impl SetRecord {
     pub const COUNT_MAX: usize = 1023;
     /// Number of replicas of a broker set, if there are enough nodes.
     pub const REPLICAS: usize = 3;
-
-    pub(super) fn encode(&self, out: &mut impl BufMut) {
-        out.put_u32_le(self.id.0);
-        out.put_varint(self.members.len() as u64);
-        for node in &self.members {
-            out.put_varint(node.0);
-        }
-        out.put_varint(self.leader.0);
-        out.put_varint(self.generation);
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let id = SetId(reader.u32()?);
-        let mut members = Vec::new();
-        for _ in 0..reader.varint()? {
-            members.push(NodeId(reader.varint()?));
-        }
-        Ok(Self {
-            id,
-            members,
-            leader: NodeId(reader.varint()?),
-            generation: reader.varint()?,
-        })
-    }
-}
-
-impl NodeState {
-    pub(super) fn encode(self) -> u8 {
-        match self {
-            Self::Active => 0,
-            Self::Draining => 1,
-            Self::Leaving => 2,
-        }
-    }
-
-    pub(super) fn decode(byte: u8) -> Result<Self, CodecError> {
-        match byte {
-            0 => Ok(Self::Active),
-            1 => Ok(Self::Draining),
-            2 => Ok(Self::Leaving),
-            other => Err(CodecError::UnknownTag(other)),
-        }
-    }
 }
 
 impl NodeRecord {
@@ -192,49 +147,15 @@ impl NodeRecord {
     pub fn is_leaving(&self) -> bool {
         self.state == NodeState::Leaving || self.is_nameless()
     }
-
-    pub(super) fn encode(&self, out: &mut impl BufMut) {
-        out.put_varint(self.id.0);
-        out.put_blob(self.name.as_bytes());
-        out.put_blob(self.address.as_bytes());
-        out.put_u64_le(self.token);
-        out.put_varint(self.incarnation);
-        out.put_u8(self.state.encode());
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        Ok(Self {
-            id: NodeId(reader.varint()?),
-            name: reader.text()?,
-            address: reader.text()?,
-            token: reader.u64()?,
-            incarnation: reader.varint()?,
-            state: NodeState::decode(reader.u8()?)?,
-        })
-    }
 }
 
 impl Formation {
-    /// Appends its bytes.
-    pub fn encode(&self, out: &mut impl BufMut) {
-        out.put_u64_le(self.cluster);
-        out.put_varint(self.nodes.len() as u64);
-        for node in &self.nodes {
-            node.encode(out);
-        }
-    }
-
     /// Decodes a formation.
     ///
     /// # Errors
     /// [`CodecError`] if the bytes are not one.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let cluster = reader.u64()?;
-        let mut nodes = Vec::new();
-        for _ in 0..reader.varint()? {
-            nodes.push(NodeRecord::decode(reader)?);
-        }
-        Ok(Self { cluster, nodes })
+        Self::get(reader)
     }
 }
 
@@ -273,119 +194,6 @@ pub enum MembersCommand {
     RetireSet(RetireSet),
     /// Assigns runtime parameters to the nodes that run them (from feature level 6 on). Reply: `Done`.
     AssignRunners(Runners),
-}
-
-impl MembersCommand {
-    pub(super) fn encode(&self, out: &mut impl BufMut) {
-        match self {
-            Self::Form(formation) => {
-                out.put_u8(1);
-                formation.encode(out);
-            }
-            Self::AddNode {
-                name,
-                address,
-                token,
-            } => {
-                out.put_u8(2);
-                out.put_blob(name.as_bytes());
-                out.put_blob(address.as_bytes());
-                out.put_u64_le(*token);
-            }
-            Self::RemoveNode { node } => {
-                out.put_u8(3);
-                out.put_varint(node.0);
-            }
-            Self::SetState { node, state } => {
-                out.put_u8(4);
-                out.put_varint(node.0);
-                out.put_u8(state.encode());
-            }
-            Self::SetProfile { node, profile } => {
-                out.put_u8(50);
-                out.put_varint(node.0);
-                profile.encode(out);
-            }
-            Self::CloseNode { node, incarnation } => {
-                out.put_u8(5);
-                out.put_varint(node.0);
-                out.put_varint(*incarnation);
-            }
-            Self::PutSet(set) => {
-                out.put_u8(6);
-                set.encode(out);
-            }
-            Self::SetParts { queue, parts } => {
-                out.put_u8(7);
-                out.put_varint(queue.0);
-                put_parts(out, parts);
-            }
-            Self::ReplaceParts {
-                queue,
-                expected,
-                parts,
-            } => {
-                out.put_u8(20);
-                out.put_varint(queue.0);
-                put_parts(out, expected);
-                put_parts(out, parts);
-            }
-            Self::EnableLevel { level } => {
-                out.put_u8(8);
-                out.put_u8(level.0);
-            }
-            Self::RetireSet(request) => {
-                out.put_u8(70);
-                request.encode(out);
-            }
-            Self::AssignRunners(runners) => {
-                out.put_u8(71);
-                runners.encode(out);
-            }
-        }
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        Ok(match reader.u8()? {
-            1 => Self::Form(Formation::decode(reader)?),
-            2 => Self::AddNode {
-                name: reader.text()?,
-                address: reader.text()?,
-                token: reader.u64()?,
-            },
-            3 => Self::RemoveNode {
-                node: NodeId(reader.varint()?),
-            },
-            4 => Self::SetState {
-                node: NodeId(reader.varint()?),
-                state: NodeState::decode(reader.u8()?)?,
-            },
-            50 => Self::SetProfile {
-                node: NodeId(reader.varint()?),
-                profile: NodeProfile::decode(reader)?,
-            },
-            5 => Self::CloseNode {
-                node: NodeId(reader.varint()?),
-                incarnation: reader.varint()?,
-            },
-            6 => Self::PutSet(SetRecord::decode(reader)?),
-            7 => Self::SetParts {
-                queue: QueueId(reader.varint()?),
-                parts: get_parts(reader)?,
-            },
-            20 => Self::ReplaceParts {
-                queue: QueueId(reader.varint()?),
-                expected: get_parts(reader)?,
-                parts: get_parts(reader)?,
-            },
-            8 => Self::EnableLevel {
-                level: ClusterLevel(reader.u8()?),
-            },
-            70 => Self::RetireSet(RetireSet::decode(reader)?),
-            71 => Self::AssignRunners(Runners::decode(reader)?),
-            other => return Err(CodecError::UnknownTag(other)),
-        })
-    }
 }
 
 impl Topology {
@@ -435,3 +243,22 @@ impl Topology {
         }
     }
 }
+
+variants!(MembersCommand {
+    1 => Form(formation),
+    2 => AddNode { name, address, token as Fixed },
+    3 => RemoveNode { node },
+    4 => SetState { node, state },
+    5 => CloseNode { node, incarnation },
+    6 => PutSet(set),
+    7 => SetParts { queue, parts },
+    8 => EnableLevel { level },
+    20 => ReplaceParts { queue, expected, parts },
+    50 => SetProfile { node, profile },
+    70 => RetireSet(request),
+    71 => AssignRunners(runners),
+});
+fields!(Formation { cluster as Fixed, nodes });
+fields!(NodeRecord { id, name, address, token as Fixed, incarnation, state });
+fields!(SetRecord { id as Fixed, members, leader, generation });
+variants!(NodeState { 0 => Active, 1 => Draining, 2 => Leaving });

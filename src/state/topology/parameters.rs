@@ -4,11 +4,13 @@ pub(crate) mod runners;
 
 use std::collections::BTreeMap;
 
-use crate::table::{get_value, put_value, text};
-use crate::{CodecError, Parameter, ParameterKey, Runners};
+use crate::table::TableValue;
+use crate::table::text;
+use crate::{Parameter, ParameterKey, Runners};
 use leveret_amqp::AMQPValue;
 use leveret_base::NodeId;
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::{CodecError, Map, Plain, Reader, Stored};
+use leveret_base::fields;
 
 /// The parameters, and the nodes that run them.
 #[derive(Debug, Default)]
@@ -106,40 +108,12 @@ impl ParameterTable {
             .retain(|key, _| self.parameters.contains_key(key));
     }
 
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.parameters.len() as u64);
-        for ((component, vhost, name), value) in &self.parameters {
-            for text in [component, vhost, name] {
-                out.put_blob(text.as_bytes());
-            }
-            put_value(out, value);
-        }
-        out.put_varint(self.globals.len() as u64);
-        for (name, value) in &self.globals {
-            out.put_blob(name.as_bytes());
-            put_value(out, value);
-        }
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let mut table = Self::default();
-        for _ in 0..reader.varint()? {
-            let key = (reader.text()?, reader.text()?, reader.text()?);
-            table.parameters.insert(key, get_value(reader)?);
-        }
-        for _ in 0..reader.varint()? {
-            let name = reader.text()?;
-            table.globals.insert(name, get_value(reader)?);
-        }
-        Ok(table)
-    }
-
     pub(crate) fn encode_runners(&self, out: &mut Vec<u8>) {
-        self.runners.encode(out);
+        self.runners.put(out);
     }
 
     pub(crate) fn decode_runners(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
-        self.runners = Runners::decode(reader)?;
+        self.runners = Stored::get(reader)?;
         Ok(())
     }
 
@@ -150,6 +124,8 @@ impl ParameterTable {
         Some(String::from_utf8_lossy(name).into_owned())
     }
 }
+
+fields!(ParameterTable { parameters as Map<Plain, TableValue>, globals as Map<Plain, TableValue> } + { runners });
 
 #[cfg(test)]
 mod test {

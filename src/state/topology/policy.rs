@@ -20,8 +20,11 @@ use crate::policy::keys::{
 };
 use crate::queue::delivery_limits::{lower_rate, merge_bursts};
 use crate::queue::record::{QueueKind, QueueRecord};
+use crate::table::Table;
 use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_base::coding::{CodecError, Fixed, Reader, Stored, Writer};
 use leveret_base::{ClusterLevel, Feature};
+use leveret_base::{fields, variants};
 
 /// Distinguishes user policies from operator policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -411,5 +414,18 @@ impl<'a> PolicyMatcher<'a> {
         let effective_policy = merge_policies(&pair);
         self.cache.push((pair, effective_policy.clone()));
         effective_policy
+    }
+}
+
+fields!(Policy { vhost, name, pattern, apply_to, priority as Fixed, definition as Table });
+variants!(PolicyScope { 0 => User, 1 => Operator });
+
+impl Stored for ApplyTo {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_blob(self.name().as_bytes());
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Self::from_name(&from.text()?).map_err(|_| CodecError::Inconsistent)
     }
 }

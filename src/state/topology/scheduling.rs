@@ -2,14 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use bytes::BufMut;
-
-use super::command::{CodecError, TopologyReply};
+use super::command::TopologyReply;
 use super::table::{integer, lookup, text};
 use super::{MemberTable, QueueTable, Version};
 use crate::queue::record::QueueRecord;
-use leveret_base::coding::{Reader, Writer};
 use leveret_base::{QueueId, SetId};
+use leveret_base::{fields, variants};
 
 /// A change to the scheduling state. The reply is `Done`, also if the subject no longer exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,37 +34,6 @@ pub enum FailoverMode {
 pub struct Scheduling {
     unavailable: BTreeSet<SetId>,
     pinned: BTreeSet<QueueId>,
-}
-
-impl SchedulingCommand {
-    pub(super) fn encode(self, out: &mut impl BufMut) {
-        let (tag, id, flag) = match self {
-            Self::MarkUnavailable { set, unavailable } => (1, u64::from(set.0), unavailable),
-            Self::Pin { queue, pinned } => (2, queue.0, pinned),
-        };
-        out.put_u8(tag);
-        out.put_varint(id);
-        out.put_flag(flag);
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        Ok(match reader.u8()? {
-            1 => Self::MarkUnavailable {
-                set: get_set(reader)?,
-                unavailable: reader.flag()?,
-            },
-            2 => Self::Pin {
-                queue: QueueId(reader.varint()?),
-                pinned: reader.flag()?,
-            },
-            other => return Err(CodecError::UnknownTag(other)),
-        })
-    }
-}
-
-fn get_set(reader: &mut Reader<'_>) -> Result<SetId, CodecError> {
-    let id = u32::try_from(reader.varint()?);
-    id.map(SetId).map_err(|_| CodecError::Inconsistent)
 }
 
 fn set_membership<T: Ord>(all: &mut BTreeSet<T>, value: T, is_member: bool) -> bool {
@@ -160,27 +127,6 @@ impl Scheduling {
         self.pinned.extend(spread.map(|queue| queue.id));
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.unavailable.len() as u64);
-        for set in &self.unavailable {
-            out.put_varint(u64::from(set.0));
-        }
-        out.put_varint(self.pinned.len() as u64);
-        for queue in &self.pinned {
-            out.put_varint(queue.0);
-        }
-    }
-
-    pub(super) fn decode(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
-        for _ in 0..reader.varint()? {
-            self.unavailable.insert(get_set(reader)?);
-        }
-        for _ in 0..reader.varint()? {
-            self.pinned.insert(QueueId(reader.varint()?));
-        }
-        Ok(())
-    }
-
     /// Returns the queues that an operator has placed.
     pub fn pinned(&self) -> impl Iterator<Item = QueueId> + '_ {
         self.pinned.iter().copied()
@@ -190,3 +136,9 @@ impl Scheduling {
         self.pinned.remove(&queue);
     }
 }
+
+variants!(SchedulingCommand { 1 => MarkUnavailable { set, unavailable }, 2 => Pin { queue, pinned } });
+fields!(Scheduling {
+    unavailable,
+    pinned
+});

@@ -11,21 +11,19 @@
 //!   shovels, the layout of the nodes, the scheduling state, and the state of MQTT if there is any.
 //! - Version 7 is written from feature level 7 on, and has the records of deleted queues and MQTT's shards before the other state of MQTT.
 
+use std::sync::Arc;
+
 use bytes::BufMut;
 
 use super::access::{Permission, Permissions, TopicPermissions, User};
-use super::command::{CodecError, get_texts, put_texts};
-use super::pattern::Pattern;
-use super::table::{get_table, put_table};
 use super::{QueueTable, Topology, Version, Vhost};
-use crate::access::password::Hashing;
-use crate::command::settings_codec::{get_int, get_optional, put_int, put_optional};
 use crate::queue::deleted::DeletedQueues;
-use crate::queue::parts::{get_parts, put_parts};
 use crate::queue::record::{DeadLetterTarget, QueueKind, QueueRecord};
-use crate::queue::settings::QueueSettings;
-use leveret_base::coding::{Reader, Writer};
-use leveret_base::{ClusterLevel, Digest, NodeId, QueueId, SessionId};
+use crate::table::Table;
+use leveret_amqp::FieldTable;
+use leveret_base::coding::{CodecError, Fixed, Format, List, Maybe, Reader, Stored, Writer};
+use leveret_base::{ClusterLevel, Digest, QueueId, SessionId};
+use leveret_base::{fields, stored_as};
 
 const VERSION: u8 = 7;
 /// The format without deleted queues and home sets.
@@ -59,16 +57,16 @@ impl Topology {
         self.vhosts.all().for_each(|vhost| vhost.encode(&mut out));
         out.put_varint(self.users.users().len() as u64);
         for user in self.users.users() {
-            put_user(&mut out, user);
+            user.put(&mut out);
         }
         out.put_varint(self.queues.count());
         for queue in self.queues.all() {
-            put_queue(&mut out, queue);
+            queue.put(&mut out);
         }
         self.vhosts
             .all()
             .for_each(|vhost| vhost.encode_bindings(&mut out));
-        self.parameters.encode(&mut out);
+        self.parameters.put(&mut out);
         if !is_first_level {
             out.put_u8(self.level.0);
         }
@@ -78,11 +76,11 @@ impl Topology {
             self.vhosts.encode_accounts(&mut out);
         }
         if self.level >= ClusterLevel::SIXTH {
-            self.members.layout().encode(&mut out);
+            self.members.layout().put(&mut out);
             self.queues.encode_pauses(&mut out);
             self.members.encode_retirements(&mut out);
             self.parameters.encode_runners(&mut out);
-            self.scheduling.encode(&mut out);
+            self.scheduling.put(&mut out);
             if self.level >= ClusterLevel::SEVENTH {
                 self.deleted.encode(&mut out);
                 self.queues.encode_homes(&mut out);
@@ -129,8 +127,11 @@ impl Topology {
         for _ in 0..reader.varint()? {
             topology.vhosts.insert(Vhost::decode(reader, has_settings)?);
         }
-        let users = (0..reader.varint()?).map(|_| get_user(reader, has_settings));
-        topology.users = users.collect::<Result<_, _>>()?;
+        let users: Vec<User> = match has_settings {
+            true => Stored::get(reader)?,
+            false => List::<WithoutSettings>::get(reader)?,
+        };
+        topology.users = users.into_iter().collect();
         for _ in 0..reader.varint()? {
             let queue = get_queue(reader, &topology)?;
             topology.insert_queue(queue);
@@ -139,7 +140,7 @@ impl Topology {
             vhost.decode_bindings(reader, &topology.queues)?;
         }
         if has_settings {
-            topology.parameters = crate::ParameterTable::decode(reader)?;
+            topology.parameters = Stored::get(reader)?;
         }
         if version >= VERSION_WITH_LEVEL {
             topology.level = ClusterLevel(reader.u8()?);
@@ -154,7 +155,7 @@ impl Topology {
             topology.queues.decode_pauses(reader)?;
             topology.members.decode_retirements(reader)?;
             topology.parameters.decode_runners(reader)?;
-            topology.scheduling.decode(reader)?;
+            topology.scheduling = Stored::get(reader)?;
             if version == VERSION {
                 topology.deleted = DeletedQueues::decode(reader, &topology)?;
                 topology.queues.decode_homes(reader)?;
@@ -169,147 +170,98 @@ impl Topology {
     }
 }
 
-pub(super) fn put_option(out: &mut Vec<u8>, text: Option<&str>) {
-    out.put_flag(text.is_some());
-    if let Some(text) = text {
-        out.put_blob(text.as_bytes());
+fields!(User {
+    name,
+    password_hash,
+    tags,
+    permissions,
+    hashing,
+    topic_permissions,
+    max_connections as Maybe<Fixed>,
+    max_channels as Maybe<Fixed>,
+    created_version,
+});
+fields!(TopicPermissions { write, read });
+stored_as!(
+    Permissions as [String; 3],
+    |permissions| [Permission::Configure, Permission::Write, Permission::Read]
+        .map(|kind| permissions.pattern(kind).to_owned()),
+    |[configure, write, read]| Self::new(configure, write, read)
+);
+
+/// A user in a snapshot of version 2.
+struct WithoutSettings;
+
+fields!(WithoutSettings for User { name, password_hash, tags, permissions }
+    + { hashing, topic_permissions, max_connections, max_channels, created_version });
+
+// The other fields are in later sections, or are derived.
+fields!(QueueRecord {
+    id,
+    vhost,
+    name,
+    durable,
+    exclusive as QueueField,
+    auto_delete,
+    kind,
+    arguments as QueueField,
+    parts,
+    node,
+    incarnation,
+    dead_letter,
+} + { home, has_failed_over, keys, effective, settings, pause });
+fields!(DeadLetterTarget {
+    exchange,
+    routing_key
+});
+
+/// The fields of a queue's record that have an encoding of their own.
+struct QueueField;
+
+/// The number follows even if the queue has no owner.
+impl Format<Option<SessionId>> for QueueField {
+    fn put(owner: &Option<SessionId>, out: &mut Vec<u8>) {
+        (owner.is_some(), owner.unwrap_or_default()).put(out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Option<SessionId>, CodecError> {
+        let (is_exclusive, owner): (bool, _) = Stored::get(from)?;
+        Ok(is_exclusive.then_some(owner))
     }
 }
 
-pub(super) fn get_option(reader: &mut Reader<'_>) -> Result<Option<String>, CodecError> {
-    Ok(if reader.flag()? {
-        Some(reader.text()?)
-    } else {
-        None
-    })
-}
+impl Format<Arc<FieldTable>> for QueueField {
+    fn put(arguments: &Arc<FieldTable>, out: &mut Vec<u8>) {
+        Table::put(arguments, out);
+    }
 
-fn put_user(out: &mut Vec<u8>, user: &User) {
-    out.put_blob(user.name.as_bytes());
-    out.put_blob(user.password_hash.as_bytes());
-    put_texts(out, &user.tags);
-    out.put_varint(user.permissions.len() as u64);
-    for (vhost, permissions) in &user.permissions {
-        out.put_blob(vhost.as_bytes());
-        for permission in [Permission::Configure, Permission::Write, Permission::Read] {
-            out.put_blob(permissions.pattern(permission).as_bytes());
-        }
-    }
-    out.put_blob(user.hashing.name().as_bytes());
-    out.put_varint(user.topic_permissions.len() as u64);
-    for ((vhost, exchange), topic_permissions) in &user.topic_permissions {
-        for text in [
-            vhost,
-            exchange,
-            topic_permissions.write.source(),
-            topic_permissions.read.source(),
-        ] {
-            out.put_blob(text.as_bytes());
-        }
-    }
-    put_optional(out, user.max_connections.as_ref(), put_int);
-    put_optional(out, user.max_channels.as_ref(), put_int);
-    out.put_varint(user.created_version);
-}
-
-fn get_user(reader: &mut Reader<'_>, has_settings: bool) -> Result<User, CodecError> {
-    let mut user = User {
-        name: reader.text()?,
-        password_hash: reader.text()?,
-        tags: get_texts(reader)?,
-        ..User::default()
-    };
-    for _ in 0..reader.varint()? {
-        let vhost = reader.text()?;
-        let permissions = Permissions::new(reader.text()?, reader.text()?, reader.text()?);
-        user.permissions.insert(vhost, permissions);
-    }
-    if has_settings {
-        user.hashing = Hashing::from_name(&reader.text()?).ok_or(CodecError::Inconsistent)?;
-        for _ in 0..reader.varint()? {
-            let key = (reader.text()?, reader.text()?);
-            let topic_permissions = TopicPermissions {
-                write: Pattern::new(reader.text()?),
-                read: Pattern::new(reader.text()?),
-            };
-            user.topic_permissions.insert(key, topic_permissions);
-        }
-        user.max_connections = get_optional(reader, get_int)?;
-        user.max_channels = get_optional(reader, get_int)?;
-        user.created_version = reader.varint()?;
-    }
-    Ok(user)
-}
-
-pub(super) fn put_queue(out: &mut Vec<u8>, queue: &QueueRecord) {
-    out.put_varint(queue.id.0);
-    out.put_blob(queue.vhost.as_bytes());
-    out.put_blob(queue.name.as_bytes());
-    out.put_flag(queue.durable);
-    out.put_flag(queue.exclusive.is_some());
-    out.put_varint(queue.exclusive.unwrap_or_default().0);
-    out.put_flag(queue.auto_delete);
-    out.put_blob(queue.kind.name().as_bytes());
-    put_table(out, &queue.arguments);
-    put_parts(out, &queue.parts);
-    out.put_varint(queue.node.0);
-    out.put_varint(queue.incarnation);
-    out.put_flag(queue.dead_letter.is_some());
-    if let Some(target) = &queue.dead_letter {
-        out.put_blob(target.exchange.as_bytes());
-        put_option(out, target.routing_key.as_deref());
+    fn get(from: &mut Reader<'_>) -> Result<Arc<FieldTable>, CodecError> {
+        Table::get(from).map(Arc::new)
     }
 }
 
+impl Stored for QueueKind {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_blob(self.name().as_bytes());
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Self::from_name(from.blob()?).ok_or(CodecError::Inconsistent)
+    }
+}
+
+/// Reads a queue's record, and checks it against the part of the topology that has been read.
 pub(super) fn get_queue(
     reader: &mut Reader<'_>,
     topology: &Topology,
 ) -> Result<QueueRecord, CodecError> {
-    let id = QueueId(reader.varint()?);
-    let vhost = topology
-        .vhosts
-        .get(&reader.text()?)
-        .ok_or(CodecError::Inconsistent)?;
-    let name = reader.text()?;
-    let durable = reader.flag()?;
-    let exclusive = reader.flag()?;
-    let owner = SessionId(reader.varint()?);
-    let auto_delete = reader.flag()?;
-    let kind = QueueKind::from_name(reader.blob()?).ok_or(CodecError::Inconsistent)?;
-    let arguments = get_table(reader)?;
-    let parts = get_parts(reader)?;
-    let node = NodeId(reader.varint()?);
-    let incarnation = reader.varint()?;
-    let dead_letter = if reader.flag()? {
-        let exchange = reader.text()?;
-        Some(DeadLetterTarget {
-            exchange,
-            routing_key: get_option(reader)?,
-        })
-    } else {
-        None
-    };
-    if id >= topology.queues.next_id() || parts.is_empty() {
-        return Err(CodecError::Inconsistent);
+    let queue = QueueRecord::get(reader)?;
+    match (topology.vhosts.get(&queue.vhost), queue.parts.first()) {
+        (Some(vhost), Some(part)) if queue.id < topology.queues.next_id() => Ok(QueueRecord {
+            vhost: vhost.name().clone(),
+            home: part.set,
+            ..queue
+        }),
+        _ => Err(CodecError::Inconsistent),
     }
-    Ok(QueueRecord {
-        id,
-        vhost: vhost.name().clone(),
-        name,
-        durable,
-        exclusive: exclusive.then_some(owner),
-        auto_delete,
-        kind,
-        arguments: arguments.into(),
-        home: parts[0].set,
-        has_failed_over: false,
-        keys: crate::PartitionKeys::default(),
-        parts,
-        node,
-        incarnation,
-        dead_letter,
-        effective: None,
-        settings: QueueSettings::default(),
-        pause: leveret_queue::set::PauseState::INITIAL,
-    })
 }

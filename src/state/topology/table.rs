@@ -10,15 +10,39 @@ use std::collections::BTreeMap;
 use amq_protocol::types::{ByteArray, DecimalValue};
 use bytes::BufMut;
 
-use super::CodecError;
 pub(crate) use leveret_amqp::value::as_int as integer;
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::{CodecError, Format, Reader, Writer};
 use leveret_base::limits::TABLE_DEPTH_MAX;
 
-/// Writes a table, names in byte order.
-pub(super) fn put_table(out: &mut impl BufMut, table: &FieldTable) {
+/// The encoding of a field table, with its names in byte order.
+pub(crate) struct Table;
+
+impl Format<FieldTable> for Table {
+    fn put(value: &FieldTable, out: &mut Vec<u8>) {
+        put_table(out, value);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<FieldTable, CodecError> {
+        table(from, 0)
+    }
+}
+
+/// The encoding of one value of a field table.
+pub(crate) struct TableValue;
+
+impl Format<AMQPValue> for TableValue {
+    fn put(value: &AMQPValue, out: &mut Vec<u8>) {
+        put_value(out, value);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<AMQPValue, CodecError> {
+        value(from, 0)
+    }
+}
+
+fn put_table(out: &mut impl BufMut, table: &FieldTable) {
     out.put_varint(table.inner().len() as u64);
     for (name, value) in table {
         out.put_blob(name.as_str().as_bytes());
@@ -26,8 +50,7 @@ pub(super) fn put_table(out: &mut impl BufMut, table: &FieldTable) {
     }
 }
 
-/// Writes one value.
-pub(super) fn put_value(out: &mut impl BufMut, value: &AMQPValue) {
+fn put_value(out: &mut impl BufMut, value: &AMQPValue) {
     let tag = match value {
         // A short string has no tag on the wire. A peer would read it as a long string.
         AMQPValue::ShortString(_) => b'S',
@@ -64,11 +87,6 @@ pub(super) fn put_value(out: &mut impl BufMut, value: &AMQPValue) {
     }
 }
 
-/// Reads what [`put_table`] wrote.
-pub(super) fn get_table(reader: &mut Reader<'_>) -> Result<FieldTable, CodecError> {
-    table(reader, 0)
-}
-
 fn table(reader: &mut Reader<'_>, depth: usize) -> Result<FieldTable, CodecError> {
     if depth > TABLE_DEPTH_MAX {
         return Err(CodecError::TooDeep);
@@ -79,11 +97,6 @@ fn table(reader: &mut Reader<'_>, depth: usize) -> Result<FieldTable, CodecError
         entries.insert(name, value(reader, depth)?);
     }
     Ok(FieldTable::from(entries))
-}
-
-/// Reads what [`put_value`] wrote.
-pub(super) fn get_value(reader: &mut Reader<'_>) -> Result<AMQPValue, CodecError> {
-    value(reader, 0)
 }
 
 fn value(reader: &mut Reader<'_>, depth: usize) -> Result<AMQPValue, CodecError> {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use leveret_base::coding::Stored;
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, ErrorCode, PositionRun, QueueId, SetId};
 use leveret_cluster::{QueueUse, SetHandle, SetUnavailable};
@@ -121,10 +122,10 @@ impl ShardAccess {
             [set.0.into(), self.shard.0, self.index]
                 .into_iter()
                 .for_each(|number| request.put_varint(number));
-            request.extend(query.encode());
+            request.extend(query.to_bytes());
             let answer = Box::pin(self.node.ask_member(set, attempt, request.into())).await;
-            if let Some(view) =
-                answer.and_then(|answer| MqttView::decode(answer.strip_prefix(&[QUERY_TAG])?))
+            if let Some(view) = answer
+                .and_then(|answer| MqttView::from_bytes(answer.strip_prefix(&[QUERY_TAG])?).ok())
             {
                 return Ok(view);
             }
@@ -252,10 +253,10 @@ impl Broker {
             set,
             QueueId(reader.varint().ok()?),
             reader.varint().ok()?,
-            &MqttQuery::decode(reader.rest())?,
+            &MqttQuery::from_bytes(reader.rest()).ok()?,
         );
         Some(
-            view.map(|view| [&[QUERY_TAG], &view.encode()[..]].concat().into())
+            view.map(|view| [&[QUERY_TAG], &view.to_bytes()[..]].concat().into())
                 .unwrap_or_default(),
         )
     }

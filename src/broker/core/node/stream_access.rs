@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
+use leveret_base::coding::Stored;
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, NodeId, SetId};
 use leveret_cluster::PendingReply;
@@ -95,10 +96,10 @@ impl Broker {
             reader.flag().ok()?,
         );
         let view = self
-            .view_own_replica(set, &StreamQuery::decode(reader.rest())?, waits)
+            .view_own_replica(set, &StreamQuery::from_bytes(reader.rest()).ok()?, waits)
             .await
             .flatten();
-        Some(view.map(|view| view.encode().into()).unwrap_or_default())
+        Some(view.map(|view| view.to_bytes().into()).unwrap_or_default())
     }
 
     /// Makes one attempt to answer a query. If this node has no replica, `attempt` selects the member that is asked.
@@ -115,8 +116,8 @@ impl Broker {
         let mut request = vec![QUERY_TAG];
         request.put_varint(set.0.into());
         request.put_flag(waits);
-        query.encode(&mut request);
-        StreamView::decode(&self.ask_member(set, attempt, request.into()).await?)
+        query.put(&mut request);
+        StreamView::from_bytes(&self.ask_member(set, attempt, request.into()).await?).ok()
     }
 
     /// Answers a query from a replica, which may lag slightly. Returns `None` if a few attempts have found none that knows the stream.

@@ -16,9 +16,12 @@ pub use self::recovery::{RecoveryRequest, RecoveryStep, ReplicaSurvey};
 pub use self::release::ReleaseRequest;
 pub use self::transfer::{SourceReport, TransferCall, TransferRequest};
 use super::NodeIdentity;
-use crate::load_report::{ClusterLoad, Decision, LoadCodec, LoadReport};
-use leveret_base::coding::{Reader, Truncated, Writer};
+use crate::load_report::{ClusterLoad, Decision, LoadReport};
+use leveret_base::coding::{
+    CodecError, Fixed, Format, List, Maybe, Nested, Plain, Reader, Stored, Trailing,
+};
 use leveret_base::{ClusterLevel, NodeId, SetId};
+use leveret_base::{fields, variants};
 use leveret_runtime::audit::{self, Name};
 use leveret_topology::Formation;
 
@@ -175,241 +178,108 @@ pub enum PeerResponse {
     Stats(Bytes),
 }
 
-fn put_text(out: &mut Vec<u8>, text: &str) {
-    out.put_blob(text.as_bytes());
+variants!(PeerRequest {
+    1 => Hello,
+    2 => Join { name, address, token as Fixed },
+    3 => Status,
+    4 => Drain { node, drain },
+    5 => Forget { node },
+    6 => Place { vhost, queue, sets as List<Fixed>, parts as Fixed, leaves_messages as Trailing, from as IfPresent },
+    7 => Report,
+    8 => CheckIn { node },
+    9 => JoinOther { member },
+    10 => Level,
+    11 => Identify(identity),
+    12 => LastSeen { node },
+    20 => Follow { set as Fixed, node },
+    32 => Stats(request),
+    40 => Flush { set as Fixed },
+    41 => AwaitPolicies,
+    42 => Lease(request),
+    43 => Recover(request),
+    44 => Transfer(request),
+    47 => ReadBucket(set as Fixed),
+    48 => Fingerprint(set as Fixed),
+    70 => ReleaseReplica(request),
+    80 => Load(report),
+    81 => Release { vhost, queue },
+});
+variants!(PeerResponse {
+    1 => Hello { name, token as Fixed, peers, formed as Maybe<Nested> },
+    2 => Joined(node, formation as Nested),
+    3 => Text(text),
+    4 => Refused(reason),
+    5 => Acknowledged,
+    6 => Level(level),
+    7 => LastSeen { incarnation, held as List<(Fixed, Plain)> },
+    32 => Stats(stats),
+    41 => Sets(sets as List<Fixed>),
+    42 => Lease(grant),
+    43 => Survey(survey),
+    44 => Source(report),
+    48 => Fingerprint(fingerprint as Fixed, last_report as Fixed),
+    80 => Load(summary, decisions),
+});
+fields!(NodeIdentity { node, name, incarnation, announced, stopping, reached as IfPresent });
+
+/// A last field that is written only if it has news for the recipient. Releases before 0.4.0 neither send nor read it.
+struct IfPresent;
+
+impl Format<Option<SetId>> for IfPresent {
+    fn put(set: &Option<SetId>, out: &mut Vec<u8>) {
+        set.iter().for_each(|set| Fixed::put(set, out));
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Option<SetId>, CodecError> {
+        Ok(Fixed::get(from).ok())
+    }
 }
 
-fn put_sets(out: &mut Vec<u8>, sets: &[SetId]) {
-    out.put_varint(sets.len() as u64);
-    sets.iter().for_each(|set| out.put_u32_le(set.0));
+/// A missing flag is true.
+impl Format<bool> for IfPresent {
+    fn put(flag: &bool, out: &mut Vec<u8>) {
+        out.extend((!flag).then_some(0));
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<bool, CodecError> {
+        Ok(from.is_empty() || from.flag()?)
+    }
 }
 
-fn get_sets(reader: &mut Reader<'_>) -> Result<Vec<SetId>, Truncated> {
-    (0..reader.varint()?)
-        .map(|_| reader.u32().map(SetId))
-        .collect()
+fn with_version(message: &impl Stored) -> Bytes {
+    let mut out = vec![VERSION];
+    message.put(&mut out);
+    out.into()
 }
 
-fn put_formation(out: &mut Vec<u8>, formation: &Formation) {
-    let mut bytes = Vec::new();
-    formation.encode(&mut bytes);
-    out.put_blob(&bytes);
-}
-
-fn get_formation(reader: &mut Reader<'_>) -> Result<Formation, Truncated> {
-    Formation::decode(&mut Reader::new(reader.blob()?)).map_err(|_| Truncated)
+fn after_version<T: Stored>(bytes: &[u8]) -> Result<T, CodecError> {
+    let mut reader = Reader::new(bytes);
+    match reader.u8()? {
+        VERSION => T::get(&mut reader),
+        other => Err(CodecError::UnknownVersion(other)),
+    }
 }
 
 impl PeerRequest {
-    const IDENTIFY_TAG: u8 = 11;
-
     /// Decodes a request only if it is a probe or a step of a recovery.
     pub(super) fn decode_for_recovery(frame: &Bytes) -> Option<Self> {
-        let is_wanted = matches!(
-            frame[..],
-            [VERSION, Self::IDENTIFY_TAG | RecoveryRequest::TAG, ..]
-        );
+        // These are the tags of `Identify` and `Recover`. Other requests may be large.
+        let is_wanted = matches!(frame[..], [VERSION, 11 | 43, ..]);
         is_wanted.then(|| Self::decode(frame).ok()).flatten()
     }
 
     /// Encodes the request.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        match self {
-            Self::Hello => out.put_u8(1),
-            Self::Join {
-                name,
-                address,
-                token,
-            } => {
-                out.put_u8(2);
-                put_text(&mut out, name);
-                put_text(&mut out, address);
-                out.put_u64_le(*token);
-            }
-            Self::JoinOther { member } => {
-                out.put_u8(9);
-                put_text(&mut out, member);
-            }
-            Self::Status => out.put_u8(3),
-            Self::Report => out.put_u8(7),
-            Self::CheckIn { node } => {
-                out.put_u8(8);
-                out.put_varint(node.0);
-            }
-            Self::Follow { set, node } => {
-                out.put_u8(20);
-                out.put_u32_le(set.0);
-                out.put_varint(node.0);
-            }
-            Self::ReleaseReplica(request) => {
-                out.put_u8(70);
-                request.encode(&mut out);
-            }
-            Self::Level => out.put_u8(10),
-            Self::LastSeen { node } => {
-                out.put_u8(12);
-                out.put_varint(node.0);
-            }
-            Self::Identify(identity) => {
-                out.put_u8(Self::IDENTIFY_TAG);
-                out.put_varint(identity.node.0);
-                put_text(&mut out, &identity.name);
-                out.put_varint(identity.incarnation);
-                out.put_flag(identity.announced);
-                out.put_flag(identity.stopping);
-                // Releases before 0.4.0 neither send nor read this byte.
-                if !identity.reached {
-                    out.put_flag(false);
-                }
-            }
-            Self::Drain { node, drain } => {
-                out.put_u8(4);
-                put_text(&mut out, node);
-                out.put_flag(*drain);
-            }
-            Self::Forget { node } => {
-                out.put_u8(5);
-                put_text(&mut out, node);
-            }
-            Self::Place {
-                vhost,
-                queue,
-                sets,
-                parts,
-                leaves_messages,
-                from,
-            } => {
-                out.put_u8(6);
-                put_text(&mut out, vhost);
-                put_text(&mut out, queue);
-                put_sets(&mut out, sets);
-                out.put_u32_le(*parts);
-                out.extend(
-                    (*leaves_messages || from.is_some()).then_some(u8::from(*leaves_messages)),
-                );
-                from.iter().for_each(|set| out.put_u32_le(set.0));
-            }
-            Self::Transfer(request) => {
-                out.put_u8(44);
-                request.encode(&mut out);
-            }
-            Self::ReadBucket(set) => {
-                out.put_u8(47);
-                out.put_u32_le(set.0);
-            }
-            Self::Flush { set } => {
-                out.put_u8(40);
-                out.put_u32_le(set.0);
-            }
-            Self::Lease(request) => {
-                out.put_u8(42);
-                request.encode(&mut out);
-            }
-            Self::Recover(request) => {
-                out.put_u8(RecoveryRequest::TAG);
-                request.encode(&mut out);
-            }
-            Self::AwaitPolicies => out.put_u8(41),
-            Self::Fingerprint(set) => {
-                out.put_u8(48);
-                out.put_u32_le(set.0);
-            }
-            Self::Load(report) => {
-                out.put_u8(80);
-                report.put(&mut out);
-            }
-            Self::Release { vhost, queue } => {
-                out.put_u8(81);
-                put_text(&mut out, vhost);
-                put_text(&mut out, queue);
-            }
-            Self::Stats(request) => {
-                out.put_u8(32);
-                out.put_blob(request);
-            }
-        }
-        out.into()
+        with_version(self)
     }
 
     /// Decodes a request.
     ///
     /// # Errors
     /// Fails if the bytes are not a valid request of this version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
-        let mut reader = Reader::new(bytes);
-        if reader.u8()? != VERSION {
-            return Err(Truncated);
-        }
-        Ok(match reader.u8()? {
-            1 => Self::Hello,
-            2 => Self::Join {
-                name: reader.text()?,
-                address: reader.text()?,
-                token: reader.u64()?,
-            },
-            9 => Self::JoinOther {
-                member: reader.text()?,
-            },
-            3 => Self::Status,
-            7 => Self::Report,
-            8 => Self::CheckIn {
-                node: NodeId(reader.varint()?),
-            },
-            20 => Self::Follow {
-                set: SetId(reader.u32()?),
-                node: NodeId(reader.varint()?),
-            },
-            70 => Self::ReleaseReplica(ReleaseRequest::decode(&mut reader)?),
-            10 => Self::Level,
-            12 => Self::LastSeen {
-                node: NodeId(reader.varint()?),
-            },
-            Self::IDENTIFY_TAG => Self::Identify(NodeIdentity {
-                node: NodeId(reader.varint()?),
-                name: reader.text()?,
-                incarnation: reader.varint()?,
-                announced: reader.flag()?,
-                stopping: reader.flag()?,
-                reached: reader.is_empty() || reader.flag()?,
-            }),
-            4 => Self::Drain {
-                node: reader.text()?,
-                drain: reader.flag()?,
-            },
-            5 => Self::Forget {
-                node: reader.text()?,
-            },
-            6 => {
-                let (vhost, queue) = (reader.text()?, reader.text()?);
-                let sets = get_sets(&mut reader)?;
-                Self::Place {
-                    vhost,
-                    queue,
-                    sets,
-                    parts: reader.u32()?,
-                    leaves_messages: reader.u8() == Ok(1),
-                    from: reader.u32().ok().map(SetId),
-                }
-            }
-            32 => Self::Stats(Bytes::copy_from_slice(reader.blob()?)),
-            80 => Self::Load(Box::new(LoadCodec::get(&mut reader)?)),
-            81 => Self::Release {
-                vhost: reader.text()?,
-                queue: reader.text()?,
-            },
-            41 => Self::AwaitPolicies,
-            47 => Self::ReadBucket(SetId(reader.u32()?)),
-            48 => Self::Fingerprint(SetId(reader.u32()?)),
-            44 => Self::Transfer(TransferRequest::decode(&mut reader)?),
-            RecoveryRequest::TAG => Self::Recover(RecoveryRequest::decode(&mut reader)?),
-            42 => Self::Lease(LeaseRequest::decode(&mut reader)?),
-            40 => Self::Flush {
-                set: SetId(reader.u32()?),
-            },
-            _ => return Err(Truncated),
-        })
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        after_version(bytes)
     }
 }
 
@@ -417,139 +287,15 @@ impl PeerResponse {
     /// Encodes the response.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![VERSION];
-        match self {
-            Self::Hello {
-                name,
-                token,
-                peers,
-                formed,
-            } => {
-                out.put_u8(1);
-                put_text(&mut out, name);
-                out.put_u64_le(*token);
-                out.put_varint(peers.len() as u64);
-                for peer in peers {
-                    put_text(&mut out, peer);
-                }
-                out.put_flag(formed.is_some());
-                if let Some(formation) = formed {
-                    put_formation(&mut out, formation);
-                }
-            }
-            Self::Joined(node, formation) => {
-                out.put_u8(2);
-                out.put_varint(node.0);
-                put_formation(&mut out, formation);
-            }
-            Self::Acknowledged => out.put_u8(5),
-            Self::Fingerprint(fingerprint, last_report) => {
-                out.put_u8(48);
-                out.put_u64_le(*fingerprint);
-                out.put_u64_le(*last_report);
-            }
-            Self::Source(report) => {
-                out.put_u8(44);
-                report.encode(&mut out);
-            }
-            Self::Survey(survey) => {
-                out.put_u8(43);
-                survey.encode(&mut out);
-            }
-            Self::Lease(grant) => {
-                out.put_u8(42);
-                grant.encode(&mut out);
-            }
-            Self::Sets(sets) => {
-                out.put_u8(41);
-                put_sets(&mut out, sets);
-            }
-            Self::Level(level) => {
-                out.put_u8(6);
-                out.put_u8(level.0);
-            }
-            Self::LastSeen { incarnation, held } => {
-                out.put_u8(7);
-                out.put_varint(*incarnation);
-                out.put_varint(held.len() as u64);
-                for (set, index) in held {
-                    out.put_u32_le(set.0);
-                    out.put_varint(*index);
-                }
-            }
-            Self::Text(text) => {
-                out.put_u8(3);
-                put_text(&mut out, text);
-            }
-            Self::Refused(reason) => {
-                out.put_u8(4);
-                put_text(&mut out, reason);
-            }
-            Self::Load(summary, decisions) => {
-                out.put_u8(80);
-                summary.put(&mut out);
-                decisions.put(&mut out);
-            }
-            Self::Stats(stats) => {
-                out.put_u8(32);
-                out.put_blob(stats);
-            }
-        }
-        out.into()
+        with_version(self)
     }
 
     /// Decodes a response.
     ///
     /// # Errors
     /// Fails if the bytes are not a valid response of this version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
-        let mut reader = Reader::new(bytes);
-        if reader.u8()? != VERSION {
-            return Err(Truncated);
-        }
-        Ok(match reader.u8()? {
-            1 => {
-                let (name, token) = (reader.text()?, reader.u64()?);
-                let mut peers = Vec::new();
-                for _ in 0..reader.varint()? {
-                    peers.push(reader.text()?);
-                }
-                let formed = match reader.flag()? {
-                    true => Some(get_formation(&mut reader)?),
-                    false => None,
-                };
-                Self::Hello {
-                    name,
-                    token,
-                    peers,
-                    formed,
-                }
-            }
-            2 => Self::Joined(NodeId(reader.varint()?), get_formation(&mut reader)?),
-            3 => Self::Text(reader.text()?),
-            4 => Self::Refused(reader.text()?),
-            32 => Self::Stats(Bytes::copy_from_slice(reader.blob()?)),
-            80 => Self::Load(
-                Box::new(LoadCodec::get(&mut reader)?),
-                LoadCodec::get(&mut reader)?,
-            ),
-            5 => Self::Acknowledged,
-            48 => Self::Fingerprint(reader.u64()?, reader.u64()?),
-            44 => Self::Source(SourceReport::decode(&mut reader)?),
-            43 => Self::Survey(ReplicaSurvey::decode(&mut reader)?),
-            42 => Self::Lease(LeaseGrant::decode(&mut reader)?),
-            41 => Self::Sets(get_sets(&mut reader)?),
-            6 => Self::Level(ClusterLevel(reader.u8()?)),
-            7 => {
-                let incarnation = reader.varint()?;
-                let mut held = Vec::new();
-                for _ in 0..reader.varint()? {
-                    held.push((SetId(reader.u32()?), reader.varint()?));
-                }
-                Self::LastSeen { incarnation, held }
-            }
-            _ => return Err(Truncated),
-        })
+    pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        after_version(bytes)
     }
 }
 

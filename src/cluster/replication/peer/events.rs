@@ -9,13 +9,12 @@
 use bytes::{BufMut, Bytes};
 
 use crate::ring::PipeEvent;
-use leveret_base::coding::{Reader, Truncated, Writer};
-use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId};
-use leveret_queue::batch::{get_annotations, put_annotations};
-use leveret_queue::set::{OriginalPublish, Refusal, TimedOut};
+use leveret_base::coding::DefaultIsNone;
+use leveret_base::coding::{CodecError, Fixed, Format, Plain, Reader, Stored, Trailing, Writer};
+use leveret_base::{Millis, NodeId, PipeId};
+use leveret_base::{fields, variants};
+use leveret_queue::set::{AnnotationsFormat, Refusal, TimedOut};
 use leveret_raft::PeerFrame;
-
-use super::replies::{get_delivery, get_reply, put_delivery, put_reply};
 
 /// The request that opens a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,19 +58,6 @@ pub struct PipeEvents {
 }
 
 impl WatchRequest {
-    /// Encodes the request.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(40);
-        out.put_u64_le(self.pipe.node.0);
-        out.put_u64_le(self.pipe.incarnation);
-        out.put_flag(self.after.is_some());
-        out.put_u64_le(self.after.unwrap_or(0));
-        out.put_u64_le(self.owner);
-        out.put_flag(self.knows_misrouted);
-        out.into()
-    }
-
     /// Returns an event in the form that the watcher can decode.
     pub(super) fn adapt(&self, event: PipeEvent) -> PipeEvent {
         match event {
@@ -81,85 +67,40 @@ impl WatchRequest {
             event => event,
         }
     }
+}
 
-    /// Decodes a request.
-    ///
-    /// # Errors
-    /// Fails if the bytes are truncated or invalid.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
-        let mut reader = Reader::new(bytes);
-        let pipe = PipeId {
-            node: NodeId(reader.u64()?),
-            incarnation: reader.u64()?,
-        };
-        let (seen, after) = (reader.flag()?, reader.u64()?);
-        Ok(Self {
-            pipe,
-            after: seen.then_some(after),
-            owner: reader.u64()?,
-            knows_misrouted: !reader.is_empty() && reader.flag()?,
-        })
+fields!(WatchRequest { pipe as Fixed, after as WatchField, owner as Fixed, knows_misrouted as Trailing });
+fields!(WatchHeader { owner as Fixed, resumed, index as Fixed, applied as Fixed, leader as LeaderFormat });
+
+type LeaderFormat = DefaultIsNone<Fixed>;
+
+/// The fields of a watch that have an encoding of their own.
+struct WatchField;
+
+/// An entry's index follows even if there is none.
+impl Format<Option<u64>> for WatchField {
+    fn put(index: &Option<u64>, out: &mut Vec<u8>) {
+        <(Plain, Fixed)>::put(&(index.is_some(), index.unwrap_or(0)), out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Option<u64>, CodecError> {
+        Ok(from.flag()?.then_some(from.u64()?))
     }
 }
 
-fn put_leader(out: &mut Vec<u8>, leader: Option<NodeId>) {
-    out.put_u64_le(leader.map_or(0, |leader| leader.0));
-}
-
-fn get_leader(reader: &mut Reader<'_>) -> Result<Option<NodeId>, Truncated> {
-    let leader = NodeId(reader.u64()?);
-    Ok((leader.0 != 0).then_some(leader))
-}
-
-impl WatchHeader {
-    /// Encodes the header.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(40);
-        out.put_u64_le(self.owner);
-        out.put_flag(self.resumed);
-        out.put_u64_le(self.index);
-        out.put_u64_le(self.applied);
-        put_leader(&mut out, self.leader);
-        out.into()
+/// The largest number stands for no timeout.
+impl Format<Option<Millis>> for WatchField {
+    fn put(timeout: &Option<Millis>, out: &mut Vec<u8>) {
+        timeout.unwrap_or(Millis(u64::MAX)).put(out);
     }
 
-    /// Decodes a header.
-    ///
-    /// # Errors
-    /// Fails if the bytes are truncated or invalid.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
-        let mut reader = Reader::new(bytes);
-        Ok(Self {
-            owner: reader.u64()?,
-            resumed: reader.flag()?,
-            index: reader.u64()?,
-            applied: reader.u64()?,
-            leader: get_leader(&mut reader)?,
-        })
+    fn get(from: &mut Reader<'_>) -> Result<Option<Millis>, CodecError> {
+        Ok(Some(Millis::get(from)?).filter(|timeout| timeout.0 != u64::MAX))
     }
 }
 
 /// Each part of a frame costs an HTTP/2 frame of its own, which is more than a copy of this many bytes.
 const COPIED_BODY_BYTES_MAX: usize = 16 * 1024;
-
-const APPLIED: u8 = 1;
-const REFUSED: u8 = 2;
-const REPLY: u8 = 3;
-const DELIVER: u8 = 4;
-const CANCELLED: u8 = 5;
-const GAP: u8 = 6;
-const TIMED_OUT: u8 = 7;
-const SETTLED_BY_RECEIPT: u8 = 8;
-const AVAILABLE: u8 = 9;
-const DUPLICATE: u8 = 10;
-const RECALLED: u8 = 11;
-const FENCED: u8 = 12;
-const ANNOTATIONS: u8 = 13;
-const MISROUTED: u8 = 14;
-const DELETED: u8 = 15;
-const FULL: u8 = 16;
-const REFUSED_DUPLICATE: u8 = 17;
 
 impl PipeEvents {
     /// Encodes the events as a frame: the fields, followed by the bodies. Only small bodies are copied.
@@ -167,11 +108,11 @@ impl PipeEvents {
     pub fn encode(self) -> PeerFrame {
         let mut out = Vec::with_capacity(32 + self.events.len() * 32);
         out.put_u64_le(self.index);
-        put_leader(&mut out, self.leader);
+        LeaderFormat::put(&self.leader, &mut out);
         out.put_varint(self.events.len() as u64);
         let mut bodies = Vec::new();
         for (event, body) in self.events {
-            put_event(&mut out, &event);
+            event.put(&mut out);
             out.put_varint(body.len() as u64);
             bodies.push(body);
         }
@@ -191,16 +132,11 @@ impl PipeEvents {
     ///
     /// # Errors
     /// Fails if the message is truncated or invalid.
-    pub fn decode(message: &Bytes) -> Result<Self, Truncated> {
+    pub fn decode(message: &Bytes) -> Result<Self, CodecError> {
         let mut reader = Reader::new(message);
         let index = reader.u64()?;
-        let leader = get_leader(&mut reader)?;
-        let mut found = Vec::new();
-        for _ in 0..reader.varint()? {
-            let event = get_event(&mut reader)?;
-            let length = usize::try_from(reader.varint()?).map_err(|_| Truncated)?;
-            found.push((event, length));
-        }
+        let leader = LeaderFormat::get(&mut reader)?;
+        let found: Vec<(PipeEvent, usize)> = Stored::get(&mut reader)?;
         let mut events = Vec::with_capacity(found.len());
         for (event, length) in found {
             let body = message.slice_ref(reader.bytes(length)?);
@@ -241,124 +177,34 @@ impl Iterator for RunBodies {
     }
 }
 
-fn put_event(out: &mut Vec<u8>, event: &PipeEvent) {
-    match event {
-        PipeEvent::Applied(seq) => {
-            out.put_u8(APPLIED);
-            out.put_varint(*seq);
-        }
-        PipeEvent::Gap(seq) => {
-            out.put_u8(GAP);
-            out.put_varint(*seq);
-        }
-        PipeEvent::Fenced(epoch) => {
-            out.put_u8(FENCED);
-            out.put_varint(*epoch);
-        }
-        PipeEvent::Refused(seq, why) => {
-            out.put_u8(match why {
-                Refusal::ByQueue => REFUSED,
-                Refusal::Misrouted => MISROUTED,
-                Refusal::Deleted => DELETED,
-                Refusal::Duplicate => REFUSED_DUPLICATE,
-                Refusal::Full(_) => FULL,
-            });
-            out.put_varint(*seq);
-            if let Refusal::Full(queue) = why {
-                out.put_varint(queue.0);
-            }
-        }
-        PipeEvent::Duplicate(seq, first) => {
-            out.put_u8(DUPLICATE);
-            out.put_varint(*seq);
-            out.put_u128_le(first.id);
-            out.put_varint(first.number);
-        }
-        PipeEvent::Reply(seq, reply) => {
-            out.put_u8(REPLY);
-            out.put_varint(*seq);
-            put_reply(out, reply);
-        }
-        PipeEvent::Deliver(delivery) => {
-            out.put_u8(DELIVER);
-            put_delivery(out, delivery);
-        }
-        PipeEvent::Annotations(queue, position, annotations) => {
-            out.put_u8(ANNOTATIONS);
-            out.put_varint(queue.0);
-            out.put_varint(position.0);
-            put_annotations(out, annotations);
-        }
-        PipeEvent::Cancelled(consumer) => {
-            out.put_u8(CANCELLED);
-            out.put_varint(consumer.0);
-        }
-        PipeEvent::TimedOut(timed_out) => {
-            out.put_u8(TIMED_OUT);
-            out.put_varint(timed_out.consumer.0);
-            out.put_flag(timed_out.close);
-            out.put_varint(timed_out.timeout.map_or(u64::MAX, |timeout| timeout.0));
-        }
-        PipeEvent::SettledByReceipt(consumer, no) => {
-            out.put_u8(SETTLED_BY_RECEIPT);
-            out.put_varint(consumer.0);
-            out.put_varint(*no);
-        }
-        PipeEvent::Recalled(consumer) => {
-            out.put_u8(RECALLED);
-            out.put_varint(consumer.0);
-        }
-        PipeEvent::Available(queue) => {
-            out.put_u8(AVAILABLE);
-            out.put_varint(queue.0);
-        }
-    }
-}
-
-fn get_event(reader: &mut Reader<'_>) -> Result<PipeEvent, Truncated> {
-    Ok(match reader.u8()? {
-        APPLIED => PipeEvent::Applied(reader.varint()?),
-        GAP => PipeEvent::Gap(reader.varint()?),
-        FENCED => PipeEvent::Fenced(reader.varint()?),
-        FULL => PipeEvent::Refused(reader.varint()?, Refusal::Full(QueueId(reader.varint()?))),
-        REFUSED => PipeEvent::Refused(reader.varint()?, Refusal::ByQueue),
-        REFUSED_DUPLICATE => PipeEvent::Refused(reader.varint()?, Refusal::Duplicate),
-        DELETED => PipeEvent::Refused(reader.varint()?, Refusal::Deleted),
-        MISROUTED => PipeEvent::Refused(reader.varint()?, Refusal::Misrouted),
-        DUPLICATE => {
-            let seq = reader.varint()?;
-            let (low, high) = (reader.u64()?, reader.u64()?);
-            let id = u128::from(high) << 64 | u128::from(low);
-            let number = reader.varint()?;
-            PipeEvent::Duplicate(seq, OriginalPublish { id, number })
-        }
-        REPLY => PipeEvent::Reply(reader.varint()?, get_reply(reader)?),
-        DELIVER => PipeEvent::Deliver(get_delivery(reader)?),
-        ANNOTATIONS => PipeEvent::Annotations(
-            QueueId(reader.varint()?),
-            Position(reader.varint()?),
-            get_annotations(reader)?,
-        ),
-        CANCELLED => PipeEvent::Cancelled(ConsumerId(reader.varint()?)),
-        TIMED_OUT => PipeEvent::TimedOut(TimedOut {
-            consumer: ConsumerId(reader.varint()?),
-            close: reader.flag()?,
-            timeout: Some(Millis(reader.varint()?)).filter(|timeout| timeout.0 != u64::MAX),
-        }),
-        SETTLED_BY_RECEIPT => {
-            PipeEvent::SettledByReceipt(ConsumerId(reader.varint()?), reader.varint()?)
-        }
-        RECALLED => PipeEvent::Recalled(ConsumerId(reader.varint()?)),
-        AVAILABLE => PipeEvent::Available(QueueId(reader.varint()?)),
-        _ => return Err(Truncated),
-    })
-}
+variants!(PipeEvent {
+    1 => Applied(seq),
+    3 => Reply(seq, reply),
+    4 => Deliver(delivery),
+    5 => Cancelled(consumer),
+    6 => Gap(seq),
+    7 => TimedOut(timed_out as WatchField),
+    8 => SettledByReceipt(consumer, no),
+    9 => Available(queue),
+    10 => Duplicate(seq, first),
+    11 => Recalled(consumer),
+    12 => Fenced(epoch),
+    13 => Annotations(queue, position, annotations as AnnotationsFormat),
+} + {
+    2 => [Refused(seq, Refusal::ByQueue)] (seq),
+    14 => [Refused(seq, Refusal::Misrouted)] (seq),
+    15 => [Refused(seq, Refusal::Deleted)] (seq),
+    16 => [Refused(seq, Refusal::Full(queue))] (seq, queue),
+    17 => [Refused(seq, Refusal::Duplicate)] (seq),
+});
+fields!(WatchField for TimedOut { consumer, close, timeout as WatchField });
 
 #[cfg(test)]
 mod test {
     use super::*;
     use leveret_base::Position;
-    use leveret_queue::set::{Delivery, EndedLease, ReceivedRun, Reply, Rewound};
+    use leveret_base::{ConsumerId, QueueId};
+    use leveret_queue::set::{Delivery, EndedLease, OriginalPublish, ReceivedRun, Reply, Rewound};
 
     #[test]
     fn events_round_trip_with_their_bodies() {
@@ -508,7 +354,7 @@ mod test {
             applied: 3,
             leader: None,
         };
-        assert_eq!(WatchHeader::decode(&head.encode()), Ok(head));
+        assert_eq!(WatchHeader::from_bytes(&head.to_bytes()), Ok(head));
         for after in [None, Some(4)] {
             let request = WatchRequest {
                 pipe: PipeId {
@@ -519,10 +365,10 @@ mod test {
                 owner: 5,
                 knows_misrouted: true,
             };
-            let bytes = request.encode();
-            assert_eq!(WatchRequest::decode(&bytes), Ok(request));
+            let bytes = request.to_bytes();
+            assert_eq!(WatchRequest::from_bytes(&bytes), Ok(request));
 
-            let of_earlier_release = WatchRequest::decode(&bytes[..33]).unwrap();
+            let of_earlier_release = WatchRequest::from_bytes(&bytes[..33]).unwrap();
             let misrouted = || PipeEvent::Refused(9, Refusal::Misrouted);
             assert_eq!(request.adapt(misrouted()), misrouted());
             assert_eq!(

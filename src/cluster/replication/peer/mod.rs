@@ -29,7 +29,6 @@ mod links;
 #[cfg(test)]
 mod rejection_test;
 mod relay;
-mod replies;
 mod service;
 mod stoppable_io;
 mod tls_io;

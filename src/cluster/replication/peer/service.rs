@@ -50,6 +50,7 @@ use super::{AUTH, CLUSTER, INCARNATION, NODE, NOT_TO, PeerSecurity, SET, TO, TO_
 use super::{control, entry};
 use crate::local_set::LocalSet;
 use crate::set_handle::SetHandle;
+use leveret_base::coding::Stored;
 use leveret_base::{NodeId, SetId};
 use leveret_net::tls::CertificateRefused;
 use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame, TransportError};
@@ -397,7 +398,7 @@ impl PeerService {
             super::WATCH => {
                 let hosted = self.hosted(&head.headers)?;
                 let request = require_message(messages.next().await?)?;
-                let request = WatchRequest::decode(&request)
+                let request = WatchRequest::from_bytes(&request)
                     .map_err(|_| Status::invalid_argument("no watch request"))?;
                 let own = self.own.pipe();
                 let events = watch(hosted, own.node, own.incarnation, request)?;

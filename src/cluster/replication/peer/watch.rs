@@ -14,6 +14,7 @@ use super::hub::HostedSet;
 use crate::remote::held_bodies::HELD_BYTES_MAX;
 use crate::ring::{EVENT_BYTES, PipeEvent};
 use crate::set_handle::SetHandle;
+use leveret_base::coding::Stored;
 use leveret_base::{ClusterLevel, Feature, NodeId, PositionRun};
 use leveret_queue::batch;
 use leveret_queue::set::Reply;
@@ -131,7 +132,7 @@ pub fn watch(
 impl Watch {
     async fn next(&mut self) -> Result<PeerFrame, Status> {
         if let Some(head) = self.head.take() {
-            return Ok(vec![head.encode()]);
+            return Ok(vec![head.to_bytes().into()]);
         }
         loop {
             self.new_events.borrow_and_update();

@@ -31,32 +31,20 @@
 //! verified whenever a message is read for delivery. The body is written once and copied again only by a transfer. That sets
 //! flag 16, and inserts the [first place](FirstPlace) after the flags: stamp u64, broker set u32 and position u64.
 
-mod annotations;
 mod command;
 mod config;
 mod extract;
-mod fields;
 mod merge;
 mod message;
-mod opcodes;
-mod outcome;
-mod part;
-mod pool;
 mod reader;
 mod tier;
-mod tracking;
 mod transfer;
 mod writer;
 
-pub use annotations::{get_annotations, put_annotations};
 pub use extract::{extract, extract_by_reading, message_count};
 pub use merge::{is_deferrable, mark_deferrable, merge};
 pub use message::{
     Message, MessageError, MessageFlags, MessageParts, MessageView, message, stamp, view,
-};
-pub(crate) use outcome::{decode_outcome, encode_outcome};
-pub use part::{
-    get_part_status, get_part_survey, get_window, put_part_status, put_part_survey, put_window,
 };
 pub use reader::{Batch, BatchError, BatchItem, Chunk, ChunkItems, PublishItem};
 pub use tier::{tier_action, tier_entry, tiered_messages};

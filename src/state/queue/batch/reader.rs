@@ -1,10 +1,12 @@
 //! Reads an entry: its chunks, and each chunk's commands in order. Message bodies are skipped without being read.
 
 use crate::set::{Command, DeduplicationKey, OriginalPublish, PublishIdentity};
-use leveret_base::coding::{Reader, Truncated};
+use leveret_base::coding::Stored;
+use leveret_base::coding::{CodecError, Reader, Truncated};
+use leveret_base::coding::{Format, Nested};
 use leveret_base::{Millis, NodeId, PipeId, QueueId, SourceSequence};
 
-use super::{HEADER_SIZE, MAGIC_BATCH, VERSION, command, opcodes};
+use super::{HEADER_SIZE, MAGIC_BATCH, VERSION, command};
 
 /// An error decoding a batch. The log's CRC was valid, so the cause is a bug or an unknown version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -12,7 +14,7 @@ pub enum BatchError {
     /// Not this format, or a newer version of it.
     #[error("payload is not a batch of a known version")]
     Unknown,
-    /// An unknown opcode.
+    /// A command with this opcode is unknown, or has an invalid field.
     #[error("batch holds an unknown command {0}")]
     Command(u8),
     /// The payload ends too early.
@@ -22,6 +24,12 @@ pub enum BatchError {
 
 impl From<Truncated> for BatchError {
     fn from(Truncated: Truncated) -> Self {
+        Self::Truncated
+    }
+}
+
+impl From<CodecError> for BatchError {
+    fn from(_: CodecError) -> Self {
         Self::Truncated
     }
 }
@@ -178,11 +186,6 @@ impl<'a> Batch<'a> {
     }
 }
 
-pub(super) fn get_u128(reader: &mut Reader<'_>) -> Result<u128, Truncated> {
-    let (low, high) = (reader.u64()?, reader.u64()?);
-    Ok(u128::from(high) << 64 | u128::from(low))
-}
-
 impl<'a> ChunkItems<'_, 'a> {
     /// The encoded commands that have not been read yet.
     pub(super) fn unread(&self) -> &'a [u8] {
@@ -197,7 +200,7 @@ impl<'a> ChunkItems<'_, 'a> {
     #[inline]
     pub fn next_publish(&mut self) -> Result<Option<PublishItem<'a>>, BatchError> {
         let mut peek = self.reader;
-        if self.remaining == 0 || peek.u8()? != opcodes::PUBLISH {
+        if self.remaining == 0 || peek.u8()? != command::PUBLISH {
             return Ok(None);
         }
         (self.remaining, self.reader) = (self.remaining - 1, peek);
@@ -214,19 +217,22 @@ impl<'a> ChunkItems<'_, 'a> {
             return Ok(None);
         }
         self.remaining -= 1;
+        let start = self.reader;
         let opcode = self.reader.u8()?;
         Ok(Some(match opcode {
-            opcodes::PUBLISH => BatchItem::Publish(self.publish()?),
-            opcodes::OPAQUE => BatchItem::Opaque(self.reader.blob()?),
-            _ => match command::decode(opcode, &mut self.reader)? {
-                Some(mut command) => {
-                    if let Some(slot) = command.message_slot() {
-                        *slot = self.skip_message()?.0;
-                    }
-                    BatchItem::Command(command)
+            command::PUBLISH => BatchItem::Publish(self.publish()?),
+            command::OPAQUE => BatchItem::Opaque(self.reader.blob()?),
+            _ => {
+                self.reader = start;
+                let mut command = Command::get(&mut self.reader).map_err(|error| match error {
+                    CodecError::Truncated(_) => BatchError::Truncated,
+                    _ => BatchError::Command(opcode),
+                })?;
+                if let Some(slot) = command.message_slot() {
+                    *slot = self.skip_message()?.0;
                 }
-                None => return Err(BatchError::Command(opcode)),
-            },
+                BatchItem::Command(command)
+            }
         }))
     }
 
@@ -251,7 +257,7 @@ impl<'a> ChunkItems<'_, 'a> {
         let flags = reader.u8()?;
         let (mut queue_count, mut identity) = (reader.varint()?, PublishIdentity::default());
         if queue_count == 0 {
-            (identity.message_key, identity.cached) = crate::set::get_stored(reader)?;
+            (identity.message_key, identity.cached) = Nested::get(reader)?;
             queue_count = reader.varint()?;
         }
         let queues = *reader;
@@ -306,12 +312,12 @@ fn get_identity(
 ) -> Result<(), BatchError> {
     if flags & (8 | 128) != 8 | 128 {
         identity.key = Some(DeduplicationKey {
-            name: get_u128(reader)?,
+            name: reader.u128()?,
             number: reader.varint()?,
             first: match flags & 32 {
                 0 => None,
                 _ => Some(OriginalPublish {
-                    id: get_u128(reader)?,
+                    id: reader.u128()?,
                     number: reader.u64()?,
                 }),
             },
@@ -319,7 +325,7 @@ fn get_identity(
     }
     if flags & 128 != 0 {
         identity.sequence = Some(SourceSequence {
-            source: get_u128(reader)?,
+            source: reader.u128()?,
             number: reader.varint()?,
         });
     }

@@ -8,7 +8,7 @@ use super::extract::{CompactedEntry, extract};
 use super::transfer::trailer;
 use super::{MAGIC_COMPACTED, MAGIC_TIER};
 use crate::set::tier::{TierAction, TierObject, TieredRun};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Stored};
 
 /// The flags of a chunk's record, and the lengths of its exchange, routing key and properties.
 const CHUNK_PREFIX: [u8; 7] = [0; 7];
@@ -20,17 +20,17 @@ pub fn tier_entry(action: &TierAction, object: &[u8]) -> Option<Bytes> {
     for (chunk, slot) in object.chunks(TierObject::CHUNK_BYTES as usize).zip(0..) {
         entry.add_record(slot, &[&CHUNK_PREFIX, chunk])?;
     }
-    entry.finish_with(&action.encode())
+    entry.finish_with(&action.to_bytes())
 }
 
 /// Returns the action in an entry, or `None` for an entry of another kind.
 ///
 /// # Errors
-/// [`Truncated`] if the action is invalid.
+/// The action is invalid.
 #[inline]
-pub fn tier_action(payload: &[u8]) -> Result<Option<TierAction>, Truncated> {
+pub fn tier_action(payload: &[u8]) -> Result<Option<TierAction>, CodecError> {
     trailer(payload, MAGIC_TIER)?
-        .map(TierAction::decode)
+        .map(TierAction::from_bytes)
         .transpose()
 }
 

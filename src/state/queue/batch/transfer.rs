@@ -5,7 +5,7 @@
 
 use bytes::{BufMut, Bytes};
 
-use leveret_base::coding::{Reader, Truncated};
+use leveret_base::coding::{CodecError, Reader, Stored, Truncated};
 use leveret_base::{Millis, Position, PositionRun, SetId};
 
 use super::extract::CompactedEntry;
@@ -51,9 +51,9 @@ pub fn published_at(payload: &[u8], slot: u32) -> Option<Millis> {
 /// Returns the step in an entry, or `None` for an entry of another kind.
 ///
 /// # Errors
-/// [`Truncated`] if the step is invalid.
+/// The step is invalid.
 #[inline]
-pub fn transfer_step(payload: &[u8]) -> Result<Option<TransferStep>, Truncated> {
+pub fn transfer_step(payload: &[u8]) -> Result<Option<TransferStep>, CodecError> {
     trailer(payload, MAGIC_TRANSFER)?
         .map(TransferStep::decode)
         .transpose()
@@ -62,7 +62,7 @@ pub fn transfer_step(payload: &[u8]) -> Result<Option<TransferStep>, Truncated> 
 /// Returns the entry for a step whose messages are in an object.
 #[must_use]
 pub fn reference_entry(step: &TransferStep) -> Option<Bytes> {
-    CompactedEntry::of_kind(MAGIC_TRANSFER).finish_with(&step.encode())
+    CompactedEntry::of_kind(MAGIC_TRANSFER).finish_with(&step.to_bytes())
 }
 
 /// Returns the bytes after the records of an entry of this kind.
@@ -163,6 +163,6 @@ impl TransferEntry {
     /// Returns the payload, which has no stamp yet.
     #[must_use]
     pub fn finish(self, plan: &TransferPlan) -> Option<Bytes> {
-        self.0.finish_with(&plan.step.encode())
+        self.0.finish_with(&plan.step.to_bytes())
     }
 }

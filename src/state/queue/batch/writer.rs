@@ -9,12 +9,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::set::{Command, PublishIdentity, Source};
 #[cfg(doc)]
 use leveret_base::ClusterLevel;
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::{Reader, Stored, Writer};
 use leveret_base::{Millis, PipeId, QueueId};
 
 use super::message::{self, MessageParts};
 use super::reader::{Batch, BatchError, BatchItem};
-use super::{CHUNK_HEADER_SIZE, HEADER_SIZE, MAGIC_BATCH, VERSION, command, opcodes};
+use super::{CHUNK_HEADER_SIZE, HEADER_SIZE, MAGIC_BATCH, VERSION, command};
 
 const SLAB_BYTES: usize = 2 * 1024 * 1024;
 /// Smaller payloads are copied into their own allocation, so that a mostly idle broker set needs no slab.
@@ -47,6 +47,8 @@ pub struct BatchBuilder {
     buffer: BytesMut,
     directory: Vec<u32>,
     commands: u32,
+    /// Reused for each command that is not a publish.
+    encoded: Vec<u8>,
 }
 
 impl Default for BatchBuilder {
@@ -55,6 +57,7 @@ impl Default for BatchBuilder {
             buffer: BytesMut::zeroed(HEADER_SIZE + CHUNK_HEADER_SIZE),
             directory: Vec::new(),
             commands: 0,
+            encoded: Vec::new(),
         }
     }
 }
@@ -115,7 +118,7 @@ impl BatchBuilder {
         let size = parts.body_size();
         self.reserve(parts.properties.len() + size);
         let out = &mut self.buffer;
-        out.put_u8(opcodes::PUBLISH);
+        out.put_u8(command::PUBLISH);
         let PublishIdentity {
             key,
             sequence,
@@ -134,7 +137,7 @@ impl BatchBuilder {
         if message_key.is_some() || cached.is_some() {
             // All flags are taken, and a publish never has 0 queues.
             out.put_varint(0);
-            crate::set::put_stored(out, &(*message_key, *cached));
+            out.put_blob(&(*message_key, *cached).to_bytes());
         }
         out.put_varint(queues.len() as u64);
         for queue in queues {
@@ -183,13 +186,15 @@ impl BatchBuilder {
 
     /// Appends any other command.
     pub fn command(&mut self, command: &Command) {
-        command::encode(&mut self.buffer, command);
+        self.encoded.clear();
+        command.put(&mut self.encoded);
+        self.buffer.put_slice(&self.encoded);
         self.commands += 1;
     }
 
     /// Appends an encoded command of another state machine (the topology).
     pub fn opaque(&mut self, bytes: &[u8]) {
-        self.buffer.put_u8(opcodes::OPAQUE);
+        self.buffer.put_u8(command::OPAQUE);
         self.buffer.put_blob(bytes);
         self.commands += 1;
     }

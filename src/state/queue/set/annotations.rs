@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use super::effect::Delivery;
 use super::machine::SetMachine;
-use super::stored::{In, Out, Stored};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::Map;
+use leveret_base::coding::{CodecError, Plain, Raw, Reader, Stored};
 use leveret_base::{ConsumerId, Position, QueueId};
 
 /// The most bytes of one message's annotations. A change that would exceed it is ignored.
@@ -158,11 +158,11 @@ impl SetMachine {
 }
 
 impl Stored for AnnotatedMessages {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         self.messages.put(out);
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let messages: BTreeMap<_, Annotations> = Stored::get(from)?;
         Ok(Self {
             bytes: messages.values().map(size_of).sum(),
@@ -170,3 +170,6 @@ impl Stored for AnnotatedMessages {
         })
     }
 }
+
+/// The encoding of a message's annotations, in a command and between nodes.
+pub type AnnotationsFormat = Map<Plain, Raw>;

@@ -13,8 +13,7 @@ use super::pages::{PageError, Run};
 use super::queue::QueueContext;
 use super::rescue::LostPages;
 use super::sorted::{DuePiece, SortedRuns};
-use super::stored::{In, Out, PutLen, Stored};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Millis, Position, QueueId};
 
 /// The most acceptances that one queue remembers. Beyond this, a new leader sends a dead letter to all its targets again.
@@ -69,15 +68,15 @@ pub(super) fn reason_of(piece: &Piece) -> DeathReason {
 
 /// This is all that a snapshot has below feature level 7.
 impl Stored for DeadLetters {
-    fn put(&self, out: &mut Out) {
-        self.runs.front().len().put_len(out);
+    fn put(&self, out: &mut Vec<u8>) {
+        self.runs.front().len().put(out);
         for (id, piece) in self.runs.front().iter() {
             (id.0, (piece.run.first, reason_of(&piece), piece.run.size)).put(out);
         }
         (self.bytes, self.next_id).put(out);
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let (mut runs, count) = (Vec::new(), from.varint()?);
         for _ in 0..count {
             let (id, (position, reason, size)) = Stored::get(from)?;
@@ -172,7 +171,7 @@ impl DeadLetters {
     }
 
     /// Encodes what snapshots have from feature level 7 on.
-    fn put_seventh(&self, out: &mut Out) {
+    fn put_seventh(&self, out: &mut Vec<u8>) {
         self.runs
             .front()
             .iter()
@@ -182,7 +181,7 @@ impl DeadLetters {
         self.runs.put_later(out);
     }
 
-    fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    fn get_seventh(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         let times = self.runs.front().iter().map(|_| Millis::get(from));
         let times: Vec<Millis> = times.collect::<Result<_, _>>()?;
         self.set_expiry_times(times);
@@ -277,15 +276,18 @@ impl SetMachine {
     }
 
     /// Encodes the expiry times and the pages of all dead letters.
-    pub(super) fn put_dead_letter_details(&self, out: &mut Out) {
-        self.all_dead_letters().count().put_len(out);
+    pub(super) fn put_dead_letter_details(&self, out: &mut Vec<u8>) {
+        self.all_dead_letters().count().put(out);
         for (queue, letters) in self.all_dead_letters() {
             queue.put(out);
             letters.put_seventh(out);
         }
     }
 
-    pub(super) fn get_dead_letter_details(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    pub(super) fn get_dead_letter_details(
+        &mut self,
+        from: &mut Reader<'_>,
+    ) -> Result<(), CodecError> {
         for _ in 0..from.varint()? {
             let id = QueueId::get(from)?;
             let existing = self
@@ -294,7 +296,7 @@ impl SetMachine {
                 .map(|queue| queue.dead_letters_mut());
             existing
                 .or(self.orphaned.get_mut(&id))
-                .ok_or(Truncated)?
+                .ok_or(CodecError::Inconsistent)?
                 .get_seventh(from)?;
         }
         Ok(())

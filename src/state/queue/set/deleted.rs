@@ -12,9 +12,8 @@ use super::effect::Reply;
 use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::queue::Abandonment;
-use super::stored::{In, Out, Stored};
 use leveret_base::QueueId;
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
 
 /// The most queues that are remembered one by one.
 const QUEUES_MAX: usize = 65_536;
@@ -69,11 +68,11 @@ impl RecentDeletions {
 }
 
 impl Stored for RecentDeletions {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         self.oldest_first.put(out);
         self.forgotten_below.put(out);
     }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let mut deletions = Self::default();
         Vec::get(from)?
             .into_iter()

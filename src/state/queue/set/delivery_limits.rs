@@ -4,8 +4,7 @@
 
 use crate::set::page_access::PageContext;
 use crate::set::paged_table::{TimedEntry, TimedTable};
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{Millis, limits};
 
 /// A number of deliveries for each period. No field is 0.

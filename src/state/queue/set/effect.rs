@@ -3,7 +3,9 @@
 //! Effects are safe to repeat or lose, because the leases in the state are authoritative. A confirm is not an effect: once the replica has
 //! applied sequence number `n` of a pipe, every publish up to `n` that was not [`Effect::Refused`] is confirmed.
 
+use leveret_base::coding::{Bits, DefaultIsNone, Fixed, PlusOne};
 use leveret_base::{ConsumerId, Millis, PipeId, Position, PositionRun, QueueId};
+use leveret_base::{fields, variants};
 
 use super::command::{OriginalPublish, Source};
 use super::deduplication::WindowEntry;
@@ -257,3 +259,49 @@ pub struct Rewound {
 
 /// Effects in order, reused from batch to batch.
 pub type Effects = Vec<Effect>;
+
+// A watch sends these to a node without a replica.
+variants!(Reply {
+    1 => Done,
+    2 => Count(count),
+    3 => Counts { ready, unsettled, consumers as Fixed },
+    4 => InUse,
+    5 => NotEmpty,
+    6 => NoQueue,
+    7 => Subscribed,
+    8 => ExclusiveUse,
+    9 => Unsubscribed { deleted as DefaultIsNone },
+    10 => Closed { deleted },
+    11 => Got { delivery, ready },
+    12 => GotNothing,
+    13 => Returned(times),
+    14 => Rewound(rewound),
+    15 => Late,
+    16 => Received { runs, at, ready },
+    17 => EndedLease(ended),
+    18 => Picked(picked),
+    19 => Full,
+    20 => Part(status),
+    21 => Window(entries),
+    22 => Survey(survey),
+    23 => Keys(keys),
+    24 => PartlyChanged { count, next },
+});
+fields!(Delivery {
+    consumer,
+    first_no,
+    first as Fixed,
+    count,
+    size as Fixed,
+    redelivered + read_ahead as Bits,
+    acquired as Fixed,
+    failed as Fixed,
+    offset as PlusOne,
+});
+fields!(ReceivedRun {
+    delivery,
+    receives,
+    first
+});
+fields!(Rewound { messages, bytes, first as PlusOne, last as PlusOne });
+variants!(EndedLease { 0 => Requeued, 1 => Redelivered, 2 => Removed });

@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 
 use super::lease::LeasedRun;
 use super::packed_map::{Keyed, PackedMap};
-use super::stored::{In, Out, PutLen, Stored};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
 
 /// The most decoded runs. It is small in tests, so that all of them use both forms.
 const DECODED_MAX: usize = if cfg!(test) { 2 } else { 4096 };
@@ -108,13 +107,13 @@ impl LeaseMap {
 }
 
 impl Stored for LeaseMap {
-    fn put(&self, out: &mut Out) {
-        (self.packed.len() + self.decoded.len()).put_len(out);
+    fn put(&self, out: &mut Vec<u8>) {
+        (self.packed.len() + self.decoded.len()).put(out);
         self.packed.put_runs(out);
         self.decoded.iter().for_each(|run| copied(run).put(out));
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let mut map = Self::default();
         for _ in 0..from.varint()? {
             map.insert(Stored::get(from)?, Stored::get(from)?);

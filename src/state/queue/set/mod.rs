@@ -56,7 +56,7 @@ mod transfer;
 mod turns;
 mod unfinished;
 
-pub use annotations::{AnnotatedMessages, Annotations};
+pub use annotations::{AnnotatedMessages, Annotations, AnnotationsFormat};
 pub use browse::{BrowsedRun, MessageState};
 pub use capacity::{ConsumerCapacity, QueueDemand};
 pub use command::{
@@ -83,7 +83,6 @@ pub use part::{ConsumerChannel, PartChange, PartStatus, PartSurvey, partition_of
 pub use pause::PauseState;
 pub use receive::receiver_of;
 pub use rescue::{QueueLoss, RescuedState};
-pub(crate) use stored::{get_stored, put_stored};
 pub use stream_view::{ReadFrom, StreamQuery, StreamRun, StreamView};
 pub use totals::{QueueCounters, QueueStats, SetTotals};
 pub use tracking::{TrackingAction, stream_publisher_source};

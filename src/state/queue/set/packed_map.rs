@@ -3,12 +3,10 @@
 //! The runs are encoded in short leaves. A leaf starts at or after its key, and ends before the next leaf's key. No leaf is empty. Removing
 //! the first run, and finding or appending the last run of a leaf, decode only one run.
 
+use leveret_base::coding::{CodecError, Reader, Stored};
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::ops::Range;
-
-use super::stored::{Decoder, In, Out, PutLen, Stored};
-use leveret_base::coding::Truncated;
 
 /// The size at which a leaf is split.
 const LEAF_BYTES_MAX: usize = 448;
@@ -43,10 +41,9 @@ impl<T: Keyed> Leaf<T> {
 
     fn runs_from(&self, mut offset: usize) -> impl Iterator<Item = LocatedRun<T>> + '_ {
         std::iter::from_fn(move || {
-            let mut reader =
-                Decoder::new(self.bytes.get(offset..).filter(|rest| !rest.is_empty())?);
-            let run = T::get(&mut reader)
-                .unwrap_or_else(|Truncated| unreachable!("a run in memory is invalid"));
+            let mut reader = Reader::new(self.bytes.get(offset..).filter(|rest| !rest.is_empty())?);
+            let run =
+                T::get(&mut reader).unwrap_or_else(|_| unreachable!("a run in memory is invalid"));
             let start = offset;
             offset += reader.offset();
             Some((start..offset, run))
@@ -118,7 +115,7 @@ impl<T: Keyed> Default for PackedMap<T> {
 
 impl<T: Keyed> PackedMap<T> {
     /// Encodes the runs, without their number.
-    pub fn put_runs(&self, out: &mut Out) {
+    pub fn put_runs(&self, out: &mut Vec<u8>) {
         self.leaves
             .values()
             .for_each(|leaf| out.extend_from_slice(&leaf.bytes));
@@ -239,12 +236,12 @@ impl<T: Keyed> PackedMap<T> {
 }
 
 impl<T: Keyed> Stored for PackedMap<T> {
-    fn put(&self, out: &mut Out) {
-        self.len.put_len(out);
+    fn put(&self, out: &mut Vec<u8>) {
+        self.len.put(out);
         self.put_runs(out);
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let mut map = Self::default();
         for _ in 0..from.varint()? {
             map.insert(Stored::get(from)?);

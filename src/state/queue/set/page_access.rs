@@ -10,9 +10,8 @@ use parking_lot::Mutex;
 
 use super::pages::{self, PageError, PageRef, Pages, Run};
 use super::sorted::{self, DuePiece};
-use super::stored::Decoder;
 use super::stream::PageCache;
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader};
 
 const CACHED_SORTED_PAGES_MAX: usize = 8;
 
@@ -73,12 +72,11 @@ impl PageContext {
     pub fn read_with<T>(
         &mut self,
         id: u64,
-        complete: impl FnOnce(Vec<Run>, &mut Decoder<'_>) -> Result<Vec<T>, Truncated>,
+        complete: impl FnOnce(Vec<Run>, &mut Reader<'_>) -> Result<Vec<T>, CodecError>,
     ) -> Vec<T> {
         let items = self.pages.read(id).and_then(|bytes| {
             let (runs, details) = pages::decode(id, &bytes)?;
-            complete(runs, &mut Decoder::new(details))
-                .map_err(|Truncated| PageError::Damaged { id })
+            complete(runs, &mut Reader::new(details)).map_err(|_| PageError::Damaged { id })
         });
         items.unwrap_or_else(|error| {
             self.error.get_or_insert(error);

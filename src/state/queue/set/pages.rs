@@ -26,7 +26,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::IndexBudget;
-use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::coding::{CodecError, Reader, Truncated, Writer};
 use leveret_base::{Millis, Position};
 
 /// Number of runs in a page. A page that claims more is corrupt.
@@ -201,20 +201,20 @@ pub(super) fn put_run(out: &mut Vec<u8>, run: &Run, last: &mut u64) {
 }
 
 /// Reads what [`put_run`] wrote.
-pub(super) fn get_run(reader: &mut Reader<'_>, last: &mut u64) -> Result<Run, Truncated> {
+pub(super) fn get_run(reader: &mut Reader<'_>, last: &mut u64) -> Result<Run, CodecError> {
     let first = last.wrapping_add(unzigzag(reader.varint()?) as u64);
     let count = reader.varint()?;
     let (grouped, keyed) = (count & GROUPED != 0, count & KEYED != 0);
-    let count = u32::try_from(count & !(GROUPED | KEYED)).map_err(|_| Truncated)?;
-    let size = u32::try_from(reader.varint()?).map_err(|_| Truncated)?;
+    let count = u32::try_from(count & !(GROUPED | KEYED)).map_err(|_| CodecError::Inconsistent)?;
+    let size = u32::try_from(reader.varint()?).map_err(|_| CodecError::Inconsistent)?;
     let expires_at = Millis(reader.varint()?.wrapping_sub(1));
     let group = match grouped {
-        true => u32::try_from(reader.varint()?).map_err(|_| Truncated)?,
+        true => u32::try_from(reader.varint()?).map_err(|_| CodecError::Inconsistent)?,
         false => 0,
     };
     let slot = (first & u64::from(Position::SLOTS_MAX - 1)) as u32;
     if count == 0 || u64::from(slot) + u64::from(count) > u64::from(Position::SLOTS_MAX) {
-        return Err(Truncated);
+        return Err(CodecError::Inconsistent);
     }
     *last = first;
     Ok(Run {
@@ -260,7 +260,7 @@ pub(super) fn decode(id: u64, bytes: &[u8]) -> Result<(Vec<Run>, &[u8]), PageErr
     let mut runs = Vec::with_capacity(count as usize);
     let mut last = 0;
     for _ in 0..count {
-        runs.push(get_run(&mut reader, &mut last).map_err(damaged)?);
+        runs.push(get_run(&mut reader, &mut last).map_err(|_| PageError::Damaged { id })?);
     }
     Ok((runs, reader.rest()))
 }

@@ -13,6 +13,8 @@ use super::deduplication::{KeyCursor, WindowEntry};
 use super::effect::{Effects, Reply};
 use super::machine::SetMachine;
 use super::pause::PauseState;
+use leveret_base::coding::{Fixed, List, Maybe, Plain, PlusOne};
+use leveret_base::fields;
 use leveret_base::{Position, QueueId, SessionId, SetId, limits};
 
 /// The channel of a consumer. A consumer has a different ID in each partition of its queue, but the same channel.
@@ -188,3 +190,17 @@ impl SetMachine {
         Reply::Window(window.map_or_else(Vec::new, |window| window.export(after, max, now)))
     }
 }
+
+fields!(PartStatus { sealed, held, undelivered, leased, delayed, dead_letters, retained, active as Maybe<(Plain, Fixed)>, pause });
+fields!(PartSurvey {
+    status,
+    first_hold as PlusOne,
+    last_release as PlusOne,
+    has_undelivered,
+    has_delayed,
+    has_later_hold,
+    size,
+    handover,
+    stream_end,
+    leaving_groups as Maybe<List<Fixed>>,
+});

@@ -35,10 +35,9 @@ use super::legacy::Rules;
 use super::machine::{SetMachine, SnapshotError};
 use super::pages::Pages;
 use super::queue::{Queue, QueueSection};
-use super::stored::{Decoder, In, Out, PutLen, Stored};
 use super::stream::StreamIndex;
 use super::transfer::Relocation;
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{ClusterLevel, ConsumerId, QueueId};
 
 const MAGIC: &[u8; 4] = b"LVQM";
@@ -99,7 +98,7 @@ impl SetMachine {
             let consumers = context.consumers.iter();
             let in_flight = consumers.filter(|(_, consumer)| !consumer.in_flight.is_empty());
             let in_flight: Vec<_> = in_flight.collect();
-            in_flight.len().put_len(&mut out);
+            in_flight.len().put(&mut out);
             for (id, consumer) in in_flight {
                 id.put(&mut out);
                 consumer.in_flight.0.put(&mut out);
@@ -157,8 +156,7 @@ impl SetMachine {
         if !body.starts_with(MAGIC) || crc32fast::hash(body) != u32::from_le_bytes(*crc) {
             return Err(SnapshotError::Damaged);
         }
-        let mut from = Decoder::new(&body[MAGIC.len()..]);
-        from.relocation = relocation;
+        let mut from = Reader::new(&body[MAGIC.len()..]).translating(relocation);
         let version = from.u8().map_err(|_| SnapshotError::Damaged)?;
         if !(FIRST..=VERSION).contains(&version) {
             return Err(SnapshotError::Version { version });
@@ -219,7 +217,7 @@ impl SetMachine {
         }
     }
 
-    fn decode(from: In<'_, '_>, pages: Box<dyn Pages>) -> Result<Self, Truncated> {
+    fn decode(from: &mut Reader<'_>, pages: Box<dyn Pages>) -> Result<Self, CodecError> {
         let mut machine = Self::new(pages);
         machine.index = Stored::get(from)?;
         machine.context.now = Stored::get(from)?;
@@ -239,11 +237,15 @@ impl SetMachine {
     }
 
     /// Decodes the section added in version 6 (feature level 2).
-    fn get_second(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    fn get_second(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.context.rules = Rules::at(ClusterLevel(Stored::get(from)?));
         for _ in 0..from.varint()? {
             let id = ConsumerId::get(from)?;
-            let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;
+            let consumer = self
+                .context
+                .consumers
+                .get_mut(&id)
+                .ok_or(CodecError::Inconsistent)?;
             consumer.in_flight = InFlightRuns(Stored::get(from)?);
         }
         self.get_queues(QueueSection::RetentionAndDeduplication, from)?;
@@ -263,28 +265,35 @@ impl SetMachine {
     }
 
     /// Encodes one section of each queue that has it.
-    fn put_queues(&self, section: QueueSection, out: &mut Out) {
+    fn put_queues(&self, section: QueueSection, out: &mut Vec<u8>) {
         let queues = || {
             self.queues
                 .values()
                 .filter(|queue| queue.has_section(section))
         };
-        queues().count().put_len(out);
+        queues().count().put(out);
         for queue in queues() {
             queue.id().put(out);
             queue.put_section(section, out);
         }
     }
 
-    fn get_queues(&mut self, section: QueueSection, from: In<'_, '_>) -> Result<(), Truncated> {
+    fn get_queues(
+        &mut self,
+        section: QueueSection,
+        from: &mut Reader<'_>,
+    ) -> Result<(), CodecError> {
         for _ in 0..from.varint()? {
-            let queue = self.queues.get_mut(&QueueId::get(from)?).ok_or(Truncated)?;
+            let queue = self
+                .queues
+                .get_mut(&QueueId::get(from)?)
+                .ok_or(CodecError::Inconsistent)?;
             queue.get_section(section, &self.context, from)?;
         }
         Ok(())
     }
 
-    fn put_readers(&self, out: &mut Out) {
+    fn put_readers(&self, out: &mut Vec<u8>) {
         let consumers = self.context.consumers.iter();
         let marked = consumers.filter(|(_, one)| one.read_only || one.keep_leases);
         let marked = marked.map(|(id, one)| (*id, one.read_only, one.keep_leases));
@@ -292,26 +301,30 @@ impl SetMachine {
         self.put_queues(QueueSection::Readers, out);
     }
 
-    fn get_readers(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    fn get_readers(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         let marked: Vec<(ConsumerId, bool, bool)> = Stored::get(from)?;
         for (id, read_only, keep_leases) in marked {
-            let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;
+            let consumer = self
+                .context
+                .consumers
+                .get_mut(&id)
+                .ok_or(CodecError::Inconsistent)?;
             (consumer.read_only, consumer.keep_leases) = (read_only, keep_leases);
         }
         self.get_queues(QueueSection::Readers, from)
     }
 
-    fn put_grouped(&self, out: &mut Out) {
+    fn put_grouped(&self, out: &mut Vec<u8>) {
         self.put_queues(QueueSection::Groups, out);
         self.put_queues(QueueSection::Originals, out);
     }
 
-    fn get_grouped(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    fn get_grouped(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.get_queues(QueueSection::Groups, from)?;
         self.get_queues(QueueSection::Originals, from)
     }
 
-    fn put_read_ahead(&self, out: &mut Out) {
+    fn put_read_ahead(&self, out: &mut Vec<u8>) {
         let consumers = self.context.consumers.iter();
         let ahead = consumers.map(|(id, consumer)| (*id, consumer.read_ahead));
         let ahead = ahead.filter(|(_, count)| *count > 0);
@@ -319,15 +332,19 @@ impl SetMachine {
         self.put_queues(QueueSection::Unsent, out);
     }
 
-    fn get_read_ahead(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    fn get_read_ahead(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         for (id, count) in Vec::<(ConsumerId, u32)>::get(from)? {
-            let consumer = self.context.consumers.get_mut(&id).ok_or(Truncated)?;
+            let consumer = self
+                .context
+                .consumers
+                .get_mut(&id)
+                .ok_or(CodecError::Inconsistent)?;
             consumer.read_ahead = count;
         }
         self.get_queues(QueueSection::Unsent, from)
     }
 
-    fn put_sixth(&self, out: &mut Out) {
+    fn put_sixth(&self, out: &mut Vec<u8>) {
         self.epochs.put(out);
         self.put_queues(QueueSection::Partition, out);
         self.put_queues(QueueSection::DeduplicationGaps, out);
@@ -343,14 +360,14 @@ impl SetMachine {
         self.context.annotations.put(out);
     }
 
-    fn get_sixth(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    fn get_sixth(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.epochs = Stored::get(from)?;
         self.get_queues(QueueSection::Partition, from)?;
         self.get_queues(QueueSection::DeduplicationGaps, from)?;
         self.get_queues(QueueSection::Pause, from)?;
         for _ in 0..from.varint()? {
             let consumer = self.context.consumers.get_mut(&ConsumerId::get(from)?);
-            consumer.ok_or(Truncated)?.purged_unsent = Stored::get(from)?;
+            consumer.ok_or(CodecError::Inconsistent)?.purged_unsent = Stored::get(from)?;
         }
         self.get_queues(QueueSection::FairQueuing, from)?;
         self.get_queues(QueueSection::Pool, from)?;
@@ -360,7 +377,7 @@ impl SetMachine {
         Ok(())
     }
 
-    fn put_seventh(&self, out: &mut Out) {
+    fn put_seventh(&self, out: &mut Vec<u8>) {
         let consumers = self.context.consumers.iter();
         let announced = consumers.map(|(id, consumer)| (*id, consumer.announced));
         let announced = announced.filter(|(_, until)| *until > 0);
@@ -387,10 +404,10 @@ impl SetMachine {
         self.put_queues(QueueSection::Mqtt, out);
     }
 
-    fn get_seventh(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    fn get_seventh(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         for _ in 0..from.varint()? {
             let consumer = self.context.consumers.get_mut(&ConsumerId::get(from)?);
-            consumer.ok_or(Truncated)?.announced = Stored::get(from)?;
+            consumer.ok_or(CodecError::Inconsistent)?.announced = Stored::get(from)?;
         }
         self.deleted = Stored::get(from)?;
         self.orphaned = Stored::get(from)?;
@@ -414,7 +431,7 @@ impl SetMachine {
         self.get_queues(QueueSection::Mqtt, from)
     }
 
-    fn get_rescued(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    fn get_rescued(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.rescued_until = Stored::get(from)?;
         self.get_queues(QueueSection::Rescued, from)
     }

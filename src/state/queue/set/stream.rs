@@ -17,8 +17,7 @@ use super::command::StreamStart;
 use super::page_access::PageContext;
 use super::pages::{PageRef, RUNS_MAX, Run};
 use super::rescue::LostPages;
-use super::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{ConsumerId, Millis, limits};
 
 /// A run and the offset of its first message.

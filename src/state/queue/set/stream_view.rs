@@ -6,8 +6,8 @@ use super::command::StreamStart;
 use super::machine::SetMachine;
 use super::page_access::PageContext;
 use super::pages::PageError;
-use super::stored::{Decoder, In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
+use leveret_base::fields;
 use leveret_base::{ConsumerId, Millis, Position, QueueId};
 
 /// The bounds of one read. A run is never split.
@@ -84,33 +84,6 @@ impl StreamQuery {
             member: None,
             lists_tracking: false,
         }
-    }
-
-    /// Appends the query, for another node.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        self.put(out);
-    }
-
-    /// Reads the output of [`Self::encode`].
-    #[must_use]
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        Self::get(&mut Decoder::new(bytes)).ok()
-    }
-}
-
-impl StreamView {
-    /// Encodes the view for another node.
-    #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        self.put(&mut out);
-        out
-    }
-
-    /// Reads the output of [`Self::encode`].
-    #[must_use]
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        Self::get(&mut Decoder::new(bytes)).ok()
     }
 }
 
@@ -229,7 +202,7 @@ impl SetMachine {
 }
 
 impl Stored for ReadFrom {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         let pair: (u8, u64) = match *self {
             Self::Subscription(consumer) => (0, consumer.0),
             Self::Offset(offset) => (1, offset),
@@ -243,7 +216,7 @@ impl Stored for ReadFrom {
         pair.put(out);
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         Ok(match <(u8, u64)>::get(from)? {
             (0, consumer) => Self::Subscription(ConsumerId(consumer)),
             (1, offset) => Self::Offset(offset),
@@ -251,7 +224,7 @@ impl Stored for ReadFrom {
             (3, _) => Self::Start(StreamStart::Last),
             (4, at) => Self::Start(StreamStart::Time(Millis(at))),
             (5, span) => Self::Start(StreamStart::Ago(Millis(span))),
-            _ => return Err(Truncated),
+            _ => return Err(CodecError::Inconsistent),
         })
     }
 }

@@ -11,8 +11,7 @@ use std::collections::BTreeMap;
 use super::effect::Reply;
 use super::machine::SetMachine;
 use super::queue::QueueContext;
-use super::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{ConsumerId, Millis, QueueId, SourceSequence};
 
 /// The most offsets, publishers and groups of one stream. Beyond it, the least recently used offset or publisher is forgotten.

@@ -21,9 +21,8 @@ use super::lease::{TakenLeases, Timer};
 use super::legacy::OldRule;
 use super::machine::SetMachine;
 use super::queue::QueueContext;
-use super::stored::{In, Out, Stored, fields};
-use crate::batch;
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
+use leveret_base::fields;
 use leveret_base::{ConsumerId, QueueId};
 
 /// Each consumer may end this fraction of a step even if others have used the step up. A few leases therefore never wait.
@@ -39,15 +38,15 @@ pub(super) enum PurgedMessages {
 }
 
 impl Stored for PurgedMessages {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         (*self as u8).put(out);
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         [Self::None, Self::Ready, Self::All]
             .get(usize::from(u8::get(from)?))
             .copied()
-            .ok_or(Truncated)
+            .ok_or(CodecError::Inconsistent)
     }
 }
 
@@ -367,15 +366,5 @@ impl SetMachine {
             }
         }
         count
-    }
-}
-
-impl Stored for Outcome {
-    fn put(&self, out: &mut Out) {
-        batch::encode_outcome(out, *self);
-    }
-
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        batch::decode_outcome(from)
     }
 }

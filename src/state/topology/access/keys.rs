@@ -6,13 +6,9 @@
 //!
 //! Secrets are sealed and opened in `leveret_cluster`.
 
-use std::collections::BTreeMap;
-
-use bytes::BufMut;
-
-use crate::command::CodecError;
 use leveret_base::Millis;
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::Raw;
+use leveret_base::{fields, variants};
 
 /// An access key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,81 +49,9 @@ pub enum KeyCommand {
     Delete { id: String },
 }
 
-impl KeyCommand {
-    pub(crate) fn encode(&self, out: &mut impl BufMut) {
-        match self {
-            Self::Put {
-                id,
-                user,
-                vhost,
-                sealed,
-                note,
-            } => {
-                out.put_u8(1);
-                for text in [id, user, vhost, note] {
-                    out.put_blob(text.as_bytes());
-                }
-                out.put_blob(sealed);
-            }
-            Self::Reseal { id, from, to } => {
-                out.put_u8(2);
-                for bytes in [id.as_bytes(), from, to] {
-                    out.put_blob(bytes);
-                }
-            }
-            Self::Delete { id } => {
-                out.put_u8(3);
-                out.put_blob(id.as_bytes());
-            }
-        }
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        Ok(match reader.u8()? {
-            1 => Self::Put {
-                id: reader.text()?,
-                user: reader.text()?,
-                vhost: reader.text()?,
-                note: reader.text()?,
-                sealed: reader.blob()?.to_vec(),
-            },
-            2 => Self::Reseal {
-                id: reader.text()?,
-                from: reader.blob()?.to_vec(),
-                to: reader.blob()?.to_vec(),
-            },
-            3 => Self::Delete { id: reader.text()? },
-            other => return Err(CodecError::UnknownTag(other)),
-        })
-    }
-}
-
-/// All keys, for a snapshot.
-pub(crate) fn put_keys(out: &mut Vec<u8>, keys: &BTreeMap<String, AccessKey>) {
-    out.put_varint(keys.len() as u64);
-    for key in keys.values() {
-        for text in [&key.id, &key.user, &key.vhost, &key.note] {
-            out.put_blob(text.as_bytes());
-        }
-        out.put_blob(&key.sealed);
-        out.put_varint(key.created.0);
-    }
-}
-
-pub(crate) fn get_keys(reader: &mut Reader<'_>) -> Result<BTreeMap<String, AccessKey>, CodecError> {
-    let mut keys = BTreeMap::new();
-    for _ in 0..reader.varint()? {
-        let (id, user) = (reader.text()?, reader.text()?);
-        let (vhost, note) = (reader.text()?, reader.text()?);
-        let key = AccessKey {
-            id: id.clone(),
-            user,
-            vhost,
-            sealed: reader.blob()?.to_vec(),
-            created: Millis(reader.varint()?),
-            note,
-        };
-        keys.insert(id, key);
-    }
-    Ok(keys)
-}
+variants!(KeyCommand {
+    1 => Put { id, user, vhost, note, sealed as Raw },
+    2 => Reseal { id, from as Raw, to as Raw },
+    3 => Delete { id },
+});
+fields!(AccessKey { id, user, vhost, note, sealed as Raw, created });

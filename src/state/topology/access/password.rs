@@ -5,6 +5,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use leveret_base::coding::{CodecError, Reader, Stored, Writer};
 use sha2::{Digest, Sha256, Sha512};
 
 const SALT_BYTES: usize = 4;
@@ -101,4 +102,14 @@ pub fn hash_password(hashing: Hashing, salt: [u8; 4], password: &str) -> String 
     let mut bytes = salt.to_vec();
     bytes.extend_from_slice(&hashing.digest(&salt, password));
     STANDARD.encode(bytes)
+}
+
+impl Stored for Hashing {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_blob(self.name().as_bytes());
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Self::from_name(&from.text()?).ok_or(CodecError::Inconsistent)
+    }
 }

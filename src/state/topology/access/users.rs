@@ -4,10 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::access::keys::{get_keys, put_keys};
 use crate::version::Version;
-use crate::{AccessKey, CodecError, Hashing, KeyCommand, OPERATOR, User, no_vhost, precondition};
-use leveret_base::coding::Reader;
+use crate::{AccessKey, Hashing, KeyCommand, OPERATOR, User, no_vhost, precondition};
+use leveret_base::coding::{CodecError, Format, Reader, Stored, put_all};
 use leveret_base::limits::KEYS_PER_USER_MAX;
 use leveret_base::{BrokerError, ErrorCode, Millis};
 
@@ -175,11 +174,12 @@ impl UserTable {
     }
 
     pub(crate) fn encode_keys(&self, out: &mut Vec<u8>) {
-        put_keys(out, &self.keys);
+        put_all(out, self.keys.values());
     }
 
     pub(crate) fn decode_keys(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
-        self.keys = get_keys(reader)?;
+        let keys = Vec::<AccessKey>::get(reader)?.into_iter();
+        self.keys = keys.map(|key| (key.id.clone(), key)).collect();
         Ok(())
     }
 }

@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::route::{BindingIndex, Target};
-use crate::table::{get_table, put_table};
+use crate::table::Table;
 use crate::{Exchange, ExchangeName};
 use leveret_amqp::FieldTable;
+use leveret_base::coding::Format;
 
 /// The identity of a binding within its source exchange.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +27,7 @@ struct BindingKey {
 impl BindingKey {
     fn new(target: Target, key: String, arguments: &FieldTable) -> Self {
         let mut encoded = Vec::new();
-        put_table(&mut encoded, arguments);
+        Table::put(arguments, &mut encoded);
         Self {
             target,
             key: key.into(),
@@ -37,7 +38,7 @@ impl BindingKey {
 
 /// Decodes a binding's arguments. The implicit binding of a queue has no bytes.
 pub(crate) fn decode_arguments(encoded: &[u8]) -> FieldTable {
-    get_table(&mut leveret_base::coding::Reader::new(encoded)).unwrap_or_default()
+    Table::get(&mut leveret_base::coding::Reader::new(encoded)).unwrap_or_default()
 }
 
 /// An exchange with its outgoing bindings.

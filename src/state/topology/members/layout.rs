@@ -9,14 +9,12 @@
 
 use std::collections::BTreeMap;
 
-use bytes::BufMut;
-
-use crate::command::CodecError;
 use crate::members::{NodeRecord, SetRecord};
 use crate::queue::record::{QueueKind, QueueRecord};
 use crate::table::{integer, lookup};
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::DefaultIsNone;
 use leveret_base::{NodeId, SetId};
+use leveret_base::{fields, variants};
 
 /// The number of voters in the topology, if there are enough nodes and the broker sets are no larger. Further nodes are learners.
 pub const TOPOLOGY_VOTERS: usize = 5;
@@ -70,33 +68,6 @@ impl Default for NodeProfile {
             sets_per_node: None,
             cores: 1,
         }
-    }
-}
-
-fn get_count(reader: &mut Reader<'_>) -> Result<usize, CodecError> {
-    usize::try_from(reader.varint()?).map_err(|_| CodecError::Inconsistent)
-}
-
-impl NodeProfile {
-    pub(crate) fn encode(&self, out: &mut impl BufMut) {
-        out.put_blob(self.zone.as_deref().unwrap_or_default().as_bytes());
-        out.put_flag(self.role == NodeRole::Access);
-        for count in [self.replicas, self.sets_per_node.unwrap_or(0), self.cores] {
-            out.put_varint(count as u64);
-        }
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        Ok(Self {
-            zone: Some(reader.text()?).filter(|zone| !zone.is_empty()),
-            role: match reader.flag()? {
-                true => NodeRole::Access,
-                false => NodeRole::Storage,
-            },
-            replicas: get_count(reader)?,
-            sets_per_node: Some(get_count(reader)?).filter(|count| *count > 0),
-            cores: get_count(reader)?,
-        })
     }
 }
 
@@ -219,29 +190,6 @@ impl Layout {
     pub fn voters_needed(&self, set: SetId, storage: &[NodeId]) -> usize {
         without_even_voter(self.voters_wanted(set, storage))
     }
-
-    pub(crate) fn encode(&self, out: &mut impl BufMut) {
-        out.put_varint(self.replicas as u64);
-        out.put_varint(self.default_sets_per_node.unwrap_or(0) as u64);
-        out.put_varint(self.profiles.len() as u64);
-        for (node, profile) in &self.profiles {
-            out.put_varint(node.0);
-            profile.encode(out);
-        }
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let mut layout = Self {
-            replicas: get_count(reader)?,
-            default_sets_per_node: Some(get_count(reader)?).filter(|count| *count > 0),
-            profiles: BTreeMap::new(),
-        };
-        for _ in 0..reader.varint()? {
-            let node = NodeId(reader.varint()?);
-            layout.profiles.insert(node, NodeProfile::decode(reader)?);
-        }
-        Ok(layout)
-    }
 }
 
 impl QueueRecord {
@@ -261,3 +209,7 @@ impl QueueRecord {
 
 #[cfg(test)]
 mod test;
+
+fields!(NodeProfile { zone as DefaultIsNone, role, replicas, sets_per_node as DefaultIsNone, cores });
+fields!(Layout { replicas, default_sets_per_node as DefaultIsNone, profiles });
+variants!(NodeRole { 0 => Storage, 1 => Access });

@@ -5,12 +5,11 @@
 //! Invariant: no queue has a partition in a removed set. A removal fails while the set has a queue, a declaration that names a removed set
 //! is placed in another one, and a move to a removed set fails.
 
-use bytes::BufMut;
-
 use crate::Topology;
-use crate::command::{CodecError, TopologyReply};
-use leveret_base::coding::Reader;
+use crate::command::TopologyReply;
+use leveret_base::coding::Fixed;
 use leveret_base::{BrokerError, SetId};
+use leveret_base::{fields, variants};
 
 /// A step in the retirement of a broker set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,28 +29,6 @@ pub struct RetireSet {
     pub set: SetId,
     /// The step.
     pub step: RetirementStep,
-}
-
-impl RetireSet {
-    pub(crate) fn encode(self, out: &mut impl BufMut) {
-        out.put_u32_le(self.set.0);
-        out.put_u8(match self.step {
-            RetirementStep::Begin => 0,
-            RetirementStep::Cancel => 1,
-            RetirementStep::Remove => 2,
-        });
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let set = SetId(reader.u32()?);
-        let step = match reader.u8()? {
-            0 => RetirementStep::Begin,
-            1 => RetirementStep::Cancel,
-            2 => RetirementStep::Remove,
-            other => return Err(CodecError::UnknownTag(other)),
-        };
-        Ok(Self { set, step })
-    }
 }
 
 impl Topology {
@@ -79,6 +56,9 @@ impl Topology {
         }
     }
 }
+
+fields!(RetireSet { set as Fixed, step });
+variants!(RetirementStep { 0 => Begin, 1 => Cancel, 2 => Remove });
 
 #[cfg(test)]
 mod test {

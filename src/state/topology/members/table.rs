@@ -6,10 +6,10 @@ use bytes::BufMut;
 
 use crate::members::layout::{CORES_PER_SET, DEFAULT_SETS_PER_NODE_MAX};
 use crate::{
-    CodecError, Formation, Layout, NodeProfile, NodeRecord, NodeRole, NodeState, RetireSet,
-    RetirementStep, SetRecord, TopologyReply, Version, precondition,
+    Formation, Layout, NodeProfile, NodeRecord, NodeRole, NodeState, RetireSet, RetirementStep,
+    SetRecord, TopologyReply, Version, precondition,
 };
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::{CodecError, Fixed, Format, List, Plain, Reader, Stored, put_all};
 use leveret_base::{BrokerError, NodeId, SetId};
 
 /// The cluster's nodes and broker sets.
@@ -328,51 +328,36 @@ impl MemberTable {
 
     /// Writes the first of its three sections of a snapshot.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.nodes.len() as u64);
-        for node in self.nodes.values() {
-            node.encode(out);
-        }
-        out.put_varint(self.last_node.0);
-        out.put_u64_le(self.cluster);
-        out.put_varint(self.sets.len() as u64);
-        for set in self.sets.values() {
-            set.encode(out);
-        }
+        put_all(out, self.nodes.values());
+        self.last_node.put(out);
+        Fixed::put(&self.cluster, out);
+        put_all(out, self.sets.values());
     }
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let mut table = Self::default();
-        for _ in 0..reader.varint()? {
-            let node = NodeRecord::decode(reader)?;
-            table.nodes.insert(node.id, node);
-        }
-        table.last_node = NodeId(reader.varint()?);
-        table.cluster = reader.u64()?;
-        for _ in 0..reader.varint()? {
-            let set = SetRecord::decode(reader)?;
-            table.sets.insert(set.id, set);
-        }
-        Ok(table)
+        let (nodes, last_node): (Vec<NodeRecord>, _) = Stored::get(reader)?;
+        let (cluster, sets): (_, Vec<SetRecord>) = <(Fixed, Plain)>::get(reader)?;
+        Ok(Self {
+            nodes: nodes.into_iter().map(|node| (node.id, node)).collect(),
+            last_node,
+            cluster,
+            sets: sets.into_iter().map(|set| (set.id, set)).collect(),
+            ..Self::default()
+        })
     }
 
     pub(crate) fn decode_layout(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
-        self.layout = Layout::decode(reader)?;
+        self.layout = Stored::get(reader)?;
         Ok(())
     }
 
     pub(crate) fn encode_retirements(&self, out: &mut Vec<u8>) {
-        out.put_u32_le(self.highest_removed.0);
-        out.put_varint(self.retiring.len() as u64);
-        for set in &self.retiring {
-            out.put_u32_le(set.0);
-        }
+        Fixed::put(&self.highest_removed, out);
+        List::<Fixed>::put(&self.retiring, out);
     }
 
     pub(crate) fn decode_retirements(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
-        self.highest_removed = SetId(reader.u32()?);
-        for _ in 0..reader.varint()? {
-            self.retiring.insert(SetId(reader.u32()?));
-        }
+        (self.highest_removed, self.retiring) = <(Fixed, List<Fixed>)>::get(reader)?;
         Ok(())
     }
 }

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use super::{MqttCommand, MqttSessionKey, MqttState, mqtt_client_id_argument, mqtt_queue_names};
 use crate::{DeclareQueue, QueueRecord, Removed, Topology, TopologyReply, precondition};
 use leveret_amqp::value::{long_string, table};
-use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::coding::{CodecError, Reader, Stored};
+use leveret_base::fields;
 use leveret_base::{BrokerError, Digest, Feature, NodeId, QueueId, SessionId, SetId};
 
 pub(crate) const SHARD_PREFIX: &str = "amq.mqtt.";
@@ -80,26 +81,14 @@ impl MqttState {
     }
 
     pub(crate) fn encode_level_7(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.shards.len() as u64);
-        for (vhost, shards) in &self.shards {
-            out.put_blob(vhost.as_bytes());
-            out.put_varint(shards.first.0);
-            out.put_varint(shards.count);
-            out.put_flag(shards.is_open);
-        }
+        self.shards.put(out);
         self.shared.encode(out);
     }
 
-    pub(crate) fn decode_level_7(&mut self, reader: &mut Reader<'_>) -> Result<(), Truncated> {
-        for _ in 0..reader.varint()? {
-            self.shards.insert(
-                reader.text()?,
-                MqttShards {
-                    first: QueueId(reader.varint()?),
-                    count: reader.varint()?.max(1),
-                    is_open: reader.flag()?,
-                },
-            );
+    pub(crate) fn decode_level_7(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+        self.shards = Stored::get(reader)?;
+        if self.shards.values().any(|shards| shards.count == 0) {
+            return Err(CodecError::Inconsistent);
         }
         self.shared.decode(reader)
     }
@@ -314,3 +303,9 @@ impl Topology {
         Ok(())
     }
 }
+
+fields!(MqttShards {
+    first,
+    count,
+    is_open
+});

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{MqttSessionKey, MqttState};
 use leveret_base::QueueId;
-use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::coding::{CodecError, Format, Reader, Stored};
 
 #[derive(Debug, Default)]
 pub(super) struct SharedSubscriptions {
@@ -75,24 +75,12 @@ impl SharedSubscriptions {
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.all.len() as u64);
-        for (((vhost, client_id), queue), (subscription, joined_at)) in &self.all {
-            for text in [vhost, client_id, queue] {
-                out.put_blob(text.as_bytes());
-            }
-            out.put_blob(subscription);
-            out.put_varint(joined_at.0);
-        }
+        self.all.put(out);
     }
 
-    pub fn decode(&mut self, reader: &mut Reader<'_>) -> Result<(), Truncated> {
-        for _ in 0..reader.varint()? {
-            self.join(
-                &(reader.text()?, reader.text()?),
-                reader.text()?,
-                Bytes::copy_from_slice(reader.blob()?),
-                QueueId(reader.varint()?),
-            );
+    pub fn decode(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+        for ((key, queue), (subscription, joined_at)) in <Vec<_> as Stored>::get(reader)? {
+            self.join(&key, queue, subscription, joined_at);
         }
         Ok(())
     }

@@ -4,11 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use bytes::BufMut;
-
-use crate::command::CodecError;
 use leveret_base::NodeId;
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::newtypes;
 
 /// A runtime parameter's component, vhost and name.
 pub type ParameterKey = (String, String, String);
@@ -17,23 +14,4 @@ pub type ParameterKey = (String, String, String);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Runners(pub BTreeMap<ParameterKey, NodeId>);
 
-impl Runners {
-    pub(crate) fn encode(&self, out: &mut impl BufMut) {
-        out.put_varint(self.0.len() as u64);
-        for ((component, vhost, name), node) in &self.0 {
-            for text in [component, vhost, name] {
-                out.put_blob(text.as_bytes());
-            }
-            out.put_varint(node.0);
-        }
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let mut runners = BTreeMap::new();
-        for _ in 0..reader.varint()? {
-            let key = (reader.text()?, reader.text()?, reader.text()?);
-            runners.insert(key, NodeId(reader.varint()?));
-        }
-        Ok(Self(runners))
-    }
-}
+newtypes!(Runners);

@@ -7,12 +7,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::CodecError;
 use crate::queue::record::QueueRecord;
-use crate::snapshot::{get_queue, put_queue};
-use crate::table::{get_table, put_table};
+use crate::snapshot::get_queue;
+use crate::table::Table;
 use crate::{QueueSettings, QueueTable, Scheduling, Topology};
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::{CodecError, Format, Reader, Stored, Writer};
 use leveret_base::{Millis, QueueId, SetId};
 
 /// The end of a partition that was deleted before its record, so that all its dead letters count.
@@ -62,8 +61,8 @@ impl DeletedQueues {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_varint(self.records.len() as u64);
         for record in self.records.values() {
-            put_queue(out, record);
-            put_table(out, &record.settings.values);
+            record.put(out);
+            Table::put(&record.settings.values, out);
             for set in record.sets() {
                 out.put_varint(self.by_set[&(set, record.id)].0);
             }
@@ -74,7 +73,7 @@ impl DeletedQueues {
         let mut deleted = Self::default();
         for _ in 0..reader.varint()? {
             let mut record = get_queue(reader, topology)?;
-            record.settings.values = get_table(reader)?;
+            record.settings.values = Table::get(reader)?;
             let ends = record.sets().map(|_| reader.varint().map(Millis));
             let ends = ends.collect::<Result<_, _>>()?;
             deleted.insert(record, ends);

@@ -2,9 +2,8 @@
 
 use bytes::BufMut;
 
-use crate::command::CodecError;
 use leveret_base::SetId;
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::{CodecError, Fixed, Format, List, Reader, Stored};
 
 /// The key that a queue's partition has, or would get, in each broker set. At first that is the set's ID. A transfer exchanges the keys of
 /// its two sets, so no two sets ever have the same.
@@ -39,18 +38,15 @@ impl PartitionKeys {
         let all = others.chain([(from, self.key_in(to)), (to, self.key_in(from))]);
         self.0 = all.filter(|(set, key)| set != key).collect();
     }
+}
 
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.0.len() as u64);
-        for (set, key) in &self.0 {
-            out.put_u32_le(set.0);
-            out.put_u32_le(key.0);
-        }
+impl Stored for PartitionKeys {
+    fn put(&self, out: &mut Vec<u8>) {
+        List::<(Fixed, Fixed)>::put(&self.0.to_vec(), out);
     }
 
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let pairs = (0..reader.varint()?).map(|_| Ok((SetId(reader.u32()?), SetId(reader.u32()?))));
-        pairs.collect::<Result<_, _>>().map(Self)
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
+        List::<(Fixed, Fixed)>::get(from).map(|keys: Vec<_>| Self(keys.into()))
     }
 }
 
@@ -69,10 +65,7 @@ mod test {
             [1, 2, 3, 4, 5].map(|set| keys.key_in(SetId(set)).0),
             [2, 3, 4, 1, 5]
         );
-        keys.encode(&mut bytes);
-        assert_eq!(
-            PartitionKeys::decode(&mut Reader::new(&bytes)).unwrap(),
-            keys
-        );
+        keys.put(&mut bytes);
+        assert_eq!(PartitionKeys::get(&mut Reader::new(&bytes)).unwrap(), keys);
     }
 }

@@ -2,11 +2,13 @@
 
 use bytes::BufMut;
 
-use crate::command::{CodecError, TopologyCommand, TopologyReply};
+use crate::command::{TopologyCommand, TopologyReply};
 use crate::queue::record::{Part, PartState, QueueRecord};
 use crate::{PartitionKeys, QueueTable, Topology, precondition};
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::List;
+use leveret_base::coding::{CodecError, Fixed, Format, Plain, Reader, Stored};
 use leveret_base::{BrokerError, ClusterLevel, Feature, QueueId, SetId};
+use leveret_base::{fields, variants};
 
 impl QueueRecord {
     /// Returns whether the queue's partition in this broker set takes publishes.
@@ -128,25 +130,18 @@ impl QueueTable {
                 || queue.has_failed_over
                 || queue.keys != PartitionKeys::default()
         };
-        out.put_varint(self.all().filter(differs).count() as u64);
-        for queue in self.all().filter(differs) {
-            out.put_varint(queue.id.0);
-            out.put_u32_le(queue.home.0);
-            out.put_flag(queue.has_failed_over);
-            queue.keys.encode(out);
-        }
+        let homes = self.all().filter(differs).map(|queue| {
+            (
+                queue.id,
+                (queue.home, queue.has_failed_over, queue.keys.clone()),
+            )
+        });
+        HomesFormat::put(&homes.collect::<Vec<_>>(), out);
     }
 
     pub(crate) fn decode_homes(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
-        for _ in 0..reader.varint()? {
-            let (queue, home) = (
-                QueueId(reader.varint()?),
-                (
-                    SetId(reader.u32()?),
-                    reader.flag()?,
-                    PartitionKeys::decode(reader)?,
-                ),
-            );
+        let homes: Vec<_> = HomesFormat::get(reader)?;
+        for (queue, home) in homes {
             let record = self.change(queue, |record| {
                 (record.home, record.has_failed_over, record.keys) = home
             });
@@ -156,31 +151,7 @@ impl QueueTable {
     }
 }
 
-pub(crate) fn put_parts(out: &mut impl BufMut, parts: &[Part]) {
-    out.put_varint(parts.len() as u64);
-    for part in parts {
-        out.put_u32_le(part.set.0);
-        out.put_u8(match part.state {
-            PartState::Active => 0,
-            PartState::Draining => 1,
-            PartState::Incoming => 2,
-            PartState::Staying => 3,
-        });
-    }
-}
+type HomesFormat = List<(Plain, (Fixed, Plain, Plain))>;
 
-pub(crate) fn get_parts(reader: &mut Reader<'_>) -> Result<Vec<Part>, CodecError> {
-    let mut parts = Vec::new();
-    for _ in 0..reader.varint()? {
-        let set = SetId(reader.u32()?);
-        let state = match reader.u8()? {
-            0 => PartState::Active,
-            1 => PartState::Draining,
-            2 => PartState::Incoming,
-            3 => PartState::Staying,
-            other => return Err(CodecError::UnknownTag(other)),
-        };
-        parts.push(Part { set, state });
-    }
-    Ok(parts)
-}
+fields!(Part { set as Fixed, state });
+variants!(PartState { 0 => Active, 1 => Draining, 2 => Incoming, 3 => Staying });

@@ -4,11 +4,12 @@
 
 use bytes::BufMut;
 
-use crate::command::{CodecError, TopologyReply};
+use crate::command::TopologyReply;
 use crate::queue::record::QueueRecord;
 use crate::{QueueTable, Version};
 use leveret_base::QueueId;
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::{CodecError, Format, Reader, Stored};
+use leveret_base::fields;
 use leveret_queue::set::PauseState;
 
 /// A request to pause or resume a queue. The reply is `Queue`, or `Done` if the queue no longer exists.
@@ -18,20 +19,6 @@ pub struct PauseQueue {
     pub queue: QueueId,
     /// True to pause, and false to resume.
     pub paused: bool,
-}
-
-impl PauseQueue {
-    pub(crate) fn encode(self, out: &mut impl BufMut) {
-        out.put_varint(self.queue.0);
-        out.put_flag(self.paused);
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        Ok(Self {
-            queue: QueueId(reader.varint()?),
-            paused: reader.flag()?,
-        })
-    }
 }
 
 impl QueueRecord {
@@ -60,24 +47,25 @@ impl QueueTable {
 
     /// Encodes the state of all queues that have ever been paused, for a snapshot.
     pub(crate) fn encode_pauses(&self, out: &mut Vec<u8>) {
-        let was_paused = |queue: &&QueueRecord| queue.pause != PauseState::INITIAL;
-        out.put_varint(self.all().filter(was_paused).count() as u64);
-        for queue in self.all().filter(was_paused) {
-            out.put_varint(queue.id.0);
-            out.put_varint(queue.pause.0);
-        }
+        let changed = self
+            .all()
+            .filter(|queue| queue.pause != PauseState::INITIAL);
+        changed
+            .map(|queue| (queue.id, queue.pause))
+            .collect::<Vec<_>>()
+            .put(out);
     }
 
     pub(crate) fn decode_pauses(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
-        for _ in 0..reader.varint()? {
-            let queue = QueueId(reader.varint()?);
-            let pause = PauseState(reader.varint()?);
+        for (queue, pause) in <Vec<_> as Stored>::get(reader)? {
             let record = self.change(queue, |record| record.pause = pause);
             record.ok_or(CodecError::Inconsistent)?;
         }
         Ok(())
     }
 }
+
+fields!(PauseQueue { queue, paused });
 
 #[cfg(test)]
 mod test {

@@ -11,12 +11,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::BufMut;
 
-use crate::command::{CodecError, TopologyReply};
+use crate::command::TopologyReply;
 use crate::queue::record::{DeadLetterTarget, QueueKind, QueueRecord};
-use crate::table::{format_value, get_table, integer, lookup, put_table, text};
+use crate::table::Table;
+use crate::table::{format_value, integer, lookup, text};
 use crate::{QueueTable, Version, precondition};
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::{CodecError, Format, Reader, Stored};
+use leveret_base::fields;
 use leveret_base::limits::{
     BODY_SIZE_CEILING_BYTES, DELAY_MS_MAX, PARTS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX,
     RETENTION_MS_MIN, VISIBILITY_TIMEOUT_MS_MAX,
@@ -305,71 +307,25 @@ impl QueueTable {
 
     /// Encodes the settings of all queues that have any, for a snapshot.
     pub(crate) fn encode_settings(&self, out: &mut Vec<u8>) {
-        let queue_settings = |queue: &&QueueRecord| queue.settings != QueueSettings::default();
-        out.put_varint(self.all().filter(queue_settings).count() as u64);
-        for queue in self.all().filter(queue_settings) {
-            let queue_settings = &queue.settings;
-            out.put_varint(queue.id.0);
-            put_table(out, &queue_settings.values);
-            out.put_varint(queue_settings.tags.len() as u64);
-            for (tag, value) in &queue_settings.tags {
-                out.put_blob(tag.as_bytes());
-                out.put_blob(value.as_bytes());
-            }
-            out.put_varint(queue_settings.created.0);
-            out.put_varint(queue_settings.modified.0);
+        let changed = || {
+            self.all()
+                .filter(|queue| queue.settings != QueueSettings::default())
+        };
+        changed().count().put(out);
+        for queue in changed() {
+            queue.id.put(out);
+            queue.settings.put(out);
         }
     }
 
     pub(crate) fn decode_settings(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
-        for _ in 0..reader.varint()? {
-            let id = QueueId(reader.varint()?);
-            let mut queue_settings = QueueSettings {
-                values: get_table(reader)?,
-                ..QueueSettings::default()
-            };
-            for _ in 0..reader.varint()? {
-                queue_settings.tags.insert(reader.text()?, reader.text()?);
-            }
-            queue_settings.created = Millis(reader.varint()?);
-            queue_settings.modified = Millis(reader.varint()?);
-            self.set_settings(id, queue_settings)
+        for (id, settings) in <Vec<_> as Stored>::get(reader)? {
+            self.set_settings(id, settings)
                 .ok_or(CodecError::Inconsistent)?;
         }
         Ok(())
     }
 }
 
-impl UpdateQueue {
-    pub(crate) fn encode(&self, out: &mut impl BufMut) {
-        out.put_varint(self.queue.0);
-        put_table(out, &self.values);
-        out.put_varint(self.tags.len() as u64);
-        for (tag, value) in &self.tags {
-            out.put_blob(tag.as_bytes());
-            out.put_flag(value.is_some());
-            if let Some(value) = value {
-                out.put_blob(value.as_bytes());
-            }
-        }
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let queue = QueueId(reader.varint()?);
-        let values = get_table(reader)?;
-        let mut tags = BTreeMap::new();
-        for _ in 0..reader.varint()? {
-            let tag = reader.text()?;
-            let value = match reader.flag()? {
-                true => Some(reader.text()?),
-                false => None,
-            };
-            tags.insert(tag, value);
-        }
-        Ok(Self {
-            queue,
-            values,
-            tags,
-        })
-    }
-}
+fields!(UpdateQueue { queue, values as Table, tags });
+fields!(QueueSettings { values as Table, tags, created, modified });

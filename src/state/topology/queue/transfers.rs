@@ -5,13 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use bytes::BufMut;
-
-use crate::command::{CodecError, TopologyReply};
+use crate::command::TopologyReply;
 use crate::queue::record::Part;
 use crate::{Topology, precondition};
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::{CodecError, Fixed, Reader, Stored, put_all};
 use leveret_base::{BrokerError, QueueId, SetId};
+use leveret_base::{fields, variants};
 
 /// The phase of a transfer. Clients of the queue wait in all but the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,63 +79,6 @@ impl QueueTransfer {
     pub fn in_phase(self, phase: TransferPhase) -> Self {
         Self { phase, ..self }
     }
-
-    fn encode(&self, out: &mut impl BufMut) {
-        for number in [
-            self.queue.0,
-            self.id,
-            self.handover,
-            self.copied_bytes,
-            self.total_bytes,
-        ] {
-            out.put_varint(number);
-        }
-        out.put_u32_le(self.from.0);
-        out.put_u32_le(self.to.0);
-        out.put_u8(self.phase as u8);
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        Ok(Self {
-            queue: QueueId(reader.varint()?),
-            id: reader.varint()?,
-            handover: reader.varint()?,
-            copied_bytes: reader.varint()?,
-            total_bytes: reader.varint()?,
-            from: SetId(reader.u32()?),
-            to: SetId(reader.u32()?),
-            phase: match reader.u8()? {
-                0 => TransferPhase::Copying,
-                1 => TransferPhase::HandingOver,
-                2 => TransferPhase::Committed,
-                3 => TransferPhase::Reverting,
-                4 => TransferPhase::Cancelled,
-                other => return Err(CodecError::UnknownTag(other)),
-            },
-        })
-    }
-}
-
-impl TransferChange {
-    pub(crate) fn encode(&self, out: &mut impl BufMut) {
-        for transfer in [self.expected, self.new] {
-            out.put_flag(transfer.is_some());
-            transfer.iter().for_each(|transfer| transfer.encode(out));
-        }
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let mut next = || {
-            reader
-                .flag()?
-                .then(|| QueueTransfer::decode(reader))
-                .transpose()
-        };
-        Ok(Self {
-            expected: next()?,
-            new: next()?,
-        })
-    }
 }
 
 /// The transfers by queue.
@@ -185,13 +127,15 @@ impl TransferTable {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.all.len() as u64);
-        self.all.values().for_each(|transfer| transfer.encode(out));
+        put_all(out, self.all.values());
     }
 
     pub(crate) fn decode(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
-        (0..reader.varint()?)
-            .try_for_each(|_| QueueTransfer::decode(reader).map(|transfer| self.insert(transfer)))
+        let transfers: Vec<_> = Stored::get(reader)?;
+        transfers
+            .into_iter()
+            .for_each(|transfer| self.insert(transfer));
+        Ok(())
     }
 }
 
@@ -258,3 +202,7 @@ impl Topology {
         Ok(TopologyReply::Done)
     }
 }
+
+fields!(TransferChange { expected, new });
+fields!(QueueTransfer { queue, id, handover, copied_bytes, total_bytes, from as Fixed, to as Fixed, phase });
+variants!(TransferPhase { 0 => Copying, 1 => HandingOver, 2 => Committed, 3 => Reverting, 4 => Cancelled });

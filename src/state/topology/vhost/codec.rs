@@ -4,21 +4,20 @@ use std::sync::Arc;
 
 use bytes::BufMut;
 
-use crate::command::CodecError;
 use crate::graph::ExchangeState;
 use crate::queue::traces::traced;
 use crate::route::Target;
-use crate::snapshot::{get_option, put_option};
-use crate::table::{get_table, put_table};
+use crate::table::Table;
 use crate::vhost::Vhost;
 use crate::{Exchange, ExchangeKind, Policy, PolicyScope, QueueTable, VhostSettings};
-use leveret_base::coding::{Reader, Writer};
-use leveret_base::{NodeId, QueueId};
+use leveret_base::QueueId;
+use leveret_base::coding::{CodecError, Fixed, Format, Maybe, Reader, Stored, Writer, put_all};
+use leveret_base::fields;
 
 impl Vhost {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_blob(self.name.as_bytes());
-        self.settings.encode(out);
+        self.settings.put(out);
         put_policies(out, self);
         out.put_varint(self.exchanges.len() as u64);
         for state in self.exchanges.iter() {
@@ -29,7 +28,7 @@ impl Vhost {
     pub fn decode(reader: &mut Reader<'_>, has_settings: bool) -> Result<Self, CodecError> {
         let mut vhost = Self::bare(&reader.text()?);
         if has_settings {
-            vhost.settings = VhostSettings::decode(reader)?;
+            vhost.settings = Stored::get(reader)?;
             get_policies(reader, &mut vhost)?;
         } else {
             vhost.settings.default_queue_type = reader.text()?;
@@ -68,7 +67,7 @@ impl Vhost {
                 };
                 let target = target.ok_or(CodecError::Inconsistent)?;
                 let key = reader.text()?;
-                let arguments = get_table(reader)?;
+                let arguments = Table::get(reader)?;
                 self.exchanges.bind(&source, target, key, arguments);
             }
         }
@@ -78,18 +77,13 @@ impl Vhost {
 
 fn put_policies(out: &mut Vec<u8>, vhost: &Vhost) {
     for scope in [PolicyScope::User, PolicyScope::Operator] {
-        let policies = vhost.policies.in_scope(scope);
-        out.put_varint(policies.len() as u64);
-        for policy in policies.values() {
-            policy.encode(out);
-        }
+        put_all(out, vhost.policies.in_scope(scope).values());
     }
 }
 
 fn get_policies(reader: &mut Reader<'_>, vhost: &mut Vhost) -> Result<(), CodecError> {
     for scope in [PolicyScope::User, PolicyScope::Operator] {
-        for _ in 0..reader.varint()? {
-            let policy = Policy::decode(reader)?;
+        for policy in <Vec<Policy> as Stored>::get(reader)? {
             let policies = vhost.policies.in_scope_mut(scope);
             policies.insert(policy.name.clone(), Arc::new(policy));
         }
@@ -115,36 +109,44 @@ fn put_bindings(out: &mut Vec<u8>, state: &ExchangeState) {
     }
 }
 
+fields!(VhostSettings {
+    description,
+    tags,
+    default_queue_type,
+    tracing,
+    protected,
+    max_connections as Maybe<Fixed>,
+    max_queues as Maybe<Fixed>,
+    created_version,
+} + { account });
+
+/// The fields that every exchange has in a snapshot.
+struct CommonFields;
+
+fields!(CommonFields for Exchange { name, kind, durable, auto_delete, internal, arguments as Table, alternate, node, incarnation }
+    + { vhost, traced, effective, cache_id });
+
+impl Stored for ExchangeKind {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_blob(self.name().as_bytes());
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Self::from_name(&from.text()?).ok_or(CodecError::Inconsistent)
+    }
+}
+
 fn put_exchange(out: &mut Vec<u8>, exchange: &Exchange) {
-    out.put_blob(exchange.name.as_bytes());
-    out.put_blob(exchange.kind.name().as_bytes());
-    out.put_flag(exchange.durable);
-    out.put_flag(exchange.auto_delete);
-    out.put_flag(exchange.internal);
-    put_table(out, &exchange.arguments);
-    put_option(out, exchange.alternate.as_deref());
-    out.put_varint(exchange.node.0);
-    out.put_varint(exchange.incarnation);
+    CommonFields::put(exchange, out);
     if exchange.deduplicates() {
-        out.put_varint(exchange.cache_id);
+        exchange.cache_id.put(out);
     }
 }
 
 fn get_exchange(reader: &mut Reader<'_>, vhost: Arc<str>) -> Result<Exchange, CodecError> {
     let mut exchange = Exchange {
         vhost,
-        name: Arc::from(reader.text()?),
-        kind: ExchangeKind::from_name(&reader.text()?).ok_or(CodecError::Inconsistent)?,
-        durable: reader.flag()?,
-        auto_delete: reader.flag()?,
-        internal: reader.flag()?,
-        arguments: get_table(reader)?,
-        alternate: get_option(reader)?,
-        traced: false,
-        effective: None,
-        node: NodeId(reader.varint()?),
-        incarnation: reader.varint()?,
-        cache_id: 0,
+        ..CommonFields::get(reader)?
     };
     if exchange.deduplicates() {
         exchange.cache_id = reader.varint()?;

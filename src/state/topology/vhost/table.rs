@@ -4,13 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::CodecError;
 use crate::graph::ExchangeState;
 use crate::vhost::Vhost;
 use crate::vhost::accounts::Accounts;
 use crate::{Exchange, Policy, PolicyScope, Removed, VhostSettings, no_vhost};
 use leveret_base::BrokerError;
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::{CodecError, Reader, Writer};
 
 /// All vhosts.
 #[derive(Debug, Default)]

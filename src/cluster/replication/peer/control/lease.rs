@@ -2,11 +2,8 @@
 
 use std::time::Duration;
 
-use bytes::BufMut;
-
-use super::recovery::{get_nodes, put_nodes};
-use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{NodeId, PipeId};
+use leveret_base::{fields, variants};
 
 /// A request about a topology lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,65 +44,15 @@ pub struct LeaseGrant {
     pub excluded: Vec<NodeId>,
 }
 
-impl LeaseRequest {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let (tag, numbers): (u8, &[u64]) = match *self {
-            Self::Renew {
-                node,
-                applied,
-                awaited,
-                ..
-            } => (1, &[node.0, applied, awaited]),
-            Self::Return(pipe) => (2, &[pipe.node.0, pipe.incarnation]),
-            Self::Poll { applied } => (3, &[applied]),
-            Self::ConfirmService => (4, &[]),
-        };
-        out.put_u8(tag);
-        numbers.iter().for_each(|number| out.put_varint(*number));
-        if let Self::Renew { excluded, .. } = self {
-            put_nodes(out, excluded);
-        }
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        Ok(match reader.u8()? {
-            1 => Self::Renew {
-                node: NodeId(reader.varint()?),
-                applied: reader.varint()?,
-                awaited: reader.varint()?,
-                excluded: get_nodes(reader)?,
-            },
-            2 => Self::Return(PipeId {
-                node: NodeId(reader.varint()?),
-                incarnation: reader.varint()?,
-            }),
-            4 => Self::ConfirmService,
-            3 => Self::Poll {
-                applied: reader.varint()?,
-            },
-            _ => return Err(Truncated),
-        })
-    }
-}
-
-impl LeaseGrant {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        for number in [
-            self.required,
-            self.validity.as_millis() as u64,
-            self.visible,
-        ] {
-            out.put_varint(number);
-        }
-        put_nodes(out, &self.excluded);
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        Ok(Self {
-            required: reader.varint()?,
-            validity: Duration::from_millis(reader.varint()?),
-            visible: reader.varint()?,
-            excluded: get_nodes(reader)?,
-        })
-    }
-}
+variants!(LeaseRequest {
+    1 => Renew { node, applied, awaited, excluded },
+    2 => Return(pipe),
+    3 => Poll { applied },
+    4 => ConfirmService,
+});
+fields!(LeaseGrant {
+    required,
+    validity,
+    visible,
+    excluded
+});

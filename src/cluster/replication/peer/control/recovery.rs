@@ -1,9 +1,8 @@
 //! The requests by which an operator recovers a set that has permanently lost its quorum (from feature level 7 on).
 
-use bytes::BufMut;
-
-use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::coding::Fixed;
 use leveret_base::{NodeId, SetId};
+use leveret_base::{fields, variants};
 
 /// A step of the recovery of a broker set, or of the topology.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,77 +46,12 @@ pub struct ReplicaSurvey {
     pub voters: Vec<NodeId>,
 }
 
-pub(super) fn put_nodes(out: &mut Vec<u8>, nodes: &[NodeId]) {
-    out.put_varint(nodes.len() as u64);
-    nodes.iter().for_each(|node| out.put_varint(node.0));
-}
-
-pub(super) fn get_nodes(reader: &mut Reader<'_>) -> Result<Vec<NodeId>, Truncated> {
-    (0..reader.varint()?)
-        .map(|_| reader.varint().map(NodeId))
-        .collect()
-}
-
-impl RecoveryRequest {
-    pub(super) const TAG: u8 = 43;
-
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u32_le(self.set.0);
-        match &self.step {
-            RecoveryStep::Describe => out.put_u8(1),
-            RecoveryStep::Confirm { lost, may_give_up } => {
-                out.put_u8(2);
-                put_nodes(out, lost);
-                out.put_flag(*may_give_up);
-            }
-            RecoveryStep::Survey(excluded) => {
-                out.put_u8(3);
-                put_nodes(out, excluded);
-            }
-            RecoveryStep::Continue => out.put_u8(4),
-        }
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        let set = SetId(reader.u32()?);
-        let step = match reader.u8()? {
-            1 => RecoveryStep::Describe,
-            2 => RecoveryStep::Confirm {
-                lost: get_nodes(reader)?,
-                may_give_up: reader.flag()?,
-            },
-            3 => RecoveryStep::Survey(get_nodes(reader)?),
-            4 => RecoveryStep::Continue,
-            _ => return Err(Truncated),
-        };
-        Ok(Self { set, step })
-    }
-}
-
-impl ReplicaSurvey {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.node.0);
-        out.put_flag(self.is_leader);
-        out.put_flag(self.is_stopped);
-        out.put_flag(self.last_entry.is_some());
-        if let Some((term, index)) = self.last_entry {
-            out.put_varint(term);
-            out.put_varint(index);
-        }
-        put_nodes(out, &self.voters);
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        Ok(Self {
-            node: NodeId(reader.varint()?),
-            is_leader: reader.flag()?,
-            is_stopped: reader.flag()?,
-            last_entry: if reader.flag()? {
-                Some((reader.varint()?, reader.varint()?))
-            } else {
-                None
-            },
-            voters: get_nodes(reader)?,
-        })
-    }
-}
+fields!(RecoveryRequest { set as Fixed, step });
+variants!(RecoveryStep { 1 => Describe, 2 => Confirm { lost, may_give_up }, 3 => Survey(excluded), 4 => Continue });
+fields!(ReplicaSurvey {
+    node,
+    is_leader,
+    is_stopped,
+    last_entry,
+    voters
+});

@@ -1,8 +1,7 @@
 //! The request to release a replica that was reassigned.
 
-use bytes::BufMut;
-
-use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::coding::Fixed;
+use leveret_base::fields;
 use leveret_base::{NodeId, SetId};
 
 /// Asks a set's leader to remove the sender's replica from the Raft group.
@@ -20,22 +19,4 @@ pub struct ReleaseRequest {
     pub needs_results: bool,
 }
 
-impl ReleaseRequest {
-    pub(super) fn encode(&self, out: &mut impl BufMut) {
-        out.put_u32_le(self.set.0);
-        for number in [self.node.0, self.generation, self.applied] {
-            out.put_varint(number);
-        }
-        out.put_flag(self.needs_results);
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        Ok(Self {
-            set: SetId(reader.u32()?),
-            node: NodeId(reader.varint()?),
-            generation: reader.varint()?,
-            applied: reader.varint()?,
-            needs_results: reader.flag()?,
-        })
-    }
-}
+fields!(ReleaseRequest { set as Fixed, node, generation, applied, needs_results });

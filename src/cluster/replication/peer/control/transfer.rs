@@ -1,10 +1,11 @@
 //! The requests of a queue's transfer (feature level 7). See `run::moves::transfer`.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
-use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::coding::{Fixed, PlusOne};
 use leveret_base::{Millis, QueueId, SetId};
-use leveret_queue::set::{ClockShift, CopyProgress};
+use leveret_base::{fields, variants};
+use leveret_queue::set::CopyProgress;
 
 /// A request about a queue that leaves `set`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,72 +48,14 @@ pub struct SourceReport {
     pub entry: Bytes,
 }
 
-impl TransferRequest {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.queue.0);
-        out.put_u32_le(self.set.0);
-        let numbers: &[u64] = match self.call {
-            TransferCall::Measure => &[1],
-            TransferCall::Read(after) => &[
-                2,
-                after.transfer,
-                after.source_epoch,
-                after.next_index,
-                after.next_page,
-                after.clock_shift.0.cast_unsigned(),
-            ],
-            TransferCall::Suspend(handover) => &[3, handover],
-        };
-        numbers.iter().for_each(|number| out.put_varint(*number));
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        Ok(Self {
-            queue: QueueId(reader.varint()?),
-            set: SetId(reader.u32()?),
-            call: match reader.varint()? {
-                1 => TransferCall::Measure,
-                2 => TransferCall::Read(CopyProgress {
-                    transfer: reader.varint()?,
-                    source_epoch: reader.varint()?,
-                    next_index: reader.varint()?,
-                    next_page: reader.varint()?,
-                    clock_shift: ClockShift(reader.varint()?.cast_signed()),
-                }),
-                3 => TransferCall::Suspend(reader.varint()?),
-                _ => return Err(Truncated),
-            },
-        })
-    }
-}
-
-impl SourceReport {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_varint(self.epoch);
-        out.put_varint(self.applied);
-        out.put_varint(self.clock.map_or(0, |now| now.0.saturating_add(1)));
-        out.put_varint(self.queue_bytes);
-        out.put_varint(self.ready);
-        out.put_flag(self.is_last);
-        out.put_blob(&self.entry);
-    }
-
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        Ok(Self {
-            epoch: reader.varint()?,
-            applied: reader.varint()?,
-            clock: reader.varint()?.checked_sub(1).map(Millis),
-            queue_bytes: reader.varint()?,
-            ready: reader.varint()?,
-            is_last: reader.flag()?,
-            entry: Bytes::copy_from_slice(reader.blob()?),
-        })
-    }
-}
+fields!(TransferRequest { queue, set as Fixed, call });
+variants!(TransferCall { 1 => Measure, 2 => Read(after), 3 => Suspend(handover) });
+fields!(SourceReport { epoch, applied, clock as PlusOne, queue_bytes, ready, is_last, entry });
 
 #[cfg(test)]
 mod test {
     use super::*;
+    use leveret_queue::set::ClockShift;
 
     #[test]
     fn requests_and_reports_are_decoded_as_they_were_encoded() {
@@ -145,11 +88,11 @@ mod test {
                 },
                 Vec::new(),
             );
-            request.encode(&mut out);
-            report.encode(&mut out);
+            request.put(&mut out);
+            report.put(&mut out);
             let reader = &mut Reader::new(&out);
-            assert_eq!(TransferRequest::decode(reader), Ok(request));
-            assert_eq!(SourceReport::decode(reader).as_ref(), Ok(&report));
+            assert_eq!(TransferRequest::get(reader), Ok(request));
+            assert_eq!(SourceReport::get(reader).as_ref(), Ok(&report));
         }
     }
 }

@@ -20,8 +20,7 @@ use crate::set::lease::Piece;
 use crate::set::legacy::{OldRule, Rules};
 use crate::set::pages::RUNS_MAX;
 use crate::set::queue::QueueContext;
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::limits;
 
 /// The level index of the first lane. Lower indexes are priorities.

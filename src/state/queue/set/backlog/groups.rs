@@ -16,8 +16,7 @@ use crate::set::delivery_limits::{DeliveryLimit, DeliveryRate, GroupBuckets};
 use crate::set::lease::Piece;
 use crate::set::page_access::PageContext;
 use crate::set::queue::QueueContext;
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{Millis, Position};
 
 /// The state of a backlog that is sorted by position.

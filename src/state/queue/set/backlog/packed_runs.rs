@@ -4,8 +4,7 @@
 //! [page](crate::set::pages).
 
 use crate::set::pages::{Run, get_run, put_run};
-use crate::set::stored::{In, Out, PutLen, Stored};
-use leveret_base::coding::{Reader, Truncated};
+use leveret_base::coding::{CodecError, Reader, Stored};
 
 /// An empty list keeps a buffer of at most this size.
 const IDLE_BYTES_MAX: usize = 256;
@@ -25,7 +24,7 @@ pub(in crate::set) struct PackedRuns {
 
 fn next_run(reader: &mut Reader<'_>, base: &mut u64) -> Option<Run> {
     (!reader.is_empty()).then(|| {
-        get_run(reader, base).unwrap_or_else(|Truncated| unreachable!("a run in memory is invalid"))
+        get_run(reader, base).unwrap_or_else(|_| unreachable!("a run in memory is invalid"))
     })
 }
 
@@ -100,11 +99,11 @@ impl FromIterator<Run> for PackedRuns {
 
 /// Encoded as a list of [`Run`].
 impl Stored for PackedRuns {
-    fn put(&self, out: &mut Out) {
-        self.len.put_len(out);
+    fn put(&self, out: &mut Vec<u8>) {
+        self.len.put(out);
         self.iter().for_each(|run| run.put(out));
     }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         (0..from.varint()?).map(|_| Run::get(from)).collect()
     }
 }
@@ -141,7 +140,7 @@ mod test {
             packed.put(&mut bytes);
             deque.put(&mut expected);
             prop_assert_eq!(&bytes, &expected);
-            prop_assert!(PackedRuns::get(&mut crate::set::stored::Decoder::new(&bytes)).unwrap().iter().eq(deque));
+            prop_assert!(PackedRuns::get(&mut Reader::new(&bytes)).unwrap().iter().eq(deque));
         }
     }
 }

@@ -8,8 +8,7 @@ use crate::set::lease::Piece;
 use crate::set::page_access::PageContext;
 use crate::set::rescue::LostPages;
 use crate::set::sorted::SortedRuns;
-use crate::set::stored::{In, Out, Stored};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Millis, Position};
 
 /// The skipped runs. The group takes the place of the due time.
@@ -121,13 +120,13 @@ impl SkippedRuns {
 }
 
 impl Stored for SkippedRuns {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         self.runs.put(out);
         self.runs.put_later(out);
         Vec::from_iter(self.heads.values().copied()).put(out);
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let mut skipped = Self {
             runs: Stored::get(from)?,
             ..Self::default()

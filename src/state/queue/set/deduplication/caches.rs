@@ -13,8 +13,7 @@ use crate::set::machine::SetMachine;
 use crate::set::page_access::PageContext;
 use crate::set::paged_table::{TimedEntry, TimedTable};
 use crate::set::queue::QueueContext;
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{Millis, limits};
 
 /// The most keys in all caches of a broker set.

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 
 use crate::set::command::{DeduplicationKey, OriginalPublish};
 use crate::set::packed_map::{Keyed, PackedMap};
-use crate::set::stored::{Decoder, In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Raw, Reader, Stored};
+use leveret_base::fields;
 use leveret_base::{Millis, limits};
 
 /// Gaps remembered per publisher. Beyond this the two lowest are merged.
@@ -101,10 +101,10 @@ pub(in crate::set) struct DeduplicationWindow {
 
 /// The originals and the gaps are stored in later sections.
 impl Stored for DeduplicationWindow {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         self.keys.put(out);
     }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let mut window = Self {
             keys: Stored::get(from)?,
             ..Self::default()
@@ -125,12 +125,12 @@ impl DeduplicationWindow {
         &self.gaps
     }
 
-    pub fn get_originals(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    pub fn get_originals(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.originals = Stored::get(from)?;
         Ok(())
     }
 
-    pub fn get_gaps(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    pub fn get_gaps(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.gaps = Stored::get(from)?;
         Ok(())
     }
@@ -229,7 +229,7 @@ impl DeduplicationWindow {
 
     /// Adds [exported keys](ExportedKeys::keys). A message ID that is already in the `window` keeps its time.
     pub fn import_all(&mut self, keys: &[u8], is_partial: bool, window: Millis, now: Millis) {
-        let from = &mut Decoder::new(keys);
+        let from = &mut Reader::new(keys);
         while let Ok((mut entry, first)) = <(WindowEntry, Option<OriginalPublish>)>::get(from) {
             self.expire(entry.name, 0, window, now);
             let own = self.last(entry.name);
@@ -342,6 +342,8 @@ fn limit_gaps(gaps: &mut Gaps) {
         gaps[0].1 = gaps.remove(1).1;
     }
 }
+
+fields!(ExportedKeys { keys as Raw, next, has_more });
 
 #[cfg(test)]
 mod test {

@@ -10,9 +10,8 @@ pub(super) use table::{KeyRecord, KeyTable};
 use super::command::Source;
 use super::effect::{Effect, Effects, Refusal, Reply};
 use super::machine::SetMachine;
-use super::stored::{In, Out, Stored, fields, variants};
-use leveret_base::coding::Truncated;
 use leveret_base::{Millis, Position, QueueId};
+use leveret_base::{fields, variants};
 
 /// The rule for a new message whose key is already in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

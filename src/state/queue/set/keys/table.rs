@@ -8,8 +8,7 @@ use super::MessageKey;
 use crate::set::lease::Piece;
 use crate::set::page_access::PageContext;
 use crate::set::paged_table::{PagedTable, TableRecord};
-use crate::set::stored::{In, Out, Stored};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Millis, Position, limits};
 
 /// The place of one message with a key.
@@ -62,7 +61,7 @@ impl TableRecord for KeyRecord {
 }
 
 impl Stored for KeyRecord {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.start.to_le_bytes());
         out.extend_from_slice(&self.rest.to_le_bytes());
         (
@@ -73,7 +72,7 @@ impl Stored for KeyRecord {
             .put(out);
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let (start, rest) = (from.u32()?, from.u64()?);
         let ((position, level, group), due, expires_at) = Stored::get(from)?;
         Ok(Self {

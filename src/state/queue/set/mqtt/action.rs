@@ -3,9 +3,8 @@
 use bytes::Bytes;
 
 use super::{MqttDutyId, MqttSessionRecord, MqttWill, OwnerNode};
-use crate::set::stored::{In, Out, Stored, fields, variants};
-use leveret_base::coding::Truncated;
 use leveret_base::{Millis, SessionId};
+use leveret_base::{fields, variants};
 
 /// A change of a shard. A `String` is a client ID, and a `SessionId` is a connection. The reply is `Done` unless another is stated.
 /// Every action may be repeated.

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, RangeInclusive};
 
 use super::{MqttWill, OwnerNode};
-use crate::set::stored::{In, Out, Stored, fields, variants};
-use leveret_base::coding::Truncated;
 use leveret_base::{Millis, SessionId};
+use leveret_base::{fields, variants};
 
 /// The kinds of [`MqttDuty`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,10 +9,9 @@ mod retained;
 mod sessions;
 
 use super::machine::SetMachine;
-use super::stored::{Decoder, In, Out, Stored, fields};
 use super::{LiveMap, Reply};
 use crate::Meta;
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{Millis, QueueId, SessionId};
 use retained::RetainedIndex;
 use sessions::ShardSessions;
@@ -246,27 +245,6 @@ impl SetMachine {
         )
     }
 }
-
-macro_rules! sent_between_nodes {
-    ($($type:ident),*) => {$(
-        impl $type {
-            /// Encodes the value for another node.
-            #[must_use]
-            pub fn encode(&self) -> Vec<u8> {
-                let mut out = Vec::with_capacity(128);
-                self.put(&mut out);
-                out
-            }
-
-            /// Reads the output of [`Self::encode`].
-            #[must_use]
-            pub fn decode(bytes: &[u8]) -> Option<Self> {
-                Self::get(&mut Decoder::new(bytes)).ok()
-            }
-        }
-    )*};
-}
-sent_between_nodes!(MqttAction, MqttQuery, MqttView);
 
 fields!(MqttShard {
     sessions,

@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{Millis, PipeId, SessionId};
 
 /// The number of earlier owners whose leases a new owner ends.

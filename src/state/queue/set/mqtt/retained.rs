@@ -5,9 +5,8 @@ use std::sync::Arc;
 use super::{DEADLINES_MAX, MqttRetain, RetainedWriter};
 use crate::Meta;
 use crate::set::packed_map::{Keyed, PackedMap};
-use crate::set::stored::{In, Out, Stored, fields};
 use crate::set::{LiveMap, Reply};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{Millis, Position};
 
 /// A topic that has a retained message.

@@ -16,8 +16,7 @@ use super::{
     OwnerNode,
 };
 use crate::set::Reply;
-use crate::set::stored::{In, Out, Stored};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Millis, SessionId};
 
 /// A shard with this many duties accepts no further will, because due wills pile up while one of their queues is unavailable.
@@ -258,12 +257,12 @@ impl ShardSessions {
 }
 
 impl Stored for ShardSessions {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         self.duties.put(out);
         self.records.put(out);
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let mut sessions = Self {
             duties: Stored::get(from)?,
             ..Self::default()

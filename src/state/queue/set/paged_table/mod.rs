@@ -17,9 +17,8 @@ use super::keys::KeyRecord;
 use super::packed_map::{Keyed, PackedMap};
 use super::page_access::PageContext;
 use super::pages::PageRef;
-use super::stored::{In, Out, Stored};
 use leveret_base::Millis;
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
 
 /// Only this many pages of a table have a filter, which takes up to 5 KiB.
 const FILTERS_MAX: usize = 8192;
@@ -47,7 +46,7 @@ enum RecordChange<R: TableRecord> {
 }
 
 impl<R: TableRecord> Stored for RecordChange<R> {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         match *self {
             Self::Added(record) => (0u8, record).put(out),
             Self::Updated(record) => (1u8, record).put(out),
@@ -55,12 +54,12 @@ impl<R: TableRecord> Stored for RecordChange<R> {
         }
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         match from.u8()? {
             0 => Stored::get(from).map(Self::Added),
             1 => Stored::get(from).map(Self::Updated),
             2 => Stored::get(from).map(Self::Removed),
-            _ => Err(Truncated),
+            _ => Err(CodecError::Inconsistent),
         }
     }
 }
@@ -95,11 +94,11 @@ struct TablePage<Id> {
 }
 
 impl<Id: Stored + Copy> Stored for TablePage<Id> {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         (self.first, self.page, self.purged_before).put(out);
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let (first, page, purged_before) = Stored::get(from)?;
         Ok(Self {
             first,
@@ -132,13 +131,13 @@ impl<R: TableRecord> Default for PagedTable<R> {
 }
 
 impl<R: TableRecord> Stored for PagedTable<R> {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         self.pages.put(out);
         self.changes.put(out);
         self.cursor.put(out);
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let (pages, changes, cursor) = Stored::get(from)?;
         Ok(Self {
             pages,
@@ -165,14 +164,14 @@ fn write_page<R: TableRecord>(records: &[R], store: &mut PageContext) -> PageRef
 
 /// Writes the records of another broker set's page to a new one.
 pub(super) fn copy_table_page(
-    from: In<'_, '_>,
+    from: &mut Reader<'_>,
     store: &mut PageContext,
-) -> Result<PageRef, Truncated> {
+) -> Result<PageRef, CodecError> {
     match from.u8()? {
         KeyRecord::KIND => Ok(write_page::<KeyRecord>(&Vec::get(from)?, store)),
         ByName::KIND => Ok(write_page::<ByName>(&Vec::get(from)?, store)),
         ByDueTime::KIND => Ok(write_page::<ByDueTime>(&Vec::get(from)?, store)),
-        _ => Err(Truncated),
+        _ => Err(CodecError::Inconsistent),
     }
 }
 
@@ -205,7 +204,7 @@ impl<R: TableRecord> PagedTable<R> {
                 if from.u8()? == R::KIND {
                     Stored::get(from)
                 } else {
-                    Err(Truncated)
+                    Err(CodecError::Inconsistent)
                 }
             })
             .into();

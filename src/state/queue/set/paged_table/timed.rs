@@ -3,9 +3,9 @@
 use super::{PagedTable, TableRecord};
 use crate::set::page_access::PageContext;
 use crate::set::pages::PageRef;
-use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::Millis;
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
+use leveret_base::fields;
 
 /// An entry of a [`TimedTable`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,11 +23,11 @@ pub(super) type ByName = OrderedEntry<false>;
 pub(super) type ByDueTime = OrderedEntry<true>;
 
 impl<const BY_DUE_TIME: bool> Stored for OrderedEntry<BY_DUE_TIME> {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         self.0.put(out);
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         Stored::get(from).map(Self)
     }
 }
@@ -161,7 +161,6 @@ mod test {
 
     use super::*;
     use crate::set::page_access::PageAccess;
-    use crate::set::stored::Decoder;
     use crate::set::test::paged::TinyPages;
 
     proptest! {
@@ -178,9 +177,9 @@ mod test {
                         prop_assert_eq!(map.remove(&first.name), Some(first));
                     },
                     2 => {
-                        let mut snapshot = Out::new();
+                        let mut snapshot = Vec::new();
                         table.put(&mut snapshot);
-                        table = Stored::get(&mut Decoder::new(&snapshot)).unwrap();
+                        table = Stored::get(&mut Reader::new(&snapshot)).unwrap();
                     }
                     _ => {
                         let entry = TimedEntry { name, due: Millis(due), value: (step, Millis(0)) };

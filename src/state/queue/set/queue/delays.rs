@@ -5,8 +5,7 @@ use crate::set::page_access::PageContext;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
 use crate::set::rescue::LostPages;
 use crate::set::sorted::SortedRuns;
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{Millis, Position};
 
 /// The messages that wait for their due time.

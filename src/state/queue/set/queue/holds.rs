@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use crate::set::lease::Piece;
 use crate::set::part::{PartSurvey, partition_of_group};
 use crate::set::queue::{Queue, QueueContext};
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
+use leveret_base::fields;
 use leveret_base::{Position, SetId};
 
 const HOLDS_MAX: usize = 1024;
@@ -181,7 +181,7 @@ impl Queue {
     }
 
     /// Decodes the holds. The queue's message groups must have been decoded.
-    pub(super) fn get_holds(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    pub(super) fn get_holds(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.holds = Stored::get(from)?;
         if let Some(groups) = self.awaited_groups().cloned() {
             self.await_groups(groups);

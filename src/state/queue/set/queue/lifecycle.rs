@@ -7,8 +7,7 @@ use crate::set::effect::{Effect, Effects};
 use crate::set::legacy::OldRule;
 use crate::set::queue::tracked::TrackedMessages;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
-use crate::set::stored::{In, Out, Stored};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Millis, PipeId};
 
 /// A queue that stays after its `x-expires` has passed is checked again at this interval.
@@ -26,7 +25,7 @@ pub(in crate::set) enum Abandonment {
 }
 
 impl Stored for Abandonment {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         match *self {
             Self::ByClient => out.push(0),
             Self::WithNode(pipe) => (1u8, pipe).put(out),
@@ -34,12 +33,12 @@ impl Stored for Abandonment {
         }
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         match from.u8()? {
             0 => Ok(Self::ByClient),
             1 => Stored::get(from).map(Self::WithNode),
             2 => Ok(Self::NeverUsed),
-            _ => Err(Truncated),
+            _ => Err(CodecError::Inconsistent),
         }
     }
 }

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use crate::set::delivery_limits::{DeliveryLimits, ReachedLimit, TokenBucket};
 use crate::set::lease::Piece;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{ConsumerId, Millis};
 
 /// The state of a queue that has any limit.

@@ -8,9 +8,8 @@ use std::collections::BTreeSet;
 
 use super::pool::QueuePools;
 use crate::set::lease::Consumer;
-use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::ConsumerId;
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 
 /// The movers of one queue, including the detached ones that still have leases.
 #[derive(Default)]

@@ -2,9 +2,7 @@
 //!
 //! A queue remembers a few periods in which that overhead was steady, and assumes that it still holds its newest messages.
 
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
-
+use leveret_base::fields;
 const PERIODS_MAX: usize = 4;
 /// The overhead of a message with short names and few properties.
 const BYTES_MIN: u64 = 40;

@@ -4,9 +4,8 @@ use crate::set::deduplication::ForwardedMessages;
 use crate::set::effect::{Effects, Reply};
 use crate::set::part::{ConsumerChannel, PartChange, PartStatus};
 use crate::set::queue::{Abandonment, Queue, QueueContext};
-use crate::set::stored::{In, Out, Stored, fields};
 use crate::set::transfer::TransferHistory;
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{ConsumerId, Position};
 
 /// The replicated flags of a queue partition.

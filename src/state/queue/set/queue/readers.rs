@@ -15,9 +15,8 @@ use crate::set::effect::Effects;
 use crate::set::lease::Piece;
 use crate::set::pages::{NEVER, Run};
 use crate::set::queue::{Queue, QueueContext};
-use crate::set::stored::{In, Out, Stored, fields};
 use crate::set::stream::OffsetRun;
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{ConsumerId, Millis};
 
 /// The readers of one queue.

@@ -11,8 +11,7 @@ use crate::set::pause::PauseState;
 use crate::set::queue::overhead::RecentOverhead;
 use crate::set::queue::part::PartFlags;
 use crate::set::queue::{Queue, QueueContext, QueueTimer};
-use crate::set::stored::{In, Out, Stored};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{ConsumerId, Millis};
 
 /// State that a snapshot stores only for the queues that have it.
@@ -50,7 +49,7 @@ pub(in crate::set) enum QueueSection {
 
 /// The other fields are stored in later sections.
 impl Stored for Queue {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         self.id.put(out);
         self.config.put(out);
         self.backlog.put_around(&self.stream, out);
@@ -63,7 +62,7 @@ impl Stored for Queue {
         self.timers.put(out);
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let (id, config) = Stored::get(from)?;
         let (backlog, stream) = Backlog::get_around(from)?;
         Ok(Self {
@@ -133,14 +132,14 @@ impl Queue {
     }
 
     /// Encodes a section that the queue has.
-    pub fn put_section(&self, section: QueueSection, out: &mut Out) {
+    pub fn put_section(&self, section: QueueSection, out: &mut Vec<u8>) {
         let no_window = DeduplicationWindow::default();
         let window = self.deduplication().unwrap_or(&no_window);
         match section {
             QueueSection::RetentionAndDeduplication => {
                 self.config.retain.put(out);
                 self.config.deduplication.put(out);
-                let put_other = |out: &mut Out| {
+                let put_other = |out: &mut Vec<u8>| {
                     self.timers.due(QueueTimer::Retention).put(out);
                     window.put(out);
                 };
@@ -198,8 +197,8 @@ impl Queue {
         &mut self,
         section: QueueSection,
         context: &QueueContext,
-        from: In<'_, '_>,
-    ) -> Result<(), Truncated> {
+        from: &mut Reader<'_>,
+    ) -> Result<(), CodecError> {
         match section {
             QueueSection::RetentionAndDeduplication => {
                 self.config_mut().retain = Stored::get(from)?;

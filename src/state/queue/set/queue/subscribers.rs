@@ -12,9 +12,8 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::set::command::QueueConfig;
 use crate::set::lease::Consumer;
 use crate::set::queue::QueueContext;
-use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::ConsumerId;
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 
 /// The consumers of one queue. Readers of its history and get holders are not among them.
 #[derive(Default)]

@@ -6,8 +6,7 @@ use std::collections::BTreeSet;
 
 use crate::set::lease::Timer;
 use crate::set::queue::QueueContext;
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{Millis, QueueId};
 
 /// One of a queue's timers.

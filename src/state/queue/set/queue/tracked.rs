@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::set::lease::Piece;
 use crate::set::pages::PageRef;
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{Millis, Position};
 
 /// The state of a message that was received and has returned to the queue.

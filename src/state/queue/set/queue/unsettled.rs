@@ -2,8 +2,7 @@
 
 use crate::set::SetTotals;
 use crate::set::lease::Piece;
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 
 /// The number and the body size of a queue's unsettled messages.
 #[derive(Default)]

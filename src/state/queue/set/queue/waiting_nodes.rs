@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::set::effect::{Effect, Effects};
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{NodeId, PipeId, QueueId};
 
 /// The waiting nodes of one queue.

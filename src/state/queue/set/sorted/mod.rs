@@ -19,8 +19,8 @@ use super::packed_map::{Keyed, PackedMap};
 use super::page_access::PageContext;
 use super::pages::{PageRef, Run};
 use super::rescue::LostPages;
-use super::stored::{In, Out, PutLen, Stored, fields};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
+use leveret_base::fields;
 use leveret_base::{Millis, Position};
 
 /// The due time of a returned message.
@@ -133,18 +133,18 @@ impl SortedRegion {
     }
 }
 
-fn put_details((due, piece): &DuePiece, out: &mut Out) {
+fn put_details((due, piece): &DuePiece, out: &mut Vec<u8>) {
     due.put(out);
     piece.put_state(out);
 }
 
-pub(super) fn get_details(run: Run, from: In<'_, '_>) -> Result<DuePiece, Truncated> {
+pub(super) fn get_details(run: Run, from: &mut Reader<'_>) -> Result<DuePiece, CodecError> {
     Ok((Millis::get(from)?, Piece::get_state(run, from)?))
 }
 
 /// Decodes what follows the runs of any page, and encodes it again.
-pub(super) fn copy_details(runs: &[Run], from: In<'_, '_>) -> Result<Out, Truncated> {
-    let mut out = Out::new();
+pub(super) fn copy_details(runs: &[Run], from: &mut Reader<'_>) -> Result<Vec<u8>, CodecError> {
+    let mut out = Vec::new();
     if !from.is_empty() {
         for run in runs {
             put_details(&get_details(*run, from)?, &mut out);
@@ -470,8 +470,8 @@ impl SortedRuns {
     }
 
     /// Encodes the first region as a map from `key` to [`Piece`]. Snapshots have the others from feature level 7 on.
-    pub fn put_front<K: Stored>(&self, key: impl Fn(DueKey) -> K, out: &mut Out) {
-        self.front.in_memory.len().put_len(out);
+    pub fn put_front<K: Stored>(&self, key: impl Fn(DueKey) -> K, out: &mut Vec<u8>) {
+        self.front.in_memory.len().put(out);
         for run in self.front.in_memory.iter() {
             (key(run.key()), run.1).put(out);
         }
@@ -479,13 +479,13 @@ impl SortedRuns {
 
     pub fn get_front<K: Stored>(
         key: impl Fn(K) -> DueKey,
-        from: In<'_, '_>,
-    ) -> Result<Self, Truncated> {
+        from: &mut Reader<'_>,
+    ) -> Result<Self, CodecError> {
         let mut all = Self::default();
         for _ in 0..from.varint()? {
             let ((due, first), piece) = (key(K::get(from)?), Piece::get(from)?);
             if piece.run.first != first {
-                return Err(Truncated);
+                return Err(CodecError::Inconsistent);
             }
             all.front.in_memory.insert((due, piece));
         }
@@ -493,11 +493,11 @@ impl SortedRuns {
         Ok(all)
     }
 
-    pub fn put_later(&self, out: &mut Out) {
+    pub fn put_later(&self, out: &mut Vec<u8>) {
         self.later.put(out);
     }
 
-    pub fn get_later(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    pub fn get_later(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.later = Stored::get(from)?;
         self.count_messages();
         Ok(())
@@ -506,10 +506,10 @@ impl SortedRuns {
 
 /// The later regions are stored in another section.
 impl Stored for SortedRuns {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         self.put_front(|key| key, out);
     }
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         Self::get_front(|key| key, from)
     }
 }

@@ -6,6 +6,7 @@ use super::*;
 use crate::set::page_access::PageAccess;
 use crate::set::pages::{NEVER, Run};
 use crate::set::test::paged::TinyPages;
+use leveret_base::coding::{Reader, Stored};
 
 fn piece(index: u64, slot: u32, count: u32) -> Piece {
     let run = Run {
@@ -113,7 +114,7 @@ proptest! {
                     let mut bytes = Vec::new();
                     runs.put(&mut bytes);
                     runs.put_later(&mut bytes);
-                    let mut reader = crate::set::stored::Decoder::new(&bytes);
+                    let mut reader = Reader::new(&bytes);
                     runs = SortedRuns::get(&mut reader).unwrap();
                     runs.get_later(&mut reader).unwrap();
                 }

@@ -8,6 +8,7 @@ use super::script::{Q, TestSet, plain};
 use crate::set::mqtt::MqttDutyKind::{CloseOwner, EndSession, PublishWill};
 use crate::set::mqtt::*;
 use crate::set::*;
+use leveret_base::coding::Stored;
 use leveret_base::*;
 
 const NODE: OwnerNode = OwnerNode {
@@ -38,7 +39,7 @@ impl Shard {
             .0
             .run(Command::Mqtt(
                 Q,
-                Box::new(MqttAction::decode(&action.encode()).unwrap()),
+                Box::new(MqttAction::from_bytes(&action.to_bytes()).unwrap()),
             ))
             .pop()
         {

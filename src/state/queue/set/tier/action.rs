@@ -4,10 +4,9 @@ use super::{
     FingerprintReport, ObjectId, ObjectPlace, ObjectReference, OwnerId, TierHome, TierObject,
     TierState, TieredRange, UsedObject,
 };
-use crate::set::stored::{Decoder, In, Out, Stored, variants};
 use crate::set::transfer::SlotLayout;
 use crate::set::{Effects, SetMachine};
-use leveret_base::coding::Truncated;
+use leveret_base::variants;
 use leveret_base::{PositionRun, QueueId, SetId};
 
 /// The number of tokens that stay known, because a former leader's write may reach the bucket late.
@@ -62,18 +61,6 @@ variants!(TierAction {
     12 => AddToken(found, next),
     13 => BeginUpload(id),
 });
-
-impl TierAction {
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        self.put(&mut out);
-        out
-    }
-
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
-        Self::get(&mut Decoder::new(bytes))
-    }
-}
 
 impl TierState {
     pub(super) fn set_home(&mut self, home: Option<TierHome>) {

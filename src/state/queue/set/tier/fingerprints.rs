@@ -6,9 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::set::stored::{In, Out, Stored, fields};
 use leveret_base::NodeId;
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 
 /// The fingerprint of each member, or `None` if the member has not responded.
 pub type Fingerprints = BTreeMap<NodeId, Option<u64>>;

@@ -19,9 +19,8 @@ mod windows;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::live_positions::merge;
-use super::stored::{In, Out, Stored, fields};
 use super::{LiveSearchError, SetMachine};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{LiveRun, Millis, Position, PositionRun};
 
 pub use action::TierAction;

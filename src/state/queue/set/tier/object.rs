@@ -2,10 +2,9 @@
 
 use std::fmt;
 
-use crate::set::stored::{In, Out, Stored, fields, variants};
 use crate::set::transfer::SlotLayout;
-use leveret_base::coding::Truncated;
 use leveret_base::{PositionRun, SetId};
+use leveret_base::{fields, variants};
 
 /// A random number that names a subdirectory of a [`TierHome`]. Only the cluster that has chosen it deletes the objects there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -192,4 +191,3 @@ fields!(ObjectReference {
     home,
     moves
 });
-fields!(PositionRun { first, count });

@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::{ObjectPlace, TierState};
 use crate::set::pages::Run;
-use crate::set::stored::{In, Out, Stored, fields};
 use crate::set::{PageError, SetMachine};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{PositionRun, QueueId};
 
 /// A message counts with this many bytes besides its body, which also bounds the number of runs in a portion.

@@ -1,9 +1,8 @@
 //! The commands of a transfer, and their encoding.
 
-use crate::set::stored::{Decoder, In, Stored};
 use crate::set::{Command, Outcome, ReceiptClaim};
-use leveret_base::coding::Truncated;
 use leveret_base::{ConsumerId, NodeId, QueueId, SetId};
+use leveret_base::{fields, variants};
 
 /// A command about a queue that is being transferred, or has been.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,51 +53,13 @@ impl TransferAction {
     pub fn on(self, queue: QueueId) -> Command {
         Command::Transfer(queue, Box::new(self))
     }
-
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        match self.clone() {
-            Self::Freeze { handover, absent } => (1u8, handover, absent).put(&mut out),
-            Self::Adopt { handover } => (2u8, handover).put(&mut out),
-            Self::Discard { id } => (3u8, id).put(&mut out),
-            Self::Resume { consumer, first } => (4u8, consumer, first).put(&mut out),
-            Self::Settle {
-                set,
-                no,
-                outcome,
-                claim,
-            } => (5u8, (set, no, outcome), (claim.position, claim.at)).put(&mut out),
-        }
-        out
-    }
-
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
-        let from: In<'_, '_> = &mut Decoder::new(bytes);
-        Ok(match u8::get(from)? {
-            1 => Self::Freeze {
-                handover: Stored::get(from)?,
-                absent: Stored::get(from)?,
-            },
-            2 => Self::Adopt {
-                handover: Stored::get(from)?,
-            },
-            3 => Self::Discard {
-                id: Stored::get(from)?,
-            },
-            4 => Self::Resume {
-                consumer: Stored::get(from)?,
-                first: Stored::get(from)?,
-            },
-            5 => {
-                let ((set, no, outcome), (position, at)) = Stored::get(from)?;
-                Self::Settle {
-                    set,
-                    no,
-                    outcome,
-                    claim: ReceiptClaim { position, at },
-                }
-            }
-            _ => return Err(Truncated),
-        })
-    }
 }
+
+variants!(TransferAction {
+    1 => Freeze { handover, absent },
+    2 => Adopt { handover },
+    3 => Discard { id },
+    4 => Resume { consumer, first },
+    5 => Settle { set, no, outcome, claim },
+});
+fields!(ReceiptClaim { position, at });

@@ -10,10 +10,11 @@ use super::relocation::{Relocation, SlotLayout};
 use crate::set::machine::SetMachine;
 use crate::set::pages::{self, PageRef, RUNS_MAX, Run};
 use crate::set::queue::QueueContext;
-use crate::set::stored::{Decoder, In, Out, Stored, fields};
 use crate::set::tier::ObjectReference;
 use crate::set::{paged_table, sorted};
-use leveret_base::coding::Truncated;
+use leveret_base::coding::Stored;
+use leveret_base::coding::{CodecError, Reader};
+use leveret_base::fields;
 use leveret_base::{QueueId, SetId};
 
 /// The point up to which a transfer has copied its queue.
@@ -70,18 +71,12 @@ fields!(TransferStep {
 });
 
 impl TransferStep {
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        self.put(&mut out);
-        out
-    }
-
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Truncated> {
-        let step = Self::get(&mut Decoder::new(bytes))?;
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        let step = Self::from_bytes(bytes)?;
         step.layout
             .is_none_or(SlotLayout::fits)
             .then_some(step)
-            .ok_or(Truncated)
+            .ok_or(CodecError::Inconsistent)
     }
 }
 
@@ -117,13 +112,12 @@ impl Arrival {
         runs: &[Run],
         details: &[u8],
         context: &mut QueueContext,
-    ) -> Result<PageRef, Truncated> {
+    ) -> Result<PageRef, CodecError> {
         let runs: Vec<Run> = runs
             .iter()
             .map(|run| self.relocation.run(*run))
             .collect::<Result<_, _>>()?;
-        let mut from = Decoder::new(details);
-        from.relocation = Some(&self.relocation);
+        let mut from = Reader::new(details).translating(Some(&self.relocation));
         if runs.is_empty() {
             return paged_table::copy_table_page(&mut from, context.store.get_mut());
         }
@@ -138,7 +132,7 @@ impl Arrival {
         step: &TransferStep,
         index: u64,
         context: &mut QueueContext,
-    ) -> Result<(), Truncated> {
+    ) -> Result<(), CodecError> {
         self.progress.next_index = step.next_index;
         self.relocation
             .entries
@@ -152,7 +146,8 @@ impl Arrival {
             self.copied.push(self.write_page(runs, &[], context)?);
         }
         for (id, bytes) in &step.pages {
-            let (runs, details) = pages::decode(*id, bytes).map_err(|_| Truncated)?;
+            let (runs, details) =
+                pages::decode(*id, bytes).map_err(|_| CodecError::Inconsistent)?;
             self.relocation
                 .pages
                 .insert(*id, self.write_page(&runs, details, context)?);
@@ -160,7 +155,11 @@ impl Arrival {
         }
         if let Some((handover, snapshot)) = &step.state {
             let mut frozen = FrozenQueue::decode(*handover, snapshot, Some(&self.relocation))?;
-            let queue = frozen.state.queues.get_mut(&step.queue).ok_or(Truncated)?;
+            let queue = frozen
+                .state
+                .queues
+                .get_mut(&step.queue)
+                .ok_or(CodecError::Inconsistent)?;
             let first_index = self
                 .relocation
                 .entries

@@ -2,9 +2,8 @@
 
 use std::ops::{Range, RangeInclusive};
 
-use crate::set::stored::{In, Out, Stored};
 use leveret_base::Millis;
-use leveret_base::coding::Truncated;
+use leveret_base::stored_as;
 
 /// The values of [`Millis`] that are points in time, from the year 2001 on. Lower ones are durations or IDs, and higher ones mean "never".
 const TIMES: Range<u64> = 1_000_000_000_000..1 << 62;
@@ -37,15 +36,11 @@ impl ClockShift {
     }
 }
 
-impl Stored for ClockShift {
-    fn put(&self, out: &mut Out) {
-        self.0.cast_unsigned().put(out);
-    }
-
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
-        Ok(Self(u64::get(from)?.cast_signed()))
-    }
-}
+stored_as!(
+    ClockShift as u64,
+    |shift| shift.0.cast_unsigned(),
+    |number| Self(number.cast_signed())
+);
 
 #[cfg(test)]
 mod test {

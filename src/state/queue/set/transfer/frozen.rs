@@ -9,8 +9,7 @@ use crate::set::lease::{Consumer, Timer};
 use crate::set::machine::SetMachine;
 use crate::set::page_access::PageAccess;
 use crate::set::pages::{self, PageError, Pages};
-use crate::set::stored::{In, Out, Stored};
-use leveret_base::coding::{Truncated, Writer};
+use leveret_base::coding::{CodecError, Reader, Stored, Writer};
 use leveret_base::{NodeId, PipeId, Position, PositionRun, QueueId, SessionId};
 
 /// The page storage of a frozen queue's state machine, in which every page looks empty. The real pages are in the broker set's storage.
@@ -36,12 +35,12 @@ pub(in crate::set) struct FrozenQueue {
 }
 
 impl Stored for FrozenQueue {
-    fn put(&self, out: &mut Out) {
+    fn put(&self, out: &mut Vec<u8>) {
         self.handover.put(out);
         out.put_blob(&self.state.snapshot());
     }
 
-    fn get(from: In<'_, '_>) -> Result<Self, Truncated> {
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         Self::decode(Stored::get(from)?, from.blob()?, None)
     }
 }
@@ -51,9 +50,9 @@ impl FrozenQueue {
         handover: u64,
         snapshot: &[u8],
         relocation: Option<&Relocation>,
-    ) -> Result<Self, Truncated> {
+    ) -> Result<Self, CodecError> {
         let state = SetMachine::restore_relocated(snapshot, Box::new(EmptyPages), relocation)
-            .map_err(|_| Truncated)?;
+            .map_err(|_| CodecError::Inconsistent)?;
         Ok(Self {
             handover,
             state: Box::new(state),

@@ -21,11 +21,10 @@ use std::collections::BTreeMap;
 
 use super::effect::{Effect, Effects, Reply};
 use super::machine::SetMachine;
-use super::stored::{In, Out, Stored, fields};
 use super::{Command, Source};
 use arrival::Arrival;
 use frozen::FrozenQueue;
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{ConsumerId, QueueId};
 
 pub use action::TransferAction;

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::set::machine::SetMachine;
 use crate::set::receive::{queue_of, receiver_of};
-use crate::set::stored::{In, Out, Stored, fields};
 use crate::set::{DeadLetter, ReceiptClaim};
-use leveret_base::coding::Truncated;
+use leveret_base::fields;
 use leveret_base::{ConsumerId, Position, QueueId, SetId};
 
 /// A receipt that was still valid at a handover.

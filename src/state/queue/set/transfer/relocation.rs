@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use super::clock::ClockShift;
 use crate::set::pages::{PageRef, Run};
-use crate::set::stored::{In, Out, Stored, fields};
-use leveret_base::Position;
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Translation};
+use leveret_base::fields;
+use leveret_base::{Millis, Position};
 
 /// The slots that the source's entries `first..=last` have in one entry of the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl SlotLayout {
 }
 
 /// The places of everything that a transfer has copied.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(in crate::set) struct Relocation {
     /// Each step's layout, with the index of its entry.
     pub(super) entries: Vec<(SlotLayout, u64)>,
@@ -76,6 +76,19 @@ fields!(Relocation {
     clock_shift
 });
 
+impl Translation for Relocation {
+    fn time(&self, old: Millis) -> Millis {
+        self.clock_shift.apply(old)
+    }
+
+    /// Translates any position. That of a message which was not copied becomes one at which no message is.
+    fn position(&self, old: Position) -> Position {
+        self.entry_of(old).map_or(Position(0), |(layout, index)| {
+            Position::new(index, layout.slot_of(old))
+        })
+    }
+}
+
 impl Relocation {
     fn entry_of(&self, position: Position) -> Option<(SlotLayout, u64)> {
         let after = self
@@ -84,18 +97,11 @@ impl Relocation {
         Some(self.entries[after.checked_sub(1)?])
     }
 
-    /// Translates any position. That of a message which was not copied becomes one at which no message is.
-    pub fn position(&self, old: Position) -> Position {
-        self.entry_of(old).map_or(Position(0), |(layout, index)| {
-            Position::new(index, layout.slot_of(old))
-        })
-    }
-
-    pub fn run(&self, old: Run) -> Result<Run, Truncated> {
+    pub fn run(&self, old: Run) -> Result<Run, CodecError> {
         let (layout, index) = self
             .entry_of(old.first)
             .filter(|(layout, _)| layout.covers(&old))
-            .ok_or(Truncated)?;
+            .ok_or(CodecError::Inconsistent)?;
         Ok(Run {
             first: Position::new(index, layout.slot_of(old.first)),
             expires_at: self.clock_shift.apply(old.expires_at),
@@ -103,8 +109,11 @@ impl Relocation {
         })
     }
 
-    pub fn page(&self, old: u64) -> Result<PageRef, Truncated> {
-        self.pages.get(&old).copied().ok_or(Truncated)
+    pub fn page(&self, old: u64) -> Result<PageRef, CodecError> {
+        self.pages
+            .get(&old)
+            .copied()
+            .ok_or(CodecError::Inconsistent)
     }
 }
 

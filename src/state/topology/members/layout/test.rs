@@ -3,6 +3,7 @@
 use super::*;
 use crate::Topology;
 use crate::{Formation, MembersCommand, NodeState, TopologyCommand};
+use leveret_base::coding::Reader;
 use leveret_base::{ClusterLevel, Millis};
 use leveret_queue::Meta;
 

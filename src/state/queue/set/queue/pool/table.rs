@@ -6,9 +6,9 @@ use crate::set::QueueConfig;
 use crate::set::lease::Piece;
 use crate::set::legacy::OldRule;
 use crate::set::queue::QueueContext;
-use crate::set::stored::{In, Out, Stored, fields};
 use crate::set::totals::SetTotals;
-use leveret_base::coding::Truncated;
+use leveret_base::coding::{CodecError, Reader, Stored};
+use leveret_base::fields;
 use leveret_base::{ConsumerId, Millis, NodeId, PipeId, limits};
 
 /// Pools are shared for this long after gets on two nodes have overlapped.
@@ -292,12 +292,12 @@ impl QueuePools {
         !self.is_empty() || self.overlap.is_some()
     }
 
-    pub fn put_conditions(&self, out: &mut Out) {
+    pub fn put_conditions(&self, out: &mut Vec<u8>) {
         self.iter().for_each(|pool| pool.conditions.put(out));
         self.overlap.put(out);
     }
 
-    pub fn get_conditions(&mut self, from: In<'_, '_>) -> Result<(), Truncated> {
+    pub fn get_conditions(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         for pool in &mut self.all {
             pool.conditions = Stored::get(from)?;
         }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::set::deduplication::{ExportedKeys, KeyCursor};
-use crate::set::stored::{Decoder, Stored};
+use leveret_base::coding::{Reader, Stored};
 
 /// Sequence numbers below this are modelled one by one.
 pub(super) const NUMBERS: u64 = 4;
@@ -26,7 +26,7 @@ pub(super) fn encode_keys(entries: Vec<WindowEntry>) -> Vec<u8> {
 }
 
 pub(super) fn decode_keys(keys: &[u8]) -> Vec<WindowEntry> {
-    let from = &mut Decoder::new(keys);
+    let from = &mut Reader::new(keys);
     std::iter::from_fn(|| Some(<(WindowEntry, Option<OriginalPublish>)>::get(from).ok()?.0))
         .collect()
 }

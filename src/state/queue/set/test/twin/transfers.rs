@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::set::test::paged::TinyPages;
 use crate::set::*;
+use leveret_base::coding::Stored;
 use leveret_base::*;
 
 /// The first position of each copied message, by its position in one broker set.
@@ -21,7 +22,7 @@ pub struct SecondSet {
 
 fn act(machine: &mut SetMachine, queue: QueueId, action: TransferAction) -> Reply {
     assert_eq!(
-        TransferAction::decode(&action.encode()).as_ref(),
+        TransferAction::from_bytes(&action.to_bytes()).as_ref(),
         Ok(&action)
     );
     let (source, mut effects) = (
@@ -69,7 +70,7 @@ fn copy(
             *known.get(&old).unwrap_or(&old),
         );
     }
-    to.apply_transfer_step(&TransferStep::decode(&plan.step.encode()).unwrap());
+    to.apply_transfer_step(&TransferStep::decode(&plan.step.to_bytes()).unwrap());
     assert!(to.copy_progress(queue).is_some(), "{plan:?}");
     plan.is_last
 }
