@@ -15,13 +15,10 @@ use std::cmp::Reverse;
 
 use super::Backlog;
 use super::level::PriorityLevel;
-use crate::set::command::{Enqueue, QueueConfig};
-use crate::set::lease::Piece;
-use crate::set::legacy::{OldRule, Rules};
-use crate::set::pages::RUNS_MAX;
+use crate::set::index::{Piece, RUNS_MAX};
+use crate::set::model::{OldRule, QueueConfig, Rules};
 use crate::set::queue::QueueContext;
-use leveret_base::fields;
-use leveret_base::limits;
+use leveret_base::{fields, limits};
 
 /// The level index of the first lane. Lower indexes are priorities.
 const FIRST_LANE: usize = limits::FAIR_PRIORITY_MAX as usize + 1;
@@ -32,7 +29,7 @@ const LANE_PAGE_RUNS: usize = 1024;
 
 /// The lanes of one queue. Their messages are in [`Backlog::levels`].
 #[derive(Debug, Default)]
-pub(super) struct Lanes {
+pub(crate) struct Lanes {
     /// For each lane, the group whose new messages it receives.
     groups: Vec<u32>,
     /// The index of the level that had the last turn.
@@ -61,31 +58,8 @@ impl Lanes {
     }
 }
 
-impl QueueConfig {
-    /// Whether the queue can have lanes.
-    pub(in crate::set) fn supports_fair_queuing(&self) -> bool {
-        !self.groups
-            && self.stream.is_none()
-            && self.max_priority.unwrap_or(0) <= limits::FAIR_PRIORITY_MAX
-    }
-
-    /// The priority level of a message with this priority property.
-    pub(in crate::set) fn level_of(&self, priority: Option<u8>) -> u8 {
-        priority
-            .unwrap_or(self.default_priority)
-            .min(self.max_priority.unwrap_or(0))
-    }
-
-    /// Whether these messages join the lane of their group, if they have one.
-    pub(in crate::set) fn schedules_fairly(&self, run: &Enqueue) -> bool {
-        (self.fair || run.fair)
-            && self.supports_fair_queuing()
-            && self.level_of(run.priority) == self.level_of(None)
-    }
-}
-
 impl Backlog {
-    pub(in crate::set) fn has_lanes(&self) -> bool {
+    pub(crate) fn has_lanes(&self) -> bool {
         self.lanes.is_some()
     }
 
@@ -94,7 +68,7 @@ impl Backlog {
     }
 
     /// The priority of the messages in a level.
-    pub(in crate::set) fn priority_of(&self, level: u8, config: &QueueConfig) -> u8 {
+    pub(crate) fn priority_of(&self, level: u8, config: &QueueConfig) -> u8 {
         match self.is_lane(level) {
             true => config.level_of(None),
             false => level,
@@ -110,12 +84,12 @@ impl Backlog {
     }
 
     /// Whether the run must join a lane when it becomes visible.
-    pub(in crate::set) fn needs_lane(&self, piece: &Piece) -> bool {
+    pub(crate) fn needs_lane(&self, piece: &Piece) -> bool {
         piece.run.group > 0 && !piece.keeps_level && !self.has_groups()
     }
 
     /// Moves a run that becomes visible for the first time to the lane of its group.
-    pub(in crate::set) fn assign_lane(&mut self, piece: &mut Piece, rules: Rules) {
+    pub(crate) fn assign_lane(&mut self, piece: &mut Piece, rules: Rules) {
         if !self.needs_lane(piece) {
             piece.keeps_level = false;
             return;
@@ -161,7 +135,7 @@ impl Backlog {
     }
 
     /// The level that holds the next message to deliver.
-    pub(in crate::set) fn next_level(&self, config: &QueueConfig) -> Option<u8> {
+    pub(crate) fn next_level(&self, config: &QueueConfig) -> Option<u8> {
         let highest = self.highest_level(|level| !level.is_empty());
         let Some(lanes) = self.lanes_unless_outranked(highest, config) else {
             return highest;
@@ -173,7 +147,7 @@ impl Backlog {
 
     /// The next run to deliver, with its level.
     #[inline]
-    pub(in crate::set) fn next_head(
+    pub(crate) fn next_head(
         &mut self,
         config: &QueueConfig,
         context: &mut QueueContext,
@@ -202,7 +176,7 @@ impl Backlog {
     }
 
     /// Takes up to `max` messages for delivery from [`Self::next_head`], but only one if another lane is waiting for its turn.
-    pub(in crate::set) fn take_next(
+    pub(crate) fn take_next(
         &mut self,
         level: u8,
         mut max: u64,
@@ -224,7 +198,7 @@ impl Backlog {
 
     /// The level from which a full queue drops messages, and how many it may drop before it chooses again. Among lanes that is the longest,
     /// so that the group which filled the queue loses its messages first.
-    pub(in crate::set) fn level_to_drop(&self, config: &QueueConfig) -> Option<(u8, u64)> {
+    pub(crate) fn level_to_drop(&self, config: &QueueConfig) -> Option<(u8, u64)> {
         let highest = self.highest_level(|level| !level.has_no_regular());
         let whole_level = highest.map(|level| (level, u64::MAX));
         if self.lanes_unless_outranked(highest, config).is_none() {
@@ -254,10 +228,7 @@ impl Backlog {
     }
 
     /// The levels with their indexes, highest priority first. The messages without a group precede the lanes.
-    pub(in crate::set) fn levels_by_priority(
-        &self,
-        config: &QueueConfig,
-    ) -> Vec<(u8, &PriorityLevel)> {
+    pub(crate) fn levels_by_priority(&self, config: &QueueConfig) -> Vec<(u8, &PriorityLevel)> {
         let mut levels: Vec<_> = (0..=u8::MAX).zip(&self.levels).collect();
         levels.sort_by_key(|(at, _)| Reverse(self.priority_of(*at, config)));
         levels

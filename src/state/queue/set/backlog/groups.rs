@@ -2,26 +2,24 @@
 //!
 //! With `x-message-groups`, a group is *locked* while one of its messages is leased or waiting for a retry. This keeps the messages about
 //! one customer or order in publish order. An HTTP receive may go on taking the messages of the group that it has just locked.
-//! A group is also locked while it is at one of its [limits](crate::set::delivery_limits).
+//! A group is also locked while it is at one of its [limits](crate::set::model::delivery_limits).
 //!
 //! Two groups may have the same key, and then block each other. The broker computes group keys (`leveret_core`). The search for the next
-//! message is in [`super::publish_order`].
+//! message is in [`crate::set::backlog::publish_order`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Backlog;
+use super::buckets::GroupBuckets;
 use super::skipped::SkippedRuns;
-use crate::set::command::QueueConfig;
-use crate::set::delivery_limits::{DeliveryLimit, DeliveryRate, GroupBuckets};
-use crate::set::lease::Piece;
-use crate::set::page_access::PageContext;
+use crate::set::index::{PageContext, Piece};
+use crate::set::model::{DeliveryLimit, DeliveryRate, QueueConfig};
 use crate::set::queue::QueueContext;
-use leveret_base::fields;
-use leveret_base::{Millis, Position};
+use leveret_base::{Millis, Position, fields};
 
 /// The state of a backlog that is sorted by position.
 #[derive(Default)]
-pub(super) struct MessageGroups {
+pub(crate) struct MessageGroups {
     /// `x-message-groups`
     is_fifo: bool,
     /// Whether the configuration no longer needs this state, which then ends with the present backlog.
@@ -68,39 +66,17 @@ impl MessageGroups {
     }
 }
 
-impl QueueConfig {
-    /// Removes the settings that cannot be combined with message groups, and fair queuing where it is unsupported.
-    /// A stream has no groups, delivery limits or keys.
-    #[must_use]
-    pub fn normalized(mut self) -> Self {
-        self.groups &= self.stream.is_none();
-        if self.stream.is_some() {
-            (self.limits, self.keys) = Default::default();
-        }
-        if self.groups {
-            (self.max_priority, self.retain) = (None, None);
-        }
-        self.fair &= self.supports_fair_queuing();
-        self
-    }
-
-    /// Returns whether a delayed message that has been delivered before locks its group.
-    pub(in crate::set) fn delay_locks_group(&self, piece: &Piece) -> bool {
-        self.groups || (self.limits.group.keeps_order() && !piece.is_postponed)
-    }
-}
-
 impl Backlog {
-    pub(in crate::set) fn buckets(&self) -> Option<&GroupBuckets> {
+    pub(crate) fn buckets(&self) -> Option<&GroupBuckets> {
         Some(&self.groups.as_ref()?.buckets)
     }
 
-    pub(in crate::set) fn buckets_mut(&mut self) -> Option<&mut GroupBuckets> {
+    pub(crate) fn buckets_mut(&mut self) -> Option<&mut GroupBuckets> {
         Some(&mut self.groups.as_mut()?.buckets)
     }
 
     /// Adapts the buckets to the rate that [`Self::configure_groups`] is about to set. Without a rate, it frees them.
-    pub(in crate::set) fn convert_buckets(
+    pub(crate) fn convert_buckets(
         &mut self,
         rate: Option<DeliveryRate>,
         context: &mut QueueContext,
@@ -119,7 +95,7 @@ impl Backlog {
         }
     }
 
-    pub(in crate::set) fn configure_groups(&mut self, config: &QueueConfig) {
+    pub(crate) fn configure_groups(&mut self, config: &QueueConfig) {
         let is_needed = config.groups || config.limits.group.is_set() || config.keys.is_some();
         if !is_needed && self.groups.is_none() {
             return;
@@ -137,18 +113,13 @@ impl Backlog {
     }
 
     /// Whether the queue has `x-message-groups`.
-    pub(in crate::set) fn has_groups(&self) -> bool {
+    pub(crate) fn has_groups(&self) -> bool {
         self.groups.as_ref().is_some_and(|groups| groups.is_fifo)
     }
 
     /// Returns the number of a group's messages that may be delivered now, unless a lease locks the group first.
     #[inline]
-    pub(in crate::set) fn group_allowance(
-        &self,
-        group: u32,
-        now: Millis,
-        store: &mut PageContext,
-    ) -> u64 {
+    pub(crate) fn group_allowance(&self, group: u32, now: Millis, store: &mut PageContext) -> u64 {
         self.groups.as_ref().map_or(u64::MAX, |groups| {
             if groups.is_locked(group, now, store) {
                 0
@@ -159,14 +130,14 @@ impl Backlog {
     }
 
     /// Counts these messages as leased.
-    pub(in crate::set) fn lock_group(&mut self, piece: &Piece) {
+    pub(crate) fn lock_group(&mut self, piece: &Piece) {
         if let Some(groups) = self.groups.as_mut().filter(|groups| groups.counts(piece)) {
             *groups.leased.entry(piece.run.group).or_default() += u64::from(piece.run.count);
         }
     }
 
     /// The reverse of [`Self::lock_group`].
-    pub(in crate::set) fn unlock_group(&mut self, piece: &Piece) {
+    pub(crate) fn unlock_group(&mut self, piece: &Piece) {
         let Some(groups) = self.groups.as_mut().filter(|groups| groups.counts(piece)) else {
             return;
         };
@@ -183,7 +154,7 @@ impl Backlog {
     }
 
     /// Counts only these messages as leased.
-    pub(in crate::set) fn reset_locks(&mut self, leased: &[Piece]) {
+    pub(crate) fn reset_locks(&mut self, leased: &[Piece]) {
         self.groups
             .iter_mut()
             .for_each(|groups| groups.leased.clear());
@@ -191,7 +162,7 @@ impl Backlog {
         self.skipped_mut().for_each(SkippedRuns::wake_all);
     }
 
-    pub(in crate::set) fn take_group_tokens(&mut self, piece: &Piece, context: &mut QueueContext) {
+    pub(crate) fn take_group_tokens(&mut self, piece: &Piece, context: &mut QueueContext) {
         self.refill_buckets(context);
         if let Some(groups) = self.groups.as_mut().filter(|_| piece.run.group > 0)
             && let Some(rate) = groups.limit.rate
@@ -208,7 +179,7 @@ impl Backlog {
 
     /// Wakes the groups whose buckets are due. Each counts as a skipped run. Returns false if some are left to a later entry.
     #[inline]
-    pub(in crate::set) fn refill_buckets(&mut self, context: &mut QueueContext) -> bool {
+    pub(crate) fn refill_buckets(&mut self, context: &mut QueueContext) -> bool {
         while let Some(groups) = &mut self.groups
             && let Some(rate) = groups.limit.rate
             && let Some(entry) = groups.buckets.table.first()
@@ -226,14 +197,14 @@ impl Backlog {
         true
     }
 
-    pub(in crate::set) fn room_for_groups(&self) -> u64 {
+    pub(crate) fn room_for_groups(&self) -> u64 {
         self.groups
             .as_ref()
             .map_or(u64::MAX, |groups| groups.buckets.room())
     }
 
     /// Returns the next time at which another group may become deliverable by itself.
-    pub(in crate::set) fn next_group_event(&self, context: &mut QueueContext) -> Option<Millis> {
+    pub(crate) fn next_group_event(&self, context: &mut QueueContext) -> Option<Millis> {
         if self.is_skipping(context) {
             return Some(context.now.plus(Millis(1)));
         }
@@ -241,7 +212,7 @@ impl Backlog {
     }
 
     /// Returns whether messages wait for a group that has limits.
-    pub(in crate::set) fn has_limited_group(&self) -> bool {
+    pub(crate) fn has_limited_group(&self) -> bool {
         let mut skipped = self.levels.iter().flat_map(|level| &level.skipped);
         self.groups.as_ref().is_some_and(|groups| {
             let is_waiting =
@@ -255,7 +226,7 @@ impl Backlog {
     }
 
     /// Returns the groups that have messages waiting for a lease to end.
-    pub(in crate::set) fn full_groups_with_backlog(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn full_groups_with_backlog(&self) -> impl Iterator<Item = u32> {
         let is_waiting = |group| {
             let mut skipped = self.levels.iter().flat_map(|level| &level.skipped);
             skipped.any(|skipped| skipped.head_of(group).is_some())
@@ -275,14 +246,14 @@ impl Backlog {
     }
 
     /// Lifts the locks of all groups, or restores them. They stay while any group has older messages in another partition.
-    pub(in crate::set) fn ignore_locks(&mut self, ignores: bool) {
+    pub(crate) fn ignore_locks(&mut self, ignores: bool) {
         if let Some(groups) = &mut self.groups {
             groups.ignores_locks = ignores && groups.awaited.is_empty();
         }
     }
 
     /// Replaces the groups that wait for another partition.
-    pub(in crate::set) fn await_groups(&mut self, awaited: &[u32]) {
+    pub(crate) fn await_groups(&mut self, awaited: &[u32]) {
         if let Some(groups) = &mut self.groups {
             groups.awaited = awaited.iter().copied().collect();
             self.skipped_mut().for_each(SkippedRuns::wake_all);
@@ -290,7 +261,7 @@ impl Backlog {
     }
 
     /// Returns at least the groups of the ready and leased messages before `end`, or `None` if some of those have not been skipped.
-    pub(in crate::set) fn groups_before(
+    pub(crate) fn groups_before(
         &mut self,
         end: Position,
         context: &mut QueueContext,
@@ -320,19 +291,19 @@ impl Backlog {
     }
 
     /// Sets the group from which the current receive may take messages despite its lock. `None` ends that.
-    pub(in crate::set) fn set_receiving_group(&mut self, group: Option<u32>) {
+    pub(crate) fn set_receiving_group(&mut self, group: Option<u32>) {
         if let Some(groups) = &mut self.groups {
             groups.receiving = group.filter(|group| groups.is_fifo && *group > 0);
         }
     }
 
     /// The last message in the ready index of a queue with groups.
-    pub(in crate::set) fn last_grouped(&self) -> Option<Position> {
+    pub(crate) fn last_grouped(&self) -> Option<Position> {
         Some(self.groups.as_ref().filter(|groups| groups.is_fifo)?.last)
     }
 
     /// Restores the state of `x-message-groups`. `locked` are the messages that are leased or wait for a retry.
-    pub(in crate::set) fn rebuild_groups(&mut self, last: Position, locked: &[Piece]) {
+    pub(crate) fn rebuild_groups(&mut self, last: Position, locked: &[Piece]) {
         self.groups = Some(Box::new(MessageGroups {
             is_fifo: true,
             last,
@@ -345,12 +316,19 @@ impl Backlog {
 #[cfg(test)]
 impl Backlog {
     /// Panics unless exactly these messages count as leased.
-    pub(in crate::set) fn check_groups(&self, locking: &[Piece]) {
+    pub(crate) fn check_groups(&self, locking: &[Piece]) {
         let Some(groups) = &self.groups else { return };
         let mut leased: BTreeMap<u32, u64> = BTreeMap::new();
         for piece in locking.iter().filter(|piece| groups.counts(piece)) {
             *leased.entry(piece.run.group).or_default() += u64::from(piece.run.count);
         }
         assert_eq!((&groups.leased, groups.receiving), (&leased, None));
+    }
+}
+
+impl QueueConfig {
+    /// Returns whether a delayed message that has been delivered before locks its group.
+    pub(crate) fn delay_locks_group(&self, piece: &Piece) -> bool {
+        self.groups || (self.limits.group.keeps_order() && !piece.is_postponed)
     }
 }

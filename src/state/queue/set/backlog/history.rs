@@ -14,16 +14,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::set::command::{Rewind, StreamStart};
-use crate::set::lease::Piece;
-use crate::set::page_access::PageContext;
-use crate::set::pages::{NEVER, Run};
-use crate::set::stream::StreamIndex;
-use leveret_base::Millis;
+use crate::set::index::{NEVER, PageContext, Piece, Run, StreamIndex};
+use crate::set::model::{Rewind, StreamStart};
+use leveret_base::{Millis, fields};
 
 /// The retained messages of one priority level, and the state of their replay.
 #[derive(Default)]
-pub(in crate::set) struct History {
+pub(crate) struct History {
     pub retained: StreamIndex,
     /// Offset of the first message that was never delivered.
     pub first_undelivered: u64,
@@ -38,7 +35,7 @@ const MIXED_SIZES: u32 = u32::MAX;
 
 /// The range of history offsets that a rewind made visible.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::set) struct Replay {
+pub(crate) struct Replay {
     /// The next offset to replay, which is never a skipped one.
     pub next: u64,
     pub end: u64,
@@ -234,3 +231,18 @@ impl History {
         )
     }
 }
+
+fields!(Replay {
+    next,
+    end,
+    skips,
+    remaining,
+    remaining_bytes
+});
+
+fields!(History {
+    retained,
+    first_undelivered,
+    replay,
+    previous_replay
+});

@@ -3,37 +3,36 @@
 use super::history::History;
 use super::ready::ReadyIndex;
 use super::skipped::SkippedRuns;
-use crate::set::lease::Piece;
-use crate::set::page_access::PageContext;
-use crate::set::sorted::SortedRuns;
+use crate::set::index::{AT_ONCE, PageContext, Piece, SortedRuns};
+use leveret_base::coding::{CodecError, Reader, Stored};
 
-/// One priority level or lane ([`super::fair`]). `returned` is delivered first, then the messages restored by a rewind, then `ready`.
+/// One priority level or lane ([`crate::set::backlog::fair`]). `returned` is delivered first, then the messages restored by a rewind, then `ready`.
 #[derive(Default)]
-pub(in crate::set) struct PriorityLevel {
+pub(crate) struct PriorityLevel {
     pub returned: SortedRuns,
     pub ready: ReadyIndex,
     pub history: Option<Box<History>>,
-    /// Only in a [sorted](super::publish_order) backlog.
+    /// Only in a [sorted](crate::set::backlog::publish_order) backlog.
     pub skipped: Option<Box<SkippedRuns>>,
 }
 
 impl PriorityLevel {
-    pub(in crate::set) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.has_no_regular() && !self.is_replaying()
     }
 
     /// Whether the level is empty, apart from messages restored by a rewind.
-    pub(in crate::set) fn has_no_regular(&self) -> bool {
+    pub(crate) fn has_no_regular(&self) -> bool {
         self.sorted_len() == 0 && self.ready.is_empty()
     }
 
     /// Returns the returned and the skipped runs.
-    pub(in crate::set) fn sorted(&self) -> impl Iterator<Item = &SortedRuns> + Clone {
+    pub(crate) fn sorted(&self) -> impl Iterator<Item = &SortedRuns> + Clone {
         std::iter::once(&self.returned).chain(self.skipped.as_ref().map(|skipped| &skipped.runs))
     }
 
     /// Returns the number of their messages.
-    pub(in crate::set) fn sorted_len(&self) -> u64 {
+    pub(crate) fn sorted_len(&self) -> u64 {
         self.returned.messages()
             + self
                 .skipped
@@ -42,7 +41,7 @@ impl PriorityLevel {
     }
 
     /// The number of messages that a new message would wait behind, apart from returned ones.
-    pub(in crate::set) fn backlog(&self) -> u64 {
+    pub(crate) fn backlog(&self) -> u64 {
         let replay = self
             .history
             .as_ref()
@@ -56,7 +55,7 @@ impl PriorityLevel {
             .is_some_and(|history| history.replay.is_some())
     }
 
-    pub(in crate::set) fn head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
+    pub(crate) fn head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
         if self.returned.is_empty()
             && let Some(history) = &self.history
             && history.replay.is_some()
@@ -67,11 +66,7 @@ impl PriorityLevel {
     }
 
     /// The head, ignoring messages restored by a rewind.
-    pub(in crate::set) fn regular_head(
-        &mut self,
-        level: u8,
-        store: &mut PageContext,
-    ) -> Option<Piece> {
+    pub(crate) fn regular_head(&mut self, level: u8, store: &mut PageContext) -> Option<Piece> {
         if let Some((_, piece)) = self.returned.first() {
             return Some(piece);
         }
@@ -92,7 +87,7 @@ impl PriorityLevel {
 
     /// Removes `piece`, which is the head or a prefix of it. Returns true if a rewind restored it, in which case it does not yet hold a
     /// reference to its log entry.
-    pub(in crate::set) fn advance(&mut self, piece: &Piece, store: &mut PageContext) -> bool {
+    pub(crate) fn advance(&mut self, piece: &Piece, store: &mut PageContext) -> bool {
         if self.returned.is_empty()
             && let Some(history) = &mut self.history
             && history.replay.is_some()
@@ -105,7 +100,7 @@ impl PriorityLevel {
     }
 
     /// Removes `count` messages from [`Self::regular_head`].
-    pub(in crate::set) fn advance_regular(&mut self, count: u32, store: &mut PageContext) {
+    pub(crate) fn advance_regular(&mut self, count: u32, store: &mut PageContext) {
         if !self.returned.is_empty() {
             return self.returned.advance(count, store);
         }
@@ -120,7 +115,7 @@ impl PriorityLevel {
     }
 
     /// Skips tombstoned messages that have reached the head.
-    pub(in crate::set) fn trim(&mut self, store: &mut PageContext) {
+    pub(crate) fn trim(&mut self, store: &mut PageContext) {
         if self.ready.tombstones.is_empty() {
             return;
         }
@@ -128,5 +123,25 @@ impl PriorityLevel {
         if let Some(history) = &mut self.history {
             history.first_undelivered += skipped;
         }
+    }
+}
+
+/// The history and the paged returned messages are stored in later sections.
+impl Stored for PriorityLevel {
+    fn put(&self, out: &mut Vec<u8>) {
+        let with_skipped = self.returned_below_level_7();
+        with_skipped
+            .as_ref()
+            .unwrap_or(&self.returned)
+            .put_front(|(_, first)| first, out);
+        self.ready.put(out);
+    }
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Ok(Self {
+            returned: SortedRuns::get_front(|first| (AT_ONCE, first), from)?,
+            ready: Stored::get(from)?,
+            history: None,
+            skipped: None,
+        })
     }
 }

@@ -4,13 +4,14 @@
 //! which message is next, and a [history] keeps messages for a [rewind]. A backlog knows nothing of consumers, leases or its queue's
 //! limits.
 
-pub(super) mod fair;
-pub(super) mod groups;
-pub(super) mod history;
-pub(super) mod level;
+mod buckets;
+mod fair;
+mod groups;
+mod history;
+mod level;
 mod packed_runs;
 mod publish_order;
-pub(super) mod ready;
+mod ready;
 mod rescue;
 mod rewind;
 mod sections;
@@ -18,17 +19,19 @@ mod skipped;
 #[cfg(test)]
 mod test;
 
-use super::command::QueueConfig;
-use super::lease::Piece;
-use super::queue::QueueContext;
-use super::sorted::{AT_ONCE, SortedRuns};
-use fair::Lanes;
-use groups::MessageGroups;
-use level::PriorityLevel;
+pub(crate) use self::buckets::GroupBuckets;
+use self::fair::Lanes;
+use self::groups::MessageGroups;
+pub(crate) use self::history::{History, Replay};
+pub(crate) use self::level::PriorityLevel;
+pub(crate) use self::ready::{ReadyIndex, for_each_live_run};
+use crate::set::index::{AT_ONCE, Piece, SortedRuns};
+use crate::set::model::QueueConfig;
+use crate::set::queue::QueueContext;
 
 /// The ready messages of one queue. Those of a stream are only counted here.
 #[derive(Default)]
-pub(super) struct Backlog {
+pub(crate) struct Backlog {
     levels: Vec<PriorityLevel>,
     count: u64,
     bytes: u64,

@@ -1,9 +1,9 @@
 //! A first-in, first-out list of runs that takes about seven bytes for each.
 //!
 //! Its first and last run are decoded, so a queue whose consumers keep up encodes nothing. The others are encoded as in a
-//! [page](crate::set::pages).
+//! [page](crate::set::index::pages).
 
-use crate::set::pages::{Run, get_run, put_run};
+use crate::set::index::{Run, get_run, put_run};
 use leveret_base::coding::{CodecError, Reader, Stored};
 
 /// An empty list keeps a buffer of at most this size.
@@ -11,7 +11,7 @@ const IDLE_BYTES_MAX: usize = 256;
 
 /// The runs `first`, then those in `bytes[start..]`, then `last`. Only a list of at least two runs has a `last`.
 #[derive(Default)]
-pub(in crate::set) struct PackedRuns {
+pub(crate) struct PackedRuns {
     first: Option<Run>,
     last: Option<Run>,
     bytes: Vec<u8>,

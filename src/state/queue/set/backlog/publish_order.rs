@@ -1,8 +1,8 @@
 //! A *sorted* backlog, which a queue with message groups, limits for its groups or message keys has. Each priority level delivers the
-//! message that was published first among those whose [group](super::groups) is not locked.
+//! message that was published first among those whose [group](crate::set::backlog::groups) is not locked.
 //!
 //! A level's returned messages and its ready index are merged by position. A run whose group is locked moves from there to the
-//! [skipped](super::skipped) ones. Messages that a rewind has restored are never skipped, so they wait for the first of them.
+//! [skipped](crate::set::backlog::skipped) ones. Messages that a rewind has restored are never skipped, so they wait for the first of them.
 //! With a limit of 1 for each group, so do all later messages.
 //!
 //! A new run joins the returned messages if it would be out of order in the ready index, or if it has a key. It can be removed from there
@@ -11,12 +11,9 @@
 use super::Backlog;
 use super::groups::MessageGroups;
 use super::level::PriorityLevel;
-use crate::set::command::QueueConfig;
-use crate::set::lease::Piece;
-use crate::set::legacy::OldRule;
-use crate::set::page_access::PageContext;
+use crate::set::index::{AT_ONCE, PageContext, Piece, SortedRuns};
+use crate::set::model::{OldRule, QueueConfig};
 use crate::set::queue::QueueContext;
-use crate::set::sorted::{AT_ONCE, SortedRuns};
 use leveret_base::{Millis, Position, limits};
 
 /// The number of runs that leave a ready index for each one that cannot bypass it.
@@ -157,7 +154,7 @@ impl PriorityLevel {
     }
 
     /// Returns the returned and the skipped messages together, if a snapshot stores them like that.
-    pub(in crate::set) fn returned_below_level_7(&self) -> Option<SortedRuns> {
+    pub(crate) fn returned_below_level_7(&self) -> Option<SortedRuns> {
         self.skipped
             .as_ref()
             .filter(|skipped| skipped.are_stored_as_returned)?;
@@ -171,13 +168,13 @@ impl PriorityLevel {
 
 impl Backlog {
     #[inline]
-    pub(in crate::set) fn is_sorted(&self) -> bool {
+    pub(crate) fn is_sorted(&self) -> bool {
         self.groups.is_some()
     }
 
     /// The next deliverable run of a priority level.
     #[inline]
-    pub(in crate::set) fn head(&mut self, at: u8, context: &mut QueueContext) -> Option<Piece> {
+    pub(crate) fn head(&mut self, at: u8, context: &mut QueueContext) -> Option<Piece> {
         if !self.refill_buckets(context) {
             return None;
         }
@@ -194,11 +191,7 @@ impl Backlog {
     }
 
     /// The first run of a priority level, ignoring group locks and messages restored by a rewind.
-    pub(in crate::set) fn regular_head(
-        &mut self,
-        at: u8,
-        store: &mut PageContext,
-    ) -> Option<Piece> {
+    pub(crate) fn regular_head(&mut self, at: u8, store: &mut PageContext) -> Option<Piece> {
         let level = self.levels.get_mut(usize::from(at))?;
         if self.groups.is_none() {
             return level.regular_head(at, store);
@@ -212,7 +205,7 @@ impl Backlog {
 
     /// The next run of a priority level that can expire. A group may be at its limit for long, so the oldest run counts too.
     #[inline]
-    pub(in crate::set) fn expiring_head(
+    pub(crate) fn expiring_head(
         &mut self,
         at: u8,
         config: &QueueConfig,
@@ -229,7 +222,7 @@ impl Backlog {
     }
 
     /// Whether the search for a deliverable message may have to continue in a later entry.
-    pub(in crate::set) fn is_skipping(&self, context: &mut QueueContext) -> bool {
+    pub(crate) fn is_skipping(&self, context: &mut QueueContext) -> bool {
         self.groups
             .as_ref()
             .is_some_and(|groups| groups.has_used_its_skips(context))
@@ -279,7 +272,7 @@ impl Backlog {
     }
 
     /// Removes one returned or skipped message, whose level and group are known.
-    pub(in crate::set) fn remove_sorted(
+    pub(crate) fn remove_sorted(
         &mut self,
         (level, group): (u8, u32),
         at: Position,
@@ -298,7 +291,7 @@ impl Backlog {
     }
 
     /// Removes one message that was put back. O(groups with skipped messages), if it is among those.
-    pub(in crate::set) fn remove_returned(
+    pub(crate) fn remove_returned(
         &mut self,
         at: Position,
         context: &mut QueueContext,
@@ -317,7 +310,7 @@ impl Backlog {
     }
 
     /// Undoes the skipping of an earlier feature level.
-    pub(in crate::set) fn return_skipped(&mut self) {
+    pub(crate) fn return_skipped(&mut self) {
         for level in &mut self.levels {
             if let Some(all) = level.returned_below_level_7() {
                 (level.returned, level.skipped) = (all, None);

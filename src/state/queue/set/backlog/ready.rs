@@ -2,25 +2,24 @@
 //!
 //! The head, which is being consumed, and the tail, which is being filled, are in memory. The middle is in immutable external pages
 //! ([`crate::set::Pages`]), each holding up to [`RUNS_MAX`] runs and costing 40 bytes here. The tail also moves to pages if the broker set
-//! exceeds its [budget](crate::set::index_budget).
+//! exceeds its [budget](crate::set::index::budget).
 //!
 //! A message that is removed from the middle stays in its run and gets a tombstone, until it reaches the front and is skipped.
 //!
 //! `head` precedes `middle`, which precedes `tail`. `head` is empty only until the next page is loaded. The first message never has a
 //! tombstone ([`ReadyIndex::trim`]). `head` and `tail` each hold less than two pages. Returned messages are delivered first and are
-//! kept separately ([`super::level`]).
+//! kept separately ([`crate::set::backlog::level`]).
 
 use std::collections::{BTreeSet, VecDeque};
 
 use super::packed_runs::PackedRuns;
-use crate::set::page_access::PageContext;
-use crate::set::pages::{PageRef, RUNS_MAX, Run};
-use crate::set::rescue::LostPages;
+use crate::set::index::{LostPages, PageContext, PageRef, RUNS_MAX, Run};
 use leveret_base::Position;
+use leveret_base::coding::{CodecError, Reader, Stored};
 
 /// The messages of one priority level that were never delivered.
 #[derive(Default)]
-pub(in crate::set) struct ReadyIndex {
+pub(crate) struct ReadyIndex {
     pub head: PackedRuns,
     pub middle: VecDeque<PageRef>,
     pub tail: PackedRuns,
@@ -30,7 +29,7 @@ pub(in crate::set) struct ReadyIndex {
 }
 
 /// Calls `each` with the pieces of a run that have no tombstone.
-pub(in crate::set) fn for_each_live_run(
+pub(crate) fn for_each_live_run(
     tombstones: &BTreeSet<Position>,
     run: Run,
     each: &mut dyn FnMut(Run),
@@ -228,5 +227,20 @@ impl ReadyIndex {
             store.read(page.id).into_iter().for_each(&mut one);
         }
         self.tail.iter().for_each(&mut one);
+    }
+}
+
+/// The tombstones are stored in a later section.
+impl Stored for ReadyIndex {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.head.put(out);
+        self.middle.put(out);
+        self.tail.put(out);
+    }
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
+        let mut index = Self::default();
+        (index.head, index.middle, index.tail) = Stored::get(from)?;
+        index.messages = index.count_messages();
+        Ok(index)
     }
 }

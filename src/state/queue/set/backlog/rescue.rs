@@ -1,13 +1,12 @@
-//! A backlog's side of a [rescue](crate::set::rescue).
+//! A backlog's side of a [rescue](crate::set::machine::rescue).
 
 use super::Backlog;
-use crate::set::pages::Run;
+use crate::set::index::{LostPages, Run};
 use crate::set::queue::QueueContext;
-use crate::set::rescue::LostPages;
 
 impl Backlog {
     /// Returns whether a history cannot be used without these pages. Its offsets also count the messages of the ready index.
-    pub(in crate::set) fn history_needs(&self, lost: &LostPages) -> bool {
+    pub(crate) fn history_needs(&self, lost: &LostPages) -> bool {
         self.levels.iter().any(|level| {
             level.history.as_ref().is_some_and(|history| {
                 history
@@ -25,7 +24,7 @@ impl Backlog {
     }
 
     /// Removes the lost pages, and counts the messages again. `of_stream` has the number and the size of a stream's messages.
-    pub(in crate::set) fn give_up_pages(
+    pub(crate) fn give_up_pages(
         &mut self,
         lost: &LostPages,
         of_stream: (u64, u64),

@@ -1,20 +1,17 @@
-//! Retains, restores and releases the messages in the [histories](super::history) of a backlog's priority levels.
+//! Retains, restores and releases the messages in the [histories](crate::set::backlog::history) of a backlog's priority levels.
 
 use std::collections::BTreeMap;
 
 use super::Backlog;
 use super::history::{History, Replay};
-use crate::set::command::{RetainConfig, Rewind};
-use crate::set::effect::{Reply, Rewound};
-use crate::set::lease::Piece;
-use crate::set::page_access::PageContext;
-use crate::set::pages::Run;
+use crate::set::index::{PageContext, Piece, Run};
+use crate::set::model::{Reply, RetainConfig, Rewind, Rewound};
 use crate::set::queue::QueueContext;
 use leveret_base::Millis;
 
 impl Backlog {
     /// Adds a run that becomes visible for the first time to the history of its priority level.
-    pub(in crate::set) fn retain(&mut self, piece: &mut Piece, context: &mut QueueContext) {
+    pub(crate) fn retain(&mut self, piece: &mut Piece, context: &mut QueueContext) {
         let last = self.last_history_offset;
         let level = self.level(piece.level);
         let ready = &level.ready;
@@ -35,7 +32,7 @@ impl Backlog {
     }
 
     /// The time at which the oldest retained message became visible.
-    pub(in crate::set) fn retained_since(&self) -> Option<Millis> {
+    pub(crate) fn retained_since(&self) -> Option<Millis> {
         let histories = self
             .levels
             .iter()
@@ -45,12 +42,12 @@ impl Backlog {
             .min()
     }
 
-    pub(in crate::set) fn has_discarded_history(&self) -> bool {
+    pub(crate) fn has_discarded_history(&self) -> bool {
         self.last_history_offset > 0
     }
 
     /// Records that the last `count` messages to become visible bypassed the ready index.
-    pub(in crate::set) fn mark_delivered_directly(&mut self, level: u8, count: u32) {
+    pub(crate) fn mark_delivered_directly(&mut self, level: u8, count: u32) {
         let level = self.levels.get_mut(usize::from(level));
         if let Some(history) = level.and_then(|level| level.history.as_mut()) {
             history.first_undelivered += u64::from(count);
@@ -59,7 +56,7 @@ impl Backlog {
 
     /// Restores the messages that became visible at or after a time, or undoes the last rewind. `dry_run` only reports the effect.
     /// `outstanding` has the offsets of the messages that are leased, delayed or returned, by priority level.
-    pub(in crate::set) fn rewind(
+    pub(crate) fn rewind(
         &mut self,
         to: Rewind,
         dry_run: bool,
@@ -126,7 +123,7 @@ impl Backlog {
     }
 
     /// Drops up to `budget` retained runs that are older than `x-rewind`.
-    pub(in crate::set) fn expire_history(
+    pub(crate) fn expire_history(
         &mut self,
         retain: RetainConfig,
         budget: &mut usize,
@@ -175,7 +172,7 @@ impl Backlog {
     }
 
     /// Stops retaining messages. Those already retained are released incrementally.
-    pub(in crate::set) fn discard_history(&mut self, context: &mut QueueContext) {
+    pub(crate) fn discard_history(&mut self, context: &mut QueueContext) {
         self.cancel_replay(context);
         for history in self
             .levels
@@ -188,7 +185,7 @@ impl Backlog {
     }
 
     /// Number of retained messages.
-    pub(in crate::set) fn retained_count(&self) -> u64 {
+    pub(crate) fn retained_count(&self) -> u64 {
         let histories = self
             .levels
             .iter()

@@ -1,20 +1,18 @@
-//! A backlog's parts of a [snapshot](crate::set::snapshot). Each feature level has added its own section.
+//! A backlog's parts of a [snapshot](crate::set::machine::snapshot). Each feature level has added its own section.
 
 use super::Backlog;
 use leveret_base::coding::{CodecError, Reader, Stored};
 
 impl Backlog {
     /// Writes the first section. A stream's index is stored in the middle of it.
-    pub(in crate::set) fn put_around(&self, stream: &impl Stored, out: &mut Vec<u8>) {
+    pub(crate) fn put_around(&self, stream: &impl Stored, out: &mut Vec<u8>) {
         self.levels.put(out);
         stream.put(out);
         self.count.put(out);
         self.bytes.put(out);
     }
 
-    pub(in crate::set) fn get_around<S: Stored>(
-        from: &mut Reader<'_>,
-    ) -> Result<(Self, S), CodecError> {
+    pub(crate) fn get_around<S: Stored>(from: &mut Reader<'_>) -> Result<(Self, S), CodecError> {
         let (levels, stream) = Stored::get(from)?;
         let (count, bytes) = Stored::get(from)?;
         Ok((
@@ -29,7 +27,7 @@ impl Backlog {
     }
 
     /// Writes the histories, with a queue's other state of level 2 in their middle.
-    pub(in crate::set) fn put_histories_around(
+    pub(crate) fn put_histories_around(
         &self,
         put_other: impl FnOnce(&mut Vec<u8>),
         out: &mut Vec<u8>,
@@ -41,7 +39,7 @@ impl Backlog {
         }
     }
 
-    pub(in crate::set) fn get_histories_around<S: Stored>(
+    pub(crate) fn get_histories_around<S: Stored>(
         &mut self,
         from: &mut Reader<'_>,
     ) -> Result<S, CodecError> {
@@ -59,54 +57,48 @@ impl Backlog {
         Ok(other)
     }
 
-    pub(in crate::set) fn put_tombstones(&self, out: &mut Vec<u8>) {
+    pub(crate) fn put_tombstones(&self, out: &mut Vec<u8>) {
         for level in &self.levels {
             level.ready.tombstones.put(out);
         }
     }
 
-    pub(in crate::set) fn get_tombstones(
-        &mut self,
-        from: &mut Reader<'_>,
-    ) -> Result<(), CodecError> {
+    pub(crate) fn get_tombstones(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         for level in &mut self.levels {
             level.ready.tombstones = Stored::get(from)?;
         }
         Ok(())
     }
 
-    pub(in crate::set) fn put_paged_returned(&self, out: &mut Vec<u8>) {
+    pub(crate) fn put_paged_returned(&self, out: &mut Vec<u8>) {
         self.levels
             .iter()
             .for_each(|level| level.returned.put_later(out));
     }
 
-    pub(in crate::set) fn get_paged_returned(
-        &mut self,
-        from: &mut Reader<'_>,
-    ) -> Result<(), CodecError> {
+    pub(crate) fn get_paged_returned(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.levels
             .iter_mut()
             .try_for_each(|level| level.returned.get_later(from))
     }
 
-    pub(in crate::set) fn put_sorted(&self, out: &mut Vec<u8>) {
+    pub(crate) fn put_sorted(&self, out: &mut Vec<u8>) {
         self.groups.put(out);
         self.levels.iter().for_each(|level| level.skipped.put(out));
     }
 
-    pub(in crate::set) fn get_sorted(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
+    pub(crate) fn get_sorted(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.groups = Stored::get(from)?;
         self.levels
             .iter_mut()
             .try_for_each(|level| Stored::get(from).map(|skipped| level.skipped = skipped))
     }
 
-    pub(in crate::set) fn put_lanes(&self, out: &mut Vec<u8>) {
+    pub(crate) fn put_lanes(&self, out: &mut Vec<u8>) {
         self.lanes.put(out);
     }
 
-    pub(in crate::set) fn get_lanes(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
+    pub(crate) fn get_lanes(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.lanes = Stored::get(from)?;
         Ok(())
     }

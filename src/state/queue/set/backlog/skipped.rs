@@ -1,19 +1,16 @@
-//! The messages of one priority level that were passed over because their [group](super::groups) was locked.
+//! The messages of one priority level that were passed over because their [group](crate::set::backlog::groups) was locked.
 //!
 //! They are sorted by group and then by position, and are paged like returned messages. Only the first run of each group must be in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::set::lease::Piece;
-use crate::set::page_access::PageContext;
-use crate::set::rescue::LostPages;
-use crate::set::sorted::SortedRuns;
+use crate::set::index::{LostPages, PageContext, Piece, SortedRuns};
 use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Millis, Position};
 
 /// The skipped runs. The group takes the place of the due time.
 #[derive(Default)]
-pub(in crate::set) struct SkippedRuns {
+pub(crate) struct SkippedRuns {
     pub runs: SortedRuns,
     /// Whether a snapshot stores them as returned messages, as it does below feature level 7.
     pub are_stored_as_returned: bool,

@@ -1,7 +1,7 @@
 //! Tests of a backlog without its queue.
 
 use super::*;
-use crate::set::pages::{NEVER, Run};
+use crate::set::index::{NEVER, Run};
 use crate::set::test::script::plain;
 use crate::set::{MemoryPages, SetMachine};
 use leveret_base::Position;

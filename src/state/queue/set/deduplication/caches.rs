@@ -8,46 +8,21 @@
 use std::collections::BTreeMap;
 
 use super::EXPIRED_KEYS_MAX;
-use crate::set::legacy::OldRule;
-use crate::set::machine::SetMachine;
-use crate::set::page_access::PageContext;
-use crate::set::paged_table::{TimedEntry, TimedTable};
+use crate::set::index::{PageContext, TimedEntry, TimedTable};
+use crate::set::model::{CachedKey, OldRule};
 use crate::set::queue::QueueContext;
-use leveret_base::fields;
-use leveret_base::{Millis, limits};
+use leveret_base::{Millis, fields, limits};
 
 /// The most keys in all caches of a broker set.
-const SET_KEYS_MAX: u64 = 1_000_000 + CACHE_WEIGHT;
+pub(crate) const SET_KEYS_MAX: u64 = 1_000_000 + CACHE_WEIGHT;
 /// An empty cache takes the memory of this many keys.
-const CACHE_WEIGHT: u64 = 16;
-
-/// The settings of an exchange's cache.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ExchangeCache {
-    /// A number that no other exchange has had.
-    pub id: u64,
-    /// `x-cache-size`
-    pub size: u32,
-    /// `x-cache-ttl`
-    pub ttl: Millis,
-}
-
-/// The key under which an exchange remembers a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CachedKey {
-    /// A digest of `x-deduplication-header`.
-    pub name: u128,
-    /// The cache, with the message's own TTL if it has one.
-    pub cache: ExchangeCache,
-}
+pub(crate) const CACHE_WEIGHT: u64 = 16;
 
 #[derive(Default)]
-pub(in crate::set) struct ExchangeCaches {
+pub(crate) struct ExchangeCaches {
     pub by_id: BTreeMap<u64, TimedTable>,
 }
 
-fields!(ExchangeCache { id, size, ttl });
-fields!(CachedKey { name, cache });
 fields!(ExchangeCaches { by_id });
 
 fn expiry(entry: &TimedEntry) -> Millis {
@@ -58,7 +33,12 @@ fn expiry(entry: &TimedEntry) -> Millis {
 }
 
 /// Drops up to `max` expired keys from the front, and returns their number.
-fn expire(cache: &mut TimedTable, max: usize, now: Millis, store: &mut PageContext) -> usize {
+pub(crate) fn expire(
+    cache: &mut TimedTable,
+    max: usize,
+    now: Millis,
+    store: &mut PageContext,
+) -> usize {
     (0..max)
         .map_while(|_| {
             cache
@@ -113,32 +93,5 @@ impl ExchangeCaches {
             },
             store,
         );
-    }
-}
-
-impl SetMachine {
-    /// Drops up to `expired_max` expired keys. If the rest exceed the limit, it cuts the largest caches to the same size.
-    pub(in crate::set) fn trim_exchange_caches(&mut self, mut expired_max: usize) {
-        let (mut all, store) = (Vec::new(), self.context.store.get_mut());
-        for caches in self
-            .queues
-            .values_mut()
-            .filter_map(|queue| queue.exchange_caches_mut())
-        {
-            caches.by_id.retain(|_, cache| {
-                expired_max -= expire(cache, expired_max, self.context.now, store);
-                cache.len() > 0
-            });
-            all.extend(caches.by_id.values_mut());
-        }
-        all.sort_by_key(|cache| cache.len());
-        let count = all.len() as u64;
-        let mut room = SET_KEYS_MAX.saturating_sub(CACHE_WEIGHT * count);
-        for (remaining, cache) in (1..=count).rev().zip(all) {
-            for _ in room / remaining..cache.len() {
-                cache.pop_first(store);
-            }
-            room -= cache.len();
-        }
     }
 }

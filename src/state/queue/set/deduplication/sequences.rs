@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::WindowEntry;
+use crate::set::model::WindowEntry;
 use leveret_base::{Millis, QueueId, SourceSequence};
 
 /// The most numbers that are remembered for one source.
@@ -22,7 +22,7 @@ const EXPORTED_MAX: usize = 1 << 14;
 const IDLE_MAX: Millis = Millis(24 * 3_600_000);
 
 /// A source's ID, the time of its last message, and its remembered numbers, oldest first.
-pub(in crate::set) type StoredSource = (u128, Millis, VecDeque<(u64, QueueId)>);
+pub(crate) type StoredSource = (u128, Millis, VecDeque<(u64, QueueId)>);
 
 #[derive(Default)]
 struct SourceHistory {
@@ -44,7 +44,7 @@ impl SourceHistory {
 
 /// The messages that links have recently forwarded to the queues of one broker set.
 #[derive(Default)]
-pub(in crate::set) struct ForwardedMessages(BTreeMap<u128, SourceHistory>);
+pub(crate) struct ForwardedMessages(BTreeMap<u128, SourceHistory>);
 
 impl ForwardedMessages {
     pub fn contains(&self, sequence: SourceSequence, queue: QueueId) -> bool {

@@ -11,55 +11,19 @@
 
 use std::collections::BTreeMap;
 
-use crate::set::command::{DeduplicationKey, OriginalPublish};
-use crate::set::packed_map::{Keyed, PackedMap};
-use leveret_base::coding::{CodecError, Raw, Reader, Stored};
-use leveret_base::fields;
+use crate::set::index::{Keyed, PackedMap};
+use crate::set::model::{
+    DeduplicationKey, ExportedKeys, Gaps, KeyCursor, OriginalPublish, WindowEntry,
+};
+use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Millis, limits};
 
 /// Gaps remembered per publisher. Beyond this the two lowest are merged.
 const GAPS_MAX: usize = 64;
 
-/// Inclusive ranges of sequence numbers, sorted and disjoint.
-pub type Gaps = Vec<(u64, u64)>;
-
-/// One key of a deduplication window, as it is handed from one broker set to another.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WindowEntry {
-    /// Digest of the message id or publisher id.
-    pub name: u128,
-    /// Time since the key was last used. It is relative because each broker set has its own clock.
-    pub age: Millis,
-    /// The publisher's highest sequence number; 0 for a message id.
-    pub last: u64,
-    /// Sequence numbers that were not stored.
-    pub gaps: Gaps,
-}
-
-fields!(WindowEntry {
-    name,
-    age,
-    last,
-    gaps
-});
-
-/// A place among a window's keys, which are ordered by their last use and then by name.
-pub type KeyCursor = (Millis, u128);
-
-/// A part of a window, for another partition.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ExportedKeys {
-    /// The encoded keys, each with its first publish.
-    pub keys: Vec<u8>,
-    /// The start of the next export. That includes every key that is used in the meantime.
-    pub next: KeyCursor,
-    /// Whether the window has further keys already.
-    pub has_more: bool,
-}
-
 /// The result of a publish that was not a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::set) enum PublishOutcome {
+pub(crate) enum PublishOutcome {
     /// The rule below feature level 6: the publish is remembered whether or not it was stored.
     Unchecked,
     /// The queue stored it.
@@ -88,7 +52,7 @@ impl Keyed for (Millis, u128) {
 
 /// The keys that one queue remembers. They stay encoded, so a snapshot only copies them.
 #[derive(Default)]
-pub(in crate::set) struct DeduplicationWindow {
+pub(crate) struct DeduplicationWindow {
     /// For each key, the time of its last use and its highest number.
     keys: PackedMap<(u128, (Millis, u64))>,
     /// The same keys, ordered by age.
@@ -342,8 +306,6 @@ fn limit_gaps(gaps: &mut Gaps) {
         gaps[0].1 = gaps.remove(1).1;
     }
 }
-
-fields!(ExportedKeys { keys as Raw, next, has_more });
 
 #[cfg(test)]
 mod test {

@@ -3,34 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeInclusive};
 
-use super::{MqttWill, OwnerNode};
-use leveret_base::{Millis, SessionId};
-use leveret_base::{fields, variants};
-
-/// The kinds of [`MqttDuty`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "the variants are those of the duty")]
-pub enum MqttDutyKind {
-    CloseOwner,
-    EndSession,
-    PublishWill,
-}
-
-impl MqttDutyKind {
-    /// Every kind.
-    pub const ALL: [Self; 3] = [Self::CloseOwner, Self::EndSession, Self::PublishWill];
-}
-
-/// The identity of a duty in its shard.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct MqttDutyId {
-    /// The kind.
-    pub kind: MqttDutyKind,
-    /// The client ID of its session.
-    pub client_id: String,
-    /// A number that no other duty of this kind has had.
-    pub number: u64,
-}
+use crate::set::model::{MqttDutyId, MqttDutyKind, MqttWill, OwnerNode};
+use leveret_base::{Millis, SessionId, fields, variants};
 
 /// One task for the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +18,7 @@ pub enum MqttDuty {
 }
 
 #[derive(Default)]
-pub(super) struct MqttDuties {
+pub(crate) struct MqttDuties {
     pending: BTreeMap<MqttDutyId, MqttDuty>,
     last_number: u64,
 }
@@ -92,7 +66,7 @@ impl MqttDuties {
             .is_some()
     }
 
-    /// See [`super::MqttAction::CheckDuty`].
+    /// See [`crate::set::mqtt::MqttAction::CheckDuty`].
     pub fn check(&self, id: &MqttDutyId) -> bool {
         self.pending
             .get(id)
@@ -136,13 +110,7 @@ impl MqttDuties {
     }
 }
 
-variants!(MqttDutyKind { 0 => CloseOwner, 1 => EndSession, 2 => PublishWill });
 variants!(MqttDuty { 0 => CloseOwner(session, node), 1 => EndSession, 2 => PublishWill(will) });
-fields!(MqttDutyId {
-    kind,
-    client_id,
-    number
-});
 fields!(MqttDuties {
     pending,
     last_number

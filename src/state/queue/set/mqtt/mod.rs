@@ -2,36 +2,32 @@
 //!
 //! A shard is a part of an internal queue that has no messages of its own. It is therefore placed, moved, backed up and deleted as a queue.
 
-mod action;
 mod duties;
-mod record;
 mod retained;
 mod sessions;
 
-use super::machine::SetMachine;
-use super::{LiveMap, Reply};
+pub use self::duties::MqttDuty;
+use self::retained::RetainedIndex;
+pub use self::retained::{RetainedTopic, RetainedTopics, mqtt_filter_matches};
+use self::sessions::ShardSessions;
 use crate::Meta;
-use leveret_base::fields;
-use leveret_base::{Millis, QueueId, SessionId};
-use retained::RetainedIndex;
-use sessions::ShardSessions;
-
-pub use action::{
-    MqttAction, MqttConnect, MqttDisconnect, MqttRetain, RetainedLimits, RetainedWriter,
+use crate::set::index::LiveMap;
+use crate::set::model::Reply;
+pub use crate::set::model::{
+    MqttAction, MqttConnect, MqttDisconnect, MqttDutyId, MqttDutyKind, MqttMessage, MqttRetain,
+    MqttSessionRecord, MqttWill, OwnerNode, RetainedLimits, RetainedWriter,
 };
-pub use duties::{MqttDuty, MqttDutyId, MqttDutyKind};
-pub use record::{MqttMessage, MqttSessionRecord, MqttWill, OwnerNode};
-pub use retained::{RetainedTopic, RetainedTopics, mqtt_filter_matches};
+use leveret_base::{Millis, SessionId, fields};
 
 /// The most deadlines of sessions, and of retained messages, that one command handles.
-const DEADLINES_MAX: usize = 512;
+pub(crate) const DEADLINES_MAX: usize = 512;
 /// The most topics that one query examines, because it holds up the broker set.
 const EXAMINED_TOPICS_MAX: usize = 2048;
 
 /// The state of one shard.
 #[derive(Default)]
 pub struct MqttShard {
-    sessions: ShardSessions,
+    pub(crate) sessions: ShardSessions,
     retained: RetainedIndex,
     /// Whether it has applied anything but imports. A delayed import must not undo that.
     is_in_use: bool,
@@ -87,7 +83,7 @@ impl std::iter::Sum for MqttTotals {
 }
 
 impl MqttShard {
-    fn apply(
+    pub(crate) fn apply(
         &mut self,
         action: MqttAction,
         meta: Meta,
@@ -140,15 +136,15 @@ impl MqttShard {
     }
 
     /// Returns the number of retained messages and their size.
-    pub(super) fn retained_size(&self) -> [u64; 2] {
+    pub(crate) fn retained_size(&self) -> [u64; 2] {
         self.retained.totals()
     }
 
-    pub(super) fn resume(&mut self, now: Millis) {
+    pub(crate) fn resume(&mut self, now: Millis) {
         self.sessions.resume(now);
     }
 
-    pub(super) fn retained(&self) -> impl Iterator<Item = RetainedTopic> {
+    pub(crate) fn retained(&self) -> impl Iterator<Item = RetainedTopic> {
         self.retained.iter()
     }
 
@@ -176,7 +172,7 @@ impl MqttShard {
         self.sessions.duties.after(kind, after)
     }
 
-    fn view(&self, query: &MqttQuery) -> MqttView {
+    pub(crate) fn view(&self, query: &MqttQuery) -> MqttView {
         let ([messages, bytes], limit) = (self.retained.totals(), query.limit as usize);
         let sessions = query
             .sessions_from
@@ -203,46 +199,6 @@ impl MqttShard {
                 .map(|(filter, first)| self.retained.search(filter, first, limit, &mut budget))
                 .collect(),
         }
-    }
-}
-
-impl SetMachine {
-    pub(super) fn change_mqtt_shard(&mut self, queue: QueueId, action: MqttAction) -> Reply {
-        let Some(queue) = self.queues.get_mut(&queue) else {
-            return Reply::NoQueue;
-        };
-        let (shard, context) = (queue.mqtt_mut().get_or_insert_default(), &mut self.context);
-        let duties = shard.sessions.duties.len();
-        let result = shard.apply(
-            action,
-            Meta {
-                index: self.index,
-                now: context.now,
-            },
-            &mut context.live,
-        );
-        if shard.sessions.duties.len() > duties {
-            context.appended_streams.insert(queue.id());
-        }
-        result.unwrap_or_else(|refusal| refusal)
-    }
-
-    /// Returns a shard, if this broker set has it and it has applied a command.
-    #[must_use]
-    pub fn mqtt_shard(&self, queue: QueueId) -> Option<&MqttShard> {
-        self.queues.get(&queue)?.mqtt()
-    }
-
-    /// Answers a query. Returns `None` if this replica does not have the shard.
-    #[must_use]
-    pub fn view_mqtt_shard(&self, queue: QueueId, query: &MqttQuery) -> Option<MqttView> {
-        Some(
-            self.queues
-                .get(&queue)?
-                .mqtt()
-                .unwrap_or(&MqttShard::default())
-                .view(query),
-        )
     }
 }
 

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use super::{DEADLINES_MAX, MqttRetain, RetainedWriter};
+use super::DEADLINES_MAX;
 use crate::Meta;
-use crate::set::packed_map::{Keyed, PackedMap};
-use crate::set::{LiveMap, Reply};
-use leveret_base::fields;
-use leveret_base::{Millis, Position};
+use crate::set::index::{Keyed, LiveMap, PackedMap};
+use crate::set::model::{MqttRetain, Reply, RetainedWriter};
+use leveret_base::{Millis, Position, fields};
 
 /// A topic that has a retained message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +59,7 @@ pub struct RetainedTopics {
 }
 
 #[derive(Default)]
-pub(super) struct RetainedIndex {
+pub(crate) struct RetainedIndex {
     topics: PackedMap<RetainedTopic>,
     expiries: PackedMap<(Millis, Arc<str>)>,
     bytes: u64,

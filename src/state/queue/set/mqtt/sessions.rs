@@ -10,12 +10,11 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::duties::MqttDuties;
-use super::{
-    DEADLINES_MAX, MqttConnect, MqttDisconnect, MqttDuty, MqttDutyKind, MqttSessionRecord,
-    OwnerNode,
+use super::DEADLINES_MAX;
+use super::duties::{MqttDuties, MqttDuty};
+use crate::set::model::{
+    MqttConnect, MqttDisconnect, MqttDutyKind, MqttSessionRecord, OwnerNode, Reply,
 };
-use crate::set::Reply;
 use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Millis, SessionId};
 
@@ -23,7 +22,7 @@ use leveret_base::{Millis, SessionId};
 const DUTIES_MAX: usize = 100_000;
 
 #[derive(Default)]
-pub(super) struct ShardSessions {
+pub(crate) struct ShardSessions {
     records: BTreeMap<String, MqttSessionRecord>,
     deadlines: BTreeSet<(Millis, String)>,
     /// The client ID of each owner.

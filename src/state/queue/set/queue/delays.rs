@@ -1,16 +1,14 @@
 //! A queue's delayed messages, with their number and size.
 
-use crate::set::lease::Piece;
-use crate::set::page_access::PageContext;
-use crate::set::queue::{Queue, QueueContext, QueueTimer};
-use crate::set::rescue::LostPages;
-use crate::set::sorted::SortedRuns;
-use leveret_base::fields;
-use leveret_base::{Millis, Position};
+use super::Queue;
+use super::context::QueueContext;
+use super::timers::QueueTimer;
+use crate::set::index::{LostPages, PageContext, Piece, SortedRuns};
+use leveret_base::{Millis, Position, fields};
 
 /// The messages that wait for their due time.
 #[derive(Default)]
-pub(in crate::set) struct Delays {
+pub(crate) struct Delays {
     runs: SortedRuns,
     count: u64,
     bytes: u64,
@@ -120,8 +118,8 @@ impl Delays {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::set::page_access::PageAccess;
-    use crate::set::pages::{MemoryPages, NEVER, Run};
+    use crate::set::index::PageAccess;
+    use crate::set::index::{MemoryPages, NEVER, Run};
 
     #[test]
     fn totals_follow_single_messages_and_whole_runs() {

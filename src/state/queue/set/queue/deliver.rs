@@ -3,13 +3,13 @@
 //! After [`Queue::dispatch`], no consumer that is eligible for a ready message has spare capacity, unless more messages have expired at the
 //! head than one step may drop. The order of messages is kept in [`crate::set::backlog`].
 
-use crate::set::command::{Credit, Overflow};
-use crate::set::effect::{DeathReason, Delivery, Effect, Effects};
-use crate::set::lease::{LeasedRun, Piece, Timer};
-use crate::set::legacy::OldRule;
-use crate::set::pages::NEVER;
-use crate::set::queue::movers::Recipients;
-use crate::set::queue::{Queue, QueueContext, QueueTimer};
+use super::Queue;
+use super::context::QueueContext;
+use super::movers::Recipients;
+use super::timers::QueueTimer;
+use crate::set::consumers::LeasedRun;
+use crate::set::index::{NEVER, Piece, Timer};
+use crate::set::model::{Credit, DeathReason, Delivery, Effect, Effects, OldRule, Overflow};
 use crate::set::tier::Admission;
 use leveret_base::{ConsumerId, Millis, limits};
 
@@ -109,7 +109,7 @@ impl Queue {
 
     /// Drops expired heads, and returns the priority level to deliver from. Returns `None` if all are empty, if the next message has not
     /// been fetched from the bucket, or if more has expired than one step may drop.
-    pub(in crate::set) fn next_priority(
+    pub(crate) fn next_priority(
         &mut self,
         context: &mut QueueContext,
         effects: &mut Effects,

@@ -1,15 +1,15 @@
 //! A queue's side of [deduplication](crate::set::deduplication).
 
-use crate::set::command::{DeduplicationKey, Enqueue, Source};
+use super::Queue;
+use super::context::QueueContext;
+use super::tracking::{StreamTracking, is_stream_publisher};
 use crate::set::deduplication::{
-    CachedKey, EXPIRED_KEYS_MAX, ExchangeCaches, ExportedKeys, ForwardedMessages, KeyCursor,
-    PublishOutcome,
+    EXPIRED_KEYS_MAX, ExchangeCaches, ForwardedMessages, PublishOutcome,
 };
-use crate::set::effect::{Effect, Effects};
-use crate::set::keys::MessageKey;
-use crate::set::legacy::OldRule;
-use crate::set::queue::{Queue, QueueContext};
-use crate::set::tracking::{StreamTracking, is_stream_publisher};
+use crate::set::model::{
+    CachedKey, DeduplicationKey, Effect, Effects, Enqueue, ExportedKeys, KeyCursor, MessageKey,
+    OldRule, Source,
+};
 use leveret_base::{Millis, SourceSequence};
 
 impl Queue {

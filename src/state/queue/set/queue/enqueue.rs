@@ -2,13 +2,12 @@
 //!
 //! A refused message has no effect other than the refusal and its dead letter. Dropping from a full queue is in deliver.rs.
 
-use crate::set::command::{Enqueue, Overflow};
-use crate::set::effect::{DeathReason, Effect, Effects, Refusal};
-use crate::set::lease::Piece;
-use crate::set::legacy::OldRule;
-use crate::set::pages::{NEVER, Run};
-use crate::set::queue::{Queue, QueueContext};
-use crate::set::{MessageKey, Source};
+use super::Queue;
+use super::context::QueueContext;
+use crate::set::index::{NEVER, Piece, Run};
+use crate::set::model::{
+    DeathReason, Effect, Effects, Enqueue, MessageKey, OldRule, Overflow, Refusal, Source,
+};
 use leveret_base::Millis;
 
 impl Queue {

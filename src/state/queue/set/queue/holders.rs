@@ -1,10 +1,9 @@
 //! The consumers and holders of a queue, and the end of their leases.
 
-use crate::set::command::ConsumerConfig;
-use crate::set::effect::Effects;
-use crate::set::lease::Piece;
-use crate::set::legacy::OldRule;
-use crate::set::queue::{Queue, QueueContext};
+use super::Queue;
+use super::context::QueueContext;
+use crate::set::index::Piece;
+use crate::set::model::{ConsumerConfig, Effects, OldRule};
 use leveret_base::ConsumerId;
 
 impl Queue {

@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::set::lease::Piece;
-use crate::set::part::{PartSurvey, partition_of_group};
-use crate::set::queue::{Queue, QueueContext};
+use super::Queue;
+use super::context::QueueContext;
+use crate::set::index::Piece;
+use crate::set::model::{PartSurvey, partition_of_group};
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::fields;
-use leveret_base::{Position, SetId};
+use leveret_base::{Position, SetId, fields};
 
 const HOLDS_MAX: usize = 1024;
 /// The most groups that a survey lists.
@@ -21,7 +21,7 @@ const NO_HOLD: Position = Position(u64::MAX);
 
 /// The holds of a partition. One that was held below level 7 has no entry for that, and withholds everything.
 #[derive(Default)]
-pub(super) struct PartHolds {
+pub(crate) struct PartHolds {
     /// The first position of each hold, by its ID.
     starts: BTreeMap<u64, Position>,
     last_release: Option<u64>,

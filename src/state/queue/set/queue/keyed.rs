@@ -1,12 +1,12 @@
-//! A queue's side of [messages by key](crate::set::keys).
+//! A queue's side of [messages by key](crate::set::model::keys).
 
-use crate::set::command::{Enqueue, Source};
-use crate::set::effect::{DeathReason, Effect, Effects, Refusal, Reply};
-use crate::set::keys::{KeyChange, KeyMode, KeyRecord, KeyRole, MessageKey};
-use crate::set::lease::Piece;
-use crate::set::page_access::PageContext;
-use crate::set::pages::NEVER;
-use crate::set::queue::{Queue, QueueContext};
+use super::Queue;
+use super::context::QueueContext;
+use crate::set::index::{KeyRecord, NEVER, PageContext, Piece};
+use crate::set::model::{
+    DeathReason, Effect, Effects, Enqueue, KeyChange, KeyMode, KeyRole, MessageKey, Refusal, Reply,
+    Source,
+};
 use leveret_base::{Millis, Position, limits};
 
 impl Queue {
@@ -202,7 +202,7 @@ impl Queue {
     }
 
     /// Returns the records of the leased messages that have a key.
-    pub(in crate::set) fn leased_keys(&self, context: &mut QueueContext) -> Vec<KeyRecord> {
+    pub(crate) fn leased_keys(&self, context: &mut QueueContext) -> Vec<KeyRecord> {
         let Some(keys) = &self.keys else {
             return Vec::new();
         };
@@ -216,11 +216,7 @@ impl Queue {
     }
 
     /// Adds records again after the keys have been cleared.
-    pub(in crate::set) fn restore_keys(
-        &mut self,
-        records: Vec<KeyRecord>,
-        context: &mut QueueContext,
-    ) {
+    pub(crate) fn restore_keys(&mut self, records: Vec<KeyRecord>, context: &mut QueueContext) {
         for record in records {
             self.keys
                 .get_or_insert_default()

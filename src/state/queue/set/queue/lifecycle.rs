@@ -2,23 +2,23 @@
 
 use std::sync::Arc;
 
-use crate::set::command::QueueConfig;
-use crate::set::effect::{Effect, Effects};
-use crate::set::legacy::OldRule;
-use crate::set::queue::tracked::TrackedMessages;
-use crate::set::queue::{Queue, QueueContext, QueueTimer};
+use super::Queue;
+use super::context::QueueContext;
+use super::timers::QueueTimer;
+use super::tracked::TrackedMessages;
+use crate::set::model::{Effect, Effects, OldRule, QueueConfig};
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, PipeId};
+use leveret_base::{Millis, PipeId, limits};
 
 /// A queue that stays after its `x-expires` has passed is checked again at this interval.
 const EXPIRY_RETRY: Millis = Millis(1_000);
 
 /// The reason why a queue has no consumer. Any use by a client clears it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::set) enum Abandonment {
+pub(crate) enum Abandonment {
     /// The client has left. The queue's home may be retiring at this moment, and this partition then deletes the queue when it takes over.
     ByClient,
-    /// This incarnation of the client's node has [failed](crate::set::node_failure).
+    /// This incarnation of the client's node has [failed](crate::set::machine::node_failure).
     WithNode(PipeId),
     /// The partition is not the queue's home, and no client has used it yet.
     NeverUsed,
@@ -40,20 +40,6 @@ impl Stored for Abandonment {
             2 => Ok(Self::NeverUsed),
             _ => Err(CodecError::Inconsistent),
         }
-    }
-}
-
-impl QueueConfig {
-    /// Returns whether the number or the size of the queue's messages is limited.
-    #[must_use]
-    pub fn has_length_limit(&self) -> bool {
-        self.max_length.is_some() || self.max_length_bytes.is_some()
-    }
-
-    /// Returns whether the queue is deleted when it is no longer used.
-    #[must_use]
-    pub fn deletes_itself(&self) -> bool {
-        self.auto_delete || self.expires.is_some()
     }
 }
 

@@ -1,16 +1,17 @@
-//! A queue's side of its [delivery limits](crate::set::delivery_limits). Those of its groups are in [`crate::set::backlog::groups`].
+//! A queue's side of its [delivery limits](crate::set::model::delivery_limits). Those of its groups are in [`crate::set::backlog::groups`].
 
 use std::collections::BTreeMap;
 
-use crate::set::delivery_limits::{DeliveryLimits, ReachedLimit, TokenBucket};
-use crate::set::lease::Piece;
-use crate::set::queue::{Queue, QueueContext, QueueTimer};
-use leveret_base::fields;
-use leveret_base::{ConsumerId, Millis};
+use super::Queue;
+use super::context::QueueContext;
+use super::timers::QueueTimer;
+use crate::set::index::Piece;
+use crate::set::model::{DeliveryLimits, ReachedLimit, TokenBucket};
+use leveret_base::{ConsumerId, Millis, fields};
 
 /// The state of a queue that has any limit.
 #[derive(Default)]
-pub(super) struct QueueLimiter {
+pub(crate) struct QueueLimiter {
     bucket: TokenBucket,
     /// The number of messages that wait for a retry, if they count as leased.
     retries: u64,

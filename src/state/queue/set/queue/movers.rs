@@ -1,4 +1,4 @@
-//! The consumers that move a queue's messages elsewhere for an operator. [Limits](super::limiter) are for workers, so a *mover* takes
+//! The consumers that move a queue's messages elsewhere for an operator. [Limits](crate::set::queue::limiter) are for workers, so a *mover* takes
 //! whatever the workers leave, without tokens and regardless of locked groups.
 //!
 //! A mover's leases count towards a limit only where that limit keeps the order. A worker would otherwise overtake a message that the mover
@@ -7,13 +7,12 @@
 use std::collections::BTreeSet;
 
 use super::pool::QueuePools;
-use crate::set::lease::Consumer;
-use leveret_base::ConsumerId;
-use leveret_base::fields;
+use crate::set::consumers::Consumer;
+use leveret_base::{ConsumerId, fields};
 
 /// The movers of one queue, including the detached ones that still have leases.
 #[derive(Default)]
-pub(super) struct Movers {
+pub(crate) struct Movers {
     pub ids: BTreeSet<ConsumerId>,
     /// The number of messages that are leased to them.
     pub leased: u64,
@@ -23,7 +22,7 @@ fields!(Movers { ids, leased });
 
 /// The consumers among which a queue selects the next one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Recipients {
+pub(crate) enum Recipients {
     /// All except the movers of a queue that has limits or message groups.
     Workers,
     /// Those movers.

@@ -1,7 +1,7 @@
 //! A queue's side of an [MQTT shard](crate::set::mqtt).
 
+use super::Queue;
 use crate::set::mqtt::{MqttShard, RetainedTopic};
-use crate::set::queue::Queue;
 
 impl Queue {
     pub fn mqtt(&self) -> Option<&MqttShard> {

@@ -3,6 +3,7 @@
 //! A queue remembers a few periods in which that overhead was steady, and assumes that it still holds its newest messages.
 
 use leveret_base::fields;
+
 const PERIODS_MAX: usize = 4;
 /// The overhead of a message with short names and few properties.
 const BYTES_MIN: u64 = 40;
@@ -30,7 +31,7 @@ impl Period {
 }
 
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(in crate::set) struct RecentOverhead {
+pub(crate) struct RecentOverhead {
     oldest_first: Vec<Period>,
 }
 

@@ -1,16 +1,15 @@
-//! The indexes of a queue that can move to pages, for the [budget](crate::set::index_budget).
+//! The indexes of a queue that can move to pages, for the [budget](crate::set::index::budget).
 
-use crate::set::Effects;
-use crate::set::page_access::PageContext;
-use crate::set::paged_table::TimedTable;
-use crate::set::pages::PageRef;
-use crate::set::queue::{Queue, QueueContext};
-use crate::set::rescue::{LostPages, QueueLoss};
-use crate::set::sorted::{DueKey, SortedRuns};
+use super::Queue;
+use super::context::QueueContext;
+use super::dead_letters::DeadLetters;
+use crate::set::backlog::GroupBuckets;
+use crate::set::index::{DueKey, LostPages, PageContext, PageRef, SortedRuns, TimedTable};
+use crate::set::model::{Effects, ExchangeCache, Overflow, QueueLoss};
 
 /// An index of a queue, or a region of one. Those of the backlog have the index of their priority level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::set) enum QueueIndex {
+pub(crate) enum QueueIndex {
     Ready(u8),
     Returned(u8, Option<DueKey>),
     Skipped(u8, Option<DueKey>),
@@ -155,7 +154,7 @@ impl Queue {
 
     pub fn end_rescue(&mut self, context: &mut QueueContext, effects: &mut Effects) {
         self.is_rescued = false;
-        if self.config.overflow == crate::set::Overflow::DropHead && !self.is_stream() {
+        if self.config.overflow == Overflow::DropHead && !self.is_stream() {
             self.rescued_size = self.limited_size();
         }
         self.dispatch(context, effects);

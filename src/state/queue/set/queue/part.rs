@@ -1,16 +1,16 @@
-//! A queue's state during a [move](crate::set::part).
+//! A queue's state during a [move](crate::set::model::part).
 
+use super::Queue;
+use super::context::QueueContext;
+use super::lifecycle::Abandonment;
+use super::transfer_history::TransferHistory;
 use crate::set::deduplication::ForwardedMessages;
-use crate::set::effect::{Effects, Reply};
-use crate::set::part::{ConsumerChannel, PartChange, PartStatus};
-use crate::set::queue::{Abandonment, Queue, QueueContext};
-use crate::set::transfer::TransferHistory;
-use leveret_base::fields;
-use leveret_base::{ConsumerId, Position};
+use crate::set::model::{ConsumerChannel, Effects, Overflow, PartChange, PartStatus, Reply};
+use leveret_base::{ConsumerId, Position, fields};
 
 /// The replicated flags of a queue partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::set) struct PartFlags {
+pub(crate) struct PartFlags {
     /// The epoch of the last change applied.
     epoch: u64,
     sealed: bool,
@@ -146,7 +146,7 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        let drops_head = self.config.overflow == crate::set::Overflow::DropHead;
+        let drops_head = self.config.overflow == Overflow::DropHead;
         self.others_size = (self.part.held && !drops_head).then_some(size);
         if drops_head
             && !(self.is_stream() || self.is_rescued || context.unfinished.requeues_to(self.id))

@@ -1,14 +1,11 @@
-//! Finds [picked](crate::set::pick) messages wherever they wait in their queue, and removes them from there.
+//! Finds [picked](crate::set::machine::pick) messages wherever they wait in their queue, and removes them from there.
 
 use std::collections::BTreeSet;
 
-use crate::set::backlog::history::History;
-use crate::set::backlog::ready::ReadyIndex;
-use crate::set::lease::Piece;
-use crate::set::page_access::PageContext;
-use crate::set::pages::{NEVER, Run};
-use crate::set::queue::{Queue, QueueContext};
-use crate::set::sorted::SortedRuns;
+use super::Queue;
+use super::context::QueueContext;
+use crate::set::backlog::{History, ReadyIndex, Replay};
+use crate::set::index::{NEVER, PageContext, Piece, Run, SortedRuns};
 use leveret_base::{Millis, Position};
 
 /// The most pages of undelivered and retained messages that one command reads.
@@ -16,7 +13,7 @@ const PAGES_MAX: usize = 256;
 
 /// Where a message was found.
 #[derive(Clone, Copy)]
-pub(in crate::set) enum Location {
+pub(crate) enum Location {
     /// Among the returned messages.
     Returned,
     /// Among the messages restored by a rewind.

@@ -19,13 +19,12 @@
 mod admission;
 mod table;
 
-pub(in crate::set) use table::{Pool, QueuePools};
-
-use crate::set::command::Credit;
-use crate::set::effect::{Effect, Effects};
-use crate::set::lease::{Consumer, Timer};
-use crate::set::legacy::OldRule;
-use crate::set::queue::{Queue, QueueContext};
+pub(crate) use self::table::{Pool, QueuePools};
+use super::Queue;
+use super::context::QueueContext;
+use crate::set::consumers::Consumer;
+use crate::set::index::Timer;
+use crate::set::model::{Credit, Effect, Effects, OldRule};
 use leveret_base::{ConsumerId, Millis, PipeId, limits};
 
 impl Queue {

@@ -1,8 +1,10 @@
-//! Removes a queue's waiting messages for a [purge](crate::set::purge) or a deletion. The messages in pages are left to
+//! Removes a queue's waiting messages for a [purge](crate::set::machine::purge) or a deletion. The messages in pages are left to
 //! [`QueueContext::purged_pages`].
 
-use crate::set::queue::{Queue, QueueContext, QueueTimer};
-use crate::set::sorted::SortedRuns;
+use super::Queue;
+use super::context::QueueContext;
+use super::timers::QueueTimer;
+use crate::set::index::SortedRuns;
 
 impl Queue {
     /// Removes all ready messages.
@@ -40,17 +42,5 @@ impl Queue {
             }
         }
         context.release_runs(runs);
-    }
-}
-
-impl QueueContext {
-    /// Releases the references of runs that are being dropped.
-    pub(in crate::set) fn release_runs(&mut self, runs: &SortedRuns) {
-        runs.in_memory()
-            .for_each(|(_, piece)| self.release_entries(&piece));
-        // A purged page releases all the messages that it lists.
-        runs.taken()
-            .for_each(|run| self.live.add(run.first, run.count.into()));
-        self.purged_pages.extend(runs.pages());
     }
 }

@@ -1,8 +1,10 @@
-//! A queue's side of [leasing ahead](crate::set::legacy::read_ahead).
+//! A queue's side of [leasing ahead](crate::set::machine::legacy::read_ahead).
 
-use crate::set::effect::Effects;
-use crate::set::lease::{Consumer, Piece, Timer};
-use crate::set::queue::{Queue, QueueContext};
+use super::Queue;
+use super::context::QueueContext;
+use crate::set::consumers::Consumer;
+use crate::set::index::{Piece, Timer};
+use crate::set::model::Effects;
 use leveret_base::{ConsumerId, Millis, limits};
 
 impl Queue {

@@ -9,19 +9,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::set::Credit;
-use crate::set::command::StreamStart;
-use crate::set::effect::Effects;
-use crate::set::lease::Piece;
-use crate::set::pages::{NEVER, Run};
-use crate::set::queue::{Queue, QueueContext};
-use crate::set::stream::OffsetRun;
-use leveret_base::fields;
-use leveret_base::{ConsumerId, Millis};
+use super::Queue;
+use super::context::QueueContext;
+use crate::set::index::{NEVER, OffsetRun, Piece, Run};
+use crate::set::model::{Credit, Effects, StreamStart};
+use leveret_base::{ConsumerId, Millis, fields};
 
 /// The readers of one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::set) struct HistoryReaders {
+pub(crate) struct HistoryReaders {
     /// Each reader's next offset, by priority level. A missing level was created later, and is read from its start.
     offsets: BTreeMap<ConsumerId, BTreeMap<u8, u64>>,
     /// Readers that have reached the end.

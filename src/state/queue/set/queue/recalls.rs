@@ -1,10 +1,10 @@
-//! A queue's state for taking back the messages that were [leased ahead](crate::set::legacy::read_ahead).
+//! A queue's state for taking back the messages that were [leased ahead](crate::set::machine::legacy::read_ahead).
 
 use leveret_base::{ConsumerId, Millis};
 
 /// The recall that the queue waits for, and the messages that earlier ones have returned.
 #[derive(Default)]
-pub(in crate::set) struct Recalls {
+pub(crate) struct Recalls {
     /// The consumer that had messages leased ahead when a competitor arrived, and the end of the wait for them.
     awaited: Option<(ConsumerId, Millis)>,
     /// Number of messages that were counted as delivered, but were recalled before being sent.

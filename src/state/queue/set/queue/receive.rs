@@ -1,10 +1,11 @@
-//! A queue's side of [receiving over HTTP](crate::set::receive).
+//! A queue's side of [receiving over HTTP](crate::set::machine::receive).
 
-use crate::set::command::ReceiveOptions;
-use crate::set::effect::{DeathReason, Effects, ReceivedRun};
-use crate::set::lease::{Consumer, Piece};
-use crate::set::queue::waiting_nodes::WaitingNodes;
-use crate::set::queue::{Queue, QueueContext};
+use super::Queue;
+use super::context::QueueContext;
+use super::waiting_nodes::WaitingNodes;
+use crate::set::consumers::Consumer;
+use crate::set::index::Piece;
+use crate::set::model::{DeathReason, Effects, ReceiveOptions, ReceivedRun};
 use leveret_base::{ConsumerId, Millis, Position, limits};
 
 impl Queue {

@@ -2,18 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::set::lease::{Consumer, Piece, Timer};
-use crate::set::legacy::{OldRule, Rules};
-use crate::set::page_access::PageContext;
-use crate::set::pages::Run;
-use crate::set::queue::stream_rules::retention_slack;
-use crate::set::queue::{Queue, QueueContext, QueueTimer};
-use crate::set::stream::StreamIndex;
-use crate::set::{Reply, Rewind};
+use super::Queue;
+use super::context::QueueContext;
+use super::stream_rules::retention_slack;
+use super::timers::QueueTimer;
+use crate::set::consumers::Consumer;
+use crate::set::index::{PageContext, Piece};
+use crate::set::model::{OldRule, Reply, Rewind, Rules};
 use leveret_base::{ConsumerId, Millis};
-
-/// The most purged pages that one entry releases.
-const PAGES_PER_ENTRY_MAX: usize = 4;
 
 impl Queue {
     pub fn rewind(&mut self, to: Rewind, dry_run: bool, context: &mut QueueContext) -> Reply {
@@ -102,70 +98,5 @@ impl Queue {
         self.backlog.discard_history(context);
         self.timers
             .disarm(&mut context.timers, self.id, QueueTimer::Retention);
-    }
-}
-
-impl QueueContext {
-    /// Releases a retained run.
-    pub fn release_retained(&mut self, run: &Run) {
-        let count = u64::from(run.count);
-        self.live.remove(run.first, count);
-        self.retained -= count;
-        self.retained_bytes -= run.bytes();
-    }
-
-    /// Schedules retained runs that are no longer needed for release in later steps.
-    pub fn add_garbage(&mut self, retained: StreamIndex) {
-        if retained.since().is_some() {
-            self.garbage.push(retained);
-            self.arm_garbage_timer();
-        }
-    }
-
-    pub fn arm_garbage_timer(&mut self) {
-        let at = self.now.plus(Millis(1));
-        Self::arm(
-            &mut self.timers,
-            &mut self.garbage_armed,
-            at,
-            Timer::Garbage,
-        );
-    }
-
-    /// Releases the messages of up to `max` purged pages.
-    pub fn release_purged_pages(&mut self, max: usize) {
-        let (store, count) = (self.store.get_mut(), self.purged_pages.len().min(max));
-        for page in self.purged_pages.drain(..count) {
-            for run in store.read(page.id) {
-                self.live.remove(run.first, u64::from(run.count));
-            }
-            store.discard(page.id);
-        }
-        self.purged_pages
-            .iter()
-            .take(2 * PAGES_PER_ENTRY_MAX)
-            .for_each(|page| store.pages.prefetch(page.id));
-    }
-
-    /// Releases a few purged pages, and up to `budget` retained runs.
-    pub fn collect_garbage(&mut self, budget: &mut usize) {
-        self.garbage_armed = None;
-        self.release_purged_pages(PAGES_PER_ENTRY_MAX);
-        if !self.purged_pages.is_empty() {
-            self.arm_garbage_timer();
-        }
-        while let Some(mut retained) = self.garbage.pop() {
-            while *budget > 0
-                && let Some(span) = retained.front(self.store.get_mut())
-            {
-                *budget -= 1;
-                retained.advance(span.run.count);
-                self.release_retained(&span.run);
-            }
-            if retained.since().is_some() {
-                self.add_garbage(retained);
-                return;
-            }
-        }
     }
 }

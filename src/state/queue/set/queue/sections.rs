@@ -1,22 +1,26 @@
 //! A queue's encoding. Its first feature level's state is one value, and each later feature adds a [`QueueSection`] to the
-//! [snapshot](crate::set::snapshot).
+//! [snapshot](crate::set::machine::snapshot).
 
 use std::sync::Arc;
 
+use super::Queue;
+use super::context::QueueContext;
+use super::movers::Movers;
+use super::overhead::RecentOverhead;
+use super::part::PartFlags;
+use super::pool::Pool;
+use super::timers::QueueTimer;
+use super::tracking::StreamTracking;
 use crate::set::backlog::Backlog;
-use crate::set::command::QueueConfig;
-use crate::set::deduplication::DeduplicationWindow;
-use crate::set::lease::Piece;
-use crate::set::pause::PauseState;
-use crate::set::queue::overhead::RecentOverhead;
-use crate::set::queue::part::PartFlags;
-use crate::set::queue::{Queue, QueueContext, QueueTimer};
+use crate::set::deduplication::{DeduplicationWindow, ExchangeCaches};
+use crate::set::index::Piece;
+use crate::set::model::{DeliveryLimits, PauseState, QueueConfig};
 use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{ConsumerId, Millis};
 
 /// State that a snapshot stores only for the queues that have it.
 #[derive(Clone, Copy)]
-pub(in crate::set) enum QueueSection {
+pub(crate) enum QueueSection {
     RetentionAndDeduplication,
     Readers,
     Received,

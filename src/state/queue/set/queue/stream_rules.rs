@@ -6,16 +6,15 @@
 //!
 //! One step of retention drops at most `limits::DEADLINES_PER_APPLY_MAX` runs, and the next entry continues. The index is in stream.rs.
 
-use crate::set::command::StreamRules;
-use crate::set::effect::Effects;
-use crate::set::lease::Piece;
-use crate::set::pages::{NEVER, Run};
-use crate::set::queue::{Queue, QueueContext, QueueTimer};
-use crate::set::stream::StreamIndex;
+use super::Queue;
+use super::context::QueueContext;
+use super::timers::QueueTimer;
+use crate::set::index::{NEVER, Piece, Run, StreamIndex};
+use crate::set::model::{Effects, StreamRules};
 use leveret_base::{ConsumerId, Millis, limits};
 
 /// How long a message may outlive its maximum age, so that retention on a busy stream does not run for every message.
-pub(in crate::set) fn retention_slack(age: Millis) -> Millis {
+pub(crate) fn retention_slack(age: Millis) -> Millis {
     Millis((age.0 / 64).clamp(50, 10_000))
 }
 

@@ -9,15 +9,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::set::command::QueueConfig;
-use crate::set::lease::Consumer;
-use crate::set::queue::QueueContext;
-use leveret_base::ConsumerId;
-use leveret_base::fields;
+use super::context::QueueContext;
+use crate::set::consumers::Consumer;
+use crate::set::model::QueueConfig;
+use leveret_base::{ConsumerId, fields};
 
 /// The consumers of one queue. Readers of its history and get holders are not among them.
 #[derive(Default)]
-pub(in crate::set) struct Subscribers {
+pub(crate) struct Subscribers {
     /// In order of subscription.
     attached: Vec<ConsumerId>,
     /// For each priority, the consumers that may have capacity, in the order of their turns.

@@ -4,14 +4,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::set::lease::Timer;
-use crate::set::queue::QueueContext;
-use leveret_base::fields;
-use leveret_base::{Millis, QueueId};
+use super::context::QueueContext;
+use crate::set::index::Timer;
+use leveret_base::{Millis, QueueId, fields};
 
 /// One of a queue's timers.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::set) enum QueueTimer {
+pub(crate) enum QueueTimer {
     /// The first ready message expires, or a stream's oldest one.
     MessageExpiry,
     /// A delayed message is due.
@@ -48,7 +47,7 @@ type Deadlines = BTreeSet<(Millis, Timer)>;
 
 /// The time of each armed timer. A snapshot stores the last two in later sections.
 #[derive(Clone, Copy, Default)]
-pub(in crate::set) struct QueueTimers {
+pub(crate) struct QueueTimers {
     message_expiry: Option<Millis>,
     delayed: Option<Millis>,
     queue_expiry: Option<Millis>,

@@ -6,14 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::set::lease::Piece;
-use crate::set::pages::PageRef;
-use leveret_base::fields;
-use leveret_base::{Millis, Position};
+use crate::set::index::{PageRef, Piece};
+use leveret_base::{Millis, Position, fields};
 
 /// The state of a message that was received and has returned to the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::set) struct ReturnedReceipt {
+pub(crate) struct ReturnedReceipt {
     /// The delivery number of the lease from which it returned, or 0 if it has been delivered since.
     pub no: u64,
     /// Its due time, if it is delayed.
@@ -24,10 +22,10 @@ fields!(ReturnedReceipt { no, due });
 
 /// The tracked messages of one queue.
 #[derive(Default)]
-pub(in crate::set) struct TrackedMessages {
-    /// Messages that were received over HTTP and returned ([`crate::set::receive`]).
+pub(crate) struct TrackedMessages {
+    /// Messages that were received over HTTP and returned ([`crate::set::machine::receive`]).
     receipts: BTreeMap<Position, ReturnedReceipt>,
-    /// Delayed messages that were picked ([`crate::set::pick`]), with the due time that applies if they are requeued.
+    /// Delayed messages that were picked ([`crate::set::machine::pick`]), with the due time that applies if they are requeued.
     picked: BTreeMap<Position, Millis>,
 }
 
@@ -112,7 +110,7 @@ fn positions(piece: &Piece) -> impl Iterator<Item = (u64, Position)> + use<> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::set::pages::{NEVER, Run};
+    use crate::set::index::{NEVER, Run};
 
     #[test]
     fn receipt_applies_until_the_next_delivery_and_goes_with_its_message() {

@@ -1,12 +1,12 @@
 //! The totals of a queue's leased messages. The leases themselves belong to their consumers.
 
-use crate::set::SetTotals;
-use crate::set::lease::Piece;
+use crate::set::index::Piece;
+use crate::set::model::SetTotals;
 use leveret_base::fields;
 
 /// The number and the body size of a queue's unsettled messages.
 #[derive(Default)]
-pub(in crate::set) struct Unsettled {
+pub(crate) struct Unsettled {
     count: u64,
     bytes: u64,
 }
@@ -49,7 +49,7 @@ impl Unsettled {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::set::pages::{NEVER, Run};
+    use crate::set::index::{NEVER, Run};
     use leveret_base::Position;
 
     #[test]

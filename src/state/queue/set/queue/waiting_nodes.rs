@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::set::effect::{Effect, Effects};
-use leveret_base::fields;
-use leveret_base::{NodeId, PipeId, QueueId};
+use crate::set::model::{Effect, Effects};
+use leveret_base::{NodeId, PipeId, QueueId, fields};
 
 /// The waiting nodes of one queue.
 #[derive(Default)]
-pub(in crate::set) struct WaitingNodes {
+pub(crate) struct WaitingNodes {
     incarnations: BTreeMap<NodeId, u64>,
 }
 

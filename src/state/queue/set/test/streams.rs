@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::script::{Q, TestSet, plain};
 use crate::Meta;
-use crate::set::pages::RUNS_MAX;
+use crate::set::index::RUNS_MAX;
 use crate::set::*;
 use leveret_base::*;
 

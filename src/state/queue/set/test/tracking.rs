@@ -1,7 +1,7 @@
 //! Tests of a stream's publisher sequences and stored offsets, and of message annotations.
 
 use super::script::{Q, TestSet, plain};
-use crate::set::tracking::NAMES_MAX;
+use crate::set::queue::NAMES_MAX;
 use crate::set::*;
 use leveret_base::*;
 

@@ -1,13 +1,12 @@
 //! The changes that a leader makes to the [`TierState`]. An action whose conditions no longer hold changes nothing.
 
-use super::{
-    FingerprintReport, ObjectId, ObjectPlace, ObjectReference, OwnerId, TierHome, TierObject,
-    TierState, TieredRange, UsedObject,
+use super::fingerprints::FingerprintReport;
+use super::object::{
+    ObjectId, ObjectPlace, ObjectReference, OwnerId, TierHome, TierObject, TieredRange,
 };
-use crate::set::transfer::SlotLayout;
-use crate::set::{Effects, SetMachine};
-use leveret_base::variants;
-use leveret_base::{PositionRun, QueueId, SetId};
+use super::{TierState, UsedObject};
+use crate::set::index::SlotLayout;
+use leveret_base::{PositionRun, QueueId, SetId, variants};
 
 /// The number of tokens that stay known, because a former leader's write may reach the bucket late.
 const TOKENS_MAX: usize = 16;
@@ -63,7 +62,7 @@ variants!(TierAction {
 });
 
 impl TierState {
-    pub(super) fn set_home(&mut self, home: Option<TierHome>) {
+    pub(crate) fn set_home(&mut self, home: Option<TierHome>) {
         if self.in_bucket().next().is_none() {
             // The uploads in progress go to the old directory.
             self.round += Self::UPLOAD_ROUNDS;
@@ -74,14 +73,14 @@ impl TierState {
         }
     }
 
-    fn release_failed_uploads(&mut self) {
+    pub(crate) fn release_failed_uploads(&mut self) {
         while let Some(&id) = self.uploads.first().filter(|id| self.is_too_old(**id)) {
             self.uploads.remove(&id);
             self.released.insert(id, self.round);
         }
     }
 
-    fn add_token(&mut self, found: Option<u64>, next: u64) {
+    pub(crate) fn add_token(&mut self, found: Option<u64>, next: u64) {
         self.tokens.push_front(next);
         if self.tokens.len() > TOKENS_MAX
             && let Some(oldest) = self.tokens.iter().rposition(|token| Some(*token) != found)
@@ -91,7 +90,7 @@ impl TierState {
     }
 
     /// Changes the place of an object, and releases the bytes in its old place.
-    pub(super) fn set_place(&mut self, id: ObjectId, place: ObjectPlace) {
+    pub(crate) fn set_place(&mut self, id: ObjectId, place: ObjectPlace) {
         let Some(UsedObject { object, .. }) = self.objects.get_mut(&id) else {
             return;
         };
@@ -108,7 +107,7 @@ impl TierState {
         }
     }
 
-    fn accepts(&self, object: TierObject) -> bool {
+    pub(crate) fn accepts(&self, object: TierObject) -> bool {
         !self.knows(object.id)
             && (object.place != ObjectPlace::Bucket
                 || (self.home.is_some()
@@ -117,7 +116,13 @@ impl TierState {
     }
 
     /// Adds a range, and its object if that is new. `index` is the current entry.
-    fn insert(&mut self, object: TierObject, index: u64, first: u64, range: TieredRange) {
+    pub(crate) fn insert(
+        &mut self,
+        object: TierObject,
+        index: u64,
+        first: u64,
+        range: TieredRange,
+    ) {
         let last = range.last;
         self.ranges.insert(
             first,
@@ -155,7 +160,7 @@ impl TierState {
     }
 
     /// Releases an object, and returns its ranges.
-    fn remove(&mut self, id: ObjectId) -> Vec<(u64, TieredRange)> {
+    pub(crate) fn remove(&mut self, id: ObjectId) -> Vec<(u64, TieredRange)> {
         let starts: Vec<_> = self.ranges_of(id).collect();
         self.set_place(id, ObjectPlace::Discarded);
         self.objects.remove(&id);
@@ -166,12 +171,12 @@ impl TierState {
     }
 
     /// Returns whether a transfer's step may refer to this object.
-    pub(in crate::set) fn accepts_reference(&self, reference: &ObjectReference) -> bool {
+    pub(crate) fn accepts_reference(&self, reference: &ObjectReference) -> bool {
         self.accepts(reference.object) || self.object(reference.object.id) == Some(reference.object)
     }
 
     /// Makes the entry of a transfer's step a range.
-    pub(in crate::set) fn add_reference(
+    pub(crate) fn add_reference(
         &mut self,
         index: u64,
         reference: &ObjectReference,
@@ -188,108 +193,5 @@ impl TierState {
                 moves,
             },
         );
-    }
-}
-
-impl SetMachine {
-    /// Applies the action in the current entry.
-    pub fn apply_tier_action(&mut self, action: TierAction, effects: &mut Effects) {
-        if self.page_error().is_some() {
-            return;
-        }
-        let (tier, index) = (&mut self.context.tier, self.index);
-        match action {
-            TierAction::SetHome(home) => tier.set_home(home),
-            TierAction::Renew(found, next) => {
-                tier.round += u64::from(found.is_some() && found == tier.newest_token());
-                tier.renewed_at = self.context.now;
-                tier.release_failed_uploads();
-                tier.add_token(found, next);
-            }
-            TierAction::AddToken(found, next) => tier.add_token(found, next),
-            TierAction::SetFingerprints(report) => {
-                if !tier.fingerprints.apply(&report) {
-                    tier.owner = OwnerId(report.id);
-                }
-            }
-            TierAction::BeginUpload(id) => {
-                if !tier.knows(id) {
-                    tier.uploads.insert(id);
-                }
-            }
-            TierAction::SetOwner(owner) => tier.owner = owner,
-            TierAction::Add(object, first, last) => {
-                if tier.accepts(object) && last < index && tier.chunks(first, last).next().is_none()
-                {
-                    let ranges = tier.untiered(first, last);
-                    self.add_object(object, &ranges);
-                }
-            }
-            TierAction::Relocate(old, new) => {
-                if tier.accepts(new) {
-                    tier.remove(old)
-                        .into_iter()
-                        .for_each(|(first, range)| tier.insert(new, index, first, range));
-                }
-            }
-            TierAction::Rewrite(old, surveyed, new) => self.rewrite_objects(&old, surveyed, new),
-            TierAction::Discard(id) => tier.set_place(id, ObjectPlace::Discarded),
-            TierAction::Sweep(mut ids) => {
-                ids.retain(|id| tier.is_orphan(*id));
-                tier.released
-                    .extend(ids.into_iter().map(|id| (id, tier.round)));
-            }
-            TierAction::Forget(ids) => ids.iter().for_each(|id| _ = tier.released.remove(id)),
-            TierAction::Fetched(queue, runs) => {
-                tier.windows.add(queue, &runs);
-                self.dispatch(queue, effects);
-            }
-            TierAction::Close(queues) => {
-                for queue in queues {
-                    self.context.tier.windows.close(queue);
-                    self.dispatch(queue, effects);
-                }
-            }
-        }
-    }
-
-    fn rewrite_objects(&mut self, old: &[ObjectId], surveyed: u64, new: Option<TierObject>) {
-        let tier = &mut self.context.tier;
-        // A transfer may have added a range since.
-        let is_unchanged = |id| {
-            tier.objects
-                .get(id)
-                .is_some_and(|used| used.last <= surveyed)
-        };
-        if old.iter().all(is_unchanged) && new.is_none_or(|new| tier.accepts(new)) {
-            let mut ranges: Vec<_> = old
-                .iter()
-                .flat_map(|id| tier.remove(*id))
-                .map(|(first, range)| (first, range.last))
-                .collect();
-            ranges.sort_unstable();
-            new.into_iter()
-                .for_each(|new| self.add_object(new, &ranges));
-        }
-    }
-
-    /// Adds an object that knows its messages by their current positions. `ranges` ascend.
-    fn add_object(&mut self, object: TierObject, ranges: &[(u64, u64)]) {
-        for adjacent in ranges.chunk_by(|(_, last), (next, _)| last + 1 == *next) {
-            let range = TieredRange {
-                last: adjacent[adjacent.len() - 1].1,
-                object: object.id,
-                moves: Vec::new(),
-            };
-            self.context
-                .tier
-                .insert(object, self.index, adjacent[0].0, range);
-        }
-        let count = self.count_in_object(object.id);
-        self.context
-            .tier
-            .objects
-            .entry(object.id)
-            .and_modify(|used| used.full_count = count);
     }
 }

@@ -6,8 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leveret_base::NodeId;
-use leveret_base::fields;
+use leveret_base::{NodeId, fields};
 
 /// The fingerprint of each member, or `None` if the member has not responded.
 pub type Fingerprints = BTreeMap<NodeId, Option<u64>>;
@@ -109,7 +108,7 @@ impl FingerprintRecord {
     }
 
     /// Returns whether the set keeps its owner ID.
-    pub(super) fn apply(&mut self, report: &FingerprintReport) -> bool {
+    pub(crate) fn apply(&mut self, report: &FingerprintReport) -> bool {
         if report.follows != self.last_report {
             return true;
         }

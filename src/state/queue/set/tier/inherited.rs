@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{ObjectId, OwnerId, TierObject, TierState};
+use super::TierState;
+use super::object::{ObjectId, OwnerId, TierObject};
 
 /// The number of a subdirectory's objects in each state.
 #[derive(Clone, Copy, Default)]

@@ -18,28 +18,24 @@ mod windows;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::live_positions::merge;
-use super::{LiveSearchError, SetMachine};
-use leveret_base::fields;
-use leveret_base::{LiveRun, Millis, Position, PositionRun};
-
-pub use action::TierAction;
-pub use fingerprints::{FingerprintRecord, FingerprintReport, Fingerprints};
-pub(super) use object::TieredRange;
-pub use object::{
+pub use self::action::TierAction;
+pub use self::fingerprints::{FingerprintRecord, FingerprintReport, Fingerprints};
+pub(crate) use self::object::TieredRange;
+pub use self::object::{
     ObjectId, ObjectPlace, ObjectReference, ObjectRuns, OwnerId, TierHome, TierObject, TieredRun,
 };
-pub(super) use windows::Admission;
-pub use windows::FetchWindows;
+pub use self::windows::FetchWindows;
+pub(crate) use self::windows::{Admission, MESSAGE_OVERHEAD_BYTES};
+use leveret_base::{Millis, Position, PositionRun, fields};
 
 /// An object, and the entries between which its ranges lie.
 #[derive(Clone, Copy, Debug)]
-struct UsedObject {
+pub(crate) struct UsedObject {
     object: TierObject,
     first: u64,
-    last: u64,
+    pub(crate) last: u64,
     /// The live count of its ranges when all its messages were live.
-    full_count: u64,
+    pub(crate) full_count: u64,
 }
 
 fields!(UsedObject {
@@ -54,23 +50,23 @@ fields!(UsedObject {
 pub struct TierState {
     home: Option<TierHome>,
     /// The number of times that a leader has found the set's newest token in the bucket.
-    round: u64,
+    pub(crate) round: u64,
     /// The tokens that this set's leaders may have written to the bucket, newest first.
     tokens: VecDeque<u64>,
     /// The time of the newest token.
     pub renewed_at: Millis,
-    fingerprints: FingerprintRecord,
+    pub(crate) fingerprints: FingerprintRecord,
     /// The subdirectory of the set's uploads. The objects in the others are [inherited].
-    owner: OwnerId,
+    pub(crate) owner: OwnerId,
     /// The uploads that have begun, and whose objects are neither used nor released.
-    uploads: BTreeSet<ObjectId>,
-    objects: BTreeMap<ObjectId, UsedObject>,
+    pub(crate) uploads: BTreeSet<ObjectId>,
+    pub(crate) objects: BTreeMap<ObjectId, UsedObject>,
     /// By their first entries.
-    ranges: BTreeMap<u64, TieredRange>,
+    pub(crate) ranges: BTreeMap<u64, TieredRange>,
     /// The number of chunks of each object in the log, by its entry.
     in_log: BTreeMap<u64, u32>,
     /// The unused objects in the bucket, with the rounds of their release.
-    released: BTreeMap<ObjectId, u64>,
+    pub(crate) released: BTreeMap<ObjectId, u64>,
     /// The messages that the leader has fetched, and the queues that want more.
     pub windows: FetchWindows,
 }
@@ -208,11 +204,11 @@ impl TierState {
         self.round.saturating_sub(id.round) >= Self::UPLOAD_ROUNDS
     }
 
-    fn knows(&self, id: ObjectId) -> bool {
+    pub(crate) fn knows(&self, id: ObjectId) -> bool {
         self.objects.contains_key(&id) || self.released.contains_key(&id)
     }
 
-    fn range_of(&self, index: u64) -> Option<(&TieredRange, TierObject)> {
+    pub(crate) fn range_of(&self, index: u64) -> Option<(&TieredRange, TierObject)> {
         let (_, range) = self
             .ranges
             .range(..=index)
@@ -228,7 +224,7 @@ impl TierState {
     }
 
     /// Returns the first and the last entry of each range of an object.
-    fn ranges_of(&self, id: ObjectId) -> impl Iterator<Item = (u64, u64)> + '_ {
+    pub(crate) fn ranges_of(&self, id: ObjectId) -> impl Iterator<Item = (u64, u64)> + '_ {
         let between = self
             .objects
             .get(&id)
@@ -240,7 +236,7 @@ impl TierState {
     }
 
     /// Returns the parts of `first..=last` that are not tiered.
-    fn untiered(&self, first: u64, last: u64) -> Vec<(u64, u64)> {
+    pub(crate) fn untiered(&self, first: u64, last: u64) -> Vec<(u64, u64)> {
         let mut from = self
             .range_of(first)
             .map_or(first, |(range, _)| range.last + 1);
@@ -279,13 +275,13 @@ impl TierState {
     }
 
     /// Returns the range of an entry, if a transfer can pass it on without its messages.
-    pub(super) fn movable_range(&self, index: u64) -> Option<&TieredRange> {
+    pub(crate) fn movable_range(&self, index: u64) -> Option<&TieredRange> {
         self.range_of(index)
             .filter(|(_, object)| !matches!(object.place, ObjectPlace::Log(_)))
             .map(|(range, _)| range)
     }
 
-    pub(super) fn reference_to(&self, range: &TieredRange) -> Option<ObjectReference> {
+    pub(crate) fn reference_to(&self, range: &TieredRange) -> Option<ObjectReference> {
         Some(ObjectReference {
             object: self.object(range.object)?,
             home: self.home.clone(),
@@ -293,7 +289,7 @@ impl TierState {
         })
     }
 
-    fn chunks(&self, first: u64, last: u64) -> impl Iterator<Item = PositionRun> + '_ {
+    pub(crate) fn chunks(&self, first: u64, last: u64) -> impl Iterator<Item = PositionRun> + '_ {
         let entries = self
             .in_log
             .range(first..)
@@ -302,94 +298,5 @@ impl TierState {
             first: Position::new(index, 0),
             count,
         })
-    }
-}
-
-impl SetMachine {
-    /// Returns the state of tiered storage.
-    #[must_use]
-    pub fn tier(&self) -> &TierState {
-        &self.context.tier
-    }
-
-    /// Like [`LiveMap::count`](super::LiveMap::count), for what each replica must keep on its disk.
-    #[must_use]
-    pub fn local_count(&self, first: u64, last: u64) -> u64 {
-        let messages = self
-            .tier()
-            .untiered(first, last)
-            .into_iter()
-            .map(|(first, last)| self.live().count(first, last));
-        messages
-            .chain(self.tier().chunks(first, last).map(|run| run.count.into()))
-            .sum()
-    }
-
-    /// Like [`Self::live_positions`], for what each replica must keep on its disk.
-    ///
-    /// # Errors
-    /// [`LiveSearchError`].
-    pub fn local_positions(&self, first: u64, last: u64) -> Result<Vec<LiveRun>, LiveSearchError> {
-        let mut runs = self.live_in(self.tier().untiered(first, last))?;
-        let messages = runs.len();
-        runs.extend(self.tier().chunks(first, last).map(|run| LiveRun {
-            run,
-            size: TierObject::CHUNK_BYTES,
-            lane: 0,
-            rank: 0,
-        }));
-        Ok(if runs.len() == messages {
-            runs
-        } else {
-            merge(runs)
-        })
-    }
-
-    fn live_in(&self, ranges: Vec<(u64, u64)>) -> Result<Vec<LiveRun>, LiveSearchError> {
-        let mut runs = Vec::new();
-        for (first, last) in ranges
-            .into_iter()
-            .filter(|(first, last)| self.live().any(*first, *last))
-        {
-            runs.append(&mut self.live_positions(first, last)?);
-        }
-        Ok(runs)
-    }
-
-    /// Returns the live messages of an object.
-    ///
-    /// # Errors
-    /// [`LiveSearchError`].
-    pub fn live_in_object(&self, id: ObjectId) -> Result<Vec<LiveRun>, LiveSearchError> {
-        self.live_in(self.tier().ranges_of(id).collect())
-    }
-
-    fn count_in_object(&self, id: ObjectId) -> u64 {
-        self.tier()
-            .ranges_of(id)
-            .map(|(first, last)| self.live().count(first, last))
-            .sum()
-    }
-
-    /// Returns the live count of an object, if some of its messages may no longer be live.
-    #[must_use]
-    pub fn reduced_count(&self, id: ObjectId) -> Option<u64> {
-        let full_count = self.tier().objects.get(&id)?.full_count;
-        Some(self.count_in_object(id)).filter(|count| *count < full_count.max(1))
-    }
-
-    /// Returns a snapshot that knows no bucket. It expects the objects of [`TierState::in_bucket`] in the entries after `last`, in order.
-    pub fn snapshot_without_bucket(&mut self, last: u64) -> Vec<u8> {
-        let (tier, index) = (self.context.tier.clone(), self.index);
-        for (object, index) in tier.in_bucket().zip(last + 1..) {
-            self.context
-                .tier
-                .set_place(object.id, ObjectPlace::Log(index));
-            self.index = index;
-        }
-        self.context.tier.set_home(None);
-        let snapshot = self.snapshot();
-        (self.context.tier, self.index) = (tier, index);
-        snapshot
     }
 }

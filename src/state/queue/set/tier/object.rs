@@ -2,9 +2,8 @@
 
 use std::fmt;
 
-use crate::set::transfer::SlotLayout;
-use leveret_base::{PositionRun, SetId};
-use leveret_base::{fields, variants};
+use crate::set::index::SlotLayout;
+use leveret_base::{PositionRun, SetId, fields, newtypes, variants};
 
 /// A random number that names a subdirectory of a [`TierHome`]. Only the cluster that has chosen it deletes the objects there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,7 +112,7 @@ type Moves = Vec<(SetId, SlotLayout)>;
 
 /// Entries whose messages are in one object.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::set) struct TieredRange {
+pub(crate) struct TieredRange {
     pub last: u64,
     pub object: ObjectId,
     pub moves: Moves,
@@ -161,7 +160,7 @@ pub struct ObjectReference {
     pub object: TierObject,
     /// The source's directory.
     pub home: Option<TierHome>,
-    pub(in crate::set) moves: Moves,
+    pub(crate) moves: Moves,
 }
 
 fields!(ObjectId {
@@ -191,3 +190,5 @@ fields!(ObjectReference {
     home,
     moves
 });
+
+newtypes!(OwnerId);

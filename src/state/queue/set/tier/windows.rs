@@ -4,27 +4,26 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{ObjectPlace, TierState};
-use crate::set::pages::Run;
-use crate::set::{PageError, SetMachine};
-use leveret_base::fields;
-use leveret_base::{PositionRun, QueueId};
+use super::TierState;
+use super::object::ObjectPlace;
+use crate::set::index::Run;
+use leveret_base::{PositionRun, QueueId, fields};
 
 /// A message counts with this many bytes besides its body, which also bounds the number of runs in a portion.
-const MESSAGE_OVERHEAD_BYTES: u64 = 400;
+pub(crate) const MESSAGE_OVERHEAD_BYTES: u64 = 400;
 
 /// The fate of a queue's next messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::set) enum Admission {
+pub(crate) enum Admission {
     Lease,
     AwaitFetch,
     Drop,
 }
 
 #[derive(Clone, Debug, Default)]
-struct FetchWindow {
+pub(crate) struct FetchWindow {
     /// Newest first. Each is in position order.
-    portions: VecDeque<Vec<PositionRun>>,
+    pub(crate) portions: VecDeque<Vec<PositionRun>>,
     /// Whether the queue has begun the newest portion.
     has_asked: bool,
     /// Whether the leader has answered a waiting queue with nothing since then.
@@ -33,7 +32,7 @@ struct FetchWindow {
 
 impl FetchWindow {
     /// Returns the age of the newest portion that has all of these messages.
-    fn age_of(&self, run: PositionRun) -> Option<usize> {
+    pub(crate) fn age_of(&self, run: PositionRun) -> Option<usize> {
         self.portions.iter().position(|runs| {
             runs.get(runs.partition_point(|one| one.end() <= run.first))
                 .is_some_and(|one| one.contains(run))
@@ -44,9 +43,9 @@ impl FetchWindow {
 /// The windows of a broker set's queues.
 #[derive(Clone, Debug, Default)]
 pub struct FetchWindows {
-    open: BTreeMap<QueueId, FetchWindow>,
+    pub(crate) open: BTreeMap<QueueId, FetchWindow>,
     /// The next messages of each queue that wants a portion, and whether it has to wait for them.
-    requests: BTreeMap<QueueId, (Run, bool)>,
+    pub(crate) requests: BTreeMap<QueueId, (Run, bool)>,
 }
 
 fields!(FetchWindow {
@@ -78,13 +77,13 @@ impl FetchWindows {
             .is_some_and(|(_, is_waiting)| *is_waiting)
     }
 
-    pub(in crate::set) fn has_failed(&self, queue: QueueId) -> bool {
+    pub(crate) fn has_failed(&self, queue: QueueId) -> bool {
         self.open
             .get(&queue)
             .is_some_and(|window| window.has_failed)
     }
 
-    pub(super) fn add(&mut self, queue: QueueId, runs: &[PositionRun]) {
+    pub(crate) fn add(&mut self, queue: QueueId, runs: &[PositionRun]) {
         let was_waiting = self
             .requests
             .remove(&queue)
@@ -107,20 +106,20 @@ impl FetchWindows {
         window.has_asked = false;
     }
 
-    pub(super) fn close(&mut self, queue: QueueId) {
+    pub(crate) fn close(&mut self, queue: QueueId) {
         self.open.remove(&queue);
     }
 }
 
 impl TierState {
     #[inline]
-    pub(in crate::set) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
     /// Decides on a queue's next messages, and asks the leader for more if that is due.
     #[inline]
-    pub(in crate::set) fn admit(&mut self, queue: QueueId, head: &Run) -> Admission {
+    pub(crate) fn admit(&mut self, queue: QueueId, head: &Run) -> Admission {
         if self.is_empty() {
             Admission::Lease
         } else {
@@ -150,74 +149,5 @@ impl TierState {
             requests.entry(queue).or_insert((head, false));
         }
         Admission::Lease
-    }
-}
-
-impl SetMachine {
-    /// Returns about `bytes` of tiered messages that answer a queue's request, the most urgent first. They do not overlap.
-    ///
-    /// # Errors
-    /// [`PageError`] if a page cannot be read.
-    pub fn next_portion(&self, id: QueueId, bytes: u64) -> Result<Vec<PositionRun>, PageError> {
-        let (tier, window) = (self.tier(), self.tier().windows.open.get(&id));
-        let (Some(queue), Some(&(head, is_waiting))) =
-            (self.queues.get(&id), tier.windows.requests.get(&id))
-        else {
-            return Ok(Vec::new());
-        };
-        let weight = |size: u32| u64::from(size) + MESSAGE_OVERHEAD_BYTES;
-        let fetched: u64 = window
-            .iter()
-            .filter_map(|window| window.portions.front())
-            .flatten()
-            .map(|run| u64::from(run.count))
-            .sum();
-        let lists = self.context.store.query(|store| {
-            if !queue.backlog().is_sorted() {
-                return self.upcoming(
-                    queue,
-                    fetched + 2 * (bytes / weight(head.size)).max(head.count.into()),
-                    store,
-                );
-            }
-            // The order of groups is unknown, but each continues with later positions.
-            let first = head.first.index();
-            let mut last = tier
-                .ranges
-                .range(first + 1..)
-                .next()
-                .map(|(_, next)| next)
-                .or(tier.range_of(first).map(|(own, _)| own))
-                .map_or(first, |range| range.last);
-            let later = self
-                .first_runs(queue, first, &mut last, store)
-                .into_iter()
-                .filter(|live| live.run.first >= head.first);
-            vec![later.map(|live| (live.run, live.size)).collect()]
-        })?;
-        let is_wanted = |run: &PositionRun| {
-            let is_readable = tier
-                .object_of(run.first.index())
-                .is_some_and(|object| object.place != ObjectPlace::Discarded);
-            is_readable && window.and_then(|window| window.age_of(*run)) != Some(0)
-        };
-        let head = PositionRun {
-            first: head.first,
-            count: head.count,
-        };
-        let mut portion = Vec::from_iter(Some(head).filter(|head| is_waiting && is_wanted(head)));
-        for list in &lists {
-            let mut room = bytes / lists.len() as u64;
-            for (run, size) in list.iter().filter(|(run, _)| {
-                (run.end() <= head.first || run.first >= head.end()) && is_wanted(run)
-            }) {
-                let Some(rest) = room.checked_sub(weight(*size) * u64::from(run.count)) else {
-                    break;
-                };
-                room = rest;
-                portion.push(*run);
-            }
-        }
-        Ok(portion)
     }
 }

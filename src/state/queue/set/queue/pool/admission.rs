@@ -4,18 +4,11 @@
 //! stricter rules.
 
 use super::table::PoolConditions;
-use crate::set::command::Credit;
-use crate::set::lease::{Consumer, Piece};
-use crate::set::legacy::OldRule;
-use crate::set::queue::{Queue, QueueContext};
+use crate::set::index::Piece;
+use crate::set::model::OldRule;
+use crate::set::queue::Queue;
+use crate::set::queue::context::QueueContext;
 use leveret_base::{Millis, PipeId, limits};
-
-impl Consumer {
-    /// Whether only its own prefetch limits it, which its node can enforce.
-    pub(super) fn can_use_pool(&self) -> bool {
-        !self.no_ack && !self.limited && matches!(self.credit, Credit::Prefetch(_))
-    }
-}
 
 impl Queue {
     pub fn accepts_pool(&self, pipe: PipeId, context: &QueueContext) -> bool {

@@ -2,21 +2,18 @@
 
 use std::collections::VecDeque;
 
-use crate::set::QueueConfig;
-use crate::set::lease::Piece;
-use crate::set::legacy::OldRule;
-use crate::set::queue::QueueContext;
-use crate::set::totals::SetTotals;
+use crate::set::index::Piece;
+use crate::set::model::{OldRule, QueueConfig, SetTotals};
+use crate::set::queue::context::QueueContext;
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::fields;
-use leveret_base::{ConsumerId, Millis, NodeId, PipeId, limits};
+use leveret_base::{ConsumerId, Millis, NodeId, PipeId, fields, limits};
 
 /// Pools are shared for this long after gets on two nodes have overlapped.
 const OVERLAP_VALIDITY: Millis = Millis(limits::SHARED_GETS_MS);
 
 /// The messages of a queue that are reserved for one node.
 #[derive(Debug)]
-pub(in crate::set) struct Pool {
+pub(crate) struct Pool {
     /// Identifies the pool in commands and effects, like a consumer.
     pub(super) id: ConsumerId,
     pub(super) pipe: PipeId,
@@ -47,7 +44,7 @@ fields!(
 
 /// The part of a pool that feature level 7 has added.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct PoolConditions {
+pub(crate) struct PoolConditions {
     /// Whether the clients of other nodes may receive later messages meanwhile.
     pub is_shared: bool,
     /// The time from which it is recalled.
@@ -192,7 +189,7 @@ fields!(GetOverlap {
 
 /// A queue's pools, at most one for each node, in the order in which they were opened.
 #[derive(Debug, Default)]
-pub(in crate::set) struct QueuePools {
+pub(crate) struct QueuePools {
     pub(super) all: Vec<Pool>,
     overlap: Option<Box<GetOverlap>>,
 }

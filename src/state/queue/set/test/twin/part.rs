@@ -1,7 +1,7 @@
 //! Queue moves and deduplication in the reference model.
 
 use super::*;
-use crate::set::deduplication::{ExportedKeys, KeyCursor};
+use crate::set::model::{ExportedKeys, KeyCursor};
 use leveret_base::coding::{Reader, Stored};
 
 /// Sequence numbers below this are modelled one by one.

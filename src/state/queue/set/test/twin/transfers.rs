@@ -172,7 +172,7 @@ impl SecondSet {
                 claim: Some(claim),
                 ..
             } => {
-                claim.position = receive::queue_of(*consumer)
+                claim.position = crate::set::consumers::queue_of(*consumer)
                     .map_or(claim.position, |queue| self.current(queue, claim.position));
             }
             _ => {}

@@ -1,0 +1,84 @@
+//! Consumer capacity: the share of a queue's consumers that can take a message now.
+//!
+//! It is computed from the leases when it is requested, so deliveries do no work for it.
+
+use super::SetMachine;
+use crate::set::consumers::Consumer;
+use leveret_base::{Millis, QueueId};
+
+/// How many of a queue's consumers can take a message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConsumerCapacity {
+    /// The active consumers that are neither at their prefetch limit nor stuck.
+    pub available: u64,
+    /// The consumers, other than those that wait to become the single active consumer.
+    pub active: u64,
+}
+
+impl ConsumerCapacity {
+    /// Returns the share of available consumers, or 0 if there are no consumers.
+    #[must_use]
+    pub fn fraction(self) -> f64 {
+        self.available as f64 / self.active.max(1) as f64
+    }
+}
+
+impl std::ops::AddAssign for ConsumerCapacity {
+    fn add_assign(&mut self, other: Self) {
+        self.available += other.available;
+        self.active += other.active;
+    }
+}
+
+/// A queue's backlog, and whether its consumers could take more. A link uses it to decide whether to fetch messages from elsewhere.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueDemand {
+    /// The number of messages that count towards the length limit.
+    pub ready: u64,
+    /// Their body size, if it is known.
+    pub ready_bytes: Option<u64>,
+    /// Whether no message is ready, and a long poll is waiting or a consumer of priority 0 or more has credit. Links consume with
+    /// priority -1, so that they do not pass messages back and forth.
+    pub wants_messages: bool,
+}
+
+impl SetMachine {
+    /// Returns the demand of a queue's partition in this broker set. O(consumers).
+    #[must_use]
+    pub fn queue_demand(&self, queue: QueueId) -> Option<QueueDemand> {
+        let queue = self.queues.get(&queue)?;
+        let consumers = queue.subscribers().serving(queue.config());
+        let mut consumers = consumers
+            .iter()
+            .filter_map(|id| self.context.consumers.get(id));
+        let is_free =
+            |consumer: &Consumer| consumer.priority >= 0 && self.context.capacity(consumer) > 0;
+        let is_empty = queue.backlog().len() + queue.pooled() == 0 && !queue.is_paused_or_held();
+        Some(QueueDemand {
+            ready: queue.backlog().len() + queue.pooled() + queue.delayed().count(),
+            ready_bytes: Some(queue.backlog().bytes() + queue.delayed().bytes()),
+            wants_messages: is_empty
+                && (!queue.waiting_nodes().is_empty() || consumers.any(is_free)),
+        })
+    }
+
+    /// Returns the capacity of a queue's consumers in this broker set at time `now`. O(consumers).
+    #[must_use]
+    pub fn consumer_capacity(&self, queue: QueueId, now: Millis) -> ConsumerCapacity {
+        let mut capacity = ConsumerCapacity::default();
+        let Some(queue) = self.queues.get(&queue) else {
+            return capacity;
+        };
+        let active = queue.subscribers().serving(queue.config());
+        for consumer in active
+            .iter()
+            .filter_map(|id| self.context.consumers.get(id))
+        {
+            let has_credit = self.context.capacity(consumer) > 0;
+            capacity.active += 1;
+            capacity.available +=
+                u64::from(has_credit && !consumer.is_stuck(queue.config().visibility, now));
+        }
+        capacity
+    }
+}

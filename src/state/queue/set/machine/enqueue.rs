@@ -1,0 +1,142 @@
+//! Passes a publish to its queue, unless this broker set has no partition of it that takes publishes.
+
+use super::SetMachine;
+use crate::set::model::{
+    Effect, Effects, Enqueue, KeyChange, MessageKey, OldRule, PublishIdentity, Refusal, Reply,
+    Source,
+};
+use leveret_base::{Position, QueueId, SourceSequence};
+
+impl SetMachine {
+    /// Returns whether the size of a message in this queue includes its properties and routing. As in RabbitMQ, that is so for a stream,
+    /// whose limit must bound its disk space.
+    #[must_use]
+    pub fn counts_whole_messages(&self, queue: QueueId) -> bool {
+        self.queues
+            .get(&queue)
+            .is_some_and(|queue| queue.is_stream())
+            && !self.context.rules.include(OldRule::StreamsCountOnlyBodies)
+    }
+
+    /// Returns whether a publish to this queue is dropped without a refusal, because the queue has been deleted.
+    #[must_use]
+    pub fn drops_publishes_to(&self, queue: QueueId) -> bool {
+        !self.has_queue(queue) && self.deleted.contains(&queue) && !self.moved.contains(&queue)
+    }
+
+    pub(super) fn enqueue(
+        &mut self,
+        source: Source,
+        skip: u32,
+        (run, key): (Enqueue, Option<MessageKey>),
+        effects: &mut Effects,
+    ) {
+        let slots = Position::SLOTS_MAX;
+        if run.count <= skip
+            || u64::from(run.first.slot()) + u64::from(run.count) > u64::from(slots)
+        {
+            return;
+        }
+        let queue = self.queues.get_mut(&run.queue);
+        let sealed = queue.as_ref().is_some_and(|queue| queue.part().is_sealed());
+        let Some(queue) = queue.filter(|_| !sealed) else {
+            if sealed || !self.drops_publishes_to(run.queue) {
+                // The queue has moved or is still being created, so the publish must not be confirmed.
+                let seqs = (skip..run.count).map(|slot| source.seq + u64::from(slot));
+                let sources = seqs.map(|seq| Source { seq, ..source });
+                effects.extend(sources.map(|source| Effect::Refused(source, Refusal::Misrouted)));
+            }
+            return;
+        };
+        match key {
+            Some(key) => queue.enqueue_keyed(source, (run, key), &mut self.context, effects),
+            None => queue.enqueue(source, skip, (run, None), &mut self.context, effects),
+        }
+        queue.check_pools_after_publish(run.priority, &mut self.context, effects);
+    }
+}
+
+impl SetMachine {
+    pub(super) fn change_by_key(
+        &mut self,
+        source: Source,
+        id: QueueId,
+        (key, from): (MessageKey, Option<Position>),
+        change: KeyChange,
+        effects: &mut Effects,
+    ) -> Reply {
+        let reply = self.queues.get_mut(&id).map_or(Reply::NoQueue, |queue| {
+            queue.change_by_key((key, from), change, &mut self.context, effects)
+        });
+        if !matches!(reply, Reply::Count(1..) | Reply::PartlyChanged { .. }) {
+            // An AMQP client publishes its request, and gets a nack if every partition reports this.
+            effects.push(Effect::Refused(source, Refusal::Deleted));
+        }
+        reply
+    }
+}
+
+impl SetMachine {
+    /// Enqueues one message, unless its queue has already stored it.
+    pub(super) fn enqueue_once(
+        &mut self,
+        source: Source,
+        run: Enqueue,
+        identity: PublishIdentity,
+        effects: &mut Effects,
+    ) {
+        if identity
+            .sequence
+            .is_some_and(|sequence| self.count_duplicate(run.queue, sequence))
+        {
+            return;
+        }
+        let (before, now) = (effects.len(), self.context.now);
+        let mut queue = self.queues.get_mut(&run.queue);
+        if queue
+            .as_mut()
+            .zip(identity.cached)
+            .is_some_and(|(queue, key)| queue.count_cached(key, &mut self.context))
+        {
+            return;
+        }
+        if !queue.zip(identity.key).is_some_and(|(queue, key)| {
+            queue.record_key(
+                source,
+                run,
+                (key, identity.message_key),
+                &mut self.context,
+                effects,
+            )
+        }) {
+            self.enqueue(source, 0, (run, identity.message_key), effects);
+        }
+        let is_refused = effects[before..]
+            .iter()
+            .any(|effect| matches!(effect, Effect::Refused(..)));
+        let Some(queue) = self.queues.get_mut(&run.queue).filter(|_| !is_refused) else {
+            return;
+        };
+        if let Some(sequence) = identity.sequence {
+            queue.remember(sequence, &mut self.forwarded, now);
+        }
+        if let Some(key) = identity.cached {
+            queue.cache(key, &mut self.context);
+        }
+    }
+
+    /// Returns whether the queue has stored the message with this number, and if so counts the duplicate.
+    fn count_duplicate(&mut self, id: QueueId, sequence: SourceSequence) -> bool {
+        let Some(queue) = self.queues.get_mut(&id) else {
+            return self.forwarded.contains(sequence, id);
+        };
+        queue.count_duplicate(sequence, &self.forwarded, self.context.now)
+    }
+
+    pub(super) fn export_forwarded(&self, queue: QueueId) -> Reply {
+        match self.queues.contains_key(&queue) {
+            true => Reply::Window(self.forwarded.export(queue)),
+            false => Reply::NoQueue,
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! `basic.get`, and the holder of a channel's leases from it.
+
+use super::SetMachine;
+use crate::set::consumers::{Consumer, InFlightRuns, Leases};
+use crate::set::model::{Credit, Effects, OldRule, Reply};
+use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
+
+impl SetMachine {
+    pub(super) fn get(
+        &mut self,
+        pipe: PipeId,
+        queue_id: QueueId,
+        (holder, session, channel): (ConsumerId, SessionId, u16),
+        no_ack: bool,
+        effects: &mut Effects,
+    ) -> Reply {
+        if !self.queues.contains_key(&queue_id) {
+            return Reply::NoQueue;
+        }
+        if !self.ensure_holder(pipe, queue_id, (holder, session, channel), no_ack) {
+            return Reply::GotNothing;
+        }
+        let Some(queue) = self.queues.get_mut(&queue_id) else {
+            return Reply::NoQueue;
+        };
+        queue.touch(&mut self.context);
+        if queue.config().pause.is_paused() {
+            self.context.totals.got_nothing += 1;
+            return Reply::GotNothing;
+        }
+        if !self
+            .context
+            .rules
+            .include(OldRule::CompetitorsOvertakeReadAhead)
+        {
+            queue.start_contention(&mut self.context);
+        }
+        if queue.awaits_recall(&self.context)
+            || queue.pools().withhold_all()
+            || queue.pools().serve(pipe)
+            || self.context.unfinished.requeues_to(queue_id)
+            || queue.awaits_release(&mut self.context)
+        {
+            return Reply::Late;
+        }
+        let keeps_unsent = !self
+            .context
+            .rules
+            .include(OldRule::NoAckGetRemovesUnreadMessage);
+        let got = queue.get(holder, (no_ack, keeps_unsent), &mut self.context, effects);
+        if got.is_some() {
+            // Drop the expired messages right behind it, so that they do not count as ready.
+            queue.next_priority(&mut self.context, effects);
+        }
+        queue.dispatch(&mut self.context, effects);
+        if let Some(delivery) = got {
+            return Reply::Got {
+                delivery,
+                ready: queue.backlog().len() + queue.pooled(),
+            };
+        }
+        if queue.backlog().is_skipping(&mut self.context)
+            || (queue.awaits_fetch(&mut self.context)
+                && !self.context.tier.windows.has_failed(queue_id))
+        {
+            return Reply::Late;
+        }
+        self.context.totals.got_nothing += 1;
+        Reply::GotNothing
+    }
+
+    /// Creates the holder of a channel's basic.get leases on first use. Returns false if the ID belongs to a consumer.
+    pub(super) fn ensure_holder(
+        &mut self,
+        pipe: PipeId,
+        queue: QueueId,
+        (holder, session, channel): (ConsumerId, SessionId, u16),
+        no_ack: bool,
+    ) -> bool {
+        let limited = self.context.channels.contains_key(&(session, channel));
+        let known = self
+            .context
+            .consumers
+            .entry(holder)
+            .or_insert_with(|| Consumer {
+                queue,
+                session,
+                channel,
+                pipe,
+                attached: false,
+                is_get_holder: true,
+                no_ack,
+                until_sent: false,
+                priority: 0,
+                credit: Credit::Prefetch(0),
+                visibility: None,
+                timeout_action: None,
+                parked: false,
+                limited,
+                next_no: 1,
+                unsettled: 0,
+                leases: Leases::default(),
+                in_flight: InFlightRuns::default(),
+                armed: None,
+                cursor: None,
+                read_only: false,
+                keep_leases: false,
+                read_ahead: 0,
+                purged_unsent: 0,
+                announced: 0,
+            });
+        // A node never uses one ID for both a consumer and a holder.
+        if !known.is_get_holder {
+            return false;
+        }
+        self.members.insert((session, channel, holder));
+        self.opened.insert((pipe, session));
+        true
+    }
+}

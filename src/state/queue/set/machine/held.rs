@@ -1,0 +1,57 @@
+//! Reads from the state which messages a node's consumers hold.
+//!
+//! A replica that installed a snapshot has skipped the entries that leased messages to its node's consumers. The leases are in the state,
+//! but their delivery effects were never produced on this node. `leveret_core` filters out the deliveries that it already has.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::SetMachine;
+use crate::set::consumers::HeldMessages;
+use leveret_base::{ConsumerId, NodeId, PipeId, SessionId};
+
+impl SetMachine {
+    /// The nodes of which the state has a pipe or an epoch. O(nodes).
+    #[must_use]
+    pub fn known_nodes(&self) -> BTreeSet<NodeId> {
+        self.pipes
+            .keys()
+            .chain(self.epochs.keys())
+            .copied()
+            .collect()
+    }
+
+    /// The nodes that have a consumer, lease, pool or channel limit here, with the oldest incarnation that has one. O(nodes + queues).
+    #[must_use]
+    pub fn holders(&self) -> Vec<(NodeId, u64)> {
+        let first_from = |node: u64| {
+            let pipe = PipeId {
+                node: NodeId(node),
+                incarnation: 0,
+            };
+            let (pipe, _) = self.opened.range((pipe, SessionId(0))..).next()?;
+            Some((pipe.node, pipe.incarnation))
+        };
+        let sessions = std::iter::successors(first_from(0), |(node, _)| {
+            first_from(node.0.checked_add(1)?)
+        });
+        let pools = self
+            .queues
+            .values()
+            .flat_map(|queue| queue.pools().iter())
+            .map(|pool| (pool.pipe().node, pool.pipe().incarnation));
+        let mut holders: Vec<_> = sessions.chain(pools).collect();
+        holders.sort_unstable();
+        holders.dedup_by_key(|(node, _)| *node);
+        holders
+    }
+
+    /// The messages held by the consumers of `pipe`, by session. O(consumers of the broker set + their leases).
+    #[must_use]
+    pub fn held(&self, pipe: PipeId) -> BTreeMap<(SessionId, ConsumerId), HeldMessages> {
+        let states = self.transfers.frozen_states().chain([self]);
+        let consumers = states.flat_map(|state| &state.context.consumers);
+        let own = consumers.filter(|(_, consumer)| consumer.pipe == pipe);
+        own.map(|(id, consumer)| ((consumer.session, *id), consumer.held(*id)))
+            .collect()
+    }
+}

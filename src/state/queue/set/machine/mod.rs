@@ -1,0 +1,545 @@
+//! The state machine of one broker set: applies commands in order, keeps the clock, and serves queries about its state.
+//!
+//! Call [`SetMachine::begin`] once per entry, then [`SetMachine::apply`] for each of its commands.
+//!
+//! Invariants:
+//! - A pipe's sequence numbers are applied once each, in order. A duplicate changes nothing, and a gap is refused.
+//! - The clock never goes back: `now = max(last, stamp)`.
+//! - No command leaves a message ready while an eligible consumer has capacity.
+//!
+//! Deadlines process at most `limits::DEADLINES_PER_APPLY_MAX` runs per entry, and leave the rest to the next. The commands are implemented
+//! in perform.rs, and the snapshot format in snapshot.rs.
+
+mod annotations;
+mod browse;
+mod capacity;
+mod dead_letters;
+mod deleted;
+mod enqueue;
+mod get;
+mod held;
+mod index_budget;
+#[cfg(test)]
+mod invariants;
+mod legacy;
+mod link_credit;
+mod live_positions;
+mod mqtt;
+mod no_ack;
+mod node_failure;
+mod part;
+mod perform;
+mod pick;
+mod pool;
+mod purge;
+mod receive;
+mod rescue;
+mod session;
+mod settle;
+mod snapshot;
+mod stream_view;
+mod tier;
+mod tier_fetch;
+mod totals;
+mod transfer;
+mod turns;
+mod unfinished;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+
+pub use self::browse::{BrowsedRun, MessageState};
+pub use self::capacity::{ConsumerCapacity, QueueDemand};
+use self::deleted::RecentDeletions;
+pub use self::live_positions::LiveSearchError;
+pub use self::rescue::RescuedState;
+pub use self::stream_view::{ReadFrom, StreamQuery, StreamRun, StreamView};
+use self::transfer::Transfers;
+pub use self::transfer::{CopyProgress, PendingTransfer, TransferPlan, TransferStep};
+use crate::Meta;
+use crate::set::consumers::{AnnotatedMessages, UnfinishedSettlements};
+use crate::set::deduplication::ForwardedMessages;
+use crate::set::index::{IndexBudget, LiveMap, PageAccess, PageError, Pages, Timer};
+use crate::set::model::{
+    Command, Effect, Effects, Enqueue, OldRule, PublishIdentity, QueueConfig, QueueCounters,
+    QueueStats, ReachedLimit, Rules, SetTotals, Source,
+};
+use crate::set::queue::{Abandonment, DeadLetters, Queue, QueueContext, QueueTimer};
+use crate::set::tier::TierState;
+use leveret_base::{
+    ConsumerId, Digest, Millis, NodeId, PipeId, QueueId, SessionId, fields, limits,
+};
+
+/// The result of applying a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Applied {
+    /// It was the pipe's next command, and was applied.
+    Done,
+    /// It had been applied before; nothing happened.
+    Duplicate,
+    /// Refused: earlier sequence numbers are missing, the pipe is of an older incarnation or was not opened, or the state machine has
+    /// stopped ([`SetMachine::page_error`]).
+    Gap,
+}
+
+/// An error restoring a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SnapshotError {
+    /// The data is truncated, inconsistent, or not a snapshot of this state machine.
+    #[error("snapshot is damaged")]
+    Damaged,
+    /// Written by a version this one does not know.
+    #[error("snapshot has version {version}")]
+    Version {
+        /// The version found.
+        version: u8,
+    },
+}
+
+/// All queues of one broker set.
+pub struct SetMachine {
+    pub(super) index: u64,
+    /// False for a node's local set, which has no snapshots.
+    pub(super) is_durable: bool,
+    pub(super) pipes: BTreeMap<NodeId, Pipe>,
+    /// Boxed, because IDs only increase and the map's nodes therefore stay half empty.
+    pub(super) queues: BTreeMap<QueueId, Box<Queue>>,
+    pub(super) members: BTreeSet<(SessionId, u16, ConsumerId)>,
+    pub(super) opened: BTreeSet<(PipeId, SessionId)>,
+    /// Queues whose partition in this broker set was retired.
+    pub(super) moved: BTreeSet<QueueId>,
+    pub(super) deleted: RecentDeletions,
+    /// See [`Command::RequireEpoch`].
+    pub(super) required_epoch: u64,
+    /// See [`Command::ShareIndexBudget`].
+    pub(super) budget_shares: u32,
+    /// The pending dead letters of deleted queues (from feature level 7 on). No entry is empty.
+    pub(super) orphaned: BTreeMap<QueueId, DeadLetters>,
+    /// For each node that was declared lost: its incarnation, and how often that has happened ([`Self::epoch`]).
+    pub(super) epochs: BTreeMap<NodeId, (u64, u64)>,
+    pub(super) forwarded: ForwardedMessages,
+    /// The last entry of the replay after a [rescue](crate::set::machine::rescue).
+    pub(super) rescued_until: Option<u64>,
+    pub(super) transfers: Transfers,
+    pub(super) context: QueueContext,
+}
+
+/// The progress of a node's pipe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Pipe {
+    pub incarnation: u64,
+    pub last_seq: u64,
+    /// How often the node was unreachable and returned.
+    pub returns: u64,
+}
+
+impl SetMachine {
+    /// Creates a state machine without queues.
+    #[must_use]
+    pub fn new(pages: Box<dyn Pages>) -> Self {
+        Self {
+            index: 0,
+            is_durable: true,
+            pipes: BTreeMap::new(),
+            queues: BTreeMap::new(),
+            members: BTreeSet::new(),
+            opened: BTreeSet::new(),
+            moved: BTreeSet::new(),
+            deleted: RecentDeletions::default(),
+            required_epoch: 0,
+            budget_shares: IndexBudget::SHARES_MIN,
+            orphaned: BTreeMap::new(),
+            epochs: BTreeMap::new(),
+            forwarded: ForwardedMessages::default(),
+            rescued_until: None,
+            transfers: Transfers::default(),
+            context: QueueContext {
+                rules: Rules::INITIAL,
+                now: Millis(0),
+                consumers: BTreeMap::new(),
+                channels: BTreeMap::new(),
+                live: LiveMap::default(),
+                tier: TierState::default(),
+                totals: SetTotals::default(),
+                timers: BTreeSet::new(),
+                store: PageAccess::new(pages),
+                retained: 0,
+                retained_bytes: 0,
+                garbage: Vec::new(),
+                purged_pages: VecDeque::new(),
+                unfinished: UnfinishedSettlements::default(),
+                garbage_armed: None,
+                annotations: AnnotatedMessages::default(),
+                appended_streams: BTreeSet::new(),
+            },
+        }
+    }
+
+    /// Creates the state machine of a node's local set, whose queues are not durable.
+    #[must_use]
+    pub fn local(pages: Box<dyn Pages>) -> Self {
+        Self {
+            is_durable: false,
+            ..Self::new(pages)
+        }
+    }
+
+    /// Restarts the expiry of queues and MQTT sessions, which no client could use during an outage. Call it before [`Self::begin`] for a
+    /// [`resumption`](crate::batch::resumption). O(queues).
+    pub fn resume(&mut self, now: Millis) {
+        if self.context.rules.include(OldRule::OutageCountsAsDisuse) {
+            return;
+        }
+        self.context.now = self.context.now.max(now);
+        for queue in self.queues.values_mut() {
+            if let Some(shard) = queue.mqtt_mut() {
+                shard.resume(self.context.now);
+            }
+            match queue.abandonment() {
+                // The client has had no chance to use another node.
+                Some(Abandonment::WithNode(_)) => queue.touch(&mut self.context),
+                _ => queue.restart_expiry(&mut self.context),
+            }
+        }
+    }
+
+    /// Begins an entry: advances the clock, fires a bounded number of due timers, and pages indexes that exceed their budget.
+    pub fn begin(&mut self, meta: Meta, effects: &mut Effects) {
+        if self.page_error().is_some() {
+            return;
+        }
+        self.index = self.index.max(meta.index);
+        self.context.now = self.context.now.max(meta.now);
+        self.end_rescue(effects);
+        self.fire_due_timers(effects);
+        self.enforce_index_budget();
+    }
+
+    fn fire_due_timers(&mut self, effects: &mut Effects) {
+        let mut budget = limits::DEADLINES_PER_APPLY_MAX;
+        while budget > 0 {
+            let Some(&(at, timer)) = self.context.timers.first() else {
+                return;
+            };
+            if at > self.context.now {
+                return;
+            }
+            budget -= 1;
+            self.context.timers.pop_first();
+            self.fire(at, timer, &mut budget, effects);
+        }
+    }
+
+    fn fire(&mut self, at: Millis, timer: Timer, budget: &mut usize, effects: &mut Effects) {
+        match timer {
+            Timer::Leases(id) => self.expire_leases(id, at, budget, effects),
+            Timer::MessageExpiry(id) => {
+                if let Some(queue) = self.queues.get_mut(&id) {
+                    queue.timer_fired(QueueTimer::MessageExpiry);
+                    if queue.is_stream() {
+                        queue.drop_aged(at, budget, &mut self.context);
+                    } else {
+                        queue.drop_expired(at, budget, &mut self.context, effects);
+                    }
+                    queue.dispatch(&mut self.context, effects);
+                }
+            }
+            Timer::Delayed(id) => {
+                if let Some(queue) = self.queues.get_mut(&id) {
+                    queue.timer_fired(QueueTimer::Delayed);
+                    queue.release_due(at, budget, &mut self.context);
+                    queue.dispatch(&mut self.context, effects);
+                }
+            }
+            Timer::Limits(id) => {
+                self.queues
+                    .entry(id)
+                    .and_modify(|queue| queue.timer_fired(QueueTimer::Limits));
+                self.dispatch(id, effects);
+            }
+            Timer::QueueExpiry(id) => self.on_expiry_timer(id, at, effects),
+            Timer::Retention(id) => {
+                if let Some(queue) = self.queues.get_mut(&id) {
+                    queue.timer_fired(QueueTimer::Retention);
+                    queue.expire_history(budget, &mut self.context);
+                    queue.dispatch(&mut self.context, effects);
+                }
+            }
+            Timer::Garbage => {
+                self.context.collect_garbage(budget);
+                self.continue_settlements(None, effects);
+            }
+            Timer::Recall(id) => self.end_contention(id, effects),
+            Timer::PoolRecall(id) => self.end_pool_recall(id, at, effects),
+        }
+    }
+
+    fn on_expiry_timer(&mut self, id: QueueId, at: Millis, effects: &mut Effects) {
+        let context = &mut self.context;
+        if !self
+            .queues
+            .get_mut(&id)
+            .is_some_and(|queue| queue.on_expiry_timer(at, context))
+        {
+            return;
+        }
+        if self.is_durable && !context.rules.include(OldRule::OutageCountsAsDisuse) {
+            effects.push(Effect::ExpiryDue(id));
+        } else {
+            self.expire_if_due(id, effects);
+        }
+    }
+
+    pub(super) fn expire_if_due(&mut self, id: QueueId, effects: &mut Effects) {
+        if self
+            .queues
+            .get(&id)
+            .is_some_and(|queue| queue.may_expire(&self.context))
+        {
+            self.delete(id, effects);
+            effects.push(Effect::QueueDeleted(id));
+        }
+    }
+
+    /// Applies one command of the current entry.
+    pub fn apply(&mut self, source: Source, command: Command, effects: &mut Effects) -> Applied {
+        if self.page_error().is_some() {
+            return Applied::Gap;
+        }
+        let count = match &command {
+            Command::Enqueue(run) => u64::from(run.count.max(1)),
+            _ => 1,
+        };
+        let opening = command == Command::OpenPipe;
+        let pipe = self.pipes.get(&source.pipe.node).copied();
+        let known = pipe.filter(|pipe| pipe.incarnation == source.pipe.incarnation);
+        let last = match (known, pipe) {
+            (Some(known), _) if opening => known.last_seq.max(source.seq.saturating_sub(1)),
+            (Some(known), _) => known.last_seq,
+            (None, Some(other)) if other.incarnation > source.pipe.incarnation => {
+                return Applied::Gap;
+            }
+            (None, _) if opening => source.seq.saturating_sub(1),
+            (None, _) => return Applied::Gap,
+        };
+        let Some(end) = source.seq.checked_add(count - 1) else {
+            return Applied::Gap;
+        };
+        if end <= last {
+            return Applied::Duplicate;
+        }
+        if source.seq > last + 1 {
+            return Applied::Gap;
+        }
+        let pipe = Pipe {
+            incarnation: source.pipe.incarnation,
+            last_seq: end,
+            returns: known.map_or(0, |known| known.returns),
+        };
+        self.pipes.insert(source.pipe.node, pipe);
+        // A resent run may have been split differently, so only its new messages are applied.
+        let skip = (last + 1).saturating_sub(source.seq) as u32;
+        self.perform(source, skip, command, effects);
+        Applied::Done
+    }
+
+    /// Applies one command of a [`leader_entry`](crate::batch::leader_entry).
+    pub fn apply_for_leader(&mut self, command: Command, effects: &mut Effects) {
+        if self.page_error().is_none() {
+            self.perform(Source::LEADER, 0, command, effects);
+            effects.pop_if(|effect| matches!(effect, Effect::Reply(Source::LEADER, _)));
+        }
+    }
+
+    /// Adds the message of the last applied publish to another of its target queues, under the same sequence number.
+    pub fn enqueue_also(
+        &mut self,
+        source: Source,
+        run: Enqueue,
+        identity: PublishIdentity,
+        effects: &mut Effects,
+    ) {
+        if self.page_error().is_none() {
+            self.perform(source, 0, Command::publish(run, identity), effects);
+        }
+    }
+
+    /// The time at which the state machine next needs a tick. It is in the past if due timers remain.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Millis> {
+        self.context.timers.first().map(|(at, _)| *at)
+    }
+
+    /// IDs of the external pages that the state refers to.
+    pub fn page_ids(&self) -> impl Iterator<Item = u64> + '_ {
+        let garbage = self
+            .context
+            .garbage
+            .iter()
+            .flat_map(|stream| stream.pages());
+        let purged = self.context.purged_pages.iter().map(|page| page.id);
+        let of_queues = self
+            .queues
+            .values()
+            .flat_map(|queue| queue.pages())
+            .map(|page| page.id);
+        let dead = self
+            .all_dead_letters()
+            .flat_map(|(_, letters)| letters.runs().pages());
+        let others = garbage.map(|page| page.id).chain(dead.map(|page| page.id));
+        of_queues
+            .chain(others)
+            .chain(purged)
+            .chain(self.transfers.page_ids())
+    }
+
+    /// See [`Command::RequireEpoch`].
+    #[must_use]
+    pub fn required_epoch(&self) -> u64 {
+        self.required_epoch
+    }
+
+    /// Which entries still hold live messages.
+    #[must_use]
+    pub fn live(&self) -> &LiveMap {
+        &self.context.live
+    }
+
+    /// A hash of the entire state, which is equal on replicas at the same index. O(state), excluding cold pages.
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        let mut digest = Digest::default();
+        digest.bytes(&self.snapshot());
+        digest.value()
+    }
+
+    fn stats_of(&self, queue: &Queue) -> QueueStats {
+        let (stats, awaits_fetch) = (queue.stats(), self.tier().windows.is_waiting(queue.id()));
+        QueueStats {
+            reached_limit: awaits_fetch
+                .then_some(ReachedLimit::Bucket)
+                .or(stats.reached_limit),
+            ..stats
+        }
+    }
+
+    /// Statistics of a queue. O(log queues).
+    #[must_use]
+    pub fn queue_stats(&self, queue: QueueId) -> Option<QueueStats> {
+        self.queues.get(&queue).map(|queue| self.stats_of(queue))
+    }
+
+    /// Statistics of the queues with IDs above `after`, in ID order, for callers that read them in batches.
+    pub fn stats_after(
+        &self,
+        after: Option<QueueId>,
+    ) -> impl Iterator<Item = (QueueId, QueueStats, QueueCounters)> + '_ {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let queues = self.queues.range((from, Bound::Unbounded));
+        queues.map(|(id, queue)| (*id, self.stats_of(queue), queue.counters()))
+    }
+
+    /// The log index of the ready message that has waited longest in a queue. `None` for a stream.
+    #[must_use]
+    pub fn oldest(&self, queue: QueueId) -> Option<u64> {
+        self.queues
+            .get(&queue)
+            .and_then(|queue| queue.backlog().oldest())
+    }
+
+    /// The number of a consumer's unsettled messages, and the log index of the one delivered first. O(log).
+    #[must_use]
+    pub fn unsettled(&self, consumer: ConsumerId) -> Option<(u64, Option<u64>)> {
+        let consumer = self.context.consumers.get(&consumer)?;
+        Some((consumer.unsettled, consumer.leases.first()))
+    }
+
+    /// A queue's message counters.
+    #[must_use]
+    pub fn queue_counters(&self, queue: QueueId) -> Option<QueueCounters> {
+        self.queues.get(&queue).map(|queue| queue.counters())
+    }
+
+    /// A queue's configuration.
+    #[must_use]
+    pub fn queue_config(&self, queue: QueueId) -> Option<&QueueConfig> {
+        self.queues.get(&queue).map(|queue| queue.config())
+    }
+
+    /// Every queue with its statistics, in ID order.
+    pub fn queues(&self) -> impl Iterator<Item = (QueueId, QueueStats)> + '_ {
+        self.queues
+            .iter()
+            .map(|(id, queue)| (*id, self.stats_of(queue)))
+    }
+
+    /// The number of retained messages, and their body bytes. O(1).
+    #[must_use]
+    pub fn retained(&self) -> (u64, u64) {
+        (self.context.retained, self.context.retained_bytes)
+    }
+
+    /// Sums over all queues, O(1).
+    #[must_use]
+    pub fn totals(&self) -> SetTotals {
+        self.context.totals
+    }
+
+    /// Whether the queue is here.
+    #[must_use]
+    pub fn has_queue(&self, queue: QueueId) -> bool {
+        self.queues.contains_key(&queue)
+    }
+
+    /// Last applied sequence number of the pipe; 0 if none of this incarnation was.
+    #[must_use]
+    pub fn last_seq(&self, pipe: PipeId) -> u64 {
+        self.pipe(pipe).map_or(0, |known| known.last_seq)
+    }
+
+    /// The current epoch of a pipe. A batch from an earlier epoch is *fenced*: it was sent before the cluster declared its node lost, and
+    /// must not be applied. The node resends it without the commands that its clients have abandoned.
+    #[must_use]
+    pub fn epoch(&self, pipe: PipeId) -> u64 {
+        match self.epochs.get(&pipe.node) {
+            Some((incarnation, epoch)) if *incarnation == pipe.incarnation => *epoch,
+            _ => 0,
+        }
+    }
+
+    pub(super) fn pipe(&self, pipe: PipeId) -> Option<Pipe> {
+        let known = self.pipes.get(&pipe.node);
+        known
+            .filter(|known| known.incarnation == pipe.incarnation)
+            .copied()
+    }
+
+    /// Queues whose partition in this broker set was retired. They may have been deleted since.
+    pub fn moved(&self) -> impl Iterator<Item = QueueId> + '_ {
+        self.moved.iter().copied()
+    }
+
+    /// The state machine's clock.
+    #[must_use]
+    pub fn clock(&self) -> Millis {
+        self.context.now
+    }
+
+    /// Index of the last entry begun.
+    #[must_use]
+    pub fn applied_index(&self) -> u64 {
+        self.index
+    }
+
+    /// The page read error that stopped the state machine, if any. This replica must then be restored from a snapshot.
+    #[must_use]
+    pub fn page_error(&self) -> Option<PageError> {
+        self.context.store.error()
+    }
+}
+
+fields!(Pipe {
+    incarnation,
+    last_seq,
+    returns
+});

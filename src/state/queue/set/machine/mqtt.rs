@@ -1,0 +1,47 @@
+//! The commands and queries of [MQTT shards](crate::set::mqtt).
+
+use super::SetMachine;
+use crate::Meta;
+use crate::set::model::{MqttAction, Reply};
+use crate::set::mqtt::{MqttQuery, MqttShard, MqttView};
+use leveret_base::QueueId;
+
+impl SetMachine {
+    pub(crate) fn change_mqtt_shard(&mut self, queue: QueueId, action: MqttAction) -> Reply {
+        let Some(queue) = self.queues.get_mut(&queue) else {
+            return Reply::NoQueue;
+        };
+        let (shard, context) = (queue.mqtt_mut().get_or_insert_default(), &mut self.context);
+        let duties = shard.sessions.duties.len();
+        let result = shard.apply(
+            action,
+            Meta {
+                index: self.index,
+                now: context.now,
+            },
+            &mut context.live,
+        );
+        if shard.sessions.duties.len() > duties {
+            context.appended_streams.insert(queue.id());
+        }
+        result.unwrap_or_else(|refusal| refusal)
+    }
+
+    /// Returns a shard, if this broker set has it and it has applied a command.
+    #[must_use]
+    pub fn mqtt_shard(&self, queue: QueueId) -> Option<&MqttShard> {
+        self.queues.get(&queue)?.mqtt()
+    }
+
+    /// Answers a query. Returns `None` if this replica does not have the shard.
+    #[must_use]
+    pub fn view_mqtt_shard(&self, queue: QueueId, query: &MqttQuery) -> Option<MqttView> {
+        Some(
+            self.queues
+                .get(&queue)?
+                .mqtt()
+                .unwrap_or(&MqttShard::default())
+                .view(query),
+        )
+    }
+}

@@ -1,0 +1,138 @@
+//! Messages received over HTTP, and the lifecycle of their leases.
+//!
+//! An HTTP client disconnects before it has processed its messages. Each queue therefore has its own holder for such leases. No session
+//! owns it, so only a receipt or the deadline ends them. A receive that finds nothing can register its node, which is notified once when
+//! messages arrive and then retries for its waiting requests.
+//!
+//! One step drops at most `limits::DEADLINES_PER_APPLY_MAX` runs that have reached the receive limit. Receipts and waiting requests are in
+//! `leveret_core`.
+
+use super::SetMachine;
+use crate::set::consumers::{Consumer, InFlightRuns, LeasedRun, Leases, queue_of, receiver_of};
+use crate::set::model::{
+    Credit, Effect, Effects, EndedLease, Outcome, ReceiptClaim, ReceiveOptions, Reply,
+    TimeoutAction,
+};
+use leveret_base::{ConsumerId, Millis, NodeId, PipeId, QueueId, SessionId, limits};
+
+fn new_receiver(queue: QueueId) -> Consumer {
+    let no_pipe = PipeId {
+        node: NodeId(0),
+        incarnation: 0,
+    };
+    Consumer {
+        queue,
+        session: SessionId(0),
+        channel: 0,
+        pipe: no_pipe,
+        attached: false,
+        is_get_holder: true,
+        no_ack: false,
+        until_sent: false,
+        priority: 0,
+        credit: Credit::Prefetch(u32::MAX),
+        visibility: None,
+        timeout_action: Some(TimeoutAction::Nothing),
+        parked: false,
+        limited: false,
+        next_no: 1,
+        unsettled: 0,
+        leases: Leases::default(),
+        in_flight: InFlightRuns::default(),
+        armed: None,
+        cursor: None,
+        read_only: false,
+        keep_leases: false,
+        read_ahead: 0,
+        purged_unsent: 0,
+        announced: 0,
+    }
+}
+
+impl SetMachine {
+    pub(super) fn receive(
+        &mut self,
+        pipe: PipeId,
+        id: QueueId,
+        options: ReceiveOptions,
+        effects: &mut Effects,
+    ) -> Reply {
+        let Some(queue) = self.queues.get_mut(&id).filter(|queue| !queue.is_stream()) else {
+            return Reply::NoQueue;
+        };
+        let context = &mut self.context;
+        queue.touch(context);
+        let visibility = options.visibility.unwrap_or(queue.config().visibility);
+        let holder = receiver_of(id);
+        let receiver_entry = context.consumers.entry(holder);
+        let receiver_entry = receiver_entry.or_insert_with(|| new_receiver(id));
+        receiver_entry.visibility = Some(visibility.min(Millis(limits::VISIBILITY_TIMEOUT_MS_MAX)));
+        let (runs, unfinished) = queue.receive(holder, options, context, effects);
+        queue.dispatch(context, effects);
+        let remaining = queue.deliverable(context);
+        if options.wait && unfinished {
+            // Make the waiting node retry.
+            effects.push(Effect::Available(pipe, id));
+        } else if options.wait && (remaining == 0 || runs.is_empty()) {
+            queue.waiting_nodes_mut().register(pipe);
+        }
+        if runs.is_empty() {
+            context.totals.got_nothing += 1;
+        }
+        Reply::Received {
+            runs,
+            at: context.now,
+            ready: remaining,
+        }
+    }
+
+    /// Handles a receipt whose lease has ended.
+    pub(super) fn settle_expired_receipt(
+        &mut self,
+        id: ConsumerId,
+        no: u64,
+        outcome: Outcome,
+        claim: ReceiptClaim,
+        effects: &mut Effects,
+    ) -> Reply {
+        let queue = queue_of(id).and_then(|queue| self.queues.get_mut(&queue));
+        let Some(queue) = queue else {
+            return Reply::EndedLease(EndedLease::Removed);
+        };
+        match queue.tracked().receipts().get(&claim.position) {
+            None => Reply::EndedLease(EndedLease::Removed),
+            Some(track) if track.no != no => Reply::EndedLease(EndedLease::Redelivered),
+            Some(_) if outcome != Outcome::Delete => Reply::EndedLease(EndedLease::Requeued),
+            Some(track) => {
+                let due = track.due;
+                queue.delete_waiting(claim.position, due, &mut self.context);
+                queue.dispatch(&mut self.context, effects);
+                Reply::Done
+            }
+        }
+    }
+
+    /// Tracks the messages of ended leases that return to the queue, if they were received over HTTP.
+    pub(super) fn track_returned(&mut self, holder: ConsumerId, ended: &[(u64, LeasedRun)]) {
+        let queue = queue_of(holder).and_then(|queue| self.queues.get_mut(&queue));
+        let Some(queue) = queue else { return };
+        for (first, lease) in ended {
+            queue.mark_returned(&lease.piece, *first);
+        }
+    }
+
+    /// Unregisters `node`, up to this incarnation, from all queues. With `notify`, also wakes it in case it is still alive. O(queues).
+    pub(super) fn stop_waiting(
+        &mut self,
+        node: NodeId,
+        incarnation: u64,
+        notify: bool,
+        effects: &mut Effects,
+    ) {
+        for (id, queue) in &mut self.queues {
+            if let Some(pipe) = queue.waiting_nodes_mut().unregister(node, incarnation) {
+                effects.extend(notify.then_some(Effect::Available(pipe, *id)));
+            }
+        }
+    }
+}

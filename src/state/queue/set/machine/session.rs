@@ -1,0 +1,291 @@
+//! The lifecycle of consumers: subscribing, unsubscribing, channel limits, and the closing of channels and sessions.
+//!
+//! A consumer that goes away leaves no leases behind, except that a cancelled consumer remains until its last lease ends. Queue deletion is
+//! in perform.rs.
+
+use std::collections::BTreeSet;
+
+use super::SetMachine;
+use crate::set::consumers::{ChannelLimit, Consumer, InFlightRuns, Leases, TakenLeases};
+use crate::set::model::{ConsumerConfig, Effect, Effects, OldRule, Outcome, Reply, Source};
+use crate::set::queue::Abandonment;
+use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
+
+impl SetMachine {
+    pub(super) fn subscribe(
+        &mut self,
+        source: Source,
+        id: ConsumerId,
+        queue_id: QueueId,
+        config: ConsumerConfig,
+        effects: &mut Effects,
+    ) {
+        let reply = |reply| Effect::Reply(source, reply);
+        let Some(queue) = self.queues.get_mut(&queue_id) else {
+            effects.push(reply(Reply::NoQueue));
+            return;
+        };
+        let read_only = config.read_only && !queue.is_stream();
+        if self.context.consumers.contains_key(&id) {
+            effects.push(reply(Reply::Subscribed));
+            return;
+        }
+        let alone = queue.subscribers().attached().is_empty() && !queue.config().single_active;
+        if !read_only && (queue.subscribers().exclusive().is_some() || (config.exclusive && !alone))
+        {
+            effects.push(reply(Reply::ExclusiveUse));
+            return;
+        }
+        let channel_key = (config.session, config.channel);
+        // A channel's limit does not apply to stream consumers or read-only consumers, which have their own credit.
+        let limited =
+            !queue.is_stream() && !read_only && self.context.channels.contains_key(&channel_key);
+        let context = &mut self.context;
+        let cursor = queue
+            .stream()
+            .map(|stream| stream.seek(config.start, context.now, context.store.get_mut()));
+        let consumer = Consumer {
+            queue: queue_id,
+            session: config.session,
+            channel: config.channel,
+            pipe: source.pipe,
+            attached: true,
+            is_get_holder: false,
+            no_ack: config.no_ack,
+            until_sent: config.until_sent,
+            priority: config.priority,
+            credit: config.credit,
+            visibility: config.visibility,
+            timeout_action: config.timeout_action,
+            parked: false,
+            limited,
+            next_no: 1,
+            unsettled: 0,
+            leases: Leases::default(),
+            in_flight: InFlightRuns::default(),
+            armed: None,
+            cursor,
+            read_only,
+            // Leases without a deadline would never end.
+            keep_leases: config.keep_leases && !read_only && !queue.is_stream(),
+            read_ahead: 0,
+            purged_unsent: 0,
+            announced: 0,
+        };
+        self.context.consumers.insert(id, consumer);
+        queue.add_holder(id);
+        self.members.insert((config.session, config.channel, id));
+        self.opened.insert((source.pipe, config.session));
+        if read_only {
+            queue.add_reader(id, config.start, &mut self.context);
+            effects.push(reply(Reply::Subscribed));
+            queue.dispatch(&mut self.context, effects);
+            return;
+        }
+        if !queue.config().single_active
+            && !self
+                .context
+                .rules
+                .include(OldRule::CompetitorsOvertakeReadAhead)
+        {
+            queue.start_contention(&mut self.context);
+        }
+        queue.attach(id, &config, &mut self.context);
+        effects.push(reply(Reply::Subscribed));
+        queue.dispatch(&mut self.context, effects);
+    }
+
+    /// Detaches a consumer whose client has left. Returns its queue if that must now be auto-deleted.
+    pub(super) fn leave(&mut self, id: ConsumerId) -> Option<QueueId> {
+        let id = self.detach(id)?;
+        let queue = self.queues.get_mut(&id)?;
+        if !self
+            .context
+            .rules
+            .include(OldRule::NewHomeForgetsLastConsumer)
+        {
+            queue.abandon(Abandonment::ByClient);
+        }
+        queue.config().auto_delete.then_some(id)
+    }
+
+    /// Detaches a consumer. Returns its queue if that has no other.
+    pub(super) fn detach(&mut self, id: ConsumerId) -> Option<QueueId> {
+        let consumer = self.context.consumers.get_mut(&id)?;
+        if !consumer.attached {
+            return None;
+        }
+        consumer.attached = false;
+        let queue = self.queues.get_mut(&consumer.queue)?;
+        if consumer.read_only {
+            queue.remove_reader(id);
+            return None;
+        }
+        queue.detach(id, &mut self.context);
+        queue
+            .subscribers()
+            .attached()
+            .is_empty()
+            .then_some(queue.id())
+    }
+
+    pub(super) fn unsubscribe(&mut self, id: ConsumerId, effects: &mut Effects) -> Reply {
+        let queue = self
+            .context
+            .consumers
+            .get(&id)
+            .map(|consumer| consumer.queue);
+        let deleted = self.leave(id);
+        if let Some(deleted_queue) = deleted {
+            self.delete(deleted_queue, effects);
+            effects.push(Effect::QueueDeleted(deleted_queue));
+        } else if let Some(queue) = queue {
+            self.dispatch(queue, effects);
+        }
+        self.remove_if_idle(id);
+        Reply::Unsubscribed { deleted }
+    }
+
+    pub(super) fn limit_channel(
+        &mut self,
+        pipe: PipeId,
+        session: SessionId,
+        channel: u16,
+        limit: u32,
+        effects: &mut Effects,
+    ) {
+        let members = self.members_of(session, Some(channel));
+        let mut unsettled = 0;
+        for id in &members {
+            if let Some(consumer) = self.context.consumers.get_mut(id) {
+                consumer.limited = limit > 0 && consumer.cursor.is_none();
+                if consumer.cursor.is_none() {
+                    unsettled += consumer.unsettled;
+                }
+            }
+        }
+        if limit > 0 {
+            self.context
+                .channels
+                .insert((session, channel), ChannelLimit { limit, unsettled });
+            self.opened.insert((pipe, session));
+        } else {
+            self.context.channels.remove(&(session, channel));
+        }
+        let mut touched = Vec::new();
+        self.unpark_channel(session, channel, &mut touched);
+        for queue in touched {
+            self.dispatch(queue, effects);
+        }
+    }
+
+    /// Closes a session or channel: requeues its leased messages, and deletes the auto-delete queues that lose their last consumer.
+    pub(super) fn close(
+        &mut self,
+        session: SessionId,
+        channel: Option<u16>,
+        budget: &mut usize,
+        effects: &mut Effects,
+    ) -> Vec<QueueId> {
+        let members = self.members_of(session, channel);
+        let deleted: Vec<QueueId> = members.iter().filter_map(|id| self.leave(*id)).collect();
+        let mut touched = BTreeSet::new();
+        for queue in &deleted {
+            self.delete(*queue, effects);
+            effects.push(Effect::QueueDeleted(*queue));
+        }
+        for id in &members {
+            self.release(*id, budget, &mut touched, effects);
+        }
+        let to = channel.map_or((0, u16::MAX), |channel| (channel, channel));
+        let limits: Vec<_> = self
+            .context
+            .channels
+            .range((session, to.0)..=(session, to.1))
+            .map(|(k, _)| *k)
+            .collect();
+        for key in limits {
+            self.context.channels.remove(&key);
+        }
+        if channel.is_none() {
+            self.opened.retain(|(_, other)| *other != session);
+        }
+        for queue in touched {
+            self.dispatch(queue, effects);
+        }
+        deleted
+    }
+
+    /// Keeps a detached consumer beyond the end of its session, until its last lease ends.
+    fn outlive_session(&mut self, id: ConsumerId) {
+        if let Some(consumer) = self.context.consumers.get_mut(&id) {
+            self.members
+                .remove(&(consumer.session, consumer.channel, id));
+            (consumer.session, consumer.limited, consumer.is_get_holder) =
+                (SessionId(0), false, false);
+        }
+    }
+
+    fn release(
+        &mut self,
+        id: ConsumerId,
+        budget: &mut usize,
+        touched: &mut BTreeSet<QueueId>,
+        effects: &mut Effects,
+    ) {
+        let Some(consumer) = self.context.consumers.get_mut(&id) else {
+            return;
+        };
+        touched.insert(consumer.queue);
+        if consumer.keep_leases && !consumer.leases.is_empty() {
+            return self.outlive_session(id);
+        }
+        let read_only = consumer.read_only;
+        // Only the first unsettled message counts as failed. The client was working on it, and the others were only prefetched.
+        let all_fail = consumer.is_get_holder
+            || self
+                .context
+                .rules
+                .include(OldRule::EveryPrefetchedMessageFails);
+        let mut to_fail = if all_fail { u32::MAX } else { 1 };
+        let (mut taken, outcome) = (TakenLeases::new(), Outcome::Requeue { failed: all_fail });
+        // Behind earlier settlements, only the lease that fails ends now.
+        if let Some(no) = self.first_beyond_settlements(id) {
+            self.begin_settlement(id, (no, no), outcome, budget, &mut taken);
+        }
+        let is_unfinished = self.begin_settlement(id, (0, u64::MAX), outcome, budget, &mut taken);
+        let count: u64 = taken
+            .iter()
+            .map(|(_, lease)| u64::from(lease.piece.run.count))
+            .sum();
+        for (_, lease) in taken {
+            if read_only {
+                self.context.release_entries(&lease.piece);
+                continue;
+            }
+            if let Some(queue) = self.queues.get_mut(&lease.queue) {
+                touched.insert(lease.queue);
+                queue.end_lease(id, &lease.piece, &mut self.context);
+                let mut rest = lease.piece;
+                if to_fail > 0 && to_fail < rest.run.count {
+                    let failed = rest.split(to_fail);
+                    queue.requeue(failed, true, &mut self.context, effects);
+                    to_fail = 0;
+                }
+                let failed = to_fail > 0;
+                to_fail = to_fail.saturating_sub(rest.run.count);
+                queue.requeue(rest, failed, &mut self.context, effects);
+                if !is_unfinished {
+                    queue.remove_holder(id);
+                }
+            }
+        }
+        self.requeue_unsent(id, effects);
+        if is_unfinished {
+            self.outlive_session(id);
+            self.return_credit(id, count, &mut Vec::new());
+        } else {
+            self.remove_consumer(id);
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! The values that cross the state machine's boundary: commands, settings, effects, replies and statistics.
+
+mod command;
+mod config;
+mod deduplication;
+mod delivery_limits;
+mod effect;
+mod keys;
+mod legacy;
+mod mqtt;
+mod part;
+mod pause;
+mod totals;
+mod transfer;
+
+pub use self::command::{
+    Annotations, AnnotationsFormat, Command, Enqueue, IfMissing, NodeFailure, Outcome,
+    ReceiptClaim, ReceiveOptions, Rewind, SendState, Source, TrackingAction,
+};
+pub use self::config::{
+    ConsumerConfig, Credit, DelayedRetry, Overflow, QueueConfig, RetainConfig, StreamRules,
+    StreamStart, TimeoutAction,
+};
+pub use self::deduplication::{
+    CachedKey, DeduplicationKey, ExchangeCache, ExportedKeys, Gaps, KeyCursor, OriginalPublish,
+    PublishIdentity, WindowEntry,
+};
+pub(crate) use self::delivery_limits::TokenBucket;
+pub use self::delivery_limits::{DeliveryLimit, DeliveryLimits, DeliveryRate, ReachedLimit};
+pub use self::effect::{
+    DeadLetter, DeathReason, Delivery, Effect, Effects, EndedLease, ReceivedRun, Refusal, Reply,
+    Rewound, TimedOut,
+};
+pub use self::keys::{KeyChange, KeyMode, KeyRole, MessageKey};
+pub(crate) use self::legacy::{OldRule, Rules};
+pub use self::mqtt::{
+    MqttAction, MqttConnect, MqttDisconnect, MqttDutyId, MqttDutyKind, MqttMessage, MqttRetain,
+    MqttSessionRecord, MqttWill, OwnerNode, RetainedLimits, RetainedWriter,
+};
+pub use self::part::{ConsumerChannel, PartChange, PartStatus, PartSurvey, partition_of_group};
+pub use self::pause::PauseState;
+pub use self::totals::{QueueCounters, QueueLoss, QueueStats, SetTotals};
+pub use self::transfer::TransferAction;

@@ -1,0 +1,143 @@
+//! Statistics for metrics. The sums over all queues are maintained incrementally, so reading them is O(1).
+
+use super::delivery_limits::ReachedLimit;
+
+/// Gauges summed over the queues of a broker set, and cumulative counters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SetTotals {
+    /// Queues.
+    pub queues: u64,
+    /// Attached consumers.
+    pub consumers: u64,
+    /// Ready messages.
+    pub ready: u64,
+    /// Body bytes of ready messages.
+    pub ready_bytes: u64,
+    /// Leased messages.
+    pub unsettled: u64,
+    /// Body bytes of leased messages.
+    pub unsettled_bytes: u64,
+    /// Total messages enqueued.
+    pub enqueued: u64,
+    /// Total publishes refused by a length limit.
+    pub refused: u64,
+    /// Total messages delivered with manual acknowledgement.
+    pub delivered_manual: u64,
+    /// Total messages delivered with automatic acknowledgement.
+    pub delivered_auto: u64,
+    /// Total messages fetched by basic.get with manual acknowledgement.
+    pub got_manual: u64,
+    /// Total messages fetched by basic.get with automatic acknowledgement.
+    pub got_auto: u64,
+    /// Total basic.get calls on an empty queue.
+    pub got_nothing: u64,
+    /// Total messages redelivered.
+    pub redelivered: u64,
+    /// Total messages acknowledged.
+    pub acked: u64,
+    /// Total messages dead-lettered or dropped by basic.reject or basic.nack.
+    pub died_rejected: u64,
+    /// Total messages dead-lettered or dropped by TTL.
+    pub died_expired: u64,
+    /// Total messages dead-lettered or dropped by a length limit.
+    pub died_max_len: u64,
+    /// Total messages dead-lettered or dropped by the delivery limit.
+    pub died_delivery_limit: u64,
+    /// Total settlements that named no active lease.
+    pub late_settles: u64,
+    /// Total leases that timed out.
+    pub leases_expired: u64,
+}
+
+impl SetTotals {
+    pub(crate) const WORDS: usize = 21;
+
+    /// The values in a fixed order, for the snapshot.
+    pub(crate) fn words(&mut self) -> [&mut u64; Self::WORDS] {
+        [
+            &mut self.queues,
+            &mut self.consumers,
+            &mut self.ready,
+            &mut self.ready_bytes,
+            &mut self.unsettled,
+            &mut self.unsettled_bytes,
+            &mut self.enqueued,
+            &mut self.refused,
+            &mut self.delivered_manual,
+            &mut self.delivered_auto,
+            &mut self.got_manual,
+            &mut self.got_auto,
+            &mut self.got_nothing,
+            &mut self.redelivered,
+            &mut self.acked,
+            &mut self.died_rejected,
+            &mut self.died_expired,
+            &mut self.died_max_len,
+            &mut self.died_delivery_limit,
+            &mut self.late_settles,
+            &mut self.leases_expired,
+        ]
+    }
+}
+
+/// The statistics of one queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueStats {
+    /// Ready messages.
+    pub ready: u64,
+    /// Body bytes of ready messages.
+    pub ready_bytes: u64,
+    /// Leased messages.
+    pub unsettled: u64,
+    /// Body bytes of leased messages.
+    pub unsettled_bytes: u64,
+    /// Messages that become visible later.
+    pub delayed: u64,
+    /// Dead letters waiting to be published.
+    pub dead_letters: u64,
+    /// Attached consumers.
+    pub consumers: u32,
+    /// The consumer that alone gets messages (`x-single-active-consumer`).
+    pub active: Option<leveret_base::ConsumerId>,
+    /// Retained messages, including those that are ready or leased.
+    pub retained: u64,
+    /// Ready messages that a rewind restored.
+    pub replayed: u64,
+    /// The limit that holds ready messages back.
+    pub reached_limit: Option<ReachedLimit>,
+    /// If a limit on leases holds them back: the time since which the same deliveries have filled it. It is later on a replica that has
+    /// loaded a snapshot meanwhile.
+    pub limit_filled_at: Option<leveret_base::Millis>,
+}
+
+/// Message counters of one queue since this replica loaded it, for listings. They are not in snapshots, so they differ between replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueCounters {
+    /// Messages enqueued.
+    pub published: u64,
+    /// Delivered to consumers that acknowledge.
+    pub delivered: u64,
+    /// Delivered to consumers that do not acknowledge.
+    pub delivered_auto: u64,
+    /// Fetched to be acknowledged.
+    pub got: u64,
+    /// Fetched without acknowledgement.
+    pub got_auto: u64,
+    /// Redelivered by any method.
+    pub redelivered: u64,
+    /// Acknowledged.
+    pub acked: u64,
+    /// Duplicate publishes that were not stored.
+    pub duplicates: u64,
+    /// Leases that timed out.
+    pub leases_expired: u64,
+}
+
+/// The messages of one queue that were given up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueLoss {
+    /// The number of ready and delayed messages, and of pending dead letters.
+    pub messages: u64,
+    /// The number of messages that a rewind can no longer restore.
+    pub retained: u64,
+}
