@@ -49,12 +49,22 @@ impl InvariantChecker {
         }
     }
 
-    /// Checks that replicas have equal states at equal indexes.
+    /// Checks the invariants of each state machine that was restored, or has taken part in a handover, since the last call.
+    pub fn check_replaced_states(world: &World) {
+        for (_, cluster) in world.serving() {
+            for (_, handle) in cluster.sets() {
+                handle.with(|replica| replica.machine().check_if_replaced());
+            }
+        }
+    }
+
+    /// Checks each replica's own invariants, and that replicas have equal states at equal indexes.
     pub fn check_states(&mut self, world: &World) {
         for (at, cluster) in world.serving() {
             for (set, handle) in cluster.sets().filter(|(set, _)| !set.is_local()) {
                 let seen = handle.with(|replica| {
                     let machine = replica.machine();
+                    machine.check();
                     (machine.applied_index(), machine.digest(), machine.level())
                 });
                 let Some((index, digest, level)) = seen else {

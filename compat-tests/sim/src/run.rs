@@ -108,6 +108,7 @@ impl Run<'_> {
             self.faults.step(&mut self.sim);
             if check_invariants && tick.is_multiple_of(5) {
                 self.checker.check_leaders(world);
+                InvariantChecker::check_replaced_states(world);
             }
         }
         if check_invariants {

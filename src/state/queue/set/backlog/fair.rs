@@ -14,10 +14,10 @@
 use std::cmp::Reverse;
 
 use super::Backlog;
+use super::BacklogContext;
 use super::level::PriorityLevel;
 use crate::set::index::{Piece, RUNS_MAX};
 use crate::set::model::{OldRule, QueueConfig, Rules};
-use crate::set::queue::QueueContext;
 use leveret_base::{fields, limits};
 
 /// The level index of the first lane. Lower indexes are priorities.
@@ -150,7 +150,7 @@ impl Backlog {
     pub(crate) fn next_head(
         &mut self,
         config: &QueueConfig,
-        context: &mut QueueContext,
+        context: &mut BacklogContext<'_>,
     ) -> Option<(u8, Piece)> {
         let first = self.next_level(config)?;
         if let Some(head) = self.head(first, context) {
@@ -181,7 +181,7 @@ impl Backlog {
         level: u8,
         mut max: u64,
         config: &QueueConfig,
-        context: &mut QueueContext,
+        context: &mut BacklogContext<'_>,
     ) -> Option<Piece> {
         if self.lanes.is_some() && self.priority_of(level, config) == config.level_of(None) {
             self.lanes.get_or_insert_default().last_turn = level;

@@ -10,11 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Backlog;
+use super::BacklogContext;
 use super::buckets::GroupBuckets;
 use super::skipped::SkippedRuns;
 use crate::set::index::{PageContext, Piece};
 use crate::set::model::{DeliveryLimit, DeliveryRate, QueueConfig};
-use crate::set::queue::QueueContext;
 use leveret_base::{Millis, Position, fields};
 
 /// The state of a backlog that is sorted by position.
@@ -79,7 +79,7 @@ impl Backlog {
     pub(crate) fn convert_buckets(
         &mut self,
         rate: Option<DeliveryRate>,
-        context: &mut QueueContext,
+        context: &mut BacklogContext<'_>,
     ) {
         if let Some(groups) = self
             .groups
@@ -162,7 +162,7 @@ impl Backlog {
         self.skipped_mut().for_each(SkippedRuns::wake_all);
     }
 
-    pub(crate) fn take_group_tokens(&mut self, piece: &Piece, context: &mut QueueContext) {
+    pub(crate) fn take_group_tokens(&mut self, piece: &Piece, context: &mut BacklogContext<'_>) {
         self.refill_buckets(context);
         if let Some(groups) = self.groups.as_mut().filter(|_| piece.run.group > 0)
             && let Some(rate) = groups.limit.rate
@@ -179,7 +179,7 @@ impl Backlog {
 
     /// Wakes the groups whose buckets are due. Each counts as a skipped run. Returns false if some are left to a later entry.
     #[inline]
-    pub(crate) fn refill_buckets(&mut self, context: &mut QueueContext) -> bool {
+    pub(crate) fn refill_buckets(&mut self, context: &mut BacklogContext<'_>) -> bool {
         while let Some(groups) = &mut self.groups
             && let Some(rate) = groups.limit.rate
             && let Some(entry) = groups.buckets.table.first()
@@ -204,7 +204,7 @@ impl Backlog {
     }
 
     /// Returns the next time at which another group may become deliverable by itself.
-    pub(crate) fn next_group_event(&self, context: &mut QueueContext) -> Option<Millis> {
+    pub(crate) fn next_group_event(&self, context: &mut BacklogContext<'_>) -> Option<Millis> {
         if self.is_skipping(context) {
             return Some(context.now.plus(Millis(1)));
         }
@@ -264,7 +264,7 @@ impl Backlog {
     pub(crate) fn groups_before(
         &mut self,
         end: Position,
-        context: &mut QueueContext,
+        context: &mut BacklogContext<'_>,
     ) -> Option<BTreeSet<u32>> {
         self.head(0, context);
         let mut known: BTreeSet<u32> = self
@@ -313,7 +313,7 @@ impl Backlog {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "sim"))]
 impl Backlog {
     /// Panics unless exactly these messages count as leased.
     pub(crate) fn check_groups(&self, locking: &[Piece]) {

@@ -5,6 +5,7 @@
 //! limits.
 
 mod buckets;
+mod context;
 mod fair;
 mod groups;
 mod history;
@@ -19,15 +20,14 @@ mod skipped;
 #[cfg(test)]
 mod test;
 
-pub(crate) use self::buckets::GroupBuckets;
+pub(crate) use self::context::BacklogContext;
 use self::fair::Lanes;
 use self::groups::MessageGroups;
-pub(crate) use self::history::{History, Replay};
+pub(crate) use self::history::History;
 pub(crate) use self::level::PriorityLevel;
 pub(crate) use self::ready::{ReadyIndex, for_each_live_run};
 use crate::set::index::{AT_ONCE, Piece, SortedRuns};
 use crate::set::model::QueueConfig;
-use crate::set::queue::QueueContext;
 
 /// The ready messages of one queue. Those of a stream are only counted here.
 #[derive(Default)]
@@ -122,7 +122,7 @@ impl Backlog {
     }
 
     /// Counts messages as ready. Outside this module, only a stream does so, because it has its own index.
-    pub fn count_in(&mut self, piece: &Piece, context: &mut QueueContext) {
+    pub fn count_in(&mut self, piece: &Piece, context: &mut BacklogContext<'_>) {
         let count = u64::from(piece.run.count);
         self.count += count;
         self.bytes += piece.run.bytes();
@@ -131,7 +131,7 @@ impl Backlog {
     }
 
     /// The reverse of [`Self::count_in`].
-    pub fn count_out(&mut self, piece: &Piece, context: &mut QueueContext) {
+    pub fn count_out(&mut self, piece: &Piece, context: &mut BacklogContext<'_>) {
         let count = u64::from(piece.run.count);
         assert!(self.count >= count, "{} ready, {count} taken", self.count);
         self.count -= count;
@@ -141,7 +141,7 @@ impl Backlog {
     }
 
     /// Appends a new run to its priority level.
-    pub fn push(&mut self, piece: Piece, context: &mut QueueContext) {
+    pub fn push(&mut self, piece: Piece, context: &mut BacklogContext<'_>) {
         let is_sorted = self.stays_sorted();
         self.count_in(&piece, context);
         if is_sorted && self.insert_out_of_order(piece, context) {
@@ -154,7 +154,7 @@ impl Backlog {
     }
 
     /// Puts a previously delivered run back at its original position.
-    pub fn put_back(&mut self, piece: Piece, context: &mut QueueContext) {
+    pub fn put_back(&mut self, piece: Piece, context: &mut BacklogContext<'_>) {
         let is_sorted = self.stays_sorted();
         self.count_in(&piece, context);
         if is_sorted {
@@ -167,12 +167,17 @@ impl Backlog {
     }
 
     /// Takes up to `max` messages from the head of `level`.
-    pub fn take(&mut self, level: u8, max: u64, context: &mut QueueContext) -> Option<Piece> {
+    pub fn take(&mut self, level: u8, max: u64, context: &mut BacklogContext<'_>) -> Option<Piece> {
         let head = self.head(level, context)?;
         Some(self.take_head(head, max, context))
     }
 
-    pub fn take_head(&mut self, mut piece: Piece, max: u64, context: &mut QueueContext) -> Piece {
+    pub fn take_head(
+        &mut self,
+        mut piece: Piece,
+        max: u64,
+        context: &mut BacklogContext<'_>,
+    ) -> Piece {
         let (slot, store) = (
             &mut self.levels[usize::from(piece.level)],
             context.store.get_mut(),
@@ -199,7 +204,7 @@ impl Backlog {
         &mut self,
         level: u8,
         max: u64,
-        context: &mut QueueContext,
+        context: &mut BacklogContext<'_>,
     ) -> Option<Piece> {
         if self.groups.is_some() {
             let piece = self.regular_head(level, context.store.get_mut())?;
@@ -215,7 +220,7 @@ impl Backlog {
     }
 
     /// Removes one message that a rewind has restored. It then holds its own reference to its log entry.
-    pub fn remove_replayed(&mut self, piece: &Piece, context: &mut QueueContext) {
+    pub fn remove_replayed(&mut self, piece: &Piece, context: &mut BacklogContext<'_>) {
         self.count_out(piece, context);
         if let Some(history) = &mut self.level(piece.level).history {
             history.skip(piece);
@@ -226,7 +231,7 @@ impl Backlog {
     }
 
     /// Removes one message that was never delivered.
-    pub fn remove_undelivered(&mut self, piece: &Piece, context: &mut QueueContext) {
+    pub fn remove_undelivered(&mut self, piece: &Piece, context: &mut BacklogContext<'_>) {
         self.count_out(piece, context);
         let level = self.level(piece.level);
         level.ready.tombstones.insert(piece.run.first);
@@ -234,7 +239,7 @@ impl Backlog {
     }
 
     /// Removes all messages. Returns those that had been put back, which the caller must release.
-    pub fn purge(&mut self, context: &mut QueueContext) -> Vec<SortedRuns> {
+    pub fn purge(&mut self, context: &mut BacklogContext<'_>) -> Vec<SortedRuns> {
         self.cancel_replay(context);
 
         let mut returned = Vec::new();
@@ -245,7 +250,7 @@ impl Backlog {
             let pages = level.ready.drain(context.store.get_mut(), |run| {
                 live.remove(run.first, u64::from(run.count))
             });
-            context.purged_pages.extend(pages);
+            context.garbage.add_pages(pages);
             if let Some(history) = &mut level.history {
                 history.first_undelivered = history.retained.next_offset();
             }

@@ -9,11 +9,11 @@
 //! without a tombstone.
 
 use super::Backlog;
+use super::BacklogContext;
 use super::groups::MessageGroups;
 use super::level::PriorityLevel;
 use crate::set::index::{AT_ONCE, PageContext, Piece, SortedRuns};
 use crate::set::model::{OldRule, QueueConfig};
-use crate::set::queue::QueueContext;
 use leveret_base::{Millis, Position, limits};
 
 /// The number of runs that leave a ready index for each one that cannot bypass it.
@@ -28,7 +28,7 @@ fn earliest<const N: usize>(pieces: [Option<Piece>; N]) -> Option<Piece> {
 
 impl MessageGroups {
     /// Whether it has skipped as many runs as one millisecond allows, so that the broker set is not held up.
-    pub(super) fn has_used_its_skips(&self, context: &mut QueueContext) -> bool {
+    pub(super) fn has_used_its_skips(&self, context: &mut BacklogContext<'_>) -> bool {
         self.skips.0 == context.now && self.skips.1 >= context.step_runs() as u64
     }
 
@@ -48,7 +48,7 @@ impl MessageGroups {
         &mut self,
         wanted: Option<u32>,
         (at, level): (u8, &mut PriorityLevel),
-        context: &mut QueueContext,
+        context: &mut BacklogContext<'_>,
     ) -> Option<Piece> {
         let (now, is_old) = (
             context.now,
@@ -174,7 +174,7 @@ impl Backlog {
 
     /// The next deliverable run of a priority level.
     #[inline]
-    pub(crate) fn head(&mut self, at: u8, context: &mut QueueContext) -> Option<Piece> {
+    pub(crate) fn head(&mut self, at: u8, context: &mut BacklogContext<'_>) -> Option<Piece> {
         if !self.refill_buckets(context) {
             return None;
         }
@@ -209,7 +209,7 @@ impl Backlog {
         &mut self,
         at: u8,
         config: &QueueConfig,
-        context: &mut QueueContext,
+        context: &mut BacklogContext<'_>,
     ) -> Option<Piece> {
         let head = self.head(at, context);
         if !config.limits.group.is_set() {
@@ -222,7 +222,7 @@ impl Backlog {
     }
 
     /// Whether the search for a deliverable message may have to continue in a later entry.
-    pub(crate) fn is_skipping(&self, context: &mut QueueContext) -> bool {
+    pub(crate) fn is_skipping(&self, context: &mut BacklogContext<'_>) -> bool {
         self.groups
             .as_ref()
             .is_some_and(|groups| groups.has_used_its_skips(context))
@@ -244,7 +244,11 @@ impl Backlog {
     }
 
     /// Adds a new run to the returned messages, unless it can be appended to its ready index. Returns whether it has done so.
-    pub(super) fn insert_out_of_order(&mut self, piece: Piece, context: &mut QueueContext) -> bool {
+    pub(super) fn insert_out_of_order(
+        &mut self,
+        piece: Piece,
+        context: &mut BacklogContext<'_>,
+    ) -> bool {
         if let Some(groups) = self
             .groups
             .as_mut()
@@ -260,7 +264,7 @@ impl Backlog {
         true
     }
 
-    pub(super) fn insert_sorted(&mut self, mut piece: Piece, context: &mut QueueContext) {
+    pub(super) fn insert_sorted(&mut self, mut piece: Piece, context: &mut BacklogContext<'_>) {
         let (returned, store) = (
             &mut self.level(piece.level).returned,
             context.store.get_mut(),
@@ -276,7 +280,7 @@ impl Backlog {
         &mut self,
         (level, group): (u8, u32),
         at: Position,
-        context: &mut QueueContext,
+        context: &mut BacklogContext<'_>,
     ) -> Option<Piece> {
         let (level, store) = (
             self.levels.get_mut(usize::from(level))?,
@@ -294,7 +298,7 @@ impl Backlog {
     pub(crate) fn remove_returned(
         &mut self,
         at: Position,
-        context: &mut QueueContext,
+        context: &mut BacklogContext<'_>,
     ) -> Option<Piece> {
         let store = context.store.get_mut();
         let piece = self.levels.iter_mut().find_map(|level| {

@@ -1,8 +1,8 @@
 //! A backlog's side of a [rescue](crate::set::machine::rescue).
 
 use super::Backlog;
+use super::BacklogContext;
 use crate::set::index::{LostPages, Run};
-use crate::set::queue::QueueContext;
 
 impl Backlog {
     /// Returns whether a history cannot be used without these pages. Its offsets also count the messages of the ready index.
@@ -28,7 +28,7 @@ impl Backlog {
         &mut self,
         lost: &LostPages,
         of_stream: (u64, u64),
-        context: &mut QueueContext,
+        context: &mut BacklogContext<'_>,
     ) {
         let (mut count, mut bytes) = (
             self.replay_count + of_stream.0,

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use super::Backlog;
+use super::BacklogContext;
 use super::history::{History, Replay};
 use crate::set::index::{PageContext, Piece, Run};
 use crate::set::model::{Reply, RetainConfig, Rewind, Rewound};
-use crate::set::queue::QueueContext;
 use leveret_base::Millis;
 
 impl Backlog {
     /// Adds a run that becomes visible for the first time to the history of its priority level.
-    pub(crate) fn retain(&mut self, piece: &mut Piece, context: &mut QueueContext) {
+    pub(crate) fn retain(&mut self, piece: &mut Piece, context: &mut BacklogContext<'_>) {
         let last = self.last_history_offset;
         let level = self.level(piece.level);
         let ready = &level.ready;
@@ -25,10 +25,7 @@ impl Backlog {
             ..piece.run
         };
         history.retained.push(run, context.store.get_mut());
-        let count = u64::from(run.count);
-        context.live.add(run.first, count);
-        context.retained += count;
-        context.retained_bytes += run.bytes();
+        context.retained.retain(&run, context.live);
     }
 
     /// The time at which the oldest retained message became visible.
@@ -61,7 +58,7 @@ impl Backlog {
         to: Rewind,
         dry_run: bool,
         mut outstanding: BTreeMap<u8, BTreeMap<u64, (u32, u32)>>,
-        context: &mut QueueContext,
+        context: &mut BacklogContext<'_>,
     ) -> Reply {
         let store = context.store.get_mut();
         let mut result = Rewound::default();
@@ -102,7 +99,7 @@ impl Backlog {
     }
 
     /// Sets the number and bytes of messages to replay across all priority levels, and adjusts the ready counts.
-    fn set_replay_size(&mut self, count: u64, bytes: u64, context: &mut QueueContext) {
+    fn set_replay_size(&mut self, count: u64, bytes: u64, context: &mut BacklogContext<'_>) {
         self.count = self.count + count - self.replay_count;
         self.bytes = self.bytes + bytes - self.replay_bytes;
         context.totals.ready = context.totals.ready + count - self.replay_count;
@@ -111,7 +108,7 @@ impl Backlog {
     }
 
     /// Cancels the replay in all priority levels.
-    pub(super) fn cancel_replay(&mut self, context: &mut QueueContext) {
+    pub(super) fn cancel_replay(&mut self, context: &mut BacklogContext<'_>) {
         for history in self
             .levels
             .iter_mut()
@@ -127,7 +124,7 @@ impl Backlog {
         &mut self,
         retain: RetainConfig,
         budget: &mut usize,
-        context: &mut QueueContext,
+        context: &mut BacklogContext<'_>,
     ) {
         let now = context.now;
         let (mut expired, mut expired_bytes) = (0, 0);
@@ -161,7 +158,7 @@ impl Backlog {
                 }
                 *budget -= 1;
                 history.retained.advance(run.count);
-                context.release_retained(&run);
+                context.retained.release(&run, context.live);
             }
         }
         self.set_replay_size(
@@ -172,7 +169,7 @@ impl Backlog {
     }
 
     /// Stops retaining messages. Those already retained are released incrementally.
-    pub(crate) fn discard_history(&mut self, context: &mut QueueContext) {
+    pub(crate) fn discard_history(&mut self, context: &mut BacklogContext<'_>) {
         self.cancel_replay(context);
         for history in self
             .levels
@@ -180,7 +177,9 @@ impl Backlog {
             .filter_map(|level| level.history.take())
         {
             self.last_history_offset = self.last_history_offset.max(history.retained.next_offset());
-            context.add_garbage(history.retained);
+            context
+                .garbage
+                .add_history(history.retained, context.now, context.deadlines);
         }
     }
 

@@ -1,13 +1,14 @@
 //! Tests of a backlog without its queue.
 
 use super::*;
+use crate::set::MemoryPages;
 use crate::set::index::{NEVER, Run};
+use crate::set::queue::QueueContext;
 use crate::set::test::script::plain;
-use crate::set::{MemoryPages, SetMachine};
 use leveret_base::Position;
 
 fn context() -> QueueContext {
-    SetMachine::new(Box::new(MemoryPages::default())).context
+    QueueContext::new(Box::new(MemoryPages::default()))
 }
 
 /// Appends `count` messages of ten bytes from one log entry.
@@ -29,7 +30,7 @@ fn push(
     let mut piece = Piece::new(run, level);
     context.live.add(run.first, count.into());
     backlog.assign_lane(&mut piece, context.rules);
-    backlog.push(piece, context);
+    backlog.push(piece, &mut context.backlog());
 }
 
 fn take_one(
@@ -37,7 +38,12 @@ fn take_one(
     config: &QueueConfig,
     context: &mut QueueContext,
 ) -> Option<Piece> {
-    backlog.take_next(backlog.next_level(config)?, 1, config, context)
+    backlog.take_next(
+        backlog.next_level(config)?,
+        1,
+        config,
+        &mut context.backlog(),
+    )
 }
 
 fn entries(backlog: &mut Backlog, config: &QueueConfig, context: &mut QueueContext) -> Vec<u64> {
@@ -59,7 +65,7 @@ fn returned_message_is_next_within_its_priority() {
     push(&mut backlog, (2, 1), 0, 0, &mut context);
     let first = take_one(&mut backlog, &config, &mut context).unwrap();
     push(&mut backlog, (3, 1), 1, 0, &mut context);
-    backlog.put_back(first, &mut context);
+    backlog.put_back(first, &mut context.backlog());
     assert_eq!(
         (backlog.len(), backlog.bytes(), backlog.oldest()),
         (3, 30, Some(1))
@@ -97,7 +103,7 @@ fn locked_group_is_skipped_until_it_is_unlocked() {
     let leased = take_one(&mut backlog, &config, &mut context).unwrap();
     backlog.lock_group(&leased);
     assert_eq!(entries(&mut backlog, &config, &mut context), [2]);
-    assert!(backlog.head(0, &mut context).is_none());
+    assert!(backlog.head(0, &mut context.backlog()).is_none());
     backlog.unlock_group(&leased);
     assert_eq!(entries(&mut backlog, &config, &mut context), [1]);
 }
@@ -108,8 +114,8 @@ fn purge_resets_the_totals_and_reports_the_returned_messages() {
     let mut backlog = Backlog::new(&config);
     push(&mut backlog, (1, 3), 0, 0, &mut context);
     let first = take_one(&mut backlog, &config, &mut context).unwrap();
-    backlog.put_back(first, &mut context);
-    let returned = backlog.purge(&mut context);
+    backlog.put_back(first, &mut context.backlog());
+    let returned = backlog.purge(&mut context.backlog());
     assert!(
         returned
             .iter()

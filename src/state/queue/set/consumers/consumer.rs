@@ -1,19 +1,46 @@
 //! One consumer, or one holder of leases that has no subscription.
 
+use super::ChannelKey;
 use super::leases::{InFlightRuns, Leases};
 use crate::set::index::NEVER;
 use crate::set::model::{Credit, Delivery, TimeoutAction};
+use leveret_base::coding::{CodecError, DefaultIsNone, Reader, Stored};
 use leveret_base::{ConsumerId, Millis, PipeId, QueueId, SessionId, fields, limits};
+
+/// Whether a consumer gets deliveries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConsumerStage {
+    /// It is attached to its queue, which delivers to it.
+    Subscribed,
+    /// It gets no more deliveries, and remains until its last lease ends.
+    Cancelled,
+    /// It has no subscription. It holds the leases of a channel's basic.get, or of a queue's HTTP receives.
+    HoldsGets,
+}
+
+impl Stored for ConsumerStage {
+    fn put(&self, out: &mut Vec<u8>) {
+        (*self == Self::Subscribed, *self == Self::HoldsGets).put(out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
+        match Stored::get(from)? {
+            (true, false) => Ok(Self::Subscribed),
+            (false, false) => Ok(Self::Cancelled),
+            (false, true) => Ok(Self::HoldsGets),
+            (true, true) => Err(CodecError::Inconsistent),
+        }
+    }
+}
 
 /// A consumer, or the holder of a channel's basic.get leases.
 pub(crate) struct Consumer {
     pub queue: QueueId,
-    pub session: SessionId,
+    /// `None` once its session has ended, and for the holder of HTTP receives.
+    pub session: Option<SessionId>,
     pub channel: u16,
     pub pipe: PipeId,
-    /// Whether it gets deliveries. False for holders of basic.get leases, and after basic.cancel.
-    pub attached: bool,
-    pub is_get_holder: bool,
+    pub stage: ConsumerStage,
     pub no_ack: bool,
     pub until_sent: bool,
     pub priority: i32,
@@ -61,7 +88,54 @@ const STUCK_AFTER: Millis = Millis(60_000);
 impl Consumer {
     /// Returns whether its channel has closed, and it remains only for an [unfinished](crate::set::machine::unfinished) requeue.
     pub fn is_closed(&self) -> bool {
-        self.session == SessionId(0) && !(self.keep_leases || self.is_get_holder || self.attached)
+        self.session.is_none() && self.stage == ConsumerStage::Cancelled && !self.keep_leases
+    }
+
+    /// Returns a holder of leases that has no subscription and no credit.
+    pub fn holder(queue: QueueId, pipe: PipeId, channel: Option<ChannelKey>) -> Self {
+        Self {
+            queue,
+            session: channel.map(|(session, _)| session),
+            channel: channel.map_or(0, |(_, number)| number),
+            pipe,
+            stage: ConsumerStage::HoldsGets,
+            no_ack: false,
+            until_sent: false,
+            priority: 0,
+            credit: Credit::Prefetch(0),
+            visibility: None,
+            timeout_action: None,
+            parked: false,
+            limited: false,
+            next_no: 1,
+            unsettled: 0,
+            leases: Leases::default(),
+            in_flight: InFlightRuns::default(),
+            armed: None,
+            cursor: None,
+            read_only: false,
+            keep_leases: false,
+            read_ahead: 0,
+            purged_unsent: 0,
+            announced: 0,
+        }
+    }
+
+    pub fn is_subscribed(&self) -> bool {
+        self.stage == ConsumerStage::Subscribed
+    }
+
+    pub fn is_get_holder(&self) -> bool {
+        self.stage == ConsumerStage::HoldsGets
+    }
+
+    pub fn channel_key(&self) -> Option<ChannelKey> {
+        Some((self.session?, self.channel))
+    }
+
+    /// Returns its channel, if that has a limit which applies to it.
+    pub fn limited_channel(&self) -> Option<ChannelKey> {
+        self.channel_key().filter(|_| self.limited)
     }
 
     /// Number of messages that it can get, ignoring its channel's limit.
@@ -81,7 +155,7 @@ impl Consumer {
 
     pub fn held(&self, id: ConsumerId) -> HeldMessages {
         HeldMessages {
-            attached: self.attached || self.is_get_holder,
+            attached: self.stage != ConsumerStage::Cancelled,
             next_no: self.next_no,
             deliveries: match self.cursor.is_none() && !self.read_only {
                 true => self.deliveries(id),
@@ -98,7 +172,7 @@ impl Consumer {
             .collect();
         let mut no = self.next_no - self.in_flight.messages();
         // The message of a get comes only with its reply.
-        for piece in self.in_flight.iter().filter(|_| !self.is_get_holder) {
+        for piece in self.in_flight.iter().filter(|_| !self.is_get_holder()) {
             deliveries.push(piece.delivery(id, no));
             no += u64::from(piece.run.count);
         }
@@ -126,7 +200,7 @@ impl Consumer {
     /// The number of its leases that exceed its prefetch.
     pub fn leased_ahead(&self) -> u64 {
         match self.credit {
-            Credit::Prefetch(limit) if !self.is_get_holder => {
+            Credit::Prefetch(limit) if !self.is_get_holder() => {
                 self.unsettled.saturating_sub(limit.into())
             }
             _ => 0,
@@ -169,11 +243,10 @@ pub(crate) fn queue_of(receiver: ConsumerId) -> Option<QueueId> {
 
 fields!(Consumer {
     queue,
-    session,
+    session as DefaultIsNone,
     channel,
     pipe,
-    attached,
-    is_get_holder,
+    stage,
     no_ack,
     until_sent,
     priority,

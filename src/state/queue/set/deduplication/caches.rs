@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use super::EXPIRED_KEYS_MAX;
 use crate::set::index::{PageContext, TimedEntry, TimedTable};
+use crate::set::model::Rules;
 use crate::set::model::{CachedKey, OldRule};
-use crate::set::queue::QueueContext;
 use leveret_base::{Millis, fields, limits};
 
 /// The most keys in all caches of a broker set.
@@ -65,20 +65,19 @@ impl ExchangeCaches {
     }
 
     /// Adds a key that [`Self::contains`] has not found.
-    pub fn insert(&mut self, key: CachedKey, context: &mut QueueContext) {
-        let (cache, now) = (self.by_id.entry(key.cache.id).or_default(), context.now);
+    pub fn insert(&mut self, key: CachedKey, now: Millis, rules: Rules, store: &mut PageContext) {
+        let cache = self.by_id.entry(key.cache.id).or_default();
         let expiry = now.plus(key.cache.ttl);
         // A policy may have lowered the size, so several keys may have to go.
-        let (due, value, dropped_max) =
-            match context.rules.include(OldRule::FullCacheDropsFirstToExpire) {
-                true => (expiry, Millis(0), 1),
-                false => (
-                    now.plus(Millis(limits::TTL_MS_MAX)),
-                    expiry,
-                    EXPIRED_KEYS_MAX as u64,
-                ),
-            };
-        let store = context.store.get_mut();
+        let (due, value, dropped_max) = match rules.include(OldRule::FullCacheDropsFirstToExpire) {
+            true => (expiry, Millis(0), 1),
+            false => (
+                now.plus(Millis(limits::TTL_MS_MAX)),
+                expiry,
+                EXPIRED_KEYS_MAX as u64,
+            ),
+        };
+
         for _ in 0..(cache.len() + 1)
             .saturating_sub(key.cache.size.into())
             .min(dropped_max)

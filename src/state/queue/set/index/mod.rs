@@ -3,6 +3,7 @@
 mod budget;
 mod clock;
 mod deadlines;
+mod garbage;
 mod keys;
 mod live;
 mod packed_map;
@@ -16,7 +17,8 @@ mod stream;
 
 pub use self::budget::IndexBudget;
 pub use self::clock::ClockShift;
-pub(crate) use self::deadlines::Timer;
+pub(crate) use self::deadlines::{Deadlines, Timer};
+pub(crate) use self::garbage::{Garbage, RetainedSize};
 pub(crate) use self::keys::{KeyRecord, KeyTable};
 pub use self::live::LiveMap;
 pub(crate) use self::packed_map::{Keyed, PackedMap};

@@ -32,7 +32,7 @@ impl SetMachine {
             .context
             .consumers
             .get(&id)
-            .filter(|consumer| !(consumer.read_only || consumer.is_get_holder))
+            .filter(|consumer| !(consumer.read_only || consumer.is_get_holder()))
             && let Some(position) = consumer.leases.position(no)
             && let Some(queue) = self
                 .queues

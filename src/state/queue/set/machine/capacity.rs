@@ -51,8 +51,9 @@ impl SetMachine {
         let mut consumers = consumers
             .iter()
             .filter_map(|id| self.context.consumers.get(id));
-        let is_free =
-            |consumer: &Consumer| consumer.priority >= 0 && self.context.capacity(consumer) > 0;
+        let is_free = |consumer: &Consumer| {
+            consumer.priority >= 0 && self.context.consumers.capacity(consumer) > 0
+        };
         let is_empty = queue.backlog().len() + queue.pooled() == 0 && !queue.is_paused_or_held();
         Some(QueueDemand {
             ready: queue.backlog().len() + queue.pooled() + queue.delayed().count(),
@@ -74,7 +75,7 @@ impl SetMachine {
             .iter()
             .filter_map(|id| self.context.consumers.get(id))
         {
-            let has_credit = self.context.capacity(consumer) > 0;
+            let has_credit = self.context.consumers.capacity(consumer) > 0;
             capacity.active += 1;
             capacity.available +=
                 u64::from(has_credit && !consumer.is_stuck(queue.config().visibility, now));

@@ -1,8 +1,8 @@
 //! `basic.get`, and the holder of a channel's leases from it.
 
 use super::SetMachine;
-use crate::set::consumers::{Consumer, InFlightRuns, Leases};
-use crate::set::model::{Credit, Effects, OldRule, Reply};
+use crate::set::consumers::Consumer;
+use crate::set::model::{Effects, OldRule, Reply};
 use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
 
 impl SetMachine {
@@ -59,7 +59,7 @@ impl SetMachine {
                 ready: queue.backlog().len() + queue.pooled(),
             };
         }
-        if queue.backlog().is_skipping(&mut self.context)
+        if queue.backlog().is_skipping(&mut self.context.backlog())
             || (queue.awaits_fetch(&mut self.context)
                 && !self.context.tier.windows.has_failed(queue_id))
         {
@@ -77,44 +77,18 @@ impl SetMachine {
         (holder, session, channel): (ConsumerId, SessionId, u16),
         no_ack: bool,
     ) -> bool {
-        let limited = self.context.channels.contains_key(&(session, channel));
-        let known = self
-            .context
-            .consumers
-            .entry(holder)
-            .or_insert_with(|| Consumer {
-                queue,
-                session,
-                channel,
-                pipe,
-                attached: false,
-                is_get_holder: true,
-                no_ack,
-                until_sent: false,
-                priority: 0,
-                credit: Credit::Prefetch(0),
-                visibility: None,
-                timeout_action: None,
-                parked: false,
-                limited,
-                next_no: 1,
-                unsettled: 0,
-                leases: Leases::default(),
-                in_flight: InFlightRuns::default(),
-                armed: None,
-                cursor: None,
-                read_only: false,
-                keep_leases: false,
-                read_ahead: 0,
-                purged_unsent: 0,
-                announced: 0,
-            });
+        let (consumers, key) = (&mut self.context.consumers, (session, channel));
+        let limited = consumers.limit_of(key).is_some();
+        let new = || Consumer {
+            no_ack,
+            limited,
+            ..Consumer::holder(queue, pipe, Some(key))
+        };
         // A node never uses one ID for both a consumer and a holder.
-        if !known.is_get_holder {
+        if !consumers.get_or_insert_with(holder, new).is_get_holder() {
             return false;
         }
-        self.members.insert((session, channel, holder));
-        self.opened.insert((pipe, session));
+        consumers.join(holder, pipe, key);
         true
     }
 }

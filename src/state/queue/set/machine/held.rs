@@ -13,33 +13,19 @@ impl SetMachine {
     /// The nodes of which the state has a pipe or an epoch. O(nodes).
     #[must_use]
     pub fn known_nodes(&self) -> BTreeSet<NodeId> {
-        self.pipes
-            .keys()
-            .chain(self.epochs.keys())
-            .copied()
-            .collect()
+        self.pipes.nodes()
     }
 
     /// The nodes that have a consumer, lease, pool or channel limit here, with the oldest incarnation that has one. O(nodes + queues).
     #[must_use]
     pub fn holders(&self) -> Vec<(NodeId, u64)> {
-        let first_from = |node: u64| {
-            let pipe = PipeId {
-                node: NodeId(node),
-                incarnation: 0,
-            };
-            let (pipe, _) = self.opened.range((pipe, SessionId(0))..).next()?;
-            Some((pipe.node, pipe.incarnation))
-        };
-        let sessions = std::iter::successors(first_from(0), |(node, _)| {
-            first_from(node.0.checked_add(1)?)
-        });
         let pools = self
             .queues
             .values()
             .flat_map(|queue| queue.pools().iter())
-            .map(|pool| (pool.pipe().node, pool.pipe().incarnation));
-        let mut holders: Vec<_> = sessions.chain(pools).collect();
+            .map(|pool| pool.pipe());
+        let pipes = self.context.consumers.oldest_pipes().chain(pools);
+        let mut holders: Vec<_> = pipes.map(|pipe| (pipe.node, pipe.incarnation)).collect();
         holders.sort_unstable();
         holders.dedup_by_key(|(node, _)| *node);
         holders
@@ -49,9 +35,9 @@ impl SetMachine {
     #[must_use]
     pub fn held(&self, pipe: PipeId) -> BTreeMap<(SessionId, ConsumerId), HeldMessages> {
         let states = self.transfers.frozen_states().chain([self]);
-        let consumers = states.flat_map(|state| &state.context.consumers);
+        let consumers = states.flat_map(|state| state.context.consumers.iter());
         let own = consumers.filter(|(_, consumer)| consumer.pipe == pipe);
-        own.map(|(id, consumer)| ((consumer.session, *id), consumer.held(*id)))
+        own.filter_map(|(id, consumer)| Some(((consumer.session?, *id), consumer.held(*id))))
             .collect()
     }
 }

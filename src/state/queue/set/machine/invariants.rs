@@ -1,6 +1,7 @@
-//! Exhaustive checks of the invariants that hold after every command. For tests only: they walk the entire state.
+//! Exhaustive checks of the invariants that hold after every command. They walk the entire state, so only tests and the simulation run them.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use super::SetMachine;
 use crate::set::backlog::{History, for_each_live_run};
@@ -10,11 +11,18 @@ use crate::set::index::{
 };
 use crate::set::model::{Credit, Overflow};
 use crate::set::queue::Queue;
-use leveret_base::{ConsumerId, Millis, Position, QueueId, SessionId, limits};
+use leveret_base::{ConsumerId, Millis, Position, QueueId, limits};
 
 impl SetMachine {
+    /// Runs [`Self::check`] once after each restore and each handover of a queue.
+    pub fn check_if_replaced(&self) {
+        if self.needs_check.swap(false, Ordering::Relaxed) {
+            self.check();
+        }
+    }
+
     /// Panics with the offending values if an invariant is violated.
-    pub(crate) fn check(&self) {
+    pub fn check(&self) {
         assert_eq!(self.page_error(), None);
         let mut live = 0;
         let mut sums = [0u64; 4];
@@ -179,6 +187,7 @@ impl SetMachine {
         live += self
             .context
             .garbage
+            .histories()
             .iter()
             .map(|retained| retained.size().0)
             .sum::<u64>();
@@ -194,14 +203,15 @@ impl SetMachine {
             assert!(!letters.is_empty() && !self.has_queue(*id), "queue {id}");
             live += letters.count();
         }
-        let purged = &self.context.purged_pages;
+        let purged = self.context.garbage.purged_pages();
         live += purged.iter().map(|page| page.messages).sum::<u64>();
-        assert!(purged.is_empty() || self.context.garbage_armed.is_some());
+        assert!(purged.is_empty() || self.context.garbage.deadline().is_some());
         assert_eq!(self.live().total(), live);
         // Tests with long backlogs would take too long.
         if live < 2 * RUNS_MAX as u64 || self.page_ids().next().is_none() {
             self.live_positions(0, u64::MAX).unwrap();
         }
+        self.context.consumers.check();
         self.check_consumers();
     }
 
@@ -215,7 +225,7 @@ impl SetMachine {
         };
         let waits = queue.sorted_runs().flat_map(|runs| self.pieces(runs));
         waits.for_each(|piece| add(&piece, 1));
-        for (id, consumer) in &self.context.consumers {
+        for (id, consumer) in self.context.consumers.iter() {
             let own = u32::from(*id == receiver_of(queue.id()));
             let leases = consumer.leases.all().map(|(_, lease)| lease);
             let leases = leases.filter(|lease| lease.queue == queue.id());
@@ -266,8 +276,8 @@ impl SetMachine {
         if queue.allowance(&self.context) == 0
             || self
                 .context
-                .timers
-                .contains(&(self.context.now.plus(Millis(1)), Timer::Limits(queue.id())))
+                .deadlines
+                .contains(self.context.now.plus(Millis(1)), Timer::Limits(queue.id()))
         {
             return false;
         }
@@ -302,7 +312,7 @@ impl SetMachine {
     }
 
     fn check_consumers(&self) {
-        for (id, consumer) in &self.context.consumers {
+        for (id, consumer) in self.context.consumers.iter() {
             let held = consumer
                 .leases
                 .all()
@@ -311,14 +321,14 @@ impl SetMachine {
             let is_settling = self.context.unfinished.has_consumer(consumer.queue, *id);
             assert_eq!(consumer.unsettled, held, "consumer {id}");
             if let (Credit::Prefetch(limit), false) =
-                (consumer.credit, consumer.is_get_holder || is_settling)
+                (consumer.credit, consumer.is_get_holder() || is_settling)
             {
                 assert!(
                     consumer.no_ack || held <= u64::from(limit + limits::LEASES_AHEAD_MAX),
                     "consumer {id} holds {held}"
                 );
             }
-            assert!(!is_settling || self.context.garbage_armed.is_some());
+            assert!(!is_settling || self.context.garbage.deadline().is_some());
             if let Some(at) = consumer
                 .leases
                 .earliest()
@@ -329,15 +339,14 @@ impl SetMachine {
                     "consumer {id} is not armed"
                 );
             }
-            let member = (consumer.session, consumer.channel, *id);
+
             let unowned = is_settling || consumer.keep_leases || *id == receiver_of(consumer.queue);
-            let detached = unowned && consumer.session == SessionId(0);
             assert!(
-                self.members.contains(&member) != detached,
+                consumer.session.is_some() || unowned,
                 "consumer {id} has no session"
             );
             let queue = self.queues.get(&consumer.queue);
-            let Some(queue) = queue.filter(|_| consumer.attached) else {
+            let Some(queue) = queue.filter(|_| consumer.is_subscribed()) else {
                 continue;
             };
             if queue.config().pause.is_paused() || self.tier().windows.is_waiting(queue.id()) {

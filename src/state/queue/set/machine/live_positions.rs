@@ -212,12 +212,13 @@ impl SetMachine {
         store: &mut PageContext,
         mut each: impl FnMut(&Run),
     ) {
-        for history in &self.context.garbage {
+        for history in self.context.garbage.histories() {
             history.visit(from, to, store, &mut each);
         }
         for page in self
             .context
-            .purged_pages
+            .garbage
+            .purged_pages()
             .iter()
             .chain(
                 self.transfers

@@ -19,7 +19,7 @@ mod enqueue;
 mod get;
 mod held;
 mod index_budget;
-#[cfg(test)]
+#[cfg(any(test, feature = "sim"))]
 mod invariants;
 mod legacy;
 mod link_credit;
@@ -30,6 +30,7 @@ mod node_failure;
 mod part;
 mod perform;
 mod pick;
+mod pipes;
 mod pool;
 mod purge;
 mod receive;
@@ -45,30 +46,27 @@ mod transfer;
 mod turns;
 mod unfinished;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 pub use self::browse::{BrowsedRun, MessageState};
 pub use self::capacity::{ConsumerCapacity, QueueDemand};
 use self::deleted::RecentDeletions;
 pub use self::live_positions::LiveSearchError;
+use self::pipes::Pipes;
 pub use self::rescue::RescuedState;
 pub use self::stream_view::{ReadFrom, StreamQuery, StreamRun, StreamView};
 use self::transfer::Transfers;
 pub use self::transfer::{CopyProgress, PendingTransfer, TransferPlan, TransferStep};
 use crate::Meta;
-use crate::set::consumers::{AnnotatedMessages, UnfinishedSettlements};
 use crate::set::deduplication::ForwardedMessages;
-use crate::set::index::{IndexBudget, LiveMap, PageAccess, PageError, Pages, Timer};
+use crate::set::index::{IndexBudget, LiveMap, PageError, Pages, Timer};
 use crate::set::model::{
     Command, Effect, Effects, Enqueue, OldRule, PublishIdentity, QueueConfig, QueueCounters,
-    QueueStats, ReachedLimit, Rules, SetTotals, Source,
+    QueueStats, ReachedLimit, SetTotals, Source,
 };
 use crate::set::queue::{Abandonment, DeadLetters, Queue, QueueContext, QueueTimer};
-use crate::set::tier::TierState;
-use leveret_base::{
-    ConsumerId, Digest, Millis, NodeId, PipeId, QueueId, SessionId, fields, limits,
-};
+use leveret_base::{ConsumerId, Digest, Millis, PipeId, QueueId, limits};
 
 /// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,11 +99,10 @@ pub struct SetMachine {
     pub(super) index: u64,
     /// False for a node's local set, which has no snapshots.
     pub(super) is_durable: bool,
-    pub(super) pipes: BTreeMap<NodeId, Pipe>,
+    pipes: Pipes,
     /// Boxed, because IDs only increase and the map's nodes therefore stay half empty.
     pub(super) queues: BTreeMap<QueueId, Box<Queue>>,
-    pub(super) members: BTreeSet<(SessionId, u16, ConsumerId)>,
-    pub(super) opened: BTreeSet<(PipeId, SessionId)>,
+
     /// Queues whose partition in this broker set was retired.
     pub(super) moved: BTreeSet<QueueId>,
     pub(super) deleted: RecentDeletions,
@@ -115,22 +112,15 @@ pub struct SetMachine {
     pub(super) budget_shares: u32,
     /// The pending dead letters of deleted queues (from feature level 7 on). No entry is empty.
     pub(super) orphaned: BTreeMap<QueueId, DeadLetters>,
-    /// For each node that was declared lost: its incarnation, and how often that has happened ([`Self::epoch`]).
-    pub(super) epochs: BTreeMap<NodeId, (u64, u64)>,
+
     pub(super) forwarded: ForwardedMessages,
     /// The last entry of the replay after a [rescue](crate::set::machine::rescue).
     pub(super) rescued_until: Option<u64>,
     pub(super) transfers: Transfers,
     pub(super) context: QueueContext,
-}
-
-/// The progress of a node's pipe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Pipe {
-    pub incarnation: u64,
-    pub last_seq: u64,
-    /// How often the node was unreachable and returned.
-    pub returns: u64,
+    /// Set by a restore and by a handover, until the simulation has checked the result. This is not replicated state.
+    #[cfg(any(test, feature = "sim"))]
+    needs_check: std::sync::atomic::AtomicBool,
 }
 
 impl SetMachine {
@@ -140,38 +130,21 @@ impl SetMachine {
         Self {
             index: 0,
             is_durable: true,
-            pipes: BTreeMap::new(),
+            pipes: Pipes::default(),
             queues: BTreeMap::new(),
-            members: BTreeSet::new(),
-            opened: BTreeSet::new(),
+
             moved: BTreeSet::new(),
             deleted: RecentDeletions::default(),
             required_epoch: 0,
             budget_shares: IndexBudget::SHARES_MIN,
             orphaned: BTreeMap::new(),
-            epochs: BTreeMap::new(),
+
             forwarded: ForwardedMessages::default(),
             rescued_until: None,
             transfers: Transfers::default(),
-            context: QueueContext {
-                rules: Rules::INITIAL,
-                now: Millis(0),
-                consumers: BTreeMap::new(),
-                channels: BTreeMap::new(),
-                live: LiveMap::default(),
-                tier: TierState::default(),
-                totals: SetTotals::default(),
-                timers: BTreeSet::new(),
-                store: PageAccess::new(pages),
-                retained: 0,
-                retained_bytes: 0,
-                garbage: Vec::new(),
-                purged_pages: VecDeque::new(),
-                unfinished: UnfinishedSettlements::default(),
-                garbage_armed: None,
-                annotations: AnnotatedMessages::default(),
-                appended_streams: BTreeSet::new(),
-            },
+            context: QueueContext::new(pages),
+            #[cfg(any(test, feature = "sim"))]
+            needs_check: true.into(),
         }
     }
 
@@ -217,15 +190,10 @@ impl SetMachine {
 
     fn fire_due_timers(&mut self, effects: &mut Effects) {
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
-        while budget > 0 {
-            let Some(&(at, timer)) = self.context.timers.first() else {
-                return;
-            };
-            if at > self.context.now {
-                return;
-            }
+        while budget > 0
+            && let Some((at, timer)) = self.context.deadlines.take_due(self.context.now)
+        {
             budget -= 1;
-            self.context.timers.pop_first();
             self.fire(at, timer, &mut budget, effects);
         }
     }
@@ -310,37 +278,16 @@ impl SetMachine {
             Command::Enqueue(run) => u64::from(run.count.max(1)),
             _ => 1,
         };
-        let opening = command == Command::OpenPipe;
-        let pipe = self.pipes.get(&source.pipe.node).copied();
-        let known = pipe.filter(|pipe| pipe.incarnation == source.pipe.incarnation);
-        let last = match (known, pipe) {
-            (Some(known), _) if opening => known.last_seq.max(source.seq.saturating_sub(1)),
-            (Some(known), _) => known.last_seq,
-            (None, Some(other)) if other.incarnation > source.pipe.incarnation => {
-                return Applied::Gap;
+        match self
+            .pipes
+            .admit(source, count, command == Command::OpenPipe)
+        {
+            Ok(skip) => {
+                self.perform(source, skip, command, effects);
+                Applied::Done
             }
-            (None, _) if opening => source.seq.saturating_sub(1),
-            (None, _) => return Applied::Gap,
-        };
-        let Some(end) = source.seq.checked_add(count - 1) else {
-            return Applied::Gap;
-        };
-        if end <= last {
-            return Applied::Duplicate;
+            Err(refused) => refused,
         }
-        if source.seq > last + 1 {
-            return Applied::Gap;
-        }
-        let pipe = Pipe {
-            incarnation: source.pipe.incarnation,
-            last_seq: end,
-            returns: known.map_or(0, |known| known.returns),
-        };
-        self.pipes.insert(source.pipe.node, pipe);
-        // A resent run may have been split differently, so only its new messages are applied.
-        let skip = (last + 1).saturating_sub(source.seq) as u32;
-        self.perform(source, skip, command, effects);
-        Applied::Done
     }
 
     /// Applies one command of a [`leader_entry`](crate::batch::leader_entry).
@@ -367,17 +314,11 @@ impl SetMachine {
     /// The time at which the state machine next needs a tick. It is in the past if due timers remain.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Millis> {
-        self.context.timers.first().map(|(at, _)| *at)
+        self.context.deadlines.earliest()
     }
 
     /// IDs of the external pages that the state refers to.
     pub fn page_ids(&self) -> impl Iterator<Item = u64> + '_ {
-        let garbage = self
-            .context
-            .garbage
-            .iter()
-            .flat_map(|stream| stream.pages());
-        let purged = self.context.purged_pages.iter().map(|page| page.id);
         let of_queues = self
             .queues
             .values()
@@ -386,10 +327,9 @@ impl SetMachine {
         let dead = self
             .all_dead_letters()
             .flat_map(|(_, letters)| letters.runs().pages());
-        let others = garbage.map(|page| page.id).chain(dead.map(|page| page.id));
         of_queues
-            .chain(others)
-            .chain(purged)
+            .chain(dead.map(|page| page.id))
+            .chain(self.context.garbage.page_ids())
             .chain(self.transfers.page_ids())
     }
 
@@ -476,7 +416,7 @@ impl SetMachine {
     /// The number of retained messages, and their body bytes. O(1).
     #[must_use]
     pub fn retained(&self) -> (u64, u64) {
-        (self.context.retained, self.context.retained_bytes)
+        (self.context.retained.count, self.context.retained.bytes)
     }
 
     /// Sums over all queues, O(1).
@@ -494,24 +434,14 @@ impl SetMachine {
     /// Last applied sequence number of the pipe; 0 if none of this incarnation was.
     #[must_use]
     pub fn last_seq(&self, pipe: PipeId) -> u64 {
-        self.pipe(pipe).map_or(0, |known| known.last_seq)
+        self.pipes.last_seq(pipe)
     }
 
     /// The current epoch of a pipe. A batch from an earlier epoch is *fenced*: it was sent before the cluster declared its node lost, and
     /// must not be applied. The node resends it without the commands that its clients have abandoned.
     #[must_use]
     pub fn epoch(&self, pipe: PipeId) -> u64 {
-        match self.epochs.get(&pipe.node) {
-            Some((incarnation, epoch)) if *incarnation == pipe.incarnation => *epoch,
-            _ => 0,
-        }
-    }
-
-    pub(super) fn pipe(&self, pipe: PipeId) -> Option<Pipe> {
-        let known = self.pipes.get(&pipe.node);
-        known
-            .filter(|known| known.incarnation == pipe.incarnation)
-            .copied()
+        self.pipes.epoch(pipe)
     }
 
     /// Queues whose partition in this broker set was retired. They may have been deleted since.
@@ -537,9 +467,3 @@ impl SetMachine {
         self.context.store.error()
     }
 }
-
-fields!(Pipe {
-    incarnation,
-    last_seq,
-    returns
-});

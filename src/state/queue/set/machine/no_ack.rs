@@ -28,7 +28,7 @@ impl SetMachine {
         let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
         };
-        let unannounced = match consumer.is_get_holder {
+        let unannounced = match consumer.is_get_holder() {
             true => 0,
             false => (consumer.next_no - 1).saturating_sub(consumer.announced),
         };

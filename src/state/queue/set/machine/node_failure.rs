@@ -7,8 +7,6 @@
 //! | Is [silent](NodeFailure::Silent) | End if they are exclusive | Stay | The same |
 //! | Is declared lost | End | End | Is deleted, because the client had time to use another node |
 
-use std::collections::BTreeSet;
-
 use super::SetMachine;
 use crate::set::model::{Command, Effect, Effects, NodeFailure, OldRule, Reply, TimedOut};
 use crate::set::queue::Abandonment;
@@ -36,7 +34,7 @@ impl SetMachine {
         let before = pipe.incarnation.saturating_sub(1);
         self.stop_waiting(pipe.node, before, false, effects);
         let mut budget = self.context.step_runs();
-        for session in self.sessions_before(pipe) {
+        for session in self.context.consumers.sessions_before(pipe) {
             self.close_lost_session(
                 session,
                 AutoDeletion::AfterNextConsumer,
@@ -54,8 +52,9 @@ impl SetMachine {
         returns: u64,
         effects: &mut Effects,
     ) -> Reply {
-        if let Some(known) = self.pipe(pipe).filter(|known| known.returns > returns) {
-            return Reply::Returned(known.returns);
+        let known = self.pipes.returns(pipe);
+        if known > returns {
+            return Reply::Returned(known);
         }
         // A node of a restored backup counts as one that has left.
         if pipe.incarnation != Command::ALL_INCARNATIONS {
@@ -65,8 +64,7 @@ impl SetMachine {
         }
         self.release_node(pipe, AutoDeletion::AfterNextConsumer, effects);
         if !self.context.rules.include(OldRule::LostNodeIsNotFenced) {
-            self.pipes.remove(&pipe.node);
-            self.epochs.remove(&pipe.node);
+            self.pipes.forget(pipe.node);
         }
         Reply::Done
     }
@@ -85,12 +83,12 @@ impl SetMachine {
     }
 
     fn cancel_exclusive_consumers(&mut self, pipe: PipeId, effects: &mut Effects) {
-        let sessions = self.sessions_before(after(pipe));
+        let sessions = self.context.consumers.sessions_before(after(pipe));
         let is_on_node = |id: &ConsumerId| {
-            self.context
-                .consumers
-                .get(id)
-                .is_some_and(|one| sessions.contains(&one.session))
+            self.context.consumers.get(id).is_some_and(|one| {
+                one.session
+                    .is_some_and(|session| sessions.contains(&session))
+            })
         };
         let exclusive = self
             .queues
@@ -111,15 +109,13 @@ impl SetMachine {
     fn release_node(&mut self, pipe: PipeId, deletion: AutoDeletion, effects: &mut Effects) {
         let PipeId { node, incarnation } = pipe;
         if !self.context.rules.include(OldRule::LostNodeIsNotFenced) {
-            let next = (incarnation, self.epoch(pipe) + 1);
-            let epoch = self.epochs.entry(node).or_default();
-            *epoch = next.max(*epoch);
+            self.pipes.fence(pipe);
         }
         self.stop_waiting(node, incarnation, true, effects);
         let end = after(pipe);
         let mut budget = self.context.step_runs();
-        for session in self.sessions_before(end) {
-            let members = self.members_of(session, None);
+        for session in self.context.consumers.sessions_before(end) {
+            let members = self.context.consumers.members_of(session, None);
             effects.extend(members.into_iter().map(Effect::Cancelled));
             self.close_lost_session(session, deletion, &mut budget, effects);
         }
@@ -136,7 +132,7 @@ impl SetMachine {
     ) {
         let keeps_queues =
             self.is_durable && !self.context.rules.include(OldRule::OutageCountsAsDisuse);
-        for id in self.members_of(session, None) {
+        for id in self.context.consumers.members_of(session, None) {
             if !self
                 .context
                 .rules
@@ -171,19 +167,6 @@ impl SetMachine {
         }
     }
 
-    fn sessions_before(&self, end: PipeId) -> BTreeSet<SessionId> {
-        let from = PipeId {
-            node: end.node,
-            incarnation: 0,
-        };
-        self.opened
-            .range((from, SessionId(0))..(end, SessionId(0)))
-            .map(|(_, session)| *session)
-            .collect()
-    }
-}
-
-impl SetMachine {
     /// Marks the tiered messages that the lost node of this consumer may not have sent.
     pub(crate) fn mark_tiered_deliveries(&mut self, id: ConsumerId) {
         let tier = &self.context.tier;

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use super::SetMachine;
+use crate::set::consumers::ConsumerStage;
 use crate::set::consumers::{Consumer, PurgedMessages, TakenLeases, receiver_of};
 use crate::set::model::{
     Command, Credit, Effect, Effects, OldRule, Outcome, QueueConfig, Refusal, Reply, Rewind, Source,
@@ -218,9 +219,7 @@ impl SetMachine {
                 return self.handle_node_failure(PipeId { node, incarnation }, failure, effects);
             }
             Command::NodeReturned => {
-                if let Some(pipe) = self.pipes.get_mut(&source.pipe.node) {
-                    pipe.returns = pipe.returns.saturating_add(1);
-                }
+                self.pipes.count_return(source.pipe.node);
                 Reply::Done
             }
             Command::Unsubscribe { consumer } => self.unsubscribe(consumer, effects),
@@ -452,7 +451,7 @@ impl SetMachine {
         touched: &mut Vec<QueueId>,
     ) {
         let mut taken = TakenLeases::new();
-        let has_one_queue = |one: &Consumer| !one.is_get_holder && id != receiver_of(queue);
+        let has_one_queue = |one: &Consumer| !one.is_get_holder() && id != receiver_of(queue);
         let is_unfinished = self.context.consumers.get(&id).is_some_and(has_one_queue)
             && self.begin_settlement(id, (0, u64::MAX), Outcome::Delete, budget, &mut taken);
         let Some(consumer) = self.context.consumers.get_mut(&id) else {
@@ -464,8 +463,8 @@ impl SetMachine {
         } else {
             consumer.leases.take_queue(queue, &mut taken);
         }
-        if !consumer.is_get_holder {
-            consumer.attached = false;
+        if !consumer.is_get_holder() {
+            consumer.stage = ConsumerStage::Cancelled;
         }
         if consumer.queue == queue {
             consumer.purged_unsent = 0;

@@ -90,7 +90,7 @@ impl SetMachine {
             if !consumer.leases.all().any(|(_, lease)| lease.queue == id) {
                 continue;
             }
-            if consumer.is_get_holder && !self.context.unfinished.has_consumer(id, holder) {
+            if consumer.is_get_holder() && !self.context.unfinished.has_consumer(id, holder) {
                 self.purge_leases(holder, id, effects);
             } else {
                 let mut taken = TakenLeases::new();
@@ -111,8 +111,11 @@ impl SetMachine {
     /// Starts to release the pages that a purge or a deletion has left.
     pub(super) fn release_purged_pages(&mut self) {
         if self.context.rules.include(OldRule::PurgeReadsAllPages) {
-            self.context.release_purged_pages(usize::MAX);
-        } else if !self.context.purged_pages.is_empty() {
+            let context = &mut self.context;
+            context
+                .garbage
+                .release_pages(usize::MAX, &mut context.live, context.store.get_mut());
+        } else if !self.context.garbage.purged_pages().is_empty() {
             self.context.arm_garbage_timer();
         }
     }

@@ -8,12 +8,12 @@
 //! `leveret_core`.
 
 use super::SetMachine;
-use crate::set::consumers::{Consumer, InFlightRuns, LeasedRun, Leases, queue_of, receiver_of};
+use crate::set::consumers::{Consumer, LeasedRun, queue_of, receiver_of};
 use crate::set::model::{
     Credit, Effect, Effects, EndedLease, Outcome, ReceiptClaim, ReceiveOptions, Reply,
     TimeoutAction,
 };
-use leveret_base::{ConsumerId, Millis, NodeId, PipeId, QueueId, SessionId, limits};
+use leveret_base::{ConsumerId, Millis, NodeId, PipeId, QueueId, limits};
 
 fn new_receiver(queue: QueueId) -> Consumer {
     let no_pipe = PipeId {
@@ -21,31 +21,9 @@ fn new_receiver(queue: QueueId) -> Consumer {
         incarnation: 0,
     };
     Consumer {
-        queue,
-        session: SessionId(0),
-        channel: 0,
-        pipe: no_pipe,
-        attached: false,
-        is_get_holder: true,
-        no_ack: false,
-        until_sent: false,
-        priority: 0,
         credit: Credit::Prefetch(u32::MAX),
-        visibility: None,
         timeout_action: Some(TimeoutAction::Nothing),
-        parked: false,
-        limited: false,
-        next_no: 1,
-        unsettled: 0,
-        leases: Leases::default(),
-        in_flight: InFlightRuns::default(),
-        armed: None,
-        cursor: None,
-        read_only: false,
-        keep_leases: false,
-        read_ahead: 0,
-        purged_unsent: 0,
-        announced: 0,
+        ..Consumer::holder(queue, no_pipe, None)
     }
 }
 
@@ -64,8 +42,9 @@ impl SetMachine {
         queue.touch(context);
         let visibility = options.visibility.unwrap_or(queue.config().visibility);
         let holder = receiver_of(id);
-        let receiver_entry = context.consumers.entry(holder);
-        let receiver_entry = receiver_entry.or_insert_with(|| new_receiver(id));
+        let receiver_entry = context
+            .consumers
+            .get_or_insert_with(holder, || new_receiver(id));
         receiver_entry.visibility = Some(visibility.min(Millis(limits::VISIBILITY_TIMEOUT_MS_MAX)));
         let (runs, unfinished) = queue.receive(holder, options, context, effects);
         queue.dispatch(context, effects);

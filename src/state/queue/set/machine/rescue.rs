@@ -54,10 +54,7 @@ impl SetMachine {
             !letters.is_empty()
         });
         losses.retain(|_, loss| *loss != QueueLoss::default());
-        context.purged_pages.retain(|page| !lost.contains(&page.id));
-        for retained in &mut context.garbage {
-            retained.give_up_pages(&lost);
-        }
+        context.garbage.give_up_pages(&lost);
         self.rescued_until = Some(last_index);
         self.context.live = self.count_live()?;
         Ok(Some(RescuedState {

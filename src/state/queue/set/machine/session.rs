@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 
 use super::SetMachine;
-use crate::set::consumers::{ChannelLimit, Consumer, InFlightRuns, Leases, TakenLeases};
+use crate::set::consumers::ConsumerStage;
+use crate::set::consumers::{Consumer, TakenLeases};
 use crate::set::model::{ConsumerConfig, Effect, Effects, OldRule, Outcome, Reply, Source};
 use crate::set::queue::Abandonment;
 use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
@@ -38,44 +39,31 @@ impl SetMachine {
         }
         let channel_key = (config.session, config.channel);
         // A channel's limit does not apply to stream consumers or read-only consumers, which have their own credit.
-        let limited =
-            !queue.is_stream() && !read_only && self.context.channels.contains_key(&channel_key);
+        let limited = !queue.is_stream()
+            && !read_only
+            && self.context.consumers.limit_of(channel_key).is_some();
         let context = &mut self.context;
         let cursor = queue
             .stream()
             .map(|stream| stream.seek(config.start, context.now, context.store.get_mut()));
         let consumer = Consumer {
-            queue: queue_id,
-            session: config.session,
-            channel: config.channel,
-            pipe: source.pipe,
-            attached: true,
-            is_get_holder: false,
+            stage: ConsumerStage::Subscribed,
             no_ack: config.no_ack,
             until_sent: config.until_sent,
             priority: config.priority,
             credit: config.credit,
             visibility: config.visibility,
             timeout_action: config.timeout_action,
-            parked: false,
             limited,
-            next_no: 1,
-            unsettled: 0,
-            leases: Leases::default(),
-            in_flight: InFlightRuns::default(),
-            armed: None,
             cursor,
             read_only,
             // Leases without a deadline would never end.
             keep_leases: config.keep_leases && !read_only && !queue.is_stream(),
-            read_ahead: 0,
-            purged_unsent: 0,
-            announced: 0,
+            ..Consumer::holder(queue_id, source.pipe, Some(channel_key))
         };
         self.context.consumers.insert(id, consumer);
         queue.add_holder(id);
-        self.members.insert((config.session, config.channel, id));
-        self.opened.insert((source.pipe, config.session));
+
         if read_only {
             queue.add_reader(id, config.start, &mut self.context);
             effects.push(reply(Reply::Subscribed));
@@ -112,10 +100,10 @@ impl SetMachine {
     /// Detaches a consumer. Returns its queue if that has no other.
     pub(super) fn detach(&mut self, id: ConsumerId) -> Option<QueueId> {
         let consumer = self.context.consumers.get_mut(&id)?;
-        if !consumer.attached {
+        if !consumer.is_subscribed() {
             return None;
         }
-        consumer.attached = false;
+        consumer.stage = ConsumerStage::Cancelled;
         let queue = self.queues.get_mut(&consumer.queue)?;
         if consumer.read_only {
             queue.remove_reader(id);
@@ -154,24 +142,9 @@ impl SetMachine {
         limit: u32,
         effects: &mut Effects,
     ) {
-        let members = self.members_of(session, Some(channel));
-        let mut unsettled = 0;
-        for id in &members {
-            if let Some(consumer) = self.context.consumers.get_mut(id) {
-                consumer.limited = limit > 0 && consumer.cursor.is_none();
-                if consumer.cursor.is_none() {
-                    unsettled += consumer.unsettled;
-                }
-            }
-        }
-        if limit > 0 {
-            self.context
-                .channels
-                .insert((session, channel), ChannelLimit { limit, unsettled });
-            self.opened.insert((pipe, session));
-        } else {
-            self.context.channels.remove(&(session, channel));
-        }
+        self.context
+            .consumers
+            .set_limit(pipe, (session, channel), limit);
         let mut touched = Vec::new();
         self.unpark_channel(session, channel, &mut touched);
         for queue in touched {
@@ -187,7 +160,7 @@ impl SetMachine {
         budget: &mut usize,
         effects: &mut Effects,
     ) -> Vec<QueueId> {
-        let members = self.members_of(session, channel);
+        let members = self.context.consumers.members_of(session, channel);
         let deleted: Vec<QueueId> = members.iter().filter_map(|id| self.leave(*id)).collect();
         let mut touched = BTreeSet::new();
         for queue in &deleted {
@@ -197,33 +170,11 @@ impl SetMachine {
         for id in &members {
             self.release(*id, budget, &mut touched, effects);
         }
-        let to = channel.map_or((0, u16::MAX), |channel| (channel, channel));
-        let limits: Vec<_> = self
-            .context
-            .channels
-            .range((session, to.0)..=(session, to.1))
-            .map(|(k, _)| *k)
-            .collect();
-        for key in limits {
-            self.context.channels.remove(&key);
-        }
-        if channel.is_none() {
-            self.opened.retain(|(_, other)| *other != session);
-        }
+        self.context.consumers.close(session, channel);
         for queue in touched {
             self.dispatch(queue, effects);
         }
         deleted
-    }
-
-    /// Keeps a detached consumer beyond the end of its session, until its last lease ends.
-    fn outlive_session(&mut self, id: ConsumerId) {
-        if let Some(consumer) = self.context.consumers.get_mut(&id) {
-            self.members
-                .remove(&(consumer.session, consumer.channel, id));
-            (consumer.session, consumer.limited, consumer.is_get_holder) =
-                (SessionId(0), false, false);
-        }
     }
 
     fn release(
@@ -238,11 +189,11 @@ impl SetMachine {
         };
         touched.insert(consumer.queue);
         if consumer.keep_leases && !consumer.leases.is_empty() {
-            return self.outlive_session(id);
+            return self.context.consumers.outlive_session(id);
         }
         let read_only = consumer.read_only;
         // Only the first unsettled message counts as failed. The client was working on it, and the others were only prefetched.
-        let all_fail = consumer.is_get_holder
+        let all_fail = consumer.is_get_holder()
             || self
                 .context
                 .rules
@@ -282,7 +233,7 @@ impl SetMachine {
         }
         self.requeue_unsent(id, effects);
         if is_unfinished {
-            self.outlive_session(id);
+            self.context.consumers.outlive_session(id);
             self.return_credit(id, count, &mut Vec::new());
         } else {
             self.remove_consumer(id);

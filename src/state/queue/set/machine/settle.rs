@@ -4,6 +4,7 @@
 //! of one channel). The handling of returned messages is in queue.rs.
 
 use super::SetMachine;
+use crate::set::consumers::ConsumerStage;
 use crate::set::consumers::{Consumer, LeasedRun, TakenLeases, receiver_of};
 use crate::set::index::{Piece, Timer};
 use crate::set::model::{
@@ -87,12 +88,9 @@ impl SetMachine {
                 consumer
                     .leases
                     .push_extended(no, LeasedRun { deadline, ..lease });
-                QueueContext::arm(
-                    &mut self.context.timers,
-                    &mut consumer.armed,
-                    deadline,
-                    Timer::Leases(id),
-                );
+                self.context
+                    .deadlines
+                    .arm(&mut consumer.armed, deadline, Timer::Leases(id));
             }
             return;
         }
@@ -141,7 +139,7 @@ impl SetMachine {
             let end = claim.at.plus(Millis(limits::VISIBILITY_TIMEOUT_MS_MAX));
             *visibility = end.since(self.context.now).min(*visibility);
         }
-        if consumer.session != SessionId(0) && !matches!(outcome, Outcome::Extend { .. }) {
+        if consumer.session.is_some() && !matches!(outcome, Outcome::Extend { .. }) {
             effects.push(Effect::SettledByReceipt(id, no));
         }
         self.settle(id, no, no, outcome, effects);
@@ -172,12 +170,9 @@ impl SetMachine {
             taken.push(lease);
         }
         if let Some(next) = consumer.leases.earliest() {
-            QueueContext::arm(
-                &mut self.context.timers,
-                &mut consumer.armed,
-                next,
-                Timer::Leases(id),
-            );
+            self.context
+                .deadlines
+                .arm(&mut consumer.armed, next, Timer::Leases(id));
         }
         self.track_returned(id, &taken);
         let deleted_queue = if taken.is_empty() {
@@ -203,8 +198,8 @@ impl SetMachine {
         let close = match consumer.timeout_action.unwrap_or(config.timeout_action) {
             TimeoutAction::Nothing => return None,
             // A basic.get lease has no consumer to cancel, so its channel is closed.
-            TimeoutAction::Cancel if consumer.is_get_holder => true,
-            TimeoutAction::Cancel if !consumer.attached => return None,
+            TimeoutAction::Cancel if consumer.is_get_holder() => true,
+            TimeoutAction::Cancel if !consumer.is_subscribed() => return None,
             TimeoutAction::Cancel => false,
             TimeoutAction::Close => true,
         };
@@ -274,12 +269,10 @@ impl SetMachine {
             return;
         };
         consumer.unsettled -= count;
-        let (limited, session, channel) = (consumer.limited, consumer.session, consumer.channel);
+        let limited = consumer.limited_channel().filter(|_| count > 0);
         self.unpark(id, touched);
-        if limited && count > 0 {
-            if let Some(channel) = self.context.channels.get_mut(&(session, channel)) {
-                channel.unsettled = channel.unsettled.saturating_sub(count);
-            }
+        if let Some(key @ (session, channel)) = limited {
+            self.context.consumers.count_settled(key, count);
             self.unpark_channel(session, channel, touched);
         }
     }
@@ -290,7 +283,7 @@ impl SetMachine {
         channel: u16,
         touched: &mut Vec<QueueId>,
     ) {
-        for id in self.members_of(session, Some(channel)) {
+        for id in self.context.consumers.members_of(session, Some(channel)) {
             self.unpark(id, touched);
         }
     }
@@ -299,7 +292,7 @@ impl SetMachine {
         let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
         };
-        if !consumer.attached {
+        if !consumer.is_subscribed() {
             return;
         }
         if !touched.contains(&consumer.queue) {
@@ -320,18 +313,12 @@ impl SetMachine {
         }
     }
 
-    pub(super) fn members_of(&self, session: SessionId, channel: Option<u16>) -> Vec<ConsumerId> {
-        let (from, to) = channel.map_or((0, u16::MAX), |channel| (channel, channel));
-        let range = (session, from, ConsumerId(0))..=(session, to, ConsumerId(u64::MAX));
-        self.members.range(range).map(|(_, _, id)| *id).collect()
-    }
-
     /// Removes a cancelled consumer whose last lease has ended.
     pub(super) fn remove_if_idle(&mut self, id: ConsumerId) {
         let keeps_in_flight = !self.context.rules.include(OldRule::UnsentMessagesAreLost);
         let idle = |c: &Consumer| {
             let all_sent = !keeps_in_flight || c.in_flight.is_empty();
-            !c.attached && !c.is_get_holder && c.leases.is_empty() && all_sent
+            c.stage == ConsumerStage::Cancelled && c.leases.is_empty() && all_sent
         };
         if self.context.consumers.get(&id).is_some_and(idle) {
             self.remove_consumer(id);
@@ -343,14 +330,13 @@ impl SetMachine {
             return;
         };
         if let Some(at) = consumer.armed {
-            self.context.timers.remove(&(at, Timer::Leases(id)));
+            self.context.deadlines.remove(at, Timer::Leases(id));
         }
         for piece in consumer.in_flight.iter() {
             let count = u64::from(piece.run.count);
             self.context.live.remove(piece.run.first, count);
         }
-        self.members
-            .remove(&(consumer.session, consumer.channel, id));
+
         if let Some(queue) = self.queues.get_mut(&consumer.queue) {
             queue.remove_consumer(id);
         }

@@ -29,6 +29,7 @@
 //! Values are encoded in stored.rs, queues in queue/sections.rs, and pages in pages.rs.
 
 use super::{SetMachine, SnapshotError};
+use crate::set::consumers::Consumers;
 use crate::set::consumers::InFlightRuns;
 use crate::set::deduplication::ForwardedMessages;
 use crate::set::index::{IndexBudget, LiveMap, Pages, Relocation, StreamIndex, Timer};
@@ -79,11 +80,7 @@ impl SetMachine {
         context.now.put(&mut out);
         self.pipes.put(&mut out);
         self.queues.put(&mut out);
-        self.members.put(&mut out);
-        self.opened.put(&mut out);
-        self.moved.put(&mut out);
-        context.consumers.put(&mut out);
-        context.channels.put(&mut out);
+        context.consumers.put_around(&self.moved, &mut out);
         context.live.buckets().put(&mut out);
         let mut totals = context.totals;
         for word in totals.words() {
@@ -101,8 +98,7 @@ impl SetMachine {
                 consumer.in_flight.0.put(&mut out);
             }
             self.put_queues(QueueSection::RetentionAndDeduplication, &mut out);
-            context.garbage.put(&mut out);
-            context.garbage_armed.put(&mut out);
+            context.garbage.put_histories(&mut out);
         }
         if self.level() >= ClusterLevel::THIRD {
             self.put_readers(&mut out);
@@ -220,11 +216,7 @@ impl SetMachine {
         machine.context.now = Stored::get(from)?;
         machine.pipes = Stored::get(from)?;
         machine.queues = Stored::get(from)?;
-        machine.members = Stored::get(from)?;
-        machine.opened = Stored::get(from)?;
-        machine.moved = Stored::get(from)?;
-        machine.context.consumers = Stored::get(from)?;
-        machine.context.channels = Stored::get(from)?;
+        (machine.context.consumers, machine.moved) = Consumers::get_around(from)?;
         machine.context.live = LiveMap::from_buckets(Stored::get(from)?);
         for word in machine.context.totals.words() {
             *word = Stored::get(from)?;
@@ -246,17 +238,19 @@ impl SetMachine {
             consumer.in_flight = InFlightRuns(Stored::get(from)?);
         }
         self.get_queues(QueueSection::RetentionAndDeduplication, from)?;
-        self.context.garbage = Stored::get(from)?;
-        self.context.garbage_armed = Stored::get(from)?;
+        self.context.garbage.get_histories(from)?;
         let levels = self
             .queues
             .values()
             .flat_map(|queue| queue.backlog().levels());
         let retained =
             levels.filter_map(|level| level.history.as_ref().map(|history| &history.retained));
-        for (messages, bytes) in retained.chain(&self.context.garbage).map(StreamIndex::size) {
-            self.context.retained += messages;
-            self.context.retained_bytes += bytes;
+        for (messages, bytes) in retained
+            .chain(self.context.garbage.histories())
+            .map(StreamIndex::size)
+        {
+            self.context.retained.count += messages;
+            self.context.retained.bytes += bytes;
         }
         Ok(())
     }
@@ -342,7 +336,7 @@ impl SetMachine {
     }
 
     fn put_sixth(&self, out: &mut Vec<u8>) {
-        self.epochs.put(out);
+        self.pipes.put_epochs(out);
         self.put_queues(QueueSection::Partition, out);
         self.put_queues(QueueSection::DeduplicationGaps, out);
         self.put_queues(QueueSection::Pause, out);
@@ -358,7 +352,7 @@ impl SetMachine {
     }
 
     fn get_sixth(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        self.epochs = Stored::get(from)?;
+        self.pipes.get_epochs(from)?;
         self.get_queues(QueueSection::Partition, from)?;
         self.get_queues(QueueSection::DeduplicationGaps, from)?;
         self.get_queues(QueueSection::Pause, from)?;
@@ -384,7 +378,7 @@ impl SetMachine {
         self.put_dead_letter_details(out);
         self.put_queues(QueueSection::PoolTerms, out);
         self.put_queues(QueueSection::SortedPages, out);
-        self.context.purged_pages.put(out);
+        self.context.garbage.purged_pages().put(out);
         self.context.store.growth().put(out);
         self.required_epoch.put(out);
         self.context.unfinished.put(out);
@@ -411,7 +405,7 @@ impl SetMachine {
         self.get_dead_letter_details(from)?;
         self.get_queues(QueueSection::PoolTerms, from)?;
         self.get_queues(QueueSection::SortedPages, from)?;
-        self.context.purged_pages = Stored::get(from)?;
+        self.context.garbage.add_pages(Vec::get(from)?);
         self.context.store.get_mut().growth = Stored::get(from)?;
         self.required_epoch = Stored::get(from)?;
         self.context.unfinished = Stored::get(from)?;
@@ -434,11 +428,11 @@ impl SetMachine {
     }
 
     fn rearm(&mut self) {
-        let timers = &mut self.context.timers;
-        for (id, consumer) in &self.context.consumers {
+        let timers = &mut self.context.deadlines;
+        for (id, consumer) in self.context.consumers.iter() {
             timers.extend(consumer.armed.map(|at| (at, Timer::Leases(*id))));
         }
         timers.extend(self.queues.values().flat_map(|queue| queue.deadlines()));
-        timers.extend(self.context.garbage_armed.map(|at| (at, Timer::Garbage)));
+        timers.extend(self.context.garbage.deadline());
     }
 }

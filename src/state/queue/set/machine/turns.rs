@@ -19,7 +19,7 @@ impl SetMachine {
         );
         let owner = active
             .and_then(|active| consumers.get(&active))
-            .map(|active| active.session);
+            .and_then(|active| active.session);
         Some(
             active == Some(consumer)
                 || (owner == Some(session) && !consumers.contains_key(&consumer)),

@@ -16,7 +16,6 @@ use super::SetMachine;
 use crate::set::consumers::{PurgedMessages, RemainingLeases, TakenLeases, keys_of};
 use crate::set::index::Timer;
 use crate::set::model::{Command, Effects, OldRule, Outcome, Overflow, QueueConfig};
-use crate::set::queue::QueueContext;
 use leveret_base::{ConsumerId, QueueId};
 
 /// Each consumer may end this fraction of a step even if others have used the step up. A few leases therefore never wait.
@@ -128,12 +127,9 @@ impl SetMachine {
             if waiting.is_empty() {
                 self.context.unfinished.by_consumer.remove(&(queue, id));
                 if let Some(at) = consumer.leases.earliest() {
-                    QueueContext::arm(
-                        &mut self.context.timers,
-                        &mut consumer.armed,
-                        at,
-                        Timer::Leases(id),
-                    );
+                    self.context
+                        .deadlines
+                        .arm(&mut consumer.armed, at, Timer::Leases(id));
                 }
             }
             match (remaining.outcome, remaining.purged) {
@@ -206,7 +202,7 @@ impl SetMachine {
             self.context
                 .consumers
                 .get(id)
-                .is_some_and(|one| one.is_get_holder)
+                .is_some_and(|one| one.is_get_holder())
         };
         // The settlement of a `basic.get` holder may include the leases of other queues.
         if (config.dead_letters && unfinished.of_queue(queue).any(may_dead_letter))

@@ -5,7 +5,6 @@
 
 use super::command::Source;
 use super::deduplication::{ExportedKeys, OriginalPublish, WindowEntry};
-use super::delivery_limits::DeliveryLimit;
 use super::part::{PartStatus, PartSurvey};
 use leveret_base::coding::{Bits, DefaultIsNone, Fixed, PlusOne};
 use leveret_base::{ConsumerId, Millis, PipeId, Position, PositionRun, QueueId, fields, variants};

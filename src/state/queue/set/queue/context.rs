@@ -1,58 +1,68 @@
 //! The state that the queues of a broker set share.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
-use crate::set::consumers::{AnnotatedMessages, ChannelLimit, Consumer, UnfinishedSettlements};
+use crate::set::backlog::BacklogContext;
+use crate::set::consumers::{AnnotatedMessages, Consumers, UnfinishedSettlements};
 use crate::set::index::{
-    LiveMap, NEVER, PageAccess, PageRef, Piece, Run, SortedRuns, StreamIndex, Timer,
+    Deadlines, Garbage, LiveMap, PageAccess, Pages, Piece, RetainedSize, SortedRuns,
 };
-#[cfg(doc)]
-use crate::set::machine::SetMachine;
-use crate::set::model::{OldRule, Rules, SetTotals};
+
+use crate::set::model::{Rules, SetTotals};
 use crate::set::tier::TierState;
-use leveret_base::{ConsumerId, Millis, QueueId, SessionId};
+use leveret_base::{Millis, QueueId};
 
 /// The state shared by all queues of a broker set.
 pub(crate) struct QueueContext {
     pub rules: Rules,
     pub now: Millis,
-    pub consumers: BTreeMap<ConsumerId, Consumer>,
-    pub channels: BTreeMap<(SessionId, u16), ChannelLimit>,
+    pub consumers: Consumers,
     pub live: LiveMap,
     pub tier: TierState,
     pub totals: SetTotals,
-    pub timers: BTreeSet<(Millis, Timer)>,
+    pub deadlines: Deadlines,
     pub store: PageAccess,
-    /// Number of retained messages in all queues. `retained_bytes` is their body size.
-    pub retained: u64,
-    pub retained_bytes: u64,
-    /// Retained messages that are no longer needed, and are released incrementally.
-    pub garbage: Vec<StreamIndex>,
-    /// The pages of purged messages, which are released incrementally too.
-    pub purged_pages: VecDeque<PageRef>,
+    pub retained: RetainedSize,
+    pub garbage: Garbage,
     pub unfinished: UnfinishedSettlements,
-    /// The deadline of the timer that continues all three, and the paging of indexes.
-    pub garbage_armed: Option<Millis>,
+
     pub annotations: AnnotatedMessages,
     /// The streams whose readers must be woken. This is not replicated state.
     pub appended_streams: BTreeSet<QueueId>,
 }
 
 impl QueueContext {
-    /// Makes sure the timer fires at `at` or before.
-    pub fn arm(
-        timers: &mut BTreeSet<(Millis, Timer)>,
-        armed: &mut Option<Millis>,
-        at: Millis,
-        timer: Timer,
-    ) {
-        if at == NEVER || armed.is_some_and(|old| old <= at) {
-            return;
+    pub fn new(pages: Box<dyn Pages>) -> Self {
+        Self {
+            rules: Rules::INITIAL,
+            now: Millis(0),
+            consumers: Consumers::default(),
+            live: LiveMap::default(),
+            tier: TierState::default(),
+            totals: SetTotals::default(),
+            deadlines: Deadlines::default(),
+            store: PageAccess::new(pages),
+            retained: RetainedSize::default(),
+            garbage: Garbage::default(),
+            unfinished: UnfinishedSettlements::default(),
+            annotations: AnnotatedMessages::default(),
+            appended_streams: BTreeSet::new(),
         }
-        if let Some(old) = armed.replace(at) {
-            timers.remove(&(old, timer));
+    }
+
+    /// Lends a backlog the part that it may change.
+    #[inline]
+    pub fn backlog(&mut self) -> BacklogContext<'_> {
+        BacklogContext {
+            rules: self.rules,
+            now: self.now,
+            live: &mut self.live,
+            totals: &mut self.totals,
+            retained: &mut self.retained,
+            store: &mut self.store,
+            garbage: &mut self.garbage,
+            deadlines: &mut self.deadlines,
         }
-        timers.insert((at, timer));
     }
 
     /// Releases a run's reference to its log entry, without any other change.
@@ -61,26 +71,6 @@ impl QueueContext {
         self.live.remove(piece.run.first, count);
     }
 
-    pub(crate) fn priority_of(&self, id: ConsumerId) -> i32 {
-        self.consumers
-            .get(&id)
-            .map_or(0, |consumer| consumer.priority)
-    }
-
-    pub(crate) fn capacity(&self, consumer: &Consumer) -> u64 {
-        let credit = consumer.available_credit();
-        if !consumer.limited || consumer.no_ack {
-            return credit;
-        }
-        self.channels
-            .get(&(consumer.session, consumer.channel))
-            .map_or(credit, |c| {
-                credit.min(u64::from(c.limit).saturating_sub(c.unsettled))
-            })
-    }
-}
-
-impl QueueContext {
     /// Releases the references of runs that are being dropped.
     pub(crate) fn release_runs(&mut self, runs: &SortedRuns) {
         runs.in_memory()
@@ -88,101 +78,34 @@ impl QueueContext {
         // A purged page releases all the messages that it lists.
         runs.taken()
             .for_each(|run| self.live.add(run.first, run.count.into()));
-        self.purged_pages.extend(runs.pages());
-    }
-}
-
-impl QueueContext {
-    /// Releases a retained run.
-    pub fn release_retained(&mut self, run: &Run) {
-        let count = u64::from(run.count);
-        self.live.remove(run.first, count);
-        self.retained -= count;
-        self.retained_bytes -= run.bytes();
-    }
-
-    /// Schedules retained runs that are no longer needed for release in later steps.
-    pub fn add_garbage(&mut self, retained: StreamIndex) {
-        if retained.since().is_some() {
-            self.garbage.push(retained);
-            self.arm_garbage_timer();
-        }
+        self.garbage.add_pages(runs.pages().copied());
     }
 
     pub fn arm_garbage_timer(&mut self) {
-        let at = self.now.plus(Millis(1));
-        Self::arm(
-            &mut self.timers,
-            &mut self.garbage_armed,
-            at,
-            Timer::Garbage,
-        );
+        self.garbage.arm(self.now, &mut self.deadlines);
     }
 
-    /// Releases the messages of up to `max` purged pages.
-    pub fn release_purged_pages(&mut self, max: usize) {
-        let (store, count) = (self.store.get_mut(), self.purged_pages.len().min(max));
-        for page in self.purged_pages.drain(..count) {
-            for run in store.read(page.id) {
-                self.live.remove(run.first, u64::from(run.count));
-            }
-            store.discard(page.id);
-        }
-        self.purged_pages
-            .iter()
-            .take(2 * PAGES_PER_ENTRY_MAX)
-            .for_each(|page| store.pages.prefetch(page.id));
-    }
-
-    /// Releases a few purged pages, and up to `budget` retained runs.
+    /// Handles the garbage timer, within a `budget` of retained runs.
     pub fn collect_garbage(&mut self, budget: &mut usize) {
-        self.garbage_armed = None;
-        self.release_purged_pages(PAGES_PER_ENTRY_MAX);
-        if !self.purged_pages.is_empty() {
+        if self.garbage.collect(
+            budget,
+            &mut self.retained,
+            &mut self.live,
+            self.store.get_mut(),
+        ) {
             self.arm_garbage_timer();
         }
-        while let Some(mut retained) = self.garbage.pop() {
-            while *budget > 0
-                && let Some(span) = retained.front(self.store.get_mut())
-            {
-                *budget -= 1;
-                retained.advance(span.run.count);
-                self.release_retained(&span.run);
-            }
-            if retained.since().is_some() {
-                self.add_garbage(retained);
-                return;
-            }
-        }
     }
-}
 
-impl QueueContext {
-    /// Returns the number of runs that one command or timer may settle, or drop from a full queue.
-    pub(crate) fn step_runs(&mut self) -> usize {
-        if self.rules.include(OldRule::StepsAreUnlimited) {
-            return usize::MAX;
-        }
-        self.store.get_mut().pages.budget().step_runs
+    /// See [`BacklogContext::step_runs`].
+    pub fn step_runs(&mut self) -> usize {
+        self.backlog().step_runs()
     }
-}
 
-impl QueueContext {
-    pub(crate) fn signal_turn(&mut self, queue: QueueId) {
+    pub fn signal_turn(&mut self, queue: QueueId) {
         self.appended_streams.insert(turn_signal(queue));
     }
-}
 
-/// The most purged pages that one entry releases.
-const PAGES_PER_ENTRY_MAX: usize = 4;
-
-/// Returns the ID that [`SetMachine::take_appended_streams`] has when a queue's turn may have changed. No queue has it.
-#[must_use]
-pub fn turn_signal(queue: QueueId) -> QueueId {
-    QueueId(!queue.0)
-}
-
-impl QueueContext {
     /// Returns the sums over all queues.
     pub(crate) fn gauges(&mut self) -> [&mut u64; 8] {
         let [
@@ -201,8 +124,14 @@ impl QueueContext {
             ready_bytes,
             unsettled,
             unsettled_bytes,
-            &mut self.retained,
-            &mut self.retained_bytes,
+            &mut self.retained.count,
+            &mut self.retained.bytes,
         ]
     }
+}
+
+/// Returns the ID that [`take_appended_streams`](crate::set::SetMachine::take_appended_streams) has when a queue's turn may have changed. No queue has it.
+#[must_use]
+pub fn turn_signal(queue: QueueId) -> QueueId {
+    QueueId(!queue.0)
 }

@@ -94,7 +94,10 @@ impl Queue {
             } else {
                 (self.recipient(id, among, context), 1)
             };
-            let Some(piece) = self.backlog.take_next(level, max, &self.config, context) else {
+            let Some(piece) =
+                self.backlog
+                    .take_next(level, max, &self.config, &mut context.backlog())
+            else {
                 break;
             };
             if among == Recipients::Workers {
@@ -102,7 +105,7 @@ impl Queue {
             }
             self.deliver(id, piece, None, context, effects);
             if !alone {
-                self.subscribers.rotate(context.priority_of(id));
+                self.subscribers.rotate(context.consumers.priority_of(id));
             }
         }
     }
@@ -130,7 +133,7 @@ impl Queue {
                 }
             }
             budget = budget.checked_sub(1)?;
-            let piece = self.backlog.take(level, u64::MAX, context)?;
+            let piece = self.backlog.take(level, u64::MAX, &mut context.backlog())?;
             if has_expired {
                 self.dead_letter(piece, DeathReason::Expired, context, effects);
             } else {
@@ -180,7 +183,7 @@ impl Queue {
             self.take_tokens(&part, context);
             self.deliver(id, part, None, context, effects);
             if !alone {
-                self.subscribers.rotate(context.priority_of(id));
+                self.subscribers.rotate(context.consumers.priority_of(id));
             }
             if all {
                 return None;
@@ -206,7 +209,7 @@ impl Queue {
             self.dispatch_stream(context, effects);
             return;
         }
-        self.backlog.refill_buckets(context);
+        self.backlog.refill_buckets(&mut context.backlog());
         self.deliver_backlog(Recipients::Workers, context, effects);
         if self.movers.is_some() && self.limits_workers() {
             self.backlog.ignore_locks(true);
@@ -248,7 +251,7 @@ impl Queue {
     }
 
     /// Returns whether the queue may be longer than its limit, because of a rescue, a requeue or a drop that takes several entries.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "sim"))]
     pub fn may_exceed_limit(&self, context: &QueueContext) -> bool {
         let continues = self
             .timers
@@ -303,7 +306,10 @@ impl Queue {
 
             let size = head.map_or(1, |piece| u64::from(piece.run.size)).max(1);
             let over = over.max(over_bytes.div_ceil(size)).clamp(1, max);
-            let Some(piece) = self.backlog.take_regular(level, over, context) else {
+            let Some(piece) = self
+                .backlog
+                .take_regular(level, over, &mut context.backlog())
+            else {
                 return;
             };
             self.dead_letter(piece, DeathReason::MaxLen, context, effects);
@@ -315,9 +321,9 @@ impl Queue {
             if self.backlog.levels()[level].is_empty() {
                 continue;
             }
-            let head = self
-                .backlog
-                .expiring_head(level as u8, &self.config, context);
+            let head =
+                self.backlog
+                    .expiring_head(level as u8, &self.config, &mut context.backlog());
             if let Some(piece) = head {
                 let at = piece.run.expires_at;
                 self.arm(QueueTimer::MessageExpiry, at, context);
@@ -427,18 +433,11 @@ impl Queue {
         if read_only {
             return delivery;
         }
-        QueueContext::arm(
-            &mut context.timers,
-            &mut consumer.armed,
-            deadline,
-            Timer::Leases(id),
-        );
-        if consumer.limited
-            && let Some(channel) = context
-                .channels
-                .get_mut(&(consumer.session, consumer.channel))
-        {
-            channel.unsettled += count;
+        context
+            .deadlines
+            .arm(&mut consumer.armed, deadline, Timer::Leases(id));
+        if let Some(channel) = consumer.limited_channel() {
+            context.consumers.count_leased(channel, count);
         }
         self.begin_lease(id, &piece, context);
         if !self.holders.contains(&id) {
@@ -459,7 +458,9 @@ impl Queue {
             return None;
         }
         let level = self.next_priority(context, effects)?;
-        let piece = self.backlog.take_next(level, 1, &self.config, context)?;
+        let piece = self
+            .backlog
+            .take_next(level, 1, &self.config, &mut context.backlog())?;
         self.take_tokens(&piece, context);
         if let Some(holder) = context.consumers.get_mut(&id) {
             holder.no_ack = no_ack;

@@ -62,9 +62,12 @@ impl Queue {
     }
 
     pub fn cache(&mut self, key: CachedKey, context: &mut QueueContext) {
-        self.exchange_caches
-            .get_or_insert_default()
-            .insert(key, context);
+        self.exchange_caches.get_or_insert_default().insert(
+            key,
+            context.now,
+            context.rules,
+            context.store.get_mut(),
+        );
     }
 
     pub(super) fn export_keys(&self, from: KeyCursor, now: Millis) -> ExportedKeys {

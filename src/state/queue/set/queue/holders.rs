@@ -39,7 +39,7 @@ impl Queue {
     /// Selects the active consumer, after a consumer was added or removed.
     pub(super) fn elect_active(&mut self, context: &QueueContext) {
         self.subscribers
-            .elect(&self.config, |id| context.priority_of(id));
+            .elect(&self.config, |id| context.consumers.priority_of(id));
     }
 
     /// Detaches a consumer. Its leases remain.

@@ -78,7 +78,9 @@ impl Queue {
     /// Returns the level and the run to deliver next, ignoring expiry.
     #[inline]
     pub(super) fn released_head(&mut self, context: &mut QueueContext) -> Option<(u8, Piece)> {
-        let (level, head) = self.backlog.next_head(&self.config, context)?;
+        let (level, head) = self
+            .backlog
+            .next_head(&self.config, &mut context.backlog())?;
         if !self.withholds(&head) || self.is_wholly_held() {
             return Some((level, head));
         }
@@ -92,7 +94,7 @@ impl Queue {
             Some((
                 level,
                 self.backlog
-                    .head(level, context)
+                    .head(level, &mut context.backlog())
                     .filter(|head| !self.withholds(head))?,
             ))
         })
@@ -236,7 +238,7 @@ impl Queue {
         is_leaving: impl Fn(u32) -> bool,
         context: &mut QueueContext,
     ) -> Option<Vec<u32>> {
-        let mut groups = self.backlog.groups_before(end, context)?;
+        let mut groups = self.backlog.groups_before(end, &mut context.backlog())?;
         let holders = self
             .holders
             .iter()

@@ -161,7 +161,7 @@ impl Queue {
                     self.backlog.remove_sorted(
                         (record.level, record.group),
                         record.position,
-                        context,
+                        &mut context.backlog(),
                     )?,
                     None,
                 )),

@@ -8,7 +8,7 @@ use super::timers::QueueTimer;
 use super::tracked::TrackedMessages;
 use crate::set::model::{Effect, Effects, OldRule, QueueConfig};
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, PipeId, limits};
+use leveret_base::{Millis, PipeId};
 
 /// A queue that stays after its `x-expires` has passed is checked again at this interval.
 const EXPIRY_RETRY: Millis = Millis(1_000);
@@ -133,7 +133,7 @@ impl Queue {
         let count = pooled + self.purge(context);
         self.discard_history(context);
         self.purge_delayed(context);
-        self.backlog.convert_buckets(None, context);
+        self.backlog.convert_buckets(None, &mut context.backlog());
         for mut cache in self
             .exchange_caches
             .take()
@@ -144,8 +144,8 @@ impl Queue {
         }
         self.retained_topics()
             .for_each(|topic| context.live.remove(topic.position, 1));
-        for deadline in self.deadlines() {
-            context.timers.remove(&deadline);
+        for (at, timer) in self.deadlines() {
+            context.deadlines.remove(at, timer);
         }
         context.totals.queues -= 1;
         context.totals.consumers -= self.subscribers.attached().len() as u64;

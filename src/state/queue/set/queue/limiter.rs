@@ -107,7 +107,8 @@ impl Queue {
         if let Some(rate) = self.config.limits.queue.rate {
             limiter.bucket.take(piece.run.count, rate, context.now);
         }
-        self.backlog.take_group_tokens(piece, context);
+        self.backlog
+            .take_group_tokens(piece, &mut context.backlog());
     }
 
     /// Notes that a run begins or ends its delay.
@@ -161,7 +162,8 @@ impl Queue {
     /// Follows a new configuration.
     pub(super) fn change_limits(&mut self, old: DeliveryLimits, context: &mut QueueContext) {
         let new = self.config.limits;
-        self.backlog.convert_buckets(new.group.rate, context);
+        self.backlog
+            .convert_buckets(new.group.rate, &mut context.backlog());
         self.backlog.configure_groups(&self.config);
         self.limiter = new
             .is_set()
@@ -192,7 +194,7 @@ impl Queue {
         if !self.backlog.is_empty()
             && let Some(at) = token
                 .into_iter()
-                .chain(self.backlog.next_group_event(context))
+                .chain(self.backlog.next_group_event(&mut context.backlog()))
                 .min()
         {
             self.arm(QueueTimer::Limits, at, context);

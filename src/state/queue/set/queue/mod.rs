@@ -58,6 +58,7 @@ use self::subscribers::Subscribers;
 pub(crate) use self::timers::QueueTimer;
 use self::timers::QueueTimers;
 use self::tracked::TrackedMessages;
+#[cfg(test)]
 pub(crate) use self::tracking::NAMES_MAX;
 use self::tracking::StreamTracking;
 pub use self::tracking::stream_publisher_source;
@@ -210,7 +211,7 @@ impl Queue {
         self.deduplication = None;
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "sim"))]
     pub fn readers(&self) -> &HistoryReaders {
         &self.readers
     }
@@ -274,17 +275,17 @@ impl Queue {
     /// Appends a new run to its priority level, or to the stream.
     pub fn push(&mut self, piece: Piece, context: &mut QueueContext) {
         if self.is_stream() {
-            self.backlog.count_in(&piece, context);
+            self.backlog.count_in(&piece, &mut context.backlog());
             self.append(piece.run, context);
         } else {
-            self.backlog.push(piece, context);
+            self.backlog.push(piece, &mut context.backlog());
         }
     }
 
     /// Puts a previously delivered run back at its original position.
     pub fn put_back(&mut self, piece: Piece, context: &mut QueueContext) {
         self.tracked.mark_waiting(&piece, Millis(0));
-        self.backlog.put_back(piece, context);
+        self.backlog.put_back(piece, &mut context.backlog());
     }
 
     /// Drops heads of all levels that expired at or before `at`, at most `budget` runs.
@@ -297,14 +298,16 @@ impl Queue {
     ) {
         for level in (0..self.backlog.levels().len()).rev() {
             while *budget > 0 {
-                let head = self
-                    .backlog
-                    .expiring_head(level as u8, &self.config, context);
+                let head =
+                    self.backlog
+                        .expiring_head(level as u8, &self.config, &mut context.backlog());
                 let Some(head) = head.filter(|piece| piece.run.expires_at <= at) else {
                     break;
                 };
                 *budget -= 1;
-                let piece = self.backlog.take_head(head, u64::MAX, context);
+                let piece = self
+                    .backlog
+                    .take_head(head, u64::MAX, &mut context.backlog());
                 self.dead_letter(piece, DeathReason::Expired, context, effects);
             }
         }
@@ -475,7 +478,11 @@ impl Queue {
 
     /// The number of ready messages, or 0 if none can be delivered.
     pub fn deliverable(&mut self, context: &mut QueueContext) -> u64 {
-        if (self.backlog.is_sorted() && self.backlog.next_head(&self.config, context).is_none())
+        if (self.backlog.is_sorted()
+            && self
+                .backlog
+                .next_head(&self.config, &mut context.backlog())
+                .is_none())
             || self.allowance(context) == 0
             || self.is_stopped()
             || self.awaits_release(context)
@@ -510,7 +517,7 @@ impl Queue {
 
     /// Makes sure that the timer fires at `at` or before.
     pub fn arm(&mut self, timer: QueueTimer, at: Millis, context: &mut QueueContext) {
-        self.timers.arm(&mut context.timers, self.id, timer, at);
+        self.timers.arm(&mut context.deadlines, self.id, timer, at);
     }
 
     pub fn timer_fired(&mut self, timer: QueueTimer) {

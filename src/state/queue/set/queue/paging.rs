@@ -2,10 +2,8 @@
 
 use super::Queue;
 use super::context::QueueContext;
-use super::dead_letters::DeadLetters;
-use crate::set::backlog::GroupBuckets;
 use crate::set::index::{DueKey, LostPages, PageContext, PageRef, SortedRuns, TimedTable};
-use crate::set::model::{Effects, ExchangeCache, Overflow, QueueLoss};
+use crate::set::model::{Effects, Overflow, QueueLoss};
 
 /// An index of a queue, or a region of one. Those of the backlog have the index of their priority level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -133,7 +131,7 @@ impl Queue {
                 stream.size()
             });
             self.backlog
-                .give_up_pages(lost, of_stream.unwrap_or_default(), context);
+                .give_up_pages(lost, of_stream.unwrap_or_default(), &mut context.backlog());
             messages += self.delayed.give_up_pages(lost, context.store.get_mut());
             self.recount_leases(context);
         }

@@ -4,6 +4,7 @@ use super::Queue;
 use super::context::QueueContext;
 use super::lifecycle::Abandonment;
 use super::transfer_history::TransferHistory;
+use crate::set::consumers::Consumer;
 use crate::set::deduplication::ForwardedMessages;
 use crate::set::model::{ConsumerChannel, Effects, Overflow, PartChange, PartStatus, Reply};
 use leveret_base::{ConsumerId, Position, fields};
@@ -177,7 +178,7 @@ impl Queue {
             delayed: self.delayed.count(),
             dead_letters: self.dead_letters.count(),
             retained: self.backlog.retained_count(),
-            active: active.map(|consumer| (consumer.session, consumer.channel)),
+            active: active.and_then(Consumer::channel_key),
             pause: self.config.pause,
         }
     }
@@ -185,7 +186,7 @@ impl Queue {
     fn consumer_on(&self, channel: ConsumerChannel, context: &QueueContext) -> Option<ConsumerId> {
         self.subscribers.attached().iter().copied().find(|id| {
             let consumer = context.consumers.get(id);
-            consumer.is_some_and(|consumer| (consumer.session, consumer.channel) == channel)
+            consumer.is_some_and(|consumer| consumer.channel_key() == Some(channel))
         })
     }
 }

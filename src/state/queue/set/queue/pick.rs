@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Queue;
 use super::context::QueueContext;
-use crate::set::backlog::{History, ReadyIndex, Replay};
+use crate::set::backlog::{History, ReadyIndex};
 use crate::set::index::{NEVER, PageContext, Piece, Run, SortedRuns};
 use leveret_base::{Millis, Position};
 
@@ -214,12 +214,16 @@ impl Queue {
                 self.tracked.mark_picked(position, due);
             }
             Location::Returned => {
-                _ = self
-                    .backlog
-                    .remove_sorted((piece.level, piece.run.group), position, context)
+                _ = self.backlog.remove_sorted(
+                    (piece.level, piece.run.group),
+                    position,
+                    &mut context.backlog(),
+                )
             }
-            Location::Replay => self.backlog.remove_replayed(piece, context),
-            Location::Undelivered => self.backlog.remove_undelivered(piece, context),
+            Location::Replay => self.backlog.remove_replayed(piece, &mut context.backlog()),
+            Location::Undelivered => self
+                .backlog
+                .remove_undelivered(piece, &mut context.backlog()),
         }
     }
 }

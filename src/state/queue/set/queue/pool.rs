@@ -84,7 +84,7 @@ impl Queue {
     ) {
         let first = no;
         let is_valid = context.consumers.get(&id).is_some_and(|one| {
-            let takes_leases = one.is_get_holder || !(one.no_ack || one.read_only);
+            let takes_leases = one.is_get_holder() || !(one.no_ack || one.read_only);
             one.queue == self.id && one.next_no <= no && takes_leases && !one.is_closed()
         });
         while count > 0
@@ -94,7 +94,7 @@ impl Queue {
             pool.mark_used(context);
             if let Some(consumer) = context.consumers.get_mut(&id).filter(|_| is_valid) {
                 consumer.next_no = no;
-                if consumer.is_get_holder {
+                if consumer.is_get_holder() {
                     consumer.no_ack = no_ack;
                     self.touch(context);
                     self.count_get(no_ack, context);
@@ -114,7 +114,7 @@ impl Queue {
         } else if let Some(holder) = context
             .consumers
             .get_mut(&id)
-            .filter(|one| is_valid && one.is_get_holder)
+            .filter(|one| is_valid && one.is_get_holder())
         {
             // The pool was closed first. The client holds this number, so it must not be used again.
             holder.next_no = no.saturating_add(1);
@@ -135,15 +135,16 @@ impl Queue {
         while !self.backlog.is_empty()
             && let Some((at, max)) = self.pool_to_fill(context)
             && let Some(level) = self.next_priority(context, effects)
-            && let Some(head) = self.backlog.head(level, context)
+            && let Some(head) = self.backlog.head(level, &mut context.backlog())
         {
             if !self.may_pool(level, &head, context) {
                 return self.recall_pools(|_| true, context, effects);
             }
             let piece = if context.rules.include(OldRule::OnePoolForPlainQueues) {
-                self.backlog.take(level, max, context)
+                self.backlog.take(level, max, &mut context.backlog())
             } else {
-                self.backlog.take_next(level, max, &self.config, context)
+                self.backlog
+                    .take_next(level, max, &self.config, &mut context.backlog())
             };
             let Some(piece) = piece else { return };
             let pool = &mut self.pools.all[at];
@@ -264,7 +265,7 @@ impl Queue {
             let until = *pool
                 .recalled
                 .insert(context.now.plus(Millis(limits::RECALL_WAIT_MS)));
-            context.timers.insert((until, Timer::PoolRecall(self.id)));
+            context.deadlines.insert(until, Timer::PoolRecall(self.id));
             effects.push(Effect::Recalled(pool.id));
         }
     }
@@ -321,7 +322,7 @@ impl Queue {
                 .recalled
                 .filter(|until| self.pools.deadlines().all(|other| other != *until))
             {
-                context.timers.remove(&(until, Timer::PoolRecall(self.id)));
+                context.deadlines.remove(until, Timer::PoolRecall(self.id));
             }
             effects.push(Effect::Cancelled(pool.id));
             // Clients may hold pooled numbers whose claims have not arrived.

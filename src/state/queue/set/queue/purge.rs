@@ -1,5 +1,5 @@
 //! Removes a queue's waiting messages for a [purge](crate::set::machine::purge) or a deletion. The messages in pages are left to
-//! [`QueueContext::purged_pages`].
+//! the [garbage](crate::set::index::Garbage).
 
 use super::Queue;
 use super::context::QueueContext;
@@ -13,9 +13,9 @@ impl Queue {
         if let Some(stream) = &mut self.stream {
             let live = &mut context.live;
             let pages = stream.drain(|run| live.remove(run.first, u64::from(run.count)));
-            context.purged_pages.extend(pages);
+            context.garbage.add_pages(pages);
         }
-        for returned in self.backlog.purge(context) {
+        for returned in self.backlog.purge(&mut context.backlog()) {
             self.release(&returned, context);
         }
         self.purge_keys(context);
@@ -29,7 +29,7 @@ impl Queue {
         self.clear_keys(context.store.get_mut());
         self.release(delayed.runs(), context);
         self.timers
-            .disarm(&mut context.timers, self.id, QueueTimer::Delayed);
+            .disarm(&mut context.deadlines, self.id, QueueTimer::Delayed);
     }
 
     fn release(&mut self, runs: &SortedRuns, context: &mut QueueContext) {

@@ -30,7 +30,7 @@ impl Queue {
         {
             let until = context.now.plus(Millis(limits::RECALL_WAIT_MS));
             self.recalls.wait_for(id, until);
-            context.timers.insert((until, Timer::Recall(self.id)));
+            context.deadlines.insert(until, Timer::Recall(self.id));
         }
     }
 
@@ -66,9 +66,9 @@ impl Queue {
             && capacity > 0
             && let Some(level) = self.next_priority(context, effects)
             && self.config.allows_reserving(level)
-            && let Some(piece) = self
-                .backlog
-                .take_next(level, capacity, &self.config, context)
+            && let Some(piece) =
+                self.backlog
+                    .take_next(level, capacity, &self.config, &mut context.backlog())
         {
             self.deliver(id, piece, None, context, effects);
         }

@@ -37,12 +37,12 @@ impl HistoryReaders {
         self.offsets.keys()
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "sim"))]
     pub fn is_waiting(&self, id: ConsumerId) -> bool {
         self.waiting.contains(&id)
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "sim"))]
     pub fn has_runnable(&self) -> bool {
         !self.runnable.is_empty()
     }

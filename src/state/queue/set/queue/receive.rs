@@ -58,7 +58,7 @@ impl Queue {
         let mut budget = limits::DEADLINES_PER_APPLY_MAX;
         // This also runs after the last message, so that expired messages behind it do not count as ready.
         while let Some(level) = self.next_priority(context, effects) {
-            let Some(head) = self.backlog.head(level, context) else {
+            let Some(head) = self.backlog.head(level, &mut context.backlog()) else {
                 break;
             };
             let limit = self.config.receive_limit;
@@ -68,7 +68,7 @@ impl Queue {
                     return (runs, unfinished);
                 }
                 budget -= 1;
-                if let Some(piece) = self.backlog.take(level, u64::MAX, context) {
+                if let Some(piece) = self.backlog.take(level, u64::MAX, &mut context.backlog()) {
                     self.dead_letter(piece, DeathReason::DeliveryLimit, context, effects);
                 }
                 continue;
@@ -78,10 +78,12 @@ impl Queue {
             if remaining.min(fits) == 0 {
                 break;
             }
-            let Some(mut piece) =
-                self.backlog
-                    .take_next(level, remaining.min(fits), &self.config, context)
-            else {
+            let Some(mut piece) = self.backlog.take_next(
+                level,
+                remaining.min(fits),
+                &self.config,
+                &mut context.backlog(),
+            ) else {
                 break;
             };
             self.backlog.set_receiving_group(Some(piece.run.group));
@@ -107,7 +109,9 @@ impl Queue {
     /// Deletes a returned message, whether it is ready or delayed.
     pub fn delete_waiting(&mut self, position: Position, due: Millis, context: &mut QueueContext) {
         let piece = match due {
-            Millis(0) => self.backlog.remove_returned(position, context),
+            Millis(0) => self
+                .backlog
+                .remove_returned(position, &mut context.backlog()),
             due => self.take_delayed(due, position, context),
         };
         let Some(piece) = piece else { return };

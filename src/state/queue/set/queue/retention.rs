@@ -6,16 +6,16 @@ use super::Queue;
 use super::context::QueueContext;
 use super::stream_rules::retention_slack;
 use super::timers::QueueTimer;
-use crate::set::consumers::Consumer;
 use crate::set::index::{PageContext, Piece};
 use crate::set::model::{OldRule, Reply, Rewind, Rules};
-use leveret_base::{ConsumerId, Millis};
+use leveret_base::Millis;
 
 impl Queue {
     pub fn rewind(&mut self, to: Rewind, dry_run: bool, context: &mut QueueContext) -> Reply {
         let outstanding =
             self.outstanding(&context.consumers, context.rules, context.store.get_mut());
-        self.backlog.rewind(to, dry_run, outstanding, context)
+        self.backlog
+            .rewind(to, dry_run, outstanding, &mut context.backlog())
     }
 
     /// Retains a run that becomes visible for the first time.
@@ -23,7 +23,7 @@ impl Queue {
         let Some(retain) = self.config.retain.filter(|_| !self.is_stream()) else {
             return;
         };
-        self.backlog.retain(piece, context);
+        self.backlog.retain(piece, &mut context.backlog());
         self.readers.wake();
         if self.timers.due(QueueTimer::Retention).is_none() {
             let at = context
@@ -37,7 +37,7 @@ impl Queue {
     /// Returns the history offsets of the leased, pooled, delayed and returned messages, by priority level. O(those messages).
     pub fn outstanding(
         &self,
-        consumers: &BTreeMap<ConsumerId, Consumer>,
+        consumers: &crate::set::consumers::Consumers,
         rules: Rules,
         store: &mut PageContext,
     ) -> BTreeMap<u8, BTreeMap<u64, (u32, u32)>> {
@@ -71,7 +71,8 @@ impl Queue {
     /// Drops up to `budget` retained runs that are older than `x-rewind`.
     pub fn expire_history(&mut self, budget: &mut usize, context: &mut QueueContext) {
         if let Some(retain) = self.config.retain {
-            self.backlog.expire_history(retain, budget, context);
+            self.backlog
+                .expire_history(retain, budget, &mut context.backlog());
             self.arm_retention_timer(*budget == 0, context);
         }
     }
@@ -95,8 +96,8 @@ impl Queue {
 
     /// Stops retaining messages.
     pub fn discard_history(&mut self, context: &mut QueueContext) {
-        self.backlog.discard_history(context);
+        self.backlog.discard_history(&mut context.backlog());
         self.timers
-            .disarm(&mut context.timers, self.id, QueueTimer::Retention);
+            .disarm(&mut context.deadlines, self.id, QueueTimer::Retention);
     }
 }

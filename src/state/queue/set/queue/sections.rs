@@ -5,16 +5,13 @@ use std::sync::Arc;
 
 use super::Queue;
 use super::context::QueueContext;
-use super::movers::Movers;
 use super::overhead::RecentOverhead;
 use super::part::PartFlags;
-use super::pool::Pool;
 use super::timers::QueueTimer;
-use super::tracking::StreamTracking;
 use crate::set::backlog::Backlog;
-use crate::set::deduplication::{DeduplicationWindow, ExchangeCaches};
+use crate::set::deduplication::DeduplicationWindow;
 use crate::set::index::Piece;
-use crate::set::model::{DeliveryLimits, PauseState, QueueConfig};
+use crate::set::model::{PauseState, QueueConfig};
 use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{ConsumerId, Millis};
 

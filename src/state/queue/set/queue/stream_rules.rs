@@ -76,7 +76,7 @@ impl Queue {
                 stream.add_waiting(id);
                 return;
             }
-            let credit = context.capacity(consumer);
+            let credit = context.consumers.capacity(consumer);
             let found = match credit {
                 0 => None,
                 _ => stream.find(at, context.store.get_mut()),
@@ -161,7 +161,7 @@ impl Queue {
         stream.advance(count);
         context.live.remove(run.first, u64::from(count));
         let piece = Piece::new(run, 0);
-        self.backlog.count_out(&piece, context);
+        self.backlog.count_out(&piece, &mut context.backlog());
     }
 
     fn arm_age_timer(

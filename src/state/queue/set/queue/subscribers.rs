@@ -148,7 +148,7 @@ impl Subscribers {
     ) -> Option<(ConsumerId, u64, bool)> {
         if config.single_active {
             let id = self.sole(config)?;
-            let capacity = context.capacity(
+            let capacity = context.consumers.capacity(
                 context
                     .consumers
                     .get(&id)
@@ -160,13 +160,12 @@ impl Subscribers {
             let mut at = 0;
             while let Some(&id) = ring.get(at) {
                 let consumer = context.consumers.get(&id);
-                let capacity = consumer.map_or(0, |one| context.capacity(one));
+                let capacity = consumer.map_or(0, |one| context.consumers.capacity(one));
                 if capacity == 0 {
                     ring.remove(at);
-                    context
-                        .consumers
-                        .entry(id)
-                        .and_modify(|one| one.parked = true);
+                    if let Some(consumer) = context.consumers.get_mut(&id) {
+                        consumer.parked = true;
+                    }
                 } else if consumer.is_some_and(|one| is_eligible(id, one)) {
                     ring.swap(0, at);
                     return Some((id, capacity, ring.len() == 1));
@@ -186,13 +185,15 @@ impl Subscribers {
         is_eligible: impl Fn(ConsumerId, &Consumer) -> bool,
         context: &QueueContext,
     ) -> Option<ConsumerId> {
-        let ring = self.rotation.get_mut(&Reverse(context.priority_of(next)))?;
+        let ring = self
+            .rotation
+            .get_mut(&Reverse(context.consumers.priority_of(next)))?;
         let mut best: Option<(usize, &Consumer)> = None;
         for (at, id) in ring.iter().enumerate() {
             let candidate = context.consumers.get(id).filter(|one| {
                 best.is_none_or(|(_, best)| one.unsettled < best.unsettled)
                     && is_eligible(*id, one)
-                    && context.capacity(one) > 0
+                    && context.consumers.capacity(one) > 0
             });
             best = candidate.map(|one| (at, one)).or(best);
             if candidate.is_some_and(|one| one.unsettled == 0) {

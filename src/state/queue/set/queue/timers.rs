@@ -2,10 +2,7 @@
 //!
 //! Invariant: that list has an entry for a queue's timer exactly while the timer is armed here.
 
-use std::collections::BTreeSet;
-
-use super::context::QueueContext;
-use crate::set::index::Timer;
+use crate::set::index::{Deadlines, Timer};
 use leveret_base::{Millis, QueueId, fields};
 
 /// One of a queue's timers.
@@ -42,8 +39,6 @@ impl QueueTimer {
         }
     }
 }
-
-type Deadlines = BTreeSet<(Millis, Timer)>;
 
 /// The time of each armed timer. A snapshot stores the last two in later sections.
 #[derive(Clone, Copy, Default)]
@@ -86,12 +81,12 @@ impl QueueTimers {
         timer: QueueTimer,
         at: Millis,
     ) {
-        QueueContext::arm(deadlines, self.slot(timer), at, timer.of(queue));
+        deadlines.arm(self.slot(timer), at, timer.of(queue));
     }
 
     pub fn disarm(&mut self, deadlines: &mut Deadlines, queue: QueueId, timer: QueueTimer) {
         if let Some(at) = self.slot(timer).take() {
-            deadlines.remove(&(at, timer.of(queue)));
+            deadlines.remove(at, timer.of(queue));
         }
     }
 
@@ -119,17 +114,19 @@ mod test {
     #[test]
     fn list_of_deadlines_has_the_earliest_time_of_each_armed_timer() {
         let (mut timers, mut deadlines, queue) =
-            (QueueTimers::default(), Deadlines::new(), QueueId(1));
+            (QueueTimers::default(), Deadlines::default(), QueueId(1));
         for at in [20, 10, 30] {
             timers.arm(&mut deadlines, queue, QueueTimer::Delayed, Millis(at));
         }
         timers.arm(&mut deadlines, queue, QueueTimer::Retention, Millis(5));
-        assert_eq!(timers.deadlines(queue).collect::<Deadlines>(), deadlines);
+        let mut restored = Deadlines::default();
+        restored.extend(timers.deadlines(queue));
+        assert_eq!(restored, deadlines);
         timers.disarm(&mut deadlines, queue, QueueTimer::Retention);
-        assert!(
-            deadlines
-                .into_iter()
-                .eq([(Millis(10), Timer::Delayed(queue))])
+        assert_eq!(
+            deadlines.take_due(Millis(30)),
+            Some((Millis(10), Timer::Delayed(queue)))
         );
+        assert_eq!(deadlines.earliest(), None);
     }
 }

@@ -53,7 +53,7 @@ fn is_attached(context: &QueueContext, id: &ConsumerId) -> bool {
     context
         .consumers
         .get(id)
-        .is_some_and(|consumer| consumer.attached)
+        .is_some_and(|consumer| consumer.is_subscribed())
 }
 
 impl ConsumerGroup {

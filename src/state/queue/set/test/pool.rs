@@ -194,7 +194,7 @@ impl TestSet {
     /// Lets this node send the next commands.
     pub fn on(&mut self, node: u64) -> &mut Self {
         self.pipe.node = NodeId(node);
-        self.seq = self.machine.pipe(self.pipe).map_or(0, |pipe| pipe.last_seq);
+        self.seq = self.machine.last_seq(self.pipe);
         if self.seq == 0 {
             self.run(Command::OpenPipe);
         }

@@ -35,7 +35,7 @@ impl SetMachine {
                 .context
                 .consumers
                 .iter()
-                .filter(|(_, one)| one.is_get_holder)
+                .filter(|(_, one)| one.is_get_holder())
             {
                 self.queues
                     .entry(holder.queue)

@@ -20,7 +20,8 @@ impl SetMachine {
     /// Returns the consumer if it can use read-ahead: it removes messages from a queue.
     fn read_ahead_consumer(&mut self, id: ConsumerId) -> Option<&mut Consumer> {
         let consumer = self.context.consumers.get_mut(&id)?;
-        let consumes = !consumer.is_get_holder && consumer.cursor.is_none() && !consumer.read_only;
+        let consumes =
+            !consumer.is_get_holder() && consumer.cursor.is_none() && !consumer.read_only;
         consumes.then_some(consumer)
     }
 

@@ -246,7 +246,7 @@ impl SetMachine {
             .is_some_and(|progress| progress.transfer == transfer)
             && let Some(arrival) = self.transfers.arrivals.remove(&queue)
         {
-            self.context.purged_pages.extend(arrival.pages());
+            self.context.garbage.add_pages(arrival.pages().copied());
             self.release_purged_pages();
         }
     }

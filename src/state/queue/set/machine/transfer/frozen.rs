@@ -86,14 +86,9 @@ impl FrozenQueue {
 
     /// Returns the channels of its consumers, each with its pipe.
     fn channels(&self) -> BTreeMap<(SessionId, u16), PipeId> {
-        let owned = self
-            .state
-            .context
-            .consumers
-            .values()
-            .filter(|one| one.session != SessionId(0));
-        owned
-            .map(|one| ((one.session, one.channel), one.pipe))
+        let consumers = self.state.context.consumers.values();
+        consumers
+            .filter_map(|one| Some((one.channel_key()?, one.pipe)))
             .collect()
     }
 }
@@ -124,13 +119,13 @@ impl SetMachine {
             let is_own = one.queue == id;
             // The get holders of early releases served several queues.
             let is_shared = || {
-                one.is_get_holder
+                one.is_get_holder()
                     && one
                         .leases
                         .all()
                         .any(|(_, lease)| (lease.queue == id) != is_own)
             };
-            (is_own && one.session != SessionId(0) && absent.contains(&one.pipe.node))
+            (is_own && one.session.is_some() && absent.contains(&one.pipe.node))
                 || ((is_own || queue.holders().contains(holder)) && is_shared())
         };
         let is_busy = !queue.pools().is_empty()
@@ -198,7 +193,7 @@ impl SetMachine {
         frozen
             .paged_tombstones()
             .for_each(|position| self.context.live.add(position, 1));
-        self.context.purged_pages.extend(
+        self.context.garbage.add_pages(
             frozen
                 .state
                 .queues
@@ -214,15 +209,7 @@ impl SetMachine {
             .map(|((session, _), pipe)| (pipe, session))
             .collect();
         for (pipe, session) in sessions {
-            let has_limit = self
-                .context
-                .channels
-                .range((session, 0)..=(session, u16::MAX))
-                .next()
-                .is_some();
-            if !has_limit && self.members_of(session, None).is_empty() {
-                self.opened.remove(&(pipe, session));
-            }
+            self.context.consumers.forget_if_unused(pipe, session);
         }
     }
 
@@ -233,8 +220,8 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         for (key @ &(session, channel), pipe) in channels {
-            if let Some(known) = self.context.channels.get(key) {
-                self.limit_channel(*pipe, session, channel, known.limit, effects);
+            if let Some(limit) = self.context.consumers.limit_of(*key) {
+                self.limit_channel(*pipe, session, channel, limit, effects);
             }
         }
     }
@@ -247,27 +234,15 @@ impl SetMachine {
         let (old, new) = (&mut self.context, &mut to.context);
         new.now = new.now.max(old.now);
         let mut timers: Vec<_> = queue.deadlines().collect();
-        let holders: Vec<_> = old
-            .consumers
-            .iter()
-            .filter_map(|(holder, one)| (one.queue == id).then_some(*holder))
-            .collect();
-        for (holder, consumer) in holders
-            .iter()
-            .filter_map(|holder| old.consumers.remove_entry(holder))
-        {
-            timers.extend(consumer.armed.map(|at| (at, Timer::Leases(holder))));
-            let (session, channel) = (consumer.session, consumer.channel);
-            if self.members.remove(&(session, channel, holder)) {
-                to.members.insert((session, channel, holder));
-                to.opened.insert((consumer.pipe, session));
-                new.channels
-                    .extend(old.channels.get_key_value(&(session, channel)));
-            }
-            new.consumers.insert(holder, consumer);
+        for holder in old.consumers.move_queue(id, &mut new.consumers) {
+            let armed = new.consumers.get(&holder).and_then(|one| one.armed);
+            timers.extend(armed.map(|at| (at, Timer::Leases(holder))));
         }
-        new.timers
-            .extend(timers.into_iter().filter(|timer| old.timers.remove(timer)));
+        new.deadlines.extend(
+            timers
+                .into_iter()
+                .filter(|(at, timer)| old.deadlines.remove(*at, *timer)),
+        );
         for ((old, new), share) in old
             .gauges()
             .into_iter()
@@ -280,5 +255,9 @@ impl SetMachine {
         old.annotations.move_queue(id, &mut new.annotations);
         to.forwarded.import(id, &self.forwarded.export(id), new.now);
         to.queues.insert(id, queue);
+        #[cfg(any(test, feature = "sim"))]
+        {
+            (self.needs_check, to.needs_check) = (true.into(), true.into());
+        }
     }
 }

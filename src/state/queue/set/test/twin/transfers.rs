@@ -97,7 +97,7 @@ impl SecondSet {
             .queues
             .get(&queue)
             .is_none_or(|queue| !queue.pools().is_empty())
-            || !first.context.channels.is_empty()
+            || first.context.consumers.has_limits()
         {
             return;
         }
@@ -137,7 +137,10 @@ impl SecondSet {
         );
         act(second, queue, TransferAction::Discard { id: handover });
         first.check();
-        second.context.release_purged_pages(usize::MAX);
+        let context = &mut second.context;
+        context
+            .garbage
+            .release_pages(usize::MAX, &mut context.live, context.store.get_mut());
         assert_eq!(second.page_ids().collect::<BTreeSet<_>>(), self.pages.ids());
         assert!(second.pending_transfers().next().is_some() || second.live().total() == 0);
         self.current
