@@ -9,7 +9,7 @@
 //! addition to any that it holds while ready or leased. A message to be replayed stays until it is delivered or its retention ends. Offsets
 //! are never reused within a queue.
 //!
-//! Cold runs are in external pages. A rewind costs O(leases), and reads at most two pages per priority level. The index is in stream.rs,
+//! Cold runs are in external pages. A rewind costs O(leases), and reads at most two pages per priority level. The index is in index/,
 //! and delivery in queue/deliver.rs.
 
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Ends leases, by settlement or by timeout, and uses the freed credit for further deliveries.
 //!
 //! Credit freed on a limited channel is offered to every consumer of that channel in this broker set, so a step costs at most O(consumers
-//! of one channel). The handling of returned messages is in queue.rs.
+//! of one channel). The handling of returned messages is in queue/mod.rs.
 
 use super::SetMachine;
 use crate::set::consumers::ConsumerStage;

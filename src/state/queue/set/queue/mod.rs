@@ -1,7 +1,6 @@
 //! One queue: its [`Backlog`], its delayed messages and its consumers.
 //!
-//! After every command, no eligible consumer has capacity while a message is ready. Leases are in lease.rs, and command handling is in
-//! machine.rs.
+//! After every command, no eligible consumer has capacity while a message is ready.
 
 mod context;
 mod dead_letters;

@@ -4,7 +4,7 @@
 //! leader continues from it. Each lease holds its own reference to its message, so retention never removes a message that is leased and not
 //! yet sent.
 //!
-//! One step of retention drops at most `limits::DEADLINES_PER_APPLY_MAX` runs, and the next entry continues. The index is in stream.rs.
+//! One step of retention drops at most `limits::DEADLINES_PER_APPLY_MAX` runs, and the next entry continues.
 
 use super::Queue;
 use super::context::QueueContext;
