@@ -1,5 +1,7 @@
 //! Exhaustive checks of the invariants that hold after every command. They walk the entire state, so only tests and the simulation run them.
 
+#![allow(clippy::unwrap_used, reason = "a violated invariant must panic")]
+
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
