@@ -4,6 +4,7 @@ use std::borrow::Borrow;
 
 use futures_util::future::try_join_all;
 
+use leveret_queue::set::LateReason;
 use leveret_base::{BrokerError, ErrorCode, Feature, QueueId, SetId};
 use leveret_cluster::LeaseStatus;
 use leveret_queue::set::{Command, Reply};
@@ -90,7 +91,7 @@ impl Caller {
     ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
         loop {
             let replies = self.request_parts(record, &command_for).await?;
-            if replies.iter().all(|(_, reply)| *reply != Reply::Late) {
+            if replies.iter().all(|(_, reply)| !matches!(reply, Reply::Late(_))) {
                 return Ok(replies);
             }
             self.node.cluster.topology_barrier().await?;
@@ -229,7 +230,7 @@ impl Caller {
         let is_conditional = *delete != Command::delete(queue);
         let reply = match self.node.unless_skipped(queue, set, &mut request).await {
             // This set alone can no longer check the condition, because the queue has failed over.
-            None if is_conditional => Some(Ok(Reply::Late)),
+            None if is_conditional => Some(Ok(Reply::Late(LateReason::StaleEpoch))),
             None => self.node.cluster.await_if_serving_apart(set, request).await,
             reply => reply,
         };

@@ -151,7 +151,7 @@ impl DirectClient {
             positions: locations,
         };
         let mut reply = handle.send_request(&pick).reply_without_retry().await;
-        if let Ok(Reply::Late) = reply {
+        if let Ok(Reply::Late(_)) = reply {
             self.0.node.send_feature_level(&handle);
             reply = handle.send_request(&pick).reply_without_retry().await;
         }

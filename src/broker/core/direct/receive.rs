@@ -361,7 +361,7 @@ impl DirectClient {
             let Some(mut reply) = node.unless_skipped(record.id, set, reply).await else {
                 continue;
             };
-            if let Ok(Reply::Late) = reply {
+            if let Ok(Reply::Late(_)) = reply {
                 node.send_feature_level(handle);
                 reply = PendingReceive::new(node, handle, record.id, &receive)
                     .answer()

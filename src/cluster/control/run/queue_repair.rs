@@ -182,7 +182,7 @@ async fn attach(
         handover,
         absent: Vec::new(),
     };
-    if handover > 0 && handle.request(&freeze.on(queue)).await? != Reply::Late {
+    if handover > 0 && !matches!(handle.request(&freeze.on(queue)).await?, Reply::Late(_)) {
         tracing::info!(queue = record.title(), %set, "discarding the old copy of a queue that has moved with its messages");
         return Ok(());
     }

@@ -248,7 +248,7 @@ mod test {
             },
             Reply::Got { delivery, ready: 4 },
             Reply::GotNothing,
-            Reply::Late,
+            Reply::Late(leveret_queue::set::LateReason::Unstated),
             Reply::Received {
                 runs: vec![
                     ReceivedRun {

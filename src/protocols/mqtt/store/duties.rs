@@ -138,10 +138,8 @@ impl MqttServer {
             }
             let writer =
                 RetainedWriter::Will(current.found.first().map_or(0, |current| current.version));
-            if self
-                .retain_in_shards(shards, std::slice::from_ref(&will.message), writer)
-                .await?
-                != [Reply::Late]
+            let replies = self.retain_in_shards(shards, std::slice::from_ref(&will.message), writer).await?;
+if !matches!(replies[..], [Reply::Late(_)])
             {
                 break;
             }

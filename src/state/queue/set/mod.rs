@@ -33,7 +33,7 @@ pub use machine::{
     PendingTransfer, QueueDemand, ReadFrom, RescuedState, SetMachine, SnapshotError, StreamQuery,
     StreamRun, StreamView, TransferPlan, TransferStep,
 };
-pub use model::{
+pub use model::{LateReason, 
     Annotations, AnnotationsFormat, CachedKey, Command, ConsumerChannel, ConsumerConfig, Credit,
     DeadLetter, DeathReason, DeduplicationKey, DelayedRetry, Delivery, DeliveryLimit,
     DeliveryLimits, DeliveryRate, Effect, Effects, EndedLease, Enqueue, ExchangeCache,

@@ -98,7 +98,7 @@ impl Consumers {
             for reply in replies {
                 match node.unless_unavailable(reply).await {
                     Some(Reply::Counts { ready, .. }) => total += ready,
-                    Some(Reply::Late) => {
+                    Some(Reply::Late(_)) => {
                         return Some(Posted::Consumer(main, ConsumerResult::DrainPostponed));
                     }
                     _ => {}

@@ -105,7 +105,7 @@ impl Consumers {
                     let text = format!("{} in exclusive use", record.title());
                     ChannelAnswer::Failed(channel_error(ErrorCode::AccessRefused, text))
                 }
-                Ok(Reply::Late) => ChannelAnswer::Failed(consumer_features_unavailable()),
+                Ok(Reply::Late(_)) => ChannelAnswer::Failed(consumer_features_unavailable()),
                 Ok(_) => ChannelAnswer::Failed(no_queue(&record.name, &record.vhost)),
                 Err(_) => ChannelAnswer::Failed(BrokerError::shutdown()),
             };

@@ -48,7 +48,7 @@ pub(super) async fn get_from_partitions<'a>(
             };
             let reply = reply.map_or(Some(Reply::GotNothing), Result::ok);
             last = Some(match reply {
-                Some(Reply::Late) => {
+                Some(Reply::Late(_)) => {
                     late = true;
                     (handle, Some(Reply::GotNothing))
                 }

@@ -414,7 +414,7 @@ impl Mover {
                 .await?
             {
                 // The set's leader knows a newer topology, or has yet to discard what a transfer has left.
-                Reply::Late => self.catch_up_topology().await?,
+                Reply::Late(_) => self.catch_up_topology().await?,
                 Reply::NoQueue => return Err(MoveError::Deleted),
                 _ => return Ok(()),
             }

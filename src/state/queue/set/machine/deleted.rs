@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use crate::set::model::LateReason;
 use super::SetMachine;
 use crate::set::model::{IfMissing, OldRule, QueueConfig, Reply};
 use crate::set::queue::Abandonment;
@@ -83,7 +84,7 @@ impl SetMachine {
                 Reply::NoQueue
             }
             IfMissing::OnlyReport => Reply::Done,
-            _ if epoch < self.required_epoch => Reply::Late,
+            _ if epoch < self.required_epoch => Reply::Late(LateReason::StaleEpoch),
             IfMissing::Create
                 if !self
                     .context

@@ -1,5 +1,6 @@
 //! `basic.get`, and the holder of a channel's leases from it.
 
+use crate::set::model::LateReason;
 use super::SetMachine;
 use crate::set::consumers::Consumer;
 use crate::set::model::{Effects, OldRule, Reply};
@@ -41,7 +42,7 @@ impl SetMachine {
             || self.context.unfinished.requeues_to(queue_id)
             || queue.awaits_release(&mut self.context)
         {
-            return Reply::Late;
+            return Reply::Late(LateReason::Withheld);
         }
         let keeps_unsent = !self
             .context
@@ -63,7 +64,7 @@ impl SetMachine {
             || (queue.awaits_fetch(&mut self.context)
                 && !self.context.tier.windows.has_failed(queue_id))
         {
-            return Reply::Late;
+            return Reply::Late(LateReason::Withheld);
         }
         self.context.totals.got_nothing += 1;
         Reply::GotNothing

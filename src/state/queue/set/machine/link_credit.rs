@@ -1,5 +1,6 @@
 //! Absolute credit, for protocols in which a consumer says how many more messages it wants (feature level 6).
 
+use crate::set::model::LateReason;
 use super::SetMachine;
 use crate::set::model::{Credit, Effects, Reply};
 use leveret_base::ConsumerId;
@@ -33,7 +34,7 @@ impl SetMachine {
         if drain {
             self.set_window(id, 0);
             if self.context.unfinished.requeues_to(queue) {
-                return Reply::Late;
+                return Reply::Late(LateReason::Withheld);
             }
         }
         self.inspect(queue, false)

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use crate::set::model::LateReason;
 use super::SetMachine;
 use crate::set::consumers::ConsumerStage;
 use crate::set::consumers::{Consumer, PurgedMessages, TakenLeases, receiver_of};
@@ -161,7 +162,7 @@ impl SetMachine {
                 }
                 Reply::Done
             }
-            Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => Reply::Late,
+            Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => Reply::Late(LateReason::StaleEpoch),
             Command::ConfigureAt { queue, config, .. } => {
                 return self.perform(source, skip, Command::Configure { queue, config }, effects);
             }
@@ -175,7 +176,7 @@ impl SetMachine {
             | Command::Delete { queue, .. }
                 if self.transfers.contains(queue) =>
             {
-                Reply::Late
+                Reply::Late(LateReason::Transferring)
             }
             Command::Declare {
                 queue,

@@ -3,6 +3,7 @@
 //! Credit freed on a limited channel is offered to every consumer of that channel in this broker set, so a step costs at most O(consumers
 //! of one channel). The handling of returned messages is in queue/mod.rs.
 
+use crate::set::model::LateReason;
 use super::SetMachine;
 use crate::set::consumers::ConsumerStage;
 use crate::set::consumers::{Consumer, LeasedRun, TakenLeases, receiver_of};
@@ -131,7 +132,7 @@ impl SetMachine {
             position.is_some_and(|position| claim.is_none_or(|claim| claim.position == position))
         };
         let Some(consumer) = self.context.consumers.get_mut(&id).filter(held) else {
-            return claim.map_or(Reply::Late, |claim| {
+            return claim.map_or(Reply::Late(LateReason::LeaseEnded), |claim| {
                 self.settle_expired_receipt(id, no, outcome, claim, effects)
             });
         };

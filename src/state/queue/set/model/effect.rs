@@ -3,6 +3,7 @@
 //! Effects are safe to repeat or lose, because the leases in the state are authoritative. A confirm is not an effect: once the replica has
 //! applied sequence number `n` of a pipe, every publish up to `n` that was not [`Effect::Refused`] is confirmed.
 
+use leveret_base::coding::{CodecError, Reader, Stored};
 use super::command::Source;
 use super::deduplication::{ExportedKeys, OriginalPublish, WindowEntry};
 use super::part::{PartStatus, PartSurvey};
@@ -192,9 +193,8 @@ pub enum Reply {
     Got { delivery: Delivery, ready: u64 },
     /// basic.get on an empty queue.
     GotNothing,
-    /// The command did not apply: a receipt whose lease has ended, a command that needs a higher feature level, a Get of a withheld
-    /// message, or a stale ChangePart.
-    Late,
+    /// The command did not apply.
+Late(LateReason),
     /// Receive: the messages in order, possibly none.
     Received {
         /// The messages, as runs.
@@ -274,7 +274,7 @@ variants!(Reply {
     12 => GotNothing,
     13 => Returned(times),
     14 => Rewound(rewound),
-    15 => Late,
+    15 => Late(reason),
     16 => Received { runs, at, ready },
     17 => EndedLease(ended),
     18 => Picked(picked),
@@ -285,6 +285,38 @@ variants!(Reply {
     23 => Keys(keys),
     24 => PartlyChanged { count, next },
 });
+
+/// The reason for [`Reply::Late`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LateReason {
+    /// The reply came from another node. Replies between nodes omit the reason, so a caller must not depend on it.
+    Unstated,
+    /// The command needs a higher feature level.
+    LevelTooLow,
+    /// The sender's view of the topology, or of a move, is out of date.
+    StaleEpoch,
+    /// The queue is being transferred to another broker set.
+    Transferring,
+    /// The lease of this receipt has ended.
+    LeaseEnded,
+    /// The queue may have a message, but cannot deliver it yet. The caller should try again.
+    Withheld,
+    /// The MQTT client must wait until its earlier session has ended, or its will has been published.
+    SessionHasDuties,
+    /// The duty of an MQTT shard is no longer needed, or a newer retained message has replaced its will.
+    DutyIsObsolete,
+    /// Clients already use the MQTT shard, so it imports nothing more.
+    ShardIsInUse,
+}
+
+impl Stored for LateReason {
+    fn put(&self, _: &mut Vec<u8>) {}
+
+    fn get(_: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Ok(Self::Unstated)
+    }
+}
+
 fields!(Delivery {
     consumer,
     first_no,

@@ -27,7 +27,7 @@ pub use self::deduplication::{
 };
 pub(crate) use self::delivery_limits::TokenBucket;
 pub use self::delivery_limits::{DeliveryLimit, DeliveryLimits, DeliveryRate, ReachedLimit};
-pub use self::effect::{
+pub use self::effect::{LateReason, 
     DeadLetter, DeathReason, Delivery, Effect, Effects, EndedLease, ReceivedRun, Refusal, Reply,
     Rewound, TimedOut,
 };

@@ -7,6 +7,7 @@ mod retained;
 mod sessions;
 
 pub use self::duties::MqttDuty;
+use crate::set::model::LateReason;
 use self::retained::RetainedIndex;
 pub use self::retained::{RetainedTopic, RetainedTopics, mqtt_filter_matches};
 use self::sessions::ShardSessions;
@@ -90,7 +91,7 @@ impl MqttShard {
         live: &mut LiveMap,
     ) -> Result<Reply, Reply> {
         if action.is_import() && self.is_in_use {
-            return Err(Reply::Late);
+            return Err(Reply::Late(LateReason::ShardIsInUse));
         }
         self.is_in_use = !action.is_import();
         let (sessions, now) = (&mut self.sessions, meta.now);
@@ -120,7 +121,7 @@ impl MqttShard {
                 .duties
                 .check(&id)
                 .then_some(())
-                .ok_or(Reply::Late)?,
+                .ok_or(Reply::Late(LateReason::DutyIsObsolete))?,
             MqttAction::WillRetained(id) => {
                 sessions.duties.stop_retaining(&id.client_id, id.number)
             }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::set::model::LateReason;
 use super::DEADLINES_MAX;
 use crate::Meta;
 use crate::set::index::{Keyed, LiveMap, PackedMap};
@@ -147,7 +148,7 @@ impl RetainedIndex {
             {
                 version
             }
-            RetainedWriter::Will(_) => return Err(Reply::Late),
+            RetainedWriter::Will(_) => return Err(Reply::Late(LateReason::DutyIsObsolete)),
             RetainedWriter::Client | RetainedWriter::Import => self.last_version,
         };
         let old = self.remove(Arc::clone(&topic), live);

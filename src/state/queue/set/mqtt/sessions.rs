@@ -10,6 +10,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
+use crate::set::model::LateReason;
 use super::DEADLINES_MAX;
 use super::duties::{MqttDuties, MqttDuty};
 use crate::set::model::{
@@ -139,11 +140,11 @@ impl ShardSessions {
             }
         });
         if self.duties.has(MqttDutyKind::EndSession, &client_id) {
-            return Err(Reply::Late);
+            return Err(Reply::Late(LateReason::SessionHasDuties));
         }
         if connect.clean_start && connect.has_definitions {
             self.duties.add(&client_id, MqttDuty::EndSession, now);
-            return Err(Reply::Late);
+            return Err(Reply::Late(LateReason::SessionHasDuties));
         }
         let is_full = connect.will.is_some() && self.duties.len() >= DUTIES_MAX;
         if is_full
@@ -151,7 +152,7 @@ impl ShardSessions {
         {
             // The session must not expire while its client waits.
             self.change(&client_id, now, |record| record.offline_since = now);
-            return Err(Reply::Late);
+            return Err(Reply::Late(LateReason::SessionHasDuties));
         }
         self.duties.stop_retaining(&client_id, u64::MAX);
         let existing = self.take(&client_id);

@@ -1,5 +1,6 @@
 //! A queue's state during a [move](crate::set::model::part).
 
+use crate::set::model::LateReason;
 use super::Queue;
 use super::context::QueueContext;
 use super::lifecycle::Abandonment;
@@ -73,7 +74,7 @@ impl Queue {
         effects: &mut Effects,
     ) -> Reply {
         if epoch < self.part.epoch {
-            return Reply::Late;
+            return Reply::Late(LateReason::StaleEpoch);
         }
         match change {
             PartChange::Hold => {

@@ -1,5 +1,6 @@
 //! Tests of a moving queue's sealed and held partitions, deduplication of refused publishes, and the epochs of pipes.
 
+use crate::set::model::LateReason;
 use super::script::{Q, TestSet, delivered, plain};
 use crate::set::*;
 use leveret_base::*;
@@ -113,7 +114,7 @@ fn a_held_part_stores_and_delivers_only_when_it_is_released() {
     assert_eq!(get(&mut set), Reply::GotNothing);
     set.consume(1, 9);
     assert_eq!(set.publish(3), []);
-    assert_eq!(get(&mut set), Reply::Late);
+    assert_eq!(get(&mut set), Reply::Late(LateReason::Withheld));
     let released = change(&mut set, 2, PartChange::Release { active: None });
     assert_eq!(delivered(&released).len(), 1);
     assert_eq!(ready(&set), 0);
@@ -145,7 +146,7 @@ fn a_sealed_part_refuses_publishes_and_only_then_can_be_retired() {
     assert_eq!(reply(&set.run(retire.clone())), Reply::NotEmpty);
     change(&mut set, 5, PartChange::Seal);
     assert_eq!(refusal(&set.publish(1)), Some(Refusal::Misrouted));
-    assert_eq!(reply(&change(&mut set, 4, PartChange::Open)), Reply::Late);
+    assert_eq!(reply(&change(&mut set, 4, PartChange::Open)), Reply::Late(LateReason::StaleEpoch));
     assert_eq!(
         refusal(&set.publish(1)),
         Some(Refusal::Misrouted),
@@ -235,7 +236,7 @@ fn each_release_delivers_the_messages_up_to_the_next_hold() {
     for hold in [1, 2] {
         assert!(survey(&mut set, &[]).has_undelivered && set.machine.shows_released_backlog(Q));
         assert!(matches!(get(&mut set), Reply::Got { .. }));
-        assert_eq!(get(&mut set), Reply::Late);
+        assert_eq!(get(&mut set), Reply::Late(LateReason::Withheld));
         let part = survey(&mut set, &[]);
         assert_eq!(
             (

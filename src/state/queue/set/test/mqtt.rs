@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
+use crate::set::model::LateReason;
 use super::script::{Q, TestSet, plain};
 use crate::set::mqtt::MqttDutyKind::{CloseOwner, EndSession, PublishWill};
 use crate::set::mqtt::*;
@@ -171,7 +172,7 @@ fn will_that_a_new_connection_overtakes_is_not_retained() {
                 ..with_will(0)
             }
         ),
-        Reply::Late
+        Reply::Late(LateReason::DutyIsObsolete)
     );
     let check = MqttAction::CheckDuty(shard.duties().pop().unwrap());
     assert_eq!(shard.apply(check.clone()), Reply::Done);
@@ -187,7 +188,7 @@ fn will_that_a_new_connection_overtakes_is_not_retained() {
     );
     assert_eq!(
         (shard.apply(check), shard.disconnect(1, true)),
-        (Reply::Late, Reply::InUse)
+        (Reply::Late(LateReason::ShardIsInUse), Reply::InUse)
     );
     // A leader may have passed its check just before.
     let writers = [
@@ -219,13 +220,13 @@ fn clean_start_waits_until_the_earlier_queues_are_deleted() {
                 ..clean.clone()
             }
         ),
-        Reply::Late
+        Reply::Late(LateReason::SessionHasDuties)
     );
-    assert_eq!(shard.connect(2, with_will(0)), Reply::Late);
+    assert_eq!(shard.connect(2, with_will(0)), Reply::Late(LateReason::SessionHasDuties));
     assert_eq!(shard.finish_duties(), [EndSession]);
     assert_eq!(shard.connect(1, clean.clone()), Reply::Done);
     shard.disconnect(1, false);
-    assert_eq!(shard.connect(3, clean), Reply::Late);
+    assert_eq!(shard.connect(3, clean), Reply::Late(LateReason::SessionHasDuties));
     assert_eq!(shard.finish_duties(), [EndSession, PublishWill]);
 }
 

@@ -1,5 +1,6 @@
 //! The effects of an outage, a crash or a restore on queues and their consumers.
 
+use crate::set::model::LateReason;
 use super::script::{Q, TestSet, plain};
 use crate::set::IfMissing;
 use crate::set::*;
@@ -345,7 +346,7 @@ fn delayed_configuration_does_not_bring_back_an_old_limit() {
     };
     assert!(matches!(
         set.run(declare)[..],
-        [Effect::Reply(_, Reply::Late)]
+        [Effect::Reply(_, Reply::Late(LateReason::StaleEpoch))]
     ));
     for (epoch, kept) in [(4, 3), (5, 1)] {
         let config = Box::new(QueueConfig {

@@ -1,5 +1,6 @@
 //! Tests of lease pools.
 
+use crate::set::model::LateReason;
 use super::script::{Q, TestSet, delivered, plain};
 use crate::set::*;
 use leveret_base::*;
@@ -165,7 +166,7 @@ fn get(set: &mut TestSet, node: u64) -> Option<u32> {
     };
     match set.on(node).run(get).pop() {
         Some(Effect::Reply(_, Reply::Got { delivery, .. })) => Some(delivery.first.slot()),
-        Some(Effect::Reply(_, Reply::Late)) => None,
+        Some(Effect::Reply(_, Reply::Late(LateReason::Withheld))) => None,
         other => panic!("{other:?}"),
     }
 }

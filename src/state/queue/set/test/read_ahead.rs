@@ -1,5 +1,6 @@
 //! Tests of read-ahead: messages leased beyond a prefetch.
 
+use crate::set::model::LateReason;
 use super::script::{Q, TestSet, delivered, plain};
 use crate::set::*;
 use leveret_base::*;
@@ -82,7 +83,7 @@ fn a_get_does_not_overtake_messages_leased_ahead() {
     };
     assert!(matches!(
         set.run(get.clone())[..],
-        [Effect::Reply(_, Reply::Late)]
+        [Effect::Reply(_, Reply::Late(LateReason::Withheld))]
     ));
     let consumer = ConsumerId(1);
     set.run(Command::Recall { consumer, first: 2 });

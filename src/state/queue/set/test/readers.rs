@@ -1,5 +1,6 @@
 //! Tests of read-only consumers, and of leases that outlive their consumer.
 
+use crate::set::model::LateReason;
 use super::history::{delivered_runs, retaining};
 use super::script::{Q, TestSet, delivered, plain};
 use crate::set::*;
@@ -117,7 +118,7 @@ fn lease_that_outlives_its_consumer_ends_by_receipt_or_timeout() {
         &Reply::Done
     );
     let again = settle_by_receipt(&mut set, 1, 2, Outcome::Ack);
-    assert_eq!(first_reply(&again), &Reply::Late);
+    assert_eq!(first_reply(&again), &Reply::Late(LateReason::LeaseEnded));
     assert!(matches!(again[0], Effect::Refused(..)), "{again:?}");
     let longer = Outcome::Extend {
         visibility: Millis(500),
@@ -134,7 +135,7 @@ fn lease_that_outlives_its_consumer_ends_by_receipt_or_timeout() {
     );
     assert_eq!(
         first_reply(&settle_by_receipt(&mut set, 1, 1, Outcome::Ack)),
-        &Reply::Late
+        &Reply::Late(LateReason::LeaseEnded)
     );
     set.tick(400);
     let both: u32 = delivered(&set.consume(2, 9)).iter().map(|one| one.3).sum();
@@ -170,7 +171,7 @@ fn reader_is_refused_below_its_feature_level() {
         |c: &mut ConsumerConfig| c.read_only = true,
         |c: &mut ConsumerConfig| c.keep_leases = true,
     ] {
-        assert_eq!(first_reply(&set.consume_as(1, 1, change)), &Reply::Late);
+        assert_eq!(first_reply(&set.consume_as(1, 1, change)), &Reply::Late(LateReason::LevelTooLow));
     }
     assert_eq!(set.machine.totals().ready, 1);
 }

@@ -1,5 +1,6 @@
 //! Tests of messages received over HTTP: leases without a session, and receipts used after their lease has ended.
 
+use crate::set::model::LateReason;
 use super::script::{Q, TestSet, dead, delivered, plain};
 use crate::set::*;
 use leveret_base::*;
@@ -71,7 +72,7 @@ fn receive_needs_its_feature_level() {
         queue: Q,
         options: options(1),
     });
-    assert_eq!(reply(&response), Reply::Late);
+    assert_eq!(reply(&response), Reply::Late(LateReason::LevelTooLow));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use proptest::prelude::*;
 
+use crate::set::model::LateReason;
 use super::moves::{get, newest};
 use super::script::{Q, TestSet, delivered, plain};
 use crate::set::tier::*;
@@ -115,7 +116,7 @@ fn pass_rounds(set: &mut TestSet, count: u64) {
 fn a_tiered_message_is_leased_only_from_its_window_and_is_not_overtaken() {
     let (mut set, _) = tiered();
     assert_eq!(set.machine.local_positions(0, set.index), Ok(Vec::new()));
-    assert_eq!(get(&mut set), Reply::Late);
+    assert_eq!(get(&mut set), Reply::Late(LateReason::Withheld));
     assert_eq!(delivered(&[set.consume(1, 9), set.publish(1)].concat()), []);
     assert_eq!(act(&mut set, TierAction::Fetched(Q, Vec::new())), 0);
     assert_eq!(get(&mut set), Reply::GotNothing);

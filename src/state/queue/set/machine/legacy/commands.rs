@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 
+use crate::set::model::LateReason;
 use crate::set::machine::SetMachine;
 use crate::set::model::{
     Command, ConsumerConfig, Effect, Effects, KeyMode, PartChange, PauseState, QueueConfig, Reply,
@@ -44,10 +45,10 @@ impl SetMachine {
                 config,
             } if is_below(ClusterLevel::THIRD) && self.needs_level_3(*consumer, *queue, config) => {
                 // As an ordinary consumer, it would remove messages that it should only read.
-                Reply::Late
+                Reply::Late(LateReason::LevelTooLow)
             }
             Command::Receive { .. } | Command::Pick { .. } if is_below(ClusterLevel::FOURTH) => {
-                Reply::Late
+                Reply::Late(LateReason::LevelTooLow)
             }
             Command::ReadAhead { .. } | Command::Recall { .. } if is_below(ClusterLevel::FIFTH) => {
                 return ControlFlow::Break(None);
@@ -72,13 +73,13 @@ impl SetMachine {
                     | PartChange::ImportKeys { .. }
                     | PartChange::Survey { .. },
                 ..
-            } if is_below(ClusterLevel::SEVENTH) => Reply::Late,
+            } if is_below(ClusterLevel::SEVENTH) => Reply::Late(LateReason::LevelTooLow),
             Command::Mqtt(..) if is_below(ClusterLevel::SEVENTH) => Reply::NoQueue,
-            Command::TrackStream { .. } if is_below(ClusterLevel::SIXTH) => Reply::Late,
+            Command::TrackStream { .. } if is_below(ClusterLevel::SIXTH) => Reply::Late(LateReason::LevelTooLow),
             Command::ChangePart { queue, .. }
                 if is_below(ClusterLevel::SIXTH) && self.has_queue(*queue) =>
             {
-                Reply::Late
+                Reply::Late(LateReason::LevelTooLow)
             }
             Command::RequireEpoch { .. }
             | Command::ShareIndexBudget { .. }

@@ -3,6 +3,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::set::model::LateReason;
 use crate::set::consumers::Consumer;
 use crate::set::index::{PageAccess, PageError, Pages, Relocation, Timer, encode_page};
 use crate::set::machine::SetMachine;
@@ -105,14 +106,14 @@ impl SetMachine {
             return if frozen.handover == handover {
                 Reply::Done
             } else {
-                Reply::Late
+                Reply::Late(LateReason::Transferring)
             };
         }
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;
         };
         if handover < queue.part().epoch() {
-            return Reply::Late;
+            return Reply::Late(LateReason::StaleEpoch);
         }
         queue.recall_pools(|_| true, &mut self.context, effects);
         let must_stay = |(holder, one): (_, &Consumer)| {

@@ -1,5 +1,6 @@
 //! Command handling in the reference model.
 
+use crate::set::model::LateReason;
 use super::*;
 use crate::set::IfMissing;
 
@@ -58,7 +59,7 @@ impl ReferenceModel {
                 self.required_epoch = if self.seventh { epoch.max(kept) } else { 0 };
                 Reply::Done
             }
-            Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => Reply::Late,
+            Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => Reply::Late(LateReason::StaleEpoch),
             Command::ConfigureAt { queue, config, .. } => {
                 return self.apply(source, Command::Configure { queue, config });
             }
@@ -100,7 +101,7 @@ impl ReferenceModel {
                 }
                 match runs && !self.reads(consumer) {
                     false => {
-                        let reply = claim.map_or(Reply::Late, |claim| {
+                        let reply = claim.map_or(Reply::Late(LateReason::LeaseEnded), |claim| {
                             self.settle_expired_receipt(consumer, no, outcome, claim.position)
                         });
                         if reply != Reply::Done {
@@ -259,7 +260,7 @@ impl ReferenceModel {
             Command::Declare { queue, epoch, .. }
                 if epoch < self.required_epoch && !self.queues.contains_key(&queue) =>
             {
-                Reply::Late
+                Reply::Late(LateReason::StaleEpoch)
             }
             Command::Create { queue, config } | Command::Declare { queue, config, .. } => {
                 let now = self.now;

@@ -1,5 +1,6 @@
 //! Subscribing, receiving, settling and closing in the reference model.
 
+use crate::set::model::LateReason;
 use super::*;
 
 impl ReferenceModel {
@@ -208,7 +209,7 @@ impl ReferenceModel {
         }
         let read_only = config.read_only && !q.is_stream();
         if !third && (read_only || config.keep_leases) {
-            return Reply::Late;
+            return Reply::Late(LateReason::LevelTooLow);
         }
         let from = match config.start {
             StreamStart::Time(time) => Some(time.0),
@@ -304,7 +305,7 @@ impl ReferenceModel {
             || q.waits_for_pool(Some(source.pipe))
             || self.awaits_release(queue)
         {
-            return Reply::Late;
+            return Reply::Late(LateReason::Withheld);
         }
         if self.is_limited(queue, None) {
             return Reply::GotNothing;
@@ -338,7 +339,7 @@ impl ReferenceModel {
         options: ReceiveOptions,
     ) -> Reply {
         if !self.fourth {
-            return Reply::Late;
+            return Reply::Late(LateReason::LevelTooLow);
         }
         let (now, holder) = (self.now, receiver_of(queue));
         let Some(q) = self.queues.get_mut(&queue).filter(|q| !q.is_stream()) else {
@@ -403,7 +404,7 @@ impl ReferenceModel {
         positions: &[Position],
     ) -> Reply {
         if !self.fourth {
-            return Reply::Late;
+            return Reply::Late(LateReason::LevelTooLow);
         }
         let Some(q) = self.queues.get_mut(&queue).filter(|q| !q.is_stream()) else {
             return Reply::NoQueue;

@@ -1,5 +1,6 @@
 //! Queue moves and deduplication in the reference model.
 
+use crate::set::model::LateReason;
 use super::*;
 use crate::set::model::{ExportedKeys, KeyCursor};
 use leveret_base::coding::{Reader, Stored};
@@ -222,14 +223,15 @@ impl ReferenceModel {
 
     pub(super) fn change_part(&mut self, queue: QueueId, epoch: u64, change: PartChange) -> Reply {
         if self.lacks_change(&change) {
-            return Reply::Late;
+            return Reply::Late(LateReason::LevelTooLow);
         }
         let Some(status) = self.part_status(queue) else {
             return Reply::NoQueue;
         };
         let q = self.queues.get_mut(&queue).unwrap();
-        if !self.sixth || epoch < q.epoch {
-            return Reply::Late;
+        if !self.sixth { return Reply::Late(LateReason::LevelTooLow); }
+if epoch < q.epoch {
+            return Reply::Late(LateReason::StaleEpoch);
         }
         match change {
             PartChange::Hold if status.undelivered + status.leased > 0 => return Reply::NotEmpty,

@@ -1,5 +1,6 @@
 //! Purges in the reference model.
 
+use crate::set::model::LateReason;
 use super::*;
 
 impl ReferenceModel {
@@ -26,7 +27,7 @@ impl ReferenceModel {
 
     pub(super) fn purge_waiting(&mut self, queue: QueueId) -> Reply {
         if !self.seventh {
-            return Reply::Late;
+            return Reply::Late(LateReason::LevelTooLow);
         }
         let q = self.queues.get_mut(&queue).filter(|q| !q.is_stream());
         let delayed = q.map_or(0, |q| q.delayed.drain(..).count() as u64);

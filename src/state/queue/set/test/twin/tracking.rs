@@ -1,5 +1,6 @@
 //! Absolute credit, annotations, and a stream's offsets and groups in the reference model.
 
+use crate::set::model::LateReason;
 use super::*;
 
 #[derive(Debug, Default)]
@@ -94,7 +95,7 @@ impl ReferenceModel {
             .get_mut(&queue)
             .filter(|queue| queue.is_stream())
         {
-            _ if !self.sixth => return Reply::Late,
+            _ if !self.sixth => return Reply::Late(LateReason::LevelTooLow),
             Some(queue) => &mut queue.tracking,
             None => return Reply::NoQueue,
         };

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::set::model::LateReason;
 use crate::set::test::paged::TinyPages;
 use crate::set::*;
 use leveret_base::coding::Stored;
@@ -118,7 +119,7 @@ impl SecondSet {
                 act(first, queue, TransferAction::Adopt { handover }),
                 Reply::Done
             );
-            return assert_eq!(act(first, queue, freeze(handover)), Reply::Late);
+            return assert_eq!(act(first, queue, freeze(handover)), Reply::Late(LateReason::StaleEpoch));
         }
         assert_eq!(
             act(second, queue, TransferAction::Adopt { handover }),
