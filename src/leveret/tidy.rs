@@ -15,18 +15,24 @@ const LAYERS: &[&[&str]] = &[
     &["leveret"],
 ];
 
-/// The directories of the core, lowest first. Each may use only those before it.
-const CORE_LAYERS: [&str; 10] = [
-    "observe",
-    "rules",
-    "node",
-    "publish",
-    "definitions",
-    "dead_letter",
-    "direct",
-    "work",
-    "consume",
-    "connection",
+/// Directories whose modules are layers: the path, its name in `use`, and the modules from the lowest up. Each may use only earlier ones.
+const MODULE_LAYERS: [(&str, &str, &str); 3] = [
+    (
+        "broker/core/",
+        "crate",
+        "observe rules node publish definitions dead_letter direct work consume connection",
+    ),
+    (
+        "state/queue/set/",
+        "crate::set",
+        "model index backlog consumers deduplication mqtt tier queue machine",
+    ),
+    (
+        "cluster/control/run/",
+        "crate::run",
+        "options rules neighbours load planner sets voter_changes deleted_queues elections expiry load_reports runners \
+         membership reconcile moves level controller balance queue_repair set_recovery backup control start",
+    ),
 ];
 
 /// Calls that may appear only in the listed files.
@@ -173,21 +179,34 @@ fn only_the_legacy_modules_and_encodings_of_the_state_machines_name_a_feature_le
 }
 
 #[test]
-fn directories_of_the_core_use_only_lower_ones() {
-    for (name, text) in sources() {
-        let Some((directory, _)) = name
-            .strip_prefix("broker/core/")
-            .and_then(|path| path.split_once('/'))
-        else {
-            continue;
-        };
-        let layer = CORE_LAYERS.iter().position(|layer| *layer == directory);
-        for higher in &CORE_LAYERS[layer.expect("a listed directory") + 1..] {
-            let path = format!("crate::{higher}::");
-            assert!(
-                !code(&text).any(|line| line.contains(&path)),
-                "{name} uses {higher}"
-            );
+fn layered_modules_use_only_lower_ones() {
+    for (name, text) in sources().iter().filter(|(name, _)| !is_test(name)) {
+        for (root, prefix, layers) in MODULE_LAYERS {
+            let Some(path) = name.strip_prefix(root) else {
+                continue;
+            };
+            let module = path.split(['/', '.']).next().unwrap();
+            let mut higher = layers.split(' ').skip_while(|layer| *layer != module);
+            if higher.next().is_none() {
+                assert!(
+                    !path.contains('/') && (module == "mod" || prefix == "crate"),
+                    "{name} is in no layer"
+                );
+            }
+            // A relative path can leave the module too.
+            let depth = path.trim_end_matches("/mod.rs").split('/').count();
+            let prefixes = [format!("{prefix}::"), "super::".repeat(depth)];
+            for layer in higher {
+                for used in prefixes
+                    .iter()
+                    .flat_map(|prefix| ["::", ";"].map(|end| format!("{prefix}{layer}{end}")))
+                {
+                    assert!(
+                        !code(text).any(|line| line.contains(&used)),
+                        "{name} uses {layer}"
+                    );
+                }
+            }
         }
     }
 }

@@ -19,11 +19,9 @@ pub use leveret_replication::set_handle::{PendingReply, ReadError, SetHandle};
 pub use leveret_replication::topology_replica::SharedTopology;
 pub use run::backup::restore::{RestoreError, Restored, restore, restore_with};
 pub use run::backup::{BACKUP_END, BackupWriter};
-pub use run::balance::{BalanceMode, BalanceOptions};
 pub use run::control::status::{listed_queues_in, part_state_name, unescape_status_field};
-pub use run::controller::FailureTimeouts;
 pub use run::elections::format_sets;
-pub use run::level::{FeatureLevels, LevelError, UpgradeOptions};
+pub use run::level::{FeatureLevels, LevelError};
 pub use run::load::LoadMonitor;
 pub use run::membership::formation::{
     Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,
@@ -31,21 +29,27 @@ pub use run::membership::formation::{
 pub use run::membership::noted_peers::note_peers;
 pub use run::membership::other_clusters::{find_member, warn_of_separate_clusters};
 pub use run::membership::rejoin::{
-    JoinRequest, MembershipError, MembershipStatus, fetch_formation, leave, request_join,
+    JoinRequest, MembershipError, fetch_formation, leave, request_join,
 };
 pub use run::membership::stale_data::{KnownToPeers, known_to_peers, mark_all_stale};
 pub use run::membership::unannounced::{last_announced, note_unannounced};
+pub use run::options::ClusterOptions;
+pub use run::options::FailureTimeouts;
+pub use run::options::TierOptions;
+pub use run::options::UpgradeOptions;
+pub use run::options::{BalanceMode, BalanceOptions};
 pub use run::runners::RunnerAssignments;
 pub use run::sets::conditions::{QueueScheduling, SetCondition, SetState};
 pub use run::sets::keys::DecryptedAccessKey;
 pub use run::sets::lifecycle::{LeaveReason, Lifecycle};
 pub use run::sets::pause::PauseError;
+pub use run::sets::records::MembershipStatus;
 pub use run::sets::report::{MemberProgress, ReplicaReport};
 pub use run::sets::stats::{NodeResponse, StatsService};
+pub use run::sets::tier::TierService;
 pub use run::sets::topology_lease::{LeaseStatus, TopologyLease};
-pub use run::sets::{Cluster, ClusterOptions, StartError};
+pub use run::sets::{Cluster, StartError};
 pub use run::start::start;
-pub use run::tier::{TierOptions, TierService};
 
 /// A replica's Raft group and its metrics, re-exported for the layers that report them.
 pub use leveret_raft::{Group, GroupMetrics};

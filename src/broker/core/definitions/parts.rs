@@ -4,9 +4,9 @@ use std::borrow::Borrow;
 
 use futures_util::future::try_join_all;
 
-use leveret_queue::set::LateReason;
 use leveret_base::{BrokerError, ErrorCode, Feature, QueueId, SetId};
 use leveret_cluster::LeaseStatus;
+use leveret_queue::set::LateReason;
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{QueueRecord, TopologyCommand};
 
@@ -91,7 +91,10 @@ impl Caller {
     ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
         loop {
             let replies = self.request_parts(record, &command_for).await?;
-            if replies.iter().all(|(_, reply)| !matches!(reply, Reply::Late(_))) {
+            if replies
+                .iter()
+                .all(|(_, reply)| !matches!(reply, Reply::Late(_)))
+            {
                 return Ok(replies);
             }
             self.node.cluster.topology_barrier().await?;

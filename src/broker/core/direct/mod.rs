@@ -429,7 +429,9 @@ impl DirectClient {
                 record_progress();
                 // The leases of this call would keep a moving queue from delivering more.
                 let may_wait = no_ack || messages.is_empty();
-                if matches!(reply, Reply::Late(_)) && may_wait && withheld.retry(&self.0.node, record.id).await
+                if matches!(reply, Reply::Late(_))
+                    && may_wait
+                    && withheld.retry(&self.0.node, record.id).await
                 {
                     // A later partition may have the older messages.
                     turns.push_back(holder);

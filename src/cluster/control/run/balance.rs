@@ -4,7 +4,6 @@
 //! Each step is an ordinary [move](crate::run::moves), with the same checks as one that an operator requests.
 
 mod damping;
-mod options;
 mod planner;
 #[cfg(test)]
 mod test;
@@ -18,14 +17,15 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
 use self::damping::Damping;
-pub use self::options::{BalanceMode, BalanceOptions};
-pub(super) use self::planner::{DISK_ALARM, DISK_FULL};
 use self::planner::{QUEUES_PER_STEP, Remedy, Step};
 use self::view::{QueueView, SetView, View};
-use crate::run::controller::UNREACHABLE_AFTER;
 use crate::run::load::history::{LoadHistory, SetAverage};
 use crate::run::moves::Mover;
-use crate::run::moves::{Movable, QueueRules, StoredMessages};
+use crate::run::moves::StoredMessages;
+use crate::run::options::{BalanceMode, BalanceOptions};
+use crate::run::rules::DISK_ALARM;
+use crate::run::rules::UNREACHABLE_AFTER;
+use crate::run::rules::{Movable, QueueRules};
 use crate::run::sets::Cluster;
 use leveret_base::{QueueId, SetId};
 use leveret_topology::{QueueRecord, Topology};

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::run::rules::UNSUPPORTED;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::NodeState;
 
@@ -14,8 +15,6 @@ use crate::run::membership::MemberRegistry;
 use crate::run::moves::Mover;
 use crate::run::reconcile::Reconciler;
 use crate::run::sets::Cluster;
-
-pub(crate) const UNSUPPORTED: &str = "this node's release does not support the request";
 
 /// Passes each control request to the part that handles it.
 pub(crate) struct ControlPlane {
@@ -70,7 +69,7 @@ impl ControlPlane {
                 token,
             } => self.members.admit_node(name, address, token).await,
             PeerRequest::Status => Ok(PeerResponse::Text(self.status.status().await)),
-            PeerRequest::Report => Ok(PeerResponse::Text(self.cluster.report())),
+            PeerRequest::Report => Ok(PeerResponse::Text(self.cluster.report().0)),
             PeerRequest::JoinOther { member } => Ok(self.members.join_other(member).await),
             PeerRequest::CheckIn { node } => Ok(self.cluster.handle_check_in(node)),
             PeerRequest::Lease(request) => Ok(self.cluster.handle_lease_request(request).await),

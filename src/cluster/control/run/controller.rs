@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::run::options::FailureTimeouts;
 use leveret_base::{NodeId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{MembersCommand, NodeRecord, SetRecord, TopologyCommand};
@@ -24,26 +25,6 @@ pub use self::plans::change_records;
 use crate::run::sets::Cluster;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that has not responded to a heartbeat for this long is unreachable.
-pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
-
-/// The times for which an unreachable node keeps its leases and its replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FailureTimeouts {
-    /// Time until its clients' leases end.
-    pub leases: Duration,
-    /// Time until other nodes take its replicas.
-    pub replicas: Duration,
-}
-
-impl Default for FailureTimeouts {
-    fn default() -> Self {
-        Self {
-            leases: Duration::from_secs(60),
-            replicas: Duration::from_secs(600),
-        }
-    }
-}
 
 /// The progress of ending an unreachable node's leases in one broker set.
 enum Closing {

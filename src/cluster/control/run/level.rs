@@ -22,26 +22,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A node of a new cluster waits this long for the other members to report their levels.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// The default of [`UpgradeOptions::delay`].
-const UPGRADE_DELAY: Duration = Duration::from_secs(60);
-
-/// The feature level that a node supports, and the delay before it raises the cluster's.
-#[derive(Clone, Copy, Debug)]
-pub struct UpgradeOptions {
-    /// The highest feature level that this node supports.
-    pub supported: ClusterLevel,
-    /// The time for which all members must have supported a higher level before the cluster is raised.
-    pub delay: Duration,
-}
-
-impl Default for UpgradeOptions {
-    fn default() -> Self {
-        Self {
-            supported: ClusterLevel::NEWEST,
-            delay: UPGRADE_DELAY,
-        }
-    }
-}
 
 /// Runs until the node stops.
 pub async fn run(levels: Arc<FeatureLevels>) {

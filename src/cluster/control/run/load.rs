@@ -5,7 +5,6 @@
 //! learns the other nodes' alarms from it, and keeps a copy of the controller's recent decisions.
 
 pub(crate) mod history;
-mod sampler;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,9 +16,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use self::history::{LoadHistory, REPORT_VALID};
-use self::sampler::Sampler;
-use crate::run::balance::{BalanceMode, BalanceOptions};
-use crate::run::sets::{Cluster, ClusterOptions};
+
+use crate::run::options::ClusterOptions;
+use crate::run::options::{BalanceMode, BalanceOptions};
 use leveret_base::limits::disk_check_interval;
 use leveret_base::{Clock, ClusterLevel, Feature, Millis, NodeId, QueueId, SetId, WallClock};
 use leveret_raft::Group;
@@ -30,7 +29,7 @@ use leveret_replication::topology_replica::SharedTopology;
 use leveret_topology::QueueRecord;
 
 const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(1);
-const SAMPLES_PER_WINDOW: u32 = 12;
+pub(crate) const SAMPLES_PER_WINDOW: u32 = 12;
 /// The number of decisions that each node remembers.
 const DECISIONS_MAX: usize = 100;
 /// The number of queues that a decision names.
@@ -92,7 +91,16 @@ impl LoadMonitor {
         }
     }
 
-    fn last_decision(&self) -> Millis {
+    pub(crate) fn resources(&self) -> NodeResources {
+        *self.resources.lock()
+    }
+
+    /// Completes when an alarm has been raised or cleared.
+    pub(crate) async fn alarms_changed(&self) {
+        self.alarms_changed.notified().await;
+    }
+
+    pub(crate) fn last_decision(&self) -> Millis {
         self.decisions
             .lock()
             .back()
@@ -107,40 +115,6 @@ impl LoadMonitor {
         if decisions.len() > DECISIONS_MAX {
             decisions.pop_front();
         }
-    }
-}
-
-/// Reports to the controller until the node stops.
-pub async fn run(cluster: Arc<Cluster>) {
-    let monitor = cluster.load();
-    let mut sampler = Sampler::new(Instant::now());
-    let sample_interval = cluster.options().balance.window / SAMPLES_PER_WINDOW;
-    loop {
-        let next = Instant::now() + monitor.time_to_next_report();
-        monitor.advance_history();
-        let level = cluster.topology().read(|topology| topology.level());
-        if level.has(Feature::Scheduling) {
-            let mut report = LoadReport {
-                node: cluster.node(),
-                resources: *monitor.resources.lock(),
-                leads: cluster.led_sets(),
-                sample: sampler.sample_if_due(&cluster, sample_interval),
-                last_decision: monitor.last_decision(),
-                ..LoadReport::default()
-            };
-            if level.has(Feature::DiskLoadReports) {
-                report.disk_times.clone_from(&sampler.disk_times);
-                report.blocked_by.extend(
-                    cluster
-                        .table()
-                        .outboxes()
-                        .filter(|(_, outbox)| !outbox.has_room())
-                        .map(|(set, _)| set),
-                );
-            }
-            monitor.send_report(report).await;
-        }
-        drop(tokio::time::timeout_at(next, monitor.alarms_changed.notified()).await);
     }
 }
 
@@ -195,7 +169,7 @@ impl LoadMonitor {
     }
 
     /// The answer to a report carries the other nodes' alarms, so it is needed sooner while any node's disk is close to its alarm.
-    fn time_to_next_report(&self) -> Duration {
+    pub(crate) fn time_to_next_report(&self) -> Duration {
         let summary = self.summary();
         let nodes = summary.iter().flat_map(|summary| &summary.nodes);
         // The headroom is 0 during an alarm, and before the first measurement.
@@ -238,7 +212,7 @@ impl LoadMonitor {
     }
 
     /// Starts, trims or drops the history, depending on whether this node is the controller.
-    fn advance_history(&self) {
+    pub(crate) fn advance_history(&self) {
         let sets: Vec<SetId> = self
             .topology
             .read(|topology| topology.members().sets().map(|set| set.id).collect());
@@ -294,7 +268,7 @@ impl LoadMonitor {
         }
     }
 
-    async fn send_report(&self, report: LoadReport) -> Option<()> {
+    pub(crate) async fn send_report(&self, report: LoadReport) -> Option<()> {
         let leader = self.topology_group.leader()?;
         let response = if leader == self.node {
             self.handle_load_report(report)

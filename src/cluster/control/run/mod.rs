@@ -1,19 +1,25 @@
 //! The control plane: cluster membership, replica placement, leadership and queue placement. The data path is in [`leveret_replication`].
 //!
-//! | Type | Job |
+//! Its modules are layers. Each may use only those above it in this table, and `tidy.rs` checks that.
+//!
+//! | Layer | Job |
 //! | --- | --- |
-//! | [`sets::Cluster`] | A node's sets and its copy of the topology. Every other type uses it |
-//! | [`load::LoadMonitor`] | Sends this node's load reports, and on the controller collects them |
-//! | [`membership::MemberRegistry`] | Adds nodes, and changes their states |
-//! | [`controller::Controller`] | Changes the records as the [`planner`] decides |
-//! | [`reconcile::Reconciler`] | Makes this node's replicas match the records |
-//! | [`balance::Balancer`] | Decides which queues move |
-//! | [`moves::Mover`] | Moves them |
-//! | [`level::FeatureLevels`] | Raises the feature level |
-//! | [`set_recovery::SetRecovery`] | Recovers a set that has permanently lost its quorum |
-//! | [`tier::TierService`] | Moves old messages to a bucket, and fetches them |
-//! | [`backup::BackupWriter`] | Writes a backup |
-//! | [`control::ControlPlane`] | Passes the requests of peers and operators to these |
+//! | [`options`], [`rules`] | Settings, thresholds and pure rules |
+//! | [`neighbours`], [`load`] | What a node observes: who is reachable, and how busy |
+//! | [`planner`] | Computes where replicas and leaders belong |
+//! | [`sets`] | [`sets::Cluster`]: a node's sets with their tiered storage, and its copy of the topology |
+//! | [`voter_changes`], [`deleted_queues`], [`elections`], [`expiry`], [`load_reports`], [`runners`] | Small tasks of every node |
+//! | [`membership`] | Adds nodes, and changes their states |
+//! | [`reconcile`] | Makes this node's replicas match the records |
+//! | [`moves`] | Moves queues |
+//! | [`level`] | Raises the feature level |
+//! | [`controller`] | Changes the records as the planner decides |
+//! | [`balance`] | Decides which queues move |
+//! | [`queue_repair`] | Makes the sets' queues match the topology |
+//! | [`set_recovery`] | Recovers a set that has permanently lost its quorum |
+//! | [`backup`] | Writes and restores backups |
+//! | [`control`] | Passes the requests of peers and operators to these |
+//! | [`start`] | Starts them all |
 
 pub(super) mod backup;
 pub(super) mod balance;
@@ -24,17 +30,20 @@ pub(super) mod elections;
 pub(super) mod expiry;
 pub(super) mod level;
 pub(super) mod load;
+pub(super) mod load_reports;
 pub(super) mod membership;
 pub(super) mod moves;
 pub(super) mod neighbours;
+pub(super) mod options;
 pub(super) mod planner;
 pub(super) mod queue_repair;
 pub(super) mod reconcile;
 #[cfg(test)]
 mod recorded_test;
+pub(super) mod rules;
 pub(super) mod runners;
 pub(super) mod set_recovery;
 pub(super) mod sets;
 pub(super) mod start;
-pub(super) mod tier;
+
 pub(super) mod voter_changes;

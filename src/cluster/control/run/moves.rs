@@ -15,14 +15,12 @@
 //! is in `leveret_core`, and a broker set's side in [`leveret_queue::set`]. [`failover`] moves queues out of a set that has no quorum.
 
 mod deduplication;
-mod error;
 mod failover;
 mod groups;
 mod length_limit;
 mod place;
 mod release;
 pub(super) mod retire;
-mod rules;
 mod switch;
 mod transfer;
 
@@ -32,18 +30,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-pub(super) use self::error::MoveError;
 pub(super) use self::place::{StoredMessages, with_active};
-pub use self::rules::Movable;
-pub(super) use self::rules::QueueRules;
+use crate::run::rules::MoveError;
+use crate::run::rules::STEP_TIMEOUT;
 use crate::run::sets::Cluster;
 use leveret_base::{ClusterLevel, Feature, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, PartStatus, PartSurvey, Reply};
 use leveret_topology::{MembersCommand, Part, QueueRecord, TopologyCommand, TopologyReply};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Time limit for one command to a broker set or the topology.
-pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Lock = Arc<tokio::sync::Mutex<()>>;
 

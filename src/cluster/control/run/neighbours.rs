@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::run::sets::ClusterOptions;
+use crate::run::options::ClusterOptions;
 use leveret_base::{NodeId, PipeId};
 use leveret_replication::peer::NodeIdentity;
 use leveret_replication::peer::control::PeerResponse;

@@ -24,7 +24,6 @@ use std::time::Duration;
 
 use self::nodes::Planner;
 use crate::run::load::PlannerInput;
-use crate::run::sets::report::GroupStatus;
 use leveret_base::{NodeId, SetId};
 use leveret_topology::{Layout, MembersCommand, NodeRecord, SetRecord};
 
@@ -158,3 +157,30 @@ mod convergence_test;
 mod layout_test;
 #[cfg(test)]
 mod test;
+
+/// The members of a Raft group as its leader reports them. Without a leader, all that any of its replicas reports.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct GroupStatus {
+    pub has_leader: bool,
+    /// True if no membership change is under way.
+    pub committed: bool,
+    pub voters: BTreeSet<NodeId>,
+    pub learners: BTreeSet<NodeId>,
+}
+
+impl GroupStatus {
+    /// Returns the status of a healthy group that matches its record.
+    pub fn as_recorded(set: &SetRecord) -> Self {
+        Self {
+            has_leader: true,
+            committed: true,
+            voters: set.members.iter().copied().collect(),
+            learners: BTreeSet::new(),
+        }
+    }
+
+    /// Returns true if the group has completed the change to the members of its record.
+    pub fn matches(&self, set: &SetRecord) -> bool {
+        self.committed && self.voters.iter().eq(&set.members)
+    }
+}

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use crate::run::moves::retire::has_messages;
 use crate::run::moves::with_active;
 use crate::run::sets::Cluster;
+use crate::run::sets::deletion::remove_record;
 use leveret_base::{Feature, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply, TransferAction};
 use leveret_replication::outbox::SetUnavailable;
@@ -212,19 +213,6 @@ async fn attach(
         .submit_topology_command(&TopologyCommand::Members(replace))
         .await
         .map(drop)
-}
-
-/// Completes the deletion of a queue that these sets have deleted, if its home is among them.
-pub(super) async fn remove_record(cluster: &Cluster, sets: &[SetId], id: QueueId) {
-    let removal = cluster.topology().read(|topology| {
-        let record = topology
-            .queue_by_id(id)
-            .filter(|record| sets.contains(&record.home))?;
-        Some(record.removal(sets.to_vec(), topology.level()))
-    });
-    if let Some(removal) = removal {
-        drop(cluster.submit_topology_command(&removal).await);
-    }
 }
 
 /// Returns the repairs that `set` needs, and the epoch for them. `queues` must have been read before the topology.

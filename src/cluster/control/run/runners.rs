@@ -18,7 +18,7 @@ use leveret_topology::{
     MembersCommand, NodeRecord, NodeState, ParameterKey, Runners, Topology, TopologyCommand,
 };
 
-use crate::run::controller::UNREACHABLE_AFTER;
+use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::sets::Cluster;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -10,7 +10,6 @@
 //! After a failure in any step, the operator can repeat the command. The confirmation names the lost nodes, so a repetition cannot
 //! exclude a survivor that is restarting. A node that is still waiting for the topology's quorum takes part too.
 
-pub(crate) mod exclusion;
 mod give_up;
 mod preview;
 mod probers;
@@ -23,9 +22,10 @@ use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use self::probers::Probers;
-use crate::run::moves::MoveError;
 use crate::run::reconcile::Reconciler;
+use crate::run::rules::MoveError;
 use crate::run::sets::Cluster;
+use crate::run::sets::exclusion;
 use crate::run::sets::lifecycle::LeaveReason;
 use crate::run::sets::placement::has_quorum;
 use leveret_base::{Feature, NodeId, SetId};

@@ -4,11 +4,13 @@
 pub(crate) mod addresses;
 pub(crate) mod conditions;
 pub(crate) mod deletion;
+pub(crate) mod exclusion;
 pub(crate) mod flush;
 pub(crate) mod handles;
 pub(crate) mod index_budget;
 pub(crate) mod keys;
 pub(crate) mod lifecycle;
+pub(crate) mod node_report;
 pub(crate) mod pause;
 pub(crate) mod placement;
 pub(crate) mod policies;
@@ -18,32 +20,27 @@ pub(crate) mod replicas;
 pub(crate) mod report;
 pub(crate) mod stats;
 pub(crate) mod stop;
+pub(crate) mod tier;
 pub(crate) mod topology_lease;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
 
+use crate::run::options::ClusterOptions;
 use leveret_base::{ClusterLevel, NodeId, PipeId, SetId};
 use leveret_log::LogError;
 use leveret_queue::set::{Command, Reply};
-use leveret_raft::{Group, GroupOptions, RaftError};
+use leveret_raft::{Group, RaftError};
 use leveret_runtime::Supervisor;
-use leveret_topology::{
-    Formation, InitialDefinitions, MembersCommand, QueueDefaults, QueueTransfer, TopologyCommand,
-    TopologyReply,
-};
+use leveret_topology::{Formation, MembersCommand, QueueTransfer, TopologyCommand, TopologyReply};
 
-use crate::run::balance::BalanceOptions;
-use crate::run::control::UNSUPPORTED;
-use crate::run::controller::FailureTimeouts;
-use crate::run::level::UpgradeOptions;
 use crate::run::load::LoadMonitor;
-use crate::run::membership::formation::Membership;
+use crate::run::rules::UNSUPPORTED;
+
 use crate::run::neighbours::Neighbours;
 use crate::run::sets::lifecycle::Lifecycle;
 use crate::run::sets::placement::Placement;
@@ -52,7 +49,6 @@ use crate::run::sets::stats::StatsService;
 use crate::run::sets::topology_lease::TopologyLease;
 use leveret_replication::outbox::{Outbox, Reroutes, SetUnavailable};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
-use leveret_replication::peer::{PeerHub, PeerLinks};
 use leveret_replication::registry::Registry;
 use leveret_replication::replica::SetEffects;
 use leveret_replication::set_handle::SetHandle;
@@ -100,46 +96,6 @@ pub enum StartError {
     /// The node's first command got no reply.
     #[error(transparent)]
     Unavailable(#[from] SetUnavailable),
-}
-
-/// The options for starting a node's sets.
-pub struct ClusterOptions {
-    /// The data directory. Each set is stored in `sets/<id>` below it.
-    pub data_dir: PathBuf,
-    /// This node and incarnation.
-    pub pipe: PipeId,
-    /// This node's name.
-    pub name: String,
-    /// The address at which peers reach it, or empty if they cannot.
-    pub address: String,
-    /// The token that identifies its data directory.
-    pub token: u64,
-    /// The cluster it became a member of.
-    pub membership: Membership,
-    /// Connections to other nodes.
-    pub links: PeerLinks,
-    /// The sets and handlers that this node serves to its peers.
-    pub hub: Arc<PeerHub>,
-    /// Raft and log options of a set.
-    pub group: Box<dyn Fn(SetId, PathBuf) -> GroupOptions + Send + Sync>,
-    /// The last entry of each set that the peers know this node to have acknowledged before it started.
-    pub acknowledged: Mutex<leveret_base::HashMap<SetId, u64>>,
-    /// The default user and vhost for an empty topology.
-    pub seed: Option<InitialDefinitions>,
-    /// Queue defaults from the configuration.
-    pub queue_defaults: QueueDefaults,
-    /// The times for which an unreachable node keeps its leases and replicas.
-    pub timeouts: FailureTimeouts,
-    /// This node's zone, role and other placement settings.
-    pub profile: leveret_topology::NodeProfile,
-    /// Load-based scheduling and failover.
-    pub balance: BalanceOptions,
-    /// The bucket for tiered storage.
-    pub bucket: Option<Arc<leveret_bucket::Bucket>>,
-    /// The other settings of tiered storage.
-    pub tier: crate::TierOptions,
-    /// The supported feature level, and the delay before raising the cluster's.
-    pub upgrades: UpgradeOptions,
 }
 
 /// The sets of this node, and the topology.
@@ -450,28 +406,4 @@ impl Cluster {
             }
         }
     }
-}
-
-impl ClusterOptions {
-    /// Returns the directory of a set's replica.
-    pub(crate) fn set_dir(&self, set: SetId) -> PathBuf {
-        replica_dir(&self.data_dir, set)
-    }
-
-    /// Returns the options of a set's replica, which include its disk and directory.
-    pub(crate) fn group_options(&self, set: SetId) -> GroupOptions {
-        (self.group)(set, self.set_dir(set))
-    }
-
-    /// Returns the options for starting a replica. Only its first start in this process checks that it has the acknowledged entries.
-    pub(crate) fn start_options(&self, set: SetId) -> GroupOptions {
-        let mut options = self.group_options(set);
-        options.acknowledged = self.acknowledged.lock().remove(&set);
-        options
-    }
-}
-
-/// Returns the directory of a set's replica in a data directory.
-pub(crate) fn replica_dir(data_dir: &std::path::Path, set: SetId) -> PathBuf {
-    data_dir.join("sets").join(set.to_string())
 }

@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use crate::run::load_reports;
 use leveret_base::SetId;
 use leveret_base::limits::SET_EFFECTS_MAX;
 use leveret_raft::{Group, Machine};
@@ -23,14 +24,14 @@ use crate::run::controller::departed;
 use crate::run::controller::{self, Controller};
 use crate::run::elections;
 use crate::run::level::{self, FeatureLevels};
-use crate::run::load;
 use crate::run::membership::formation::{self};
 use crate::run::membership::{noted_peers, stale_data};
 use crate::run::moves::{self, Mover};
 use crate::run::neighbours::Neighbours;
 use crate::run::reconcile::{self, Reconciler};
-use crate::run::set_recovery::{SetRecovery, exclusion};
+use crate::run::set_recovery::SetRecovery;
 use crate::run::sets::addresses;
+use crate::run::sets::exclusion;
 use crate::run::sets::keys;
 use crate::run::sets::lifecycle::LeaveReason;
 use crate::run::sets::policies;
@@ -44,7 +45,8 @@ use leveret_replication::ring::EventRing;
 use leveret_replication::topology_replica::{SharedTopology, TopologyReplica};
 use leveret_replication::waits;
 
-use crate::run::sets::{Cluster, ClusterOptions, StartError, TopologyParts};
+use crate::run::options::ClusterOptions;
+use crate::run::sets::{Cluster, StartError, TopologyParts};
 
 /// Starts the topology, the sets and the local set, and opens this incarnation's pipes.
 ///
@@ -83,7 +85,7 @@ async fn start_groups(
     let run = Arc::clone(&neighbours).run(supervisor.clone());
     supervisor.spawn("neighbours", run);
     let topology_group = start_topology(&options, &topology, &topology_outbox, supervisor).await?;
-    crate::run::tier::check_location(&options)?;
+    crate::run::sets::tier::check_location(&options)?;
     let replica = TopologyParts {
         shared: topology,
         outbox: topology_outbox,
@@ -133,7 +135,7 @@ async fn start_groups(
     supervisor.spawn_cancellable("follow", reconcile::follow_reassigned(reconciler));
     let sets = sets.iter().map(|set| set.id).collect();
     startup.recover(sets).await?;
-    supervisor.spawn_cancellable("tier leaders", crate::run::tier::run(shared()));
+    supervisor.spawn_cancellable("tier leaders", crate::run::sets::tier::run(shared()));
     cluster.await_fingerprint_records().await;
     cluster.lifecycle().mark_serving();
     let (balancer, controller) = (
@@ -149,7 +151,7 @@ async fn start_groups(
     supervisor.spawn_cancellable("queue repair", crate::run::queue_repair::run(shared()));
     supervisor.spawn_cancellable("deleted queues", crate::run::deleted_queues::run(shared()));
     supervisor.spawn_cancellable("expiry", crate::run::expiry::run(shared()));
-    supervisor.spawn_cancellable("bucket probe", crate::run::tier::probe(shared()));
+    supervisor.spawn_cancellable("bucket probe", crate::run::sets::tier::probe(shared()));
     supervisor.spawn_cancellable("policies", policies::run(shared()));
     supervisor.spawn_cancellable(
         "index budget",
@@ -161,7 +163,7 @@ async fn start_groups(
         controller::watch_nodes(controller(), timeouts),
     );
     supervisor.spawn_cancellable("controller", controller::change_records(controller()));
-    supervisor.spawn_cancellable("load reports", load::run(shared()));
+    supervisor.spawn_cancellable("load reports", load_reports::run(shared()));
     supervisor.spawn_cancellable("balance", balance::run(Arc::new(balancer)));
     supervisor.spawn_cancellable("presence", presence::run(shared()));
     supervisor.spawn_cancellable("confirm leases", presence::renew_in_sets(shared()));

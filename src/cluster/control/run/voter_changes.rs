@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use crate::run::controller::UNREACHABLE_AFTER;
+use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::sets::Cluster;
 use leveret_base::{HashMap, NodeId, SetId};
 use leveret_raft::{Group, RaftError};

@@ -138,9 +138,10 @@ impl MqttServer {
             }
             let writer =
                 RetainedWriter::Will(current.found.first().map_or(0, |current| current.version));
-            let replies = self.retain_in_shards(shards, std::slice::from_ref(&will.message), writer).await?;
-if !matches!(replies[..], [Reply::Late(_)])
-            {
+            let replies = self
+                .retain_in_shards(shards, std::slice::from_ref(&will.message), writer)
+                .await?;
+            if !matches!(replies[..], [Reply::Late(_)]) {
                 break;
             }
         }

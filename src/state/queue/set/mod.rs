@@ -33,15 +33,15 @@ pub use machine::{
     PendingTransfer, QueueDemand, ReadFrom, RescuedState, SetMachine, SnapshotError, StreamQuery,
     StreamRun, StreamView, TransferPlan, TransferStep,
 };
-pub use model::{LateReason, 
+pub use model::{
     Annotations, AnnotationsFormat, CachedKey, Command, ConsumerChannel, ConsumerConfig, Credit,
     DeadLetter, DeathReason, DeduplicationKey, DelayedRetry, Delivery, DeliveryLimit,
     DeliveryLimits, DeliveryRate, Effect, Effects, EndedLease, Enqueue, ExchangeCache,
-    ExportedKeys, Gaps, IfMissing, KeyChange, KeyCursor, KeyMode, KeyRole, MessageKey, NodeFailure,
-    OriginalPublish, Outcome, Overflow, PartChange, PartStatus, PartSurvey, PauseState,
-    PublishIdentity, QueueConfig, QueueCounters, QueueLoss, QueueStats, ReachedLimit, ReceiptClaim,
-    ReceiveOptions, ReceivedRun, Refusal, Reply, RetainConfig, Rewind, Rewound, SendState,
-    SetTotals, Source, StreamRules, StreamStart, TimedOut, TimeoutAction, TrackingAction,
-    TransferAction, WindowEntry, partition_of_group,
+    ExportedKeys, Gaps, IfMissing, KeyChange, KeyCursor, KeyMode, KeyRole, LateReason, MessageKey,
+    NodeFailure, OriginalPublish, Outcome, Overflow, PartChange, PartStatus, PartSurvey,
+    PauseState, PublishIdentity, QueueConfig, QueueCounters, QueueLoss, QueueStats, ReachedLimit,
+    ReceiptClaim, ReceiveOptions, ReceivedRun, Refusal, Reply, RetainConfig, Rewind, Rewound,
+    SendState, SetTotals, Source, StreamRules, StreamStart, TimedOut, TimeoutAction,
+    TrackingAction, TransferAction, WindowEntry, partition_of_group,
 };
 pub use queue::{stream_publisher_source, turn_signal};

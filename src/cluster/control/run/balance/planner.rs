@@ -9,6 +9,8 @@ use tokio::time::Instant;
 
 use super::damping::Damping;
 use super::view::{Bottleneck, QueueView, SetView, View};
+use crate::run::rules::DISK_ALARM;
+use crate::run::rules::DISK_FULL;
 use leveret_base::{QueueId, SetId};
 use leveret_replication::load_report::QueueLoad;
 
@@ -18,12 +20,8 @@ pub(super) const HOT: u64 = 70;
 const GAIN_MIN: u64 = 10;
 /// If other sets cause a part of it, a smaller gain is enough, down to this.
 const SHARED_GAIN_MIN: u64 = 3;
-/// Above this disk use, a set's queues take their new messages elsewhere.
-pub const DISK_FULL: u8 = 80;
 /// They go to a set below this disk use.
 const DISK_TARGET: u8 = 70;
-/// The disk use of a set in which a member has a disk alarm.
-pub const DISK_ALARM: u8 = 100;
 const STEPS_MAX: usize = 4;
 /// The number of queues that one step takes out of a set.
 pub const QUEUES_PER_STEP: usize = 64;

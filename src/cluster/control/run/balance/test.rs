@@ -8,10 +8,11 @@ use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 
 use super::damping::Damping;
-use super::planner::{DISK_ALARM, Remedy, Step, plan};
+use super::planner::{Remedy, Step, plan};
 use super::view::{QueueView, SetView, View};
 use crate::run::load::history::LoadHistory;
-use crate::run::moves::Movable;
+use crate::run::rules::DISK_ALARM;
+use crate::run::rules::Movable;
 use leveret_base::{NodeId, QueueId, SetId};
 use leveret_replication::load_report::{LoadReport, LoadSample, QueueLoad, SetLoad};
 

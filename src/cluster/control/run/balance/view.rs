@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::planner::HOT;
 use crate::run::load::history::{SetAverage, Utilisation};
-use crate::run::moves::Movable;
+use crate::run::rules::Movable;
 use leveret_base::{NodeId, QueueId, SetId};
 use leveret_replication::load_report::QueueLoad;
 

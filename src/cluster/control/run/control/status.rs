@@ -149,7 +149,7 @@ impl StatusReport {
         text += &self.zone_lines();
         text += &self.cluster.topology().read(placement_lines);
         text += &self.scheduling_lines();
-        text.extend(reports.into_iter().flatten());
+        text.extend(reports.into_iter().flatten().map(|report| report.0));
         text
     }
 

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use leveret_base::{NodeId, SetId};
 use leveret_topology::SetRecord;
 
+use crate::run::planner::GroupStatus;
 use crate::run::planner::{ClusterState, Goal};
-use crate::run::sets::report::GroupStatus;
 
 /// A set keeps a leader that was chosen for its load for this many windows. Advice for a set is repeated as rarely.
 const SET_REST: u32 = 5;

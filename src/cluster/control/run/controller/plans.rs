@@ -10,10 +10,10 @@ use leveret_base::SetId;
 use leveret_topology::{MembersCommand, SetRecord, TopologyCommand, TopologyReply};
 
 use super::damping::PlanHistory;
-use crate::run::balance::BalanceMode;
 use crate::run::controller::Controller;
+use crate::run::options::BalanceMode;
+use crate::run::planner::GroupStatus;
 use crate::run::planner::{self, Change, ClusterState, Goal};
-use crate::run::sets::report::GroupStatus;
 
 const PLAN_INTERVAL: Duration = Duration::from_millis(500);
 

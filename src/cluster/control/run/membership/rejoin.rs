@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::run::membership::MemberRegistry;
 use crate::run::sets::lifecycle::LeaveReason;
+use crate::run::sets::records::MembershipStatus;
 use leveret_log::directory;
 use leveret_replication::peer::PeerLinks;
 use leveret_replication::peer::control::{ControlError, PeerRequest, PeerResponse};
@@ -26,21 +27,6 @@ use leveret_topology::Formation;
 /// The longest wait for a member's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-
-/// A node's state when it last ran, which determines whether it may leave. The default describes a new node.
-#[derive(Clone, Debug, Default)]
-pub struct MembershipStatus {
-    /// Its name.
-    pub name: String,
-    /// The token that identifies its data directory, or 0 if there is none yet.
-    pub token: u64,
-    /// Its cluster.
-    pub cluster: u64,
-    /// Addresses of the other members.
-    pub others: Vec<String>,
-    /// The number of queues in the cluster.
-    pub queues: u64,
-}
 
 /// A pending request to join another cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use crate::run::sets::replica_dir;
+use crate::run::options::replica_dir;
 use leveret_base::SetId;
 use leveret_base::coding::Reader;
 use leveret_log::{Disk, LogError, OsDisk, read_note, remove_note, write_note};

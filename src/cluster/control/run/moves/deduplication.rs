@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 
 use futures_util::future::try_join_all;
 
-use super::{MoveError, Mover, QueueSnapshot};
+use super::{Mover, QueueSnapshot};
+use crate::run::rules::MoveError;
 use leveret_base::{SetId, limits};
 use leveret_queue::set::{Command, KeyCursor, PartChange, Reply};
 

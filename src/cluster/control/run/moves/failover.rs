@@ -15,9 +15,9 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::place::with_active;
-use super::{MoveError, QueueRules, STEP_TIMEOUT};
-use crate::run::controller::UNREACHABLE_AFTER;
 use crate::run::moves::Mover;
+use crate::run::rules::UNREACHABLE_AFTER;
+use crate::run::rules::{MoveError, QueueRules, STEP_TIMEOUT};
 use leveret_base::{Feature, QueueId, SetId};
 use leveret_topology::{FailoverMode, QueueRecord, SchedulingCommand, Topology, TopologyCommand};
 

@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{MoveError, Mover, QueueSnapshot};
+use super::{Mover, QueueSnapshot};
+use crate::run::rules::MoveError;
 use leveret_base::SetId;
 use leveret_queue::set::{PartChange, PartSurvey, partition_of_group};
 use leveret_topology::QueueRecord;

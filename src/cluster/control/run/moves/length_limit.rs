@@ -3,7 +3,8 @@
 //! With `drop-head`, older partitions drop their head for the messages in held ones. Otherwise held ones count the older messages before
 //! they accept a publish.
 
-use super::{MoveError, Mover, QueueSnapshot};
+use super::{Mover, QueueSnapshot};
+use crate::run::rules::MoveError;
 use leveret_base::{Feature, SetId};
 use leveret_queue::set::{Overflow, PartChange};
 use leveret_replication::peer::control::TransferCall;

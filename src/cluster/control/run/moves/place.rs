@@ -6,8 +6,9 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
-use super::{Movable, MoveError, QueueRules, QueueSnapshot};
+use super::QueueSnapshot;
 use crate::run::moves::Mover;
+use crate::run::rules::{Movable, MoveError, QueueRules};
 use leveret_base::{QueueId, SetId};
 use leveret_queue::set::{PartChange, PartStatus, Reply};
 use leveret_replication::outbox::SetUnavailable;

@@ -14,8 +14,9 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::length_limit::PartitionSizes;
-use super::{CHECK_INTERVAL, MoveError, QueueSnapshot};
+use super::{CHECK_INTERVAL, QueueSnapshot};
 use crate::run::moves::Mover;
+use crate::run::rules::MoveError;
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::{PartChange, PartSurvey, SetMachine};
 use leveret_topology::FailoverMode;

@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{MoveError, QueueSnapshot};
+use super::QueueSnapshot;
 use crate::run::moves::Mover;
-use crate::run::queue_repair::remove_record;
+use crate::run::rules::MoveError;
+use crate::run::sets::deletion::remove_record;
+use crate::run::sets::node_report::NodeReport;
 use leveret_base::{Feature, HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
@@ -241,36 +243,11 @@ impl Mover {
                 .ask(&address, PeerRequest::Report, REPORT_TIMEOUT)
                 .await
             {
-                Ok(PeerResponse::Text(report)) => parse_applied_index(&report),
+                Ok(PeerResponse::Text(report)) => NodeReport(report).applied_index(SetId::TOPOLOGY),
                 _ => None,
             };
             (node, index.unwrap_or(0))
         });
         futures_util::future::join_all(requests).await
-    }
-}
-
-/// Reads the applied index of the topology from a node's report.
-fn parse_applied_index(report: &str) -> Option<u64> {
-    let topology = SetId::TOPOLOGY.to_string();
-    report.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split('\t').collect();
-        let found = fields.first() == Some(&"replica") && fields.get(1) == Some(&&*topology);
-        fields.get(7).filter(|_| found)?.parse().ok()
-    })
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn a_report_gives_the_applied_index_of_the_topology() {
-        let report = "replica\t1\t2\tfollower\t3\t10\t10\t9\t1,2,3\nreplica\t0\t2\tleader\t3\t12\t11\t8\t2,4\n";
-        assert_eq!(parse_applied_index(report), Some(8));
-        assert_eq!(
-            parse_applied_index("replica\t1\t2\tfollower\t3\t10\t10\t9\t1"),
-            None
-        );
     }
 }

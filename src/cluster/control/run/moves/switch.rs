@@ -7,10 +7,11 @@
 
 use futures_util::future::try_join_all;
 
+use super::QueueSnapshot;
 use super::deduplication::KeyCursors;
 use super::place::{list_sets, with_active};
-use super::{MoveError, QueueSnapshot};
 use crate::run::moves::Mover;
+use crate::run::rules::MoveError;
 use leveret_base::{QueueId, SetId};
 use leveret_queue::set::PartChange;
 use leveret_topology::{PartState, QueueRecord};

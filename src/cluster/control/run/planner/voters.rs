@@ -2,8 +2,9 @@
 
 use std::cmp::Reverse;
 
+use super::Goal;
 use super::nodes::{Fitness, Planner};
-use super::{Goal, GroupStatus};
+use crate::run::planner::GroupStatus;
 use leveret_base::{NodeId, SetId};
 use leveret_topology::{SetRecord, without_even_voter};
 

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::run::planner::GroupStatus;
 use crate::run::reconcile::Reconciler;
 use crate::run::sets::Cluster;
-use crate::run::sets::report::GroupStatus;
 use leveret_base::{NodeId, SetId};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);

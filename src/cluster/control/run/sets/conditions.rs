@@ -1,7 +1,7 @@
 //! The scheduler's view of broker sets and queues, for `leveret cluster status`, the management API and the doctor.
 
-use crate::run::balance::{DISK_ALARM, DISK_FULL};
-use crate::run::moves::QueueRules;
+use crate::run::rules::QueueRules;
+use crate::run::rules::{DISK_ALARM, DISK_FULL};
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
 use leveret_base::{Feature, SetId};

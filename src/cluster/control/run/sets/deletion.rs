@@ -130,3 +130,16 @@ fn unreachable_error(set: SetId) -> BrokerError {
     );
     BrokerError::new(ErrorCode::ResourceError, text)
 }
+
+/// Completes the deletion of a queue that these sets have deleted, if its home is among them.
+pub(crate) async fn remove_record(cluster: &Cluster, sets: &[SetId], id: QueueId) {
+    let removal = cluster.topology().read(|topology| {
+        let record = topology
+            .queue_by_id(id)
+            .filter(|record| sets.contains(&record.home))?;
+        Some(record.removal(sets.to_vec(), topology.level()))
+    });
+    if let Some(removal) = removal {
+        drop(cluster.submit_topology_command(&removal).await);
+    }
+}

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::run::moves::{MoveError, STEP_TIMEOUT};
+use crate::run::rules::{MoveError, STEP_TIMEOUT};
 use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_replication::outbox::SetUnavailable;

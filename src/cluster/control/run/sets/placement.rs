@@ -12,7 +12,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::run::balance::{BalanceMode, DISK_ALARM, DISK_FULL};
+use crate::run::options::BalanceMode;
+use crate::run::rules::{DISK_ALARM, DISK_FULL};
 use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_topology::SetRecord;

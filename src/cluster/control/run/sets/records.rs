@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::run::controller::UNREACHABLE_AFTER;
-use crate::run::membership::rejoin::MembershipStatus;
 use crate::run::planner::{self, ClusterState, NodeHealth};
+use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::sets::Cluster;
 use leveret_base::{ClusterLevel, NodeId, QueueId, SetId};
 use leveret_queue::set::Command;
@@ -118,4 +117,19 @@ impl Cluster {
         };
         planner::topology_voters(&state, voters)
     }
+}
+
+/// A node's state when it last ran, which determines whether it may leave. The default describes a new node.
+#[derive(Clone, Debug, Default)]
+pub struct MembershipStatus {
+    /// Its name.
+    pub name: String,
+    /// The token that identifies its data directory, or 0 if there is none yet.
+    pub token: u64,
+    /// Its cluster.
+    pub cluster: u64,
+    /// Addresses of the other members.
+    pub others: Vec<String>,
+    /// The number of queues in the cluster.
+    pub queues: u64,
 }

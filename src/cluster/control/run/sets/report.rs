@@ -4,9 +4,11 @@
 //! replicas of a broker set requests each node's report. Only the leader knows each member's replication lag, which it counts in entries
 //! not yet known to be on that member's disk. Local sets have no replicas and no report.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::run::planner::GroupStatus;
+use crate::run::sets::node_report::{NodeReport, ReportedReplica};
 use leveret_base::{NodeId, SetId};
 use leveret_raft::Group;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
@@ -87,60 +89,13 @@ impl ReplicaReport {
                 .collect(),
         }
     }
-
-    /// Returns the replica's line of `leveret cluster status`, and a line with its voters for [`GroupStatus`].
-    pub(crate) fn lines(&self, node: NodeId) -> String {
-        let role = match (self.leading, self.leader) {
-            (true, _) => "leader",
-            (false, Some(_)) => "follower",
-            (false, None) => "no leader",
-        };
-        let (set, term, settled) = (self.set, self.term, self.members_settled);
-        let (last, committed, applied) = (self.last, self.committed, self.applied);
-        let all = joined(self.voters.iter().chain(&self.learners));
-        let voters = joined(self.voters.iter());
-        format!(
-            "replica\t{set}\t{node}\t{role}\t{term}\t{last}\t{committed}\t{applied}\t{all}\n\
-             voters\t{set}\t{voters}\t{settled}\n"
-        )
-    }
-}
-
-fn joined<'a>(nodes: impl Iterator<Item = &'a NodeId>) -> String {
-    nodes.map(NodeId::to_string).collect::<Vec<_>>().join(",")
-}
-
-/// The members of a Raft group as its leader reports them. Without a leader, all that any of its replicas reports.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct GroupStatus {
-    pub has_leader: bool,
-    /// True if no membership change is under way.
-    pub committed: bool,
-    pub voters: BTreeSet<NodeId>,
-    pub learners: BTreeSet<NodeId>,
-}
-
-impl GroupStatus {
-    /// Returns the status of a healthy group that matches its record.
-    pub fn as_recorded(set: &SetRecord) -> Self {
-        Self {
-            has_leader: true,
-            committed: true,
-            voters: set.members.iter().copied().collect(),
-            learners: BTreeSet::new(),
-        }
-    }
-
-    /// Returns true if the group has completed the change to the members of its record.
-    pub fn matches(&self, set: &SetRecord) -> bool {
-        self.committed && self.voters.iter().eq(&set.members)
-    }
 }
 
 /// Combines the reports of several nodes into one status for each group.
-fn combine(reports: &[String], sets: &[SetRecord]) -> BTreeMap<SetId, GroupStatus> {
+fn combine(reports: &[NodeReport], sets: &[SetRecord]) -> BTreeMap<SetId, GroupStatus> {
     let mut groups: BTreeMap<SetId, (u64, GroupStatus)> = BTreeMap::new();
-    for (set, term, status) in reports.iter().flat_map(|report| parse(report, sets)) {
+    for replica in reports.iter().flat_map(NodeReport::replicas) {
+        let (set, term, status) = (replica.set, replica.term, status_of(replica, sets));
         let (known_term, known) = groups.entry(set).or_default();
         if status.has_leader && term >= *known_term {
             (*known_term, *known) = (term, status);
@@ -152,39 +107,23 @@ fn combine(reports: &[String], sets: &[SetRecord]) -> BTreeMap<SetId, GroupStatu
     groups.map(|(set, (_, status))| (set, status)).collect()
 }
 
-/// Returns the set, the term and the view of each replica in one node's report.
-fn parse(report: &str, sets: &[SetRecord]) -> Vec<(SetId, u64, GroupStatus)> {
-    let ids = |list: &str| -> Vec<NodeId> {
-        let ids = list.split(',').filter_map(|id| id.parse().ok());
-        ids.map(NodeId).collect()
-    };
-    let rows: Vec<Vec<&str>> = report
-        .lines()
-        .map(|line| line.split('\t').collect())
-        .collect();
-    let replica = |(at, row): (usize, &Vec<&str>)| {
-        let ["replica", set, _, role, term, _, _, _, all] = row[..] else {
-            return None;
-        };
-        let (set, all) = (SetId(set.parse().ok()?), ids(all));
-        let (voters, committed) = match rows.get(at + 1).map(Vec::as_slice) {
-            Some(["voters", _, voters, settled]) => (ids(voters), *settled == "true"),
-            // Releases up to 0.2.0 list the voters before the learners and do not say where they end.
-            _ => {
-                let record = sets.iter().find(|record| record.id == set);
-                let count = record.map_or(all.len(), |record| record.members.len());
-                (all.iter().copied().take(count).collect(), true)
-            }
-        };
-        let status = GroupStatus {
-            has_leader: role == "leader",
-            committed,
-            learners: all.into_iter().filter(|id| !voters.contains(id)).collect(),
-            voters: voters.into_iter().collect(),
-        };
-        Some((set, term.parse().ok()?, status))
-    };
-    rows.iter().enumerate().filter_map(replica).collect()
+/// Returns one replica's view of its group.
+fn status_of(replica: ReportedReplica, sets: &[SetRecord]) -> GroupStatus {
+    let (voters, committed) = replica.voters.unwrap_or_else(|| {
+        let record = sets.iter().find(|record| record.id == replica.set);
+        let count = record.map_or(usize::MAX, |record| record.members.len());
+        (replica.members.iter().copied().take(count).collect(), true)
+    });
+    GroupStatus {
+        has_leader: replica.is_leader,
+        committed,
+        learners: replica
+            .members
+            .into_iter()
+            .filter(|id| !voters.contains(id))
+            .collect(),
+        voters: voters.into_iter().collect(),
+    }
 }
 
 impl Cluster {
@@ -195,7 +134,7 @@ impl Cluster {
     }
 
     /// Returns a node's report, or `None` if the node does not send it in time.
-    pub(crate) async fn report_of(&self, node: NodeId) -> Option<String> {
+    pub(crate) async fn report_of(&self, node: NodeId) -> Option<NodeReport> {
         if node == self.pipe.node {
             return Some(self.report());
         }
@@ -205,7 +144,7 @@ impl Cluster {
             .ask(&address, PeerRequest::Report, REPORT_TIMEOUT)
             .await
         {
-            Ok(PeerResponse::Text(report)) => Some(report),
+            Ok(PeerResponse::Text(report)) => Some(NodeReport(report)),
             _ => None,
         }
     }
@@ -215,7 +154,7 @@ impl Cluster {
         let ((nodes, sets), unreachable) = (self.records(), self.neighbours.unreachable_ids());
         let reachable = nodes.iter().filter(|node| !unreachable.contains(&node.id));
         let reports = futures_util::future::join_all(reachable.map(|node| self.report_of(node.id)));
-        let reports: Vec<String> = reports.await.into_iter().flatten().collect();
+        let reports: Vec<_> = reports.await.into_iter().flatten().collect();
         combine(&reports, &sets)
     }
 
@@ -243,13 +182,10 @@ impl Cluster {
         let names: Vec<String> = nodes.into_iter().map(|node| self.name_of(*node)).collect();
         names.join(", ")
     }
-}
 
-impl Cluster {
     /// Describes this node's replicas.
-    pub(crate) fn report(&self) -> String {
-        let replicas = self.replicas();
-        replicas.map(|one| one.lines(self.pipe.node)).collect()
+    pub(crate) fn report(&self) -> NodeReport {
+        NodeReport::new(self.pipe.node, self.replicas())
     }
 }
 
@@ -266,7 +202,7 @@ mod test {
         }
     }
 
-    fn report(leading: bool, term: u64, voters: [u64; 3], learner: u64) -> String {
+    fn report(leading: bool, term: u64, voters: [u64; 3], learner: u64) -> NodeReport {
         let replica = ReplicaReport {
             set: SetId(1),
             leading,
@@ -281,10 +217,10 @@ mod test {
             members_settled: true,
             progress: Vec::new(),
         };
-        replica.lines(NodeId(1))
+        NodeReport::new(NodeId(1), [replica])
     }
 
-    fn status(reports: &[String]) -> GroupStatus {
+    fn status(reports: &[NodeReport]) -> GroupStatus {
         combine(reports, &[record()]).remove(&SetId(1)).unwrap()
     }
 
@@ -315,7 +251,11 @@ mod test {
 
     #[test]
     fn the_report_of_an_earlier_release_shows_whether_a_change_is_complete() {
-        let old = |group| status(&[format!("replica\t1\t2\tleader\t3\t10\t10\t9\t{group}\n")]);
+        let old = |group| {
+            status(&[NodeReport(format!(
+                "replica\t1\t2\tleader\t3\t10\t10\t9\t{group}\n"
+            ))])
+        };
         assert!(!old("1,2,3,4").matches(&record()));
         assert!(old("1,2,4,3").matches(&record()));
     }

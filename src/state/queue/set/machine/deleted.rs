@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::set::model::LateReason;
 use super::SetMachine;
+use crate::set::model::LateReason;
 use crate::set::model::{IfMissing, OldRule, QueueConfig, Reply};
 use crate::set::queue::Abandonment;
 use leveret_base::QueueId;

@@ -1,8 +1,8 @@
 //! `basic.get`, and the holder of a channel's leases from it.
 
-use crate::set::model::LateReason;
 use super::SetMachine;
 use crate::set::consumers::Consumer;
+use crate::set::model::LateReason;
 use crate::set::model::{Effects, OldRule, Reply};
 use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
 

@@ -1,7 +1,7 @@
 //! Absolute credit, for protocols in which a consumer says how many more messages it wants (feature level 6).
 
-use crate::set::model::LateReason;
 use super::SetMachine;
+use crate::set::model::LateReason;
 use crate::set::model::{Credit, Effects, Reply};
 use leveret_base::ConsumerId;
 

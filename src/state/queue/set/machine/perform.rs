@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 
-use crate::set::model::LateReason;
 use super::SetMachine;
 use crate::set::consumers::ConsumerStage;
 use crate::set::consumers::{Consumer, PurgedMessages, TakenLeases, receiver_of};
+use crate::set::model::LateReason;
 use crate::set::model::{
     Command, Credit, Effect, Effects, OldRule, Outcome, QueueConfig, Refusal, Reply, Rewind, Source,
 };
@@ -162,7 +162,9 @@ impl SetMachine {
                 }
                 Reply::Done
             }
-            Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => Reply::Late(LateReason::StaleEpoch),
+            Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => {
+                Reply::Late(LateReason::StaleEpoch)
+            }
             Command::ConfigureAt { queue, config, .. } => {
                 return self.perform(source, skip, Command::Configure { queue, config }, effects);
             }

@@ -3,11 +3,11 @@
 //! Credit freed on a limited channel is offered to every consumer of that channel in this broker set, so a step costs at most O(consumers
 //! of one channel). The handling of returned messages is in queue/mod.rs.
 
-use crate::set::model::LateReason;
 use super::SetMachine;
 use crate::set::consumers::ConsumerStage;
 use crate::set::consumers::{Consumer, LeasedRun, TakenLeases, receiver_of};
 use crate::set::index::{Piece, Timer};
+use crate::set::model::LateReason;
 use crate::set::model::{
     DeathReason, Effect, Effects, OldRule, Outcome, ReceiptClaim, Reply, SendState, TimedOut,
     TimeoutAction,

@@ -3,11 +3,11 @@
 //! Effects are safe to repeat or lose, because the leases in the state are authoritative. A confirm is not an effect: once the replica has
 //! applied sequence number `n` of a pipe, every publish up to `n` that was not [`Effect::Refused`] is confirmed.
 
-use leveret_base::coding::{CodecError, Reader, Stored};
 use super::command::Source;
 use super::deduplication::{ExportedKeys, OriginalPublish, WindowEntry};
 use super::part::{PartStatus, PartSurvey};
 use leveret_base::coding::{Bits, DefaultIsNone, Fixed, PlusOne};
+use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{ConsumerId, Millis, PipeId, Position, PositionRun, QueueId, fields, variants};
 
 /// The reason why a broker set has refused a publish.
@@ -194,7 +194,7 @@ pub enum Reply {
     /// basic.get on an empty queue.
     GotNothing,
     /// The command did not apply.
-Late(LateReason),
+    Late(LateReason),
     /// Receive: the messages in order, possibly none.
     Received {
         /// The messages, as runs.

@@ -27,9 +27,9 @@ pub use self::deduplication::{
 };
 pub(crate) use self::delivery_limits::TokenBucket;
 pub use self::delivery_limits::{DeliveryLimit, DeliveryLimits, DeliveryRate, ReachedLimit};
-pub use self::effect::{LateReason, 
-    DeadLetter, DeathReason, Delivery, Effect, Effects, EndedLease, ReceivedRun, Refusal, Reply,
-    Rewound, TimedOut,
+pub use self::effect::{
+    DeadLetter, DeathReason, Delivery, Effect, Effects, EndedLease, LateReason, ReceivedRun,
+    Refusal, Reply, Rewound, TimedOut,
 };
 pub use self::keys::{KeyChange, KeyMode, KeyRole, MessageKey};
 pub(crate) use self::legacy::{OldRule, Rules};

@@ -7,12 +7,12 @@ mod retained;
 mod sessions;
 
 pub use self::duties::MqttDuty;
-use crate::set::model::LateReason;
 use self::retained::RetainedIndex;
 pub use self::retained::{RetainedTopic, RetainedTopics, mqtt_filter_matches};
 use self::sessions::ShardSessions;
 use crate::Meta;
 use crate::set::index::LiveMap;
+use crate::set::model::LateReason;
 use crate::set::model::Reply;
 pub use crate::set::model::{
     MqttAction, MqttConnect, MqttDisconnect, MqttDutyId, MqttDutyKind, MqttMessage, MqttRetain,

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::set::model::LateReason;
 use super::DEADLINES_MAX;
 use crate::Meta;
 use crate::set::index::{Keyed, LiveMap, PackedMap};
+use crate::set::model::LateReason;
 use crate::set::model::{MqttRetain, Reply, RetainedWriter};
 use leveret_base::{Millis, Position, fields};
 

@@ -10,9 +10,9 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::set::model::LateReason;
 use super::DEADLINES_MAX;
 use super::duties::{MqttDuties, MqttDuty};
+use crate::set::model::LateReason;
 use crate::set::model::{
     MqttConnect, MqttDisconnect, MqttDutyKind, MqttSessionRecord, OwnerNode, Reply,
 };

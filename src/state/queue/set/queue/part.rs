@@ -1,12 +1,12 @@
 //! A queue's state during a [move](crate::set::model::part).
 
-use crate::set::model::LateReason;
 use super::Queue;
 use super::context::QueueContext;
 use super::lifecycle::Abandonment;
 use super::transfer_history::TransferHistory;
 use crate::set::consumers::Consumer;
 use crate::set::deduplication::ForwardedMessages;
+use crate::set::model::LateReason;
 use crate::set::model::{ConsumerChannel, Effects, Overflow, PartChange, PartStatus, Reply};
 use leveret_base::{ConsumerId, Position, fields};
 

@@ -1,7 +1,7 @@
 //! Tests of a moving queue's sealed and held partitions, deduplication of refused publishes, and the epochs of pipes.
 
-use crate::set::model::LateReason;
 use super::script::{Q, TestSet, delivered, plain};
+use crate::set::model::LateReason;
 use crate::set::*;
 use leveret_base::*;
 
@@ -146,7 +146,10 @@ fn a_sealed_part_refuses_publishes_and_only_then_can_be_retired() {
     assert_eq!(reply(&set.run(retire.clone())), Reply::NotEmpty);
     change(&mut set, 5, PartChange::Seal);
     assert_eq!(refusal(&set.publish(1)), Some(Refusal::Misrouted));
-    assert_eq!(reply(&change(&mut set, 4, PartChange::Open)), Reply::Late(LateReason::StaleEpoch));
+    assert_eq!(
+        reply(&change(&mut set, 4, PartChange::Open)),
+        Reply::Late(LateReason::StaleEpoch)
+    );
     assert_eq!(
         refusal(&set.publish(1)),
         Some(Refusal::Misrouted),

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use crate::set::model::LateReason;
 use super::script::{Q, TestSet, plain};
+use crate::set::model::LateReason;
 use crate::set::mqtt::MqttDutyKind::{CloseOwner, EndSession, PublishWill};
 use crate::set::mqtt::*;
 use crate::set::*;
@@ -222,11 +222,17 @@ fn clean_start_waits_until_the_earlier_queues_are_deleted() {
         ),
         Reply::Late(LateReason::SessionHasDuties)
     );
-    assert_eq!(shard.connect(2, with_will(0)), Reply::Late(LateReason::SessionHasDuties));
+    assert_eq!(
+        shard.connect(2, with_will(0)),
+        Reply::Late(LateReason::SessionHasDuties)
+    );
     assert_eq!(shard.finish_duties(), [EndSession]);
     assert_eq!(shard.connect(1, clean.clone()), Reply::Done);
     shard.disconnect(1, false);
-    assert_eq!(shard.connect(3, clean), Reply::Late(LateReason::SessionHasDuties));
+    assert_eq!(
+        shard.connect(3, clean),
+        Reply::Late(LateReason::SessionHasDuties)
+    );
     assert_eq!(shard.finish_duties(), [EndSession, PublishWill]);
 }
 

@@ -1,8 +1,8 @@
 //! The effects of an outage, a crash or a restore on queues and their consumers.
 
-use crate::set::model::LateReason;
 use super::script::{Q, TestSet, plain};
 use crate::set::IfMissing;
+use crate::set::model::LateReason;
 use crate::set::*;
 use leveret_base::*;
 

@@ -1,7 +1,7 @@
 //! Tests of lease pools.
 
-use crate::set::model::LateReason;
 use super::script::{Q, TestSet, delivered, plain};
+use crate::set::model::LateReason;
 use crate::set::*;
 use leveret_base::*;
 

@@ -1,7 +1,7 @@
 //! Tests of read-ahead: messages leased beyond a prefetch.
 
-use crate::set::model::LateReason;
 use super::script::{Q, TestSet, delivered, plain};
+use crate::set::model::LateReason;
 use crate::set::*;
 use leveret_base::*;
 

@@ -1,8 +1,8 @@
 //! Tests of read-only consumers, and of leases that outlive their consumer.
 
-use crate::set::model::LateReason;
 use super::history::{delivered_runs, retaining};
 use super::script::{Q, TestSet, delivered, plain};
+use crate::set::model::LateReason;
 use crate::set::*;
 use leveret_base::*;
 
@@ -171,7 +171,10 @@ fn reader_is_refused_below_its_feature_level() {
         |c: &mut ConsumerConfig| c.read_only = true,
         |c: &mut ConsumerConfig| c.keep_leases = true,
     ] {
-        assert_eq!(first_reply(&set.consume_as(1, 1, change)), &Reply::Late(LateReason::LevelTooLow));
+        assert_eq!(
+            first_reply(&set.consume_as(1, 1, change)),
+            &Reply::Late(LateReason::LevelTooLow)
+        );
     }
     assert_eq!(set.machine.totals().ready, 1);
 }

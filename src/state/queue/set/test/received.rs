@@ -1,7 +1,7 @@
 //! Tests of messages received over HTTP: leases without a session, and receipts used after their lease has ended.
 
-use crate::set::model::LateReason;
 use super::script::{Q, TestSet, dead, delivered, plain};
+use crate::set::model::LateReason;
 use crate::set::*;
 use leveret_base::*;
 

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use proptest::prelude::*;
 
-use crate::set::model::LateReason;
 use super::moves::{get, newest};
 use super::script::{Q, TestSet, delivered, plain};
+use crate::set::model::LateReason;
 use crate::set::tier::*;
 use crate::set::*;
 

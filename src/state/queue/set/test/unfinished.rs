@@ -1,9 +1,9 @@
 //! Settlements that take several entries.
 
-use crate::set::model::LateReason;
 use super::groups::{delivered_entries, publish};
 use super::paged::TinyPages;
 use super::script::{Q, TestSet, dead, plain};
+use crate::set::model::LateReason;
 use crate::set::*;
 use leveret_base::*;
 
@@ -116,7 +116,10 @@ fn gets_and_purges_see_the_messages_that_are_being_requeued() {
             no_ack: false,
         };
         if index == first {
-            assert_eq!(reply(&mut set, get.clone()), Reply::Late(LateReason::Withheld));
+            assert_eq!(
+                reply(&mut set, get.clone()),
+                Reply::Late(LateReason::Withheld)
+            );
             (0..10).for_each(|_| drop(set.tick(1)));
         }
         assert!(
@@ -255,7 +258,10 @@ fn drain_must_be_repeated_until_the_requeue_has_ended() {
         until: 1,
         drain: true,
     };
-    assert_eq!(reply(&mut set, drain.clone()), Reply::Late(LateReason::Withheld));
+    assert_eq!(
+        reply(&mut set, drain.clone()),
+        Reply::Late(LateReason::Withheld)
+    );
     (0..10).for_each(|_| drop(set.tick(1)));
     assert!(matches!(
         reply(&mut set, drain),

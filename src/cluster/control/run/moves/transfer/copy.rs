@@ -8,7 +8,8 @@ use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::run::moves::{CHECK_INTERVAL, MoveError, Mover, STEP_TIMEOUT};
+use crate::run::moves::{CHECK_INTERVAL, Mover};
+use crate::run::rules::{MoveError, STEP_TIMEOUT};
 use leveret_base::NodeId;
 use leveret_queue::batch;
 use leveret_queue::set::tier::ObjectId;

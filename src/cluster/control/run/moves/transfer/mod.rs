@@ -15,7 +15,8 @@ mod source;
 
 use tokio::time::timeout;
 
-use super::{MoveError, Mover, STEP_TIMEOUT};
+use super::Mover;
+use crate::run::rules::{MoveError, STEP_TIMEOUT};
 use leveret_base::{QueueId, SetId};
 use leveret_replication::peer::control::TransferCall;
 use leveret_topology::{

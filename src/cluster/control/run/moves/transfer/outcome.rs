@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use crate::run::moves::{CHECK_INTERVAL, MoveError, Mover};
+use crate::run::moves::{CHECK_INTERVAL, Mover};
+use crate::run::rules::MoveError;
 use leveret_base::SetId;
 use leveret_queue::set::{PendingTransfer, TransferAction};
 use leveret_topology::{QueueTransfer, Topology, TransferPhase};

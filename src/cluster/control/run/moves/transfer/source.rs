@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
-use crate::run::moves::{MoveError, Mover, STEP_TIMEOUT};
+use crate::run::moves::Mover;
+use crate::run::rules::{MoveError, STEP_TIMEOUT};
 use leveret_base::{Millis, NodeId, PositionRun, QueueId, SetId};
 use leveret_queue::batch::TransferEntry;
 use leveret_queue::set::{ClockShift, CopyProgress, TransferPlan};

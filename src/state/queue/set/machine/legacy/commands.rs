@@ -2,8 +2,8 @@
 
 use std::ops::ControlFlow;
 
-use crate::set::model::LateReason;
 use crate::set::machine::SetMachine;
+use crate::set::model::LateReason;
 use crate::set::model::{
     Command, ConsumerConfig, Effect, Effects, KeyMode, PartChange, PauseState, QueueConfig, Reply,
     Source,
@@ -75,7 +75,9 @@ impl SetMachine {
                 ..
             } if is_below(ClusterLevel::SEVENTH) => Reply::Late(LateReason::LevelTooLow),
             Command::Mqtt(..) if is_below(ClusterLevel::SEVENTH) => Reply::NoQueue,
-            Command::TrackStream { .. } if is_below(ClusterLevel::SIXTH) => Reply::Late(LateReason::LevelTooLow),
+            Command::TrackStream { .. } if is_below(ClusterLevel::SIXTH) => {
+                Reply::Late(LateReason::LevelTooLow)
+            }
             Command::ChangePart { queue, .. }
                 if is_below(ClusterLevel::SIXTH) && self.has_queue(*queue) =>
             {

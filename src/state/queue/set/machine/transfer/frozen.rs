@@ -3,10 +3,10 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::set::model::LateReason;
 use crate::set::consumers::Consumer;
 use crate::set::index::{PageAccess, PageError, Pages, Relocation, Timer, encode_page};
 use crate::set::machine::SetMachine;
+use crate::set::model::LateReason;
 use crate::set::model::{Effect, Effects, Reply};
 use leveret_base::coding::{CodecError, Reader, Stored, Writer};
 use leveret_base::{NodeId, PipeId, Position, PositionRun, QueueId, SessionId};

@@ -1,8 +1,8 @@
 //! Command handling in the reference model.
 
-use crate::set::model::LateReason;
 use super::*;
 use crate::set::IfMissing;
+use crate::set::model::LateReason;
 
 impl ReferenceModel {
     pub(super) fn apply(&mut self, source: Source, command: Command) {
@@ -59,7 +59,9 @@ impl ReferenceModel {
                 self.required_epoch = if self.seventh { epoch.max(kept) } else { 0 };
                 Reply::Done
             }
-            Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => Reply::Late(LateReason::StaleEpoch),
+            Command::ConfigureAt { epoch, .. } if epoch < self.required_epoch => {
+                Reply::Late(LateReason::StaleEpoch)
+            }
             Command::ConfigureAt { queue, config, .. } => {
                 return self.apply(source, Command::Configure { queue, config });
             }

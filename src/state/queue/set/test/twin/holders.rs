@@ -1,7 +1,7 @@
 //! Subscribing, receiving, settling and closing in the reference model.
 
-use crate::set::model::LateReason;
 use super::*;
+use crate::set::model::LateReason;
 
 impl ReferenceModel {
     /// Detaches a consumer whose client has left. Returns its queue if that must now be auto-deleted.

@@ -1,7 +1,7 @@
 //! Queue moves and deduplication in the reference model.
 
-use crate::set::model::LateReason;
 use super::*;
+use crate::set::model::LateReason;
 use crate::set::model::{ExportedKeys, KeyCursor};
 use leveret_base::coding::{Reader, Stored};
 
@@ -229,8 +229,10 @@ impl ReferenceModel {
             return Reply::NoQueue;
         };
         let q = self.queues.get_mut(&queue).unwrap();
-        if !self.sixth { return Reply::Late(LateReason::LevelTooLow); }
-if epoch < q.epoch {
+        if !self.sixth {
+            return Reply::Late(LateReason::LevelTooLow);
+        }
+        if epoch < q.epoch {
             return Reply::Late(LateReason::StaleEpoch);
         }
         match change {

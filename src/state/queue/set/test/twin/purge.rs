@@ -1,7 +1,7 @@
 //! Purges in the reference model.
 
-use crate::set::model::LateReason;
 use super::*;
+use crate::set::model::LateReason;
 
 impl ReferenceModel {
     /// Removes the ready messages. In a queue with groups, also removes those leased by HTTP receives.

@@ -1,7 +1,7 @@
 //! Absolute credit, annotations, and a stream's offsets and groups in the reference model.
 
-use crate::set::model::LateReason;
 use super::*;
+use crate::set::model::LateReason;
 
 #[derive(Debug, Default)]
 pub(super) struct ModelTracking {

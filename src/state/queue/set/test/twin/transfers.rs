@@ -119,7 +119,10 @@ impl SecondSet {
                 act(first, queue, TransferAction::Adopt { handover }),
                 Reply::Done
             );
-            return assert_eq!(act(first, queue, freeze(handover)), Reply::Late(LateReason::StaleEpoch));
+            return assert_eq!(
+                act(first, queue, freeze(handover)),
+                Reply::Late(LateReason::StaleEpoch)
+            );
         }
         assert_eq!(
             act(second, queue, TransferAction::Adopt { handover }),

@@ -14,7 +14,8 @@ use leveret_log::{Disk, read_note, write_note};
 use leveret_raft::RaftError;
 use leveret_replication::peer::PeerLinks;
 
-use crate::run::sets::{Cluster, ClusterOptions};
+use crate::run::options::ClusterOptions;
+use crate::run::sets::Cluster;
 
 const FILE: &str = "excluded";
 
@@ -59,7 +60,7 @@ impl Cluster {
 }
 
 /// Adds nodes to the list, and stores it.
-pub(super) async fn exclude(options: &ClusterOptions, nodes: Vec<NodeId>) -> Result<(), String> {
+pub(crate) async fn exclude(options: &ClusterOptions, nodes: Vec<NodeId>) -> Result<(), String> {
     /// Keeps an older list from replacing a newer one.
     static WRITING: Mutex<()> = Mutex::new(());
     let links = options.links.clone();

@@ -25,7 +25,8 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use crate::run::sets::{Cluster, ClusterOptions};
+use crate::run::options::ClusterOptions;
+use crate::run::sets::Cluster;
 use leader::TierLeader;
 use leveret_api_types::tier::NodeTierStatus;
 use leveret_base::SetId;
@@ -34,7 +35,7 @@ use leveret_queue::set::tier::{ObjectId, TierAction, TierState};
 use leveret_replication::tier::{NodeTier, TierError};
 use leveret_runtime::Supervisor;
 
-pub(super) use location::check_location;
+pub(in crate::run) use location::check_location;
 
 /// The pause of a job that has nothing to do, or has failed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,42 +43,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of whole objects that a node holds in memory for writing.
 const WRITES_MAX: usize = 2;
-
-/// The settings of tiered storage, apart from the bucket.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TierOptions {
-    /// The age from which messages are uploaded.
-    pub after: Duration,
-    /// The percentage of a member's disk above which the age is ignored.
-    pub disk_use: u8,
-    /// The memory for fetched messages.
-    pub cache_bytes: u64,
-    /// The bytes per second that a node uploads or recalls.
-    pub upload_rate: u64,
-    /// The time for which an unused object stays in the bucket.
-    pub delete_after: Duration,
-    /// The number of unused objects that a broker set cannot delete, above which it stops uploading.
-    pub unused_limit: usize,
-}
-
-impl Default for TierOptions {
-    fn default() -> Self {
-        Self {
-            after: Duration::from_secs(3600),
-            disk_use: 60,
-            cache_bytes: 256 << 20,
-            upload_rate: 100 << 20,
-            delete_after: Duration::from_secs(86_400),
-            unused_limit: 100_000,
-        }
-    }
-}
-
-impl TierOptions {
-    fn round(&self) -> Duration {
-        self.delete_after / TierState::DELETION_ROUNDS as u32
-    }
-}
 
 /// A node's side of tiered storage.
 pub struct TierService {

@@ -1,6 +1,7 @@
 //! The file that names the bucket. A node reads it before it has any replicated state.
 
-use crate::run::sets::{ClusterOptions, StartError};
+use crate::run::options::ClusterOptions;
+use crate::run::sets::StartError;
 use leveret_base::SetId;
 use leveret_log::{LogError, read_note, remove_note, write_note};
 

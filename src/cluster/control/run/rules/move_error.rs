@@ -4,7 +4,7 @@ use leveret_base::SetId;
 
 /// The reason for which a move, spread or gather was refused or failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(in crate::run) enum MoveError {
+pub(crate) enum MoveError {
     #[error("its tiered messages cannot be copied: {0}")]
     Bucket(String),
     #[error("no such queue")]

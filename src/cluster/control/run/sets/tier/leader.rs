@@ -7,7 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::{TierOptions, note_problem};
+use super::note_problem;
+use crate::run::options::TierOptions;
 use crate::run::sets::Cluster;
 use leveret_api_types::tier::{RECALL_PARAMETER, SetTierStatus};
 use leveret_base::{Feature, Millis, NodeId, SetId};

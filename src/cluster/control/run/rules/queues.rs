@@ -2,7 +2,7 @@
 //!
 //! A [transfer](super::transfer) keeps a partition in one piece, so no feature limits it. The other changes add a partition.
 
-use super::MoveError;
+use super::move_error::MoveError;
 use leveret_base::Feature;
 use leveret_queue::set::{KeyMode, QueueConfig};
 use leveret_topology::FailoverMode::{self, Available, Ordered, Wait};
@@ -139,9 +139,9 @@ const FEATURES: [FeatureRule; 13] = [
 ];
 
 /// The limits on a queue's placement. Each has the name of the feature that causes it.
-pub(in crate::run) struct QueueRules {
+pub(crate) struct QueueRules {
     /// The reason why the queue can never have a second partition.
-    pub(in crate::run) fixed: Option<MoveError>,
+    pub(crate) fixed: Option<MoveError>,
     /// Whether its partitions can move with their messages.
     pub can_transfer: bool,
     /// Whether one of its active partitions may leave its messages behind.
