@@ -168,10 +168,10 @@ pub fn put_frame(
 /// The field is missing or out of range.
 pub fn required<T: TryFrom<i128>>(
     performative: &Value,
-    index: usize,
+    field: impl Into<usize>,
     name: &str,
 ) -> Result<T, Amqp10Error> {
-    performative.field(index).number().ok_or_else(|| {
+    performative.field(field).number().ok_or_else(|| {
         error(
             "invalid-field",
             format!("the field '{name}' is missing or invalid"),

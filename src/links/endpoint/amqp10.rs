@@ -7,6 +7,7 @@ mod session;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
+use leveret_amqp10_codec::fields::{AttachField, EndingField, FlowField};
 use leveret_amqp10_codec::frame::{IncomingFrame, put_frame};
 use leveret_amqp10_codec::message::MessageOverrides;
 use leveret_amqp10_codec::types::Value::{self, Null, UByte, UInt};
@@ -186,7 +187,9 @@ impl Amqp10Endpoint {
     fn receive(&mut self, frame: &IncomingFrame) -> Result<(), EndpointError> {
         let performative = &frame.performative;
         match performative.code().unwrap_or_default() {
-            descriptor::END | descriptor::CLOSE if !performative.field(0).is_null() => {
+            descriptor::END | descriptor::CLOSE
+                if !performative.field(EndingField::Error).is_null() =>
+            {
                 return Err(refusal(performative));
             }
             descriptor::END if self.is_closing => self.session.send(descriptor::CLOSE, []),
@@ -195,10 +198,17 @@ impl Amqp10Endpoint {
             // A broker that refuses the link leaves out its terminus, and then sends the cause in a `detach`.
             descriptor::ATTACH
                 if performative
-                    .field(if self.is_source { 5 } else { 6 })
+                    .field(if self.is_source {
+                        AttachField::Source
+                    } else {
+                        AttachField::Target
+                    })
                     .is_null() => {}
             descriptor::ATTACH if self.inbox.requests > 0 => {
-                self.receiver.delivery_count = performative.field(9).number().unwrap_or(0);
+                self.receiver.delivery_count = performative
+                    .field(AttachField::InitialDeliveryCount)
+                    .number()
+                    .unwrap_or(0);
                 self.inbox.add_answer(Ok(ChannelAnswer::Done));
             }
             descriptor::TRANSFER if self.consumers_started > 0 => {
@@ -206,7 +216,8 @@ impl Amqp10Endpoint {
                     self.inbox.add_delivery(delivery);
                 }
             }
-            descriptor::FLOW if self.is_source || performative.field(4).is_null() => {}
+            descriptor::FLOW
+                if self.is_source || performative.field(FlowField::Handle).is_null() => {}
             descriptor::FLOW => self.sender.on_flow(performative, &mut self.session),
             descriptor::DISPOSITION => {
                 if let Some(confirms) = &mut self.inbox.confirms {

@@ -7,6 +7,7 @@ mod test;
 
 use std::cmp::Ordering;
 
+use crate::fields::HeaderField;
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::long_string;
 use leveret_base::Millis;
@@ -46,7 +47,7 @@ enum MessageField {
 impl MessageField {
     fn of<'a>(&self, message: &'a MessageHead) -> Option<&'a Value> {
         match self {
-            Self::Priority => Some(message.header.field(1))
+            Self::Priority => Some(message.header.field(HeaderField::Priority))
                 .filter(|priority| !priority.is_null())
                 .or(Some(&Value::UByte(4))),
             Self::Property(index) => {

@@ -2,6 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
+use crate::fields::PropertiesField;
 use leveret_amqp::FieldTable;
 
 use super::{IncomingMessage, MessageConverter, from_field, from_table, scan};
@@ -31,7 +32,7 @@ pub fn original_route(message: &[u8]) -> [Bytes; 2] {
         .annotations
         .get("x-routing-key")
         .text()
-        .or(head.properties.field(3).text());
+        .or(head.properties.field(PropertiesField::Subject).text());
     [head.annotations.get("x-exchange").text(), key].map(|name| {
         Bytes::copy_from_slice(
             name.filter(|name| name.len() <= usize::from(u8::MAX))

@@ -23,6 +23,7 @@ use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
 
+use crate::fields::PropertiesField;
 use leveret_amqp::native::{self, NativeFormat};
 use leveret_amqp::{PlainContent, RawProperties};
 use leveret_base::coding::{Reader, Truncated, Writer};
@@ -363,10 +364,13 @@ impl MessageConverter {
         );
         let (to, subject) = (
             head.properties
-                .field(2)
+                .field(PropertiesField::To)
                 .text()
                 .map_or(Value::Null, Value::string),
-            head.properties.field(3).text().map(str::to_owned),
+            head.properties
+                .field(PropertiesField::Subject)
+                .text()
+                .map(str::to_owned),
         );
         self.last = IncomingMessage {
             properties,

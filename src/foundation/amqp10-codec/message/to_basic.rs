@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::fields::HeaderField;
 use leveret_amqp::headers::GROUP;
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable, PERSISTENT, Properties};
@@ -166,16 +167,16 @@ pub(super) fn properties(
         content_type: short_text(field(6)),
         content_encoding: short_text(field(7)),
         delivery_mode: (!head.header.is_null()).then(|| {
-            if head.header.field(0).is_true() {
+            if head.header.field(HeaderField::Durable).is_true() {
                 PERSISTENT
             } else {
                 1
             }
         }),
-        priority: head.header.field(1).number(),
+        priority: head.header.field(HeaderField::Priority).number(),
         expiration: head
             .header
-            .field(2)
+            .field(HeaderField::Ttl)
             .number::<u32>()
             .map(|ms| ms.to_string().into()),
         message_id: identifier(field(0), "x-message-id", &mut headers),

@@ -156,9 +156,9 @@ impl Value {
 
     /// Returns a field of a list, which may be described. A field that is left out is null.
     #[must_use]
-    pub fn field(&self, index: usize) -> &Self {
+    pub fn field(&self, field: impl Into<usize>) -> &Self {
         if let Self::List(fields) = self.inner() {
-            fields.get(index).unwrap_or(&NULL)
+            fields.get(field.into()).unwrap_or(&NULL)
         } else {
             &NULL
         }

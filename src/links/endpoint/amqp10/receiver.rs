@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::BytesMut;
 
+use leveret_amqp10_codec::fields::TransferField;
 use leveret_amqp10_codec::frame::IncomingFrame;
 use leveret_amqp10_codec::message::{MessageConverter, original_route};
 use leveret_amqp10_codec::types::Value::{self, Boolean, UInt};
@@ -72,7 +73,10 @@ impl ReceivingLink {
                     self.credit.saturating_sub(1),
                 );
                 (
-                    transfer.field(1).number().ok_or(UNEXPECTED_ANSWER)?,
+                    transfer
+                        .field(TransferField::DeliveryId)
+                        .number()
+                        .ok_or(UNEXPECTED_ANSWER)?,
                     BytesMut::new(),
                 )
             }
@@ -83,7 +87,10 @@ impl ReceivingLink {
                 "the source sent a message of more than 512 MiB",
             ));
         }
-        let (has_more, is_aborted) = (transfer.field(5).is_true(), transfer.field(9).is_true());
+        let (has_more, is_aborted) = (
+            transfer.field(TransferField::More).is_true(),
+            transfer.field(TransferField::Aborted).is_true(),
+        );
         if has_more || is_aborted {
             self.partial = (!is_aborted).then_some((id, bytes));
             return Ok(None);

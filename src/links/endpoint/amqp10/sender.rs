@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use leveret_amqp::OutgoingMessage;
+use leveret_amqp10_codec::fields::{DispositionField, FlowField};
 use leveret_amqp10_codec::message::{DeliveryFacts, MessageEncoder, MessageOverrides};
 use leveret_amqp10_codec::types::{Value, descriptor};
 use leveret_core::Publication;
@@ -69,33 +70,42 @@ impl SendingLink {
 
     pub fn on_flow(&mut self, flow: &Value, session: &mut ClientSession) {
         self.credit = allowance(flow, 5, self.delivery_count);
-        let drains = flow.field(8).is_true();
+        let drains = flow.field(FlowField::Drain).is_true();
         if drains {
             self.send(session);
             self.delivery_count = self
                 .delivery_count
                 .wrapping_add(std::mem::take(&mut self.credit));
         }
-        if drains || flow.field(9).is_true() {
+        if drains || flow.field(FlowField::Echo).is_true() {
             session.send_flow(self.delivery_count, self.credit, drains);
         }
     }
 
     pub fn on_disposition(&self, disposition: &Value, confirms: &mut Confirms) {
-        let Some(first) = disposition.field(1).number::<u32>() else {
+        let Some(first) = disposition.field(DispositionField::First).number::<u32>() else {
             return;
         };
-        let outcome = match disposition.field(4).code() {
+        let outcome = match disposition.field(DispositionField::State).code() {
             Some(descriptor::ACCEPTED) => PublishOutcome::Confirmed,
             Some(descriptor::RELEASED) if self.is_to_queue => PublishOutcome::Returned,
-            None | Some(descriptor::RECEIVED) if !disposition.field(3).is_true() => return,
+            None | Some(descriptor::RECEIVED)
+                if !disposition.field(DispositionField::Settled).is_true() =>
+            {
+                return;
+            }
             _ => PublishOutcome::Refused,
         };
         // Publishes are numbered from 1, and delivery IDs from 0 in serial number arithmetic.
         let oldest = confirms.first();
         let offset = |id: u32| i64::from(id.wrapping_sub((oldest - 1) as u32).cast_signed());
-        let last =
-            offset(disposition.field(2).number().unwrap_or(first)).min(offset(self.next_id) - 1);
+        let last = offset(
+            disposition
+                .field(DispositionField::Last)
+                .number()
+                .unwrap_or(first),
+        )
+        .min(offset(self.next_id) - 1);
         for offset in offset(first).max(0)..=last {
             confirms.record(oldest + offset.cast_unsigned(), outcome);
         }

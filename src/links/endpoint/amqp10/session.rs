@@ -6,6 +6,10 @@ use std::time::Duration;
 
 use bytes::Buf;
 
+use leveret_amqp10_codec::fields::{
+    BeginField, DetachField, EndingField, ErrorField, OpenField, SaslMechanismsField,
+    SaslOutcomeField,
+};
 use leveret_amqp10_codec::frame::{AMQP_HEADER, IncomingFrame, SASL_HEADER, put_frame, take_frame};
 use leveret_amqp10_codec::transfer::put_transfer_header;
 use leveret_amqp10_codec::types::Value::{self, Null, UInt};
@@ -39,13 +43,17 @@ pub(super) struct ClientSession {
 pub(super) fn refusal(performative: &Value) -> EndpointError {
     // The code 406 makes a relay suspect one of its messages.
     let (what, code, error) = match performative.code() {
-        Some(descriptor::DETACH) => ("link", 406, performative.field(2)),
-        Some(descriptor::END) => ("session", 406, performative.field(0)),
-        Some(descriptor::CLOSE) => ("connection", 320, performative.field(0)),
+        Some(descriptor::DETACH) => ("link", 406, performative.field(DetachField::Error)),
+        Some(descriptor::END) => ("session", 406, performative.field(EndingField::Error)),
+        Some(descriptor::CLOSE) => ("connection", 320, performative.field(EndingField::Error)),
         _ => return UNEXPECTED_ANSWER,
     };
     let closed = format!("the broker closed the {what}");
-    let parts = [Some(&*closed), error.field(0).text(), error.field(1).text()];
+    let parts = [
+        Some(&*closed),
+        error.field(ErrorField::Condition).text(),
+        error.field(ErrorField::Description).text(),
+    ];
     EndpointError::Refused {
         code,
         text: Vec::from_iter(parts.into_iter().flatten()).join(": "),
@@ -116,12 +124,15 @@ impl ClientSession {
         session.expect_header(AMQP_HEADER).await?;
         let open = session.expect(descriptor::OPEN).await?;
         session.frame_bytes_max = open
-            .field(2)
+            .field(OpenField::MaxFrameSize)
             .number()
             .unwrap_or(u32::MAX)
             .clamp(FRAME_BYTES_MIN, frame_bytes_max);
-        let [own, peers] = [idle_ms, open.field(4).number().unwrap_or(0)]
-            .map(|ms| (ms > 0).then(|| Duration::from_millis(ms.into())));
+        let [own, peers] = [
+            idle_ms,
+            open.field(OpenField::IdleTimeOut).number().unwrap_or(0),
+        ]
+        .map(|ms| (ms > 0).then(|| Duration::from_millis(ms.into())));
         if let Some(shortest) = own.into_iter().chain(peers).min() {
             session.stream.set_heartbeats(
                 (shortest / 2).max(HEARTBEAT_INTERVAL_MIN),
@@ -132,9 +143,9 @@ impl ClientSession {
         session.send(descriptor::BEGIN, [Null, UInt(0), WINDOW, WINDOW]);
         let begin = session.expect(descriptor::BEGIN).await?;
         (session.next_incoming_id, session.outgoing_window) = begin
-            .field(1)
+            .field(BeginField::NextOutgoingId)
             .number()
-            .zip(begin.field(2).number())
+            .zip(begin.field(BeginField::IncomingWindow).number())
             .ok_or(UNEXPECTED_ANSWER)?;
         Ok(session)
     }
@@ -151,7 +162,7 @@ impl ClientSession {
         if !self
             .expect(descriptor::SASL_MECHANISMS)
             .await?
-            .field(0)
+            .field(SaslMechanismsField::ServerMechanisms)
             .has_symbol(mechanism)
         {
             return refused(format!(
@@ -165,7 +176,7 @@ impl ClientSession {
         match self
             .expect(descriptor::SASL_OUTCOME)
             .await?
-            .field(0)
+            .field(SaslOutcomeField::Code)
             .number()
         {
             Some(0_u8) => Ok(()),

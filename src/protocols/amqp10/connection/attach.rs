@@ -2,6 +2,7 @@
 
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_amqp10_codec::fields::{AttachField, TerminusField};
 use leveret_client::{BindingRequest, ChannelRequest, ConsumeRequest, QueueDeclaration};
 use leveret_topology::QueueKind;
 
@@ -49,39 +50,43 @@ pub(super) struct PendingAttach {
 
 impl PendingAttach {
     fn is_consumer(&self) -> bool {
-        self.attach.field(2).is_true()
+        self.attach.field(AttachField::Role).is_true()
     }
 
     /// Returns the terminus at the broker's end.
     fn terminus(&self) -> &Value {
-        self.attach.field(if self.is_consumer() { 5 } else { 6 })
+        self.attach.field(if self.is_consumer() {
+            AttachField::Source
+        } else {
+            AttachField::Target
+        })
     }
 
     fn is_management(&self) -> bool {
-        self.terminus().field(0).text() == Some(MANAGEMENT_ADDRESS)
+        self.terminus().field(TerminusField::Address).text() == Some(MANAGEMENT_ADDRESS)
     }
 
     fn sends_settled(&self) -> bool {
-        self.attach.field(3).number() == Some(SETTLED)
+        self.attach.field(AttachField::SndSettleMode).number() == Some(SETTLED)
     }
 
     /// Builds the answering `attach`, with `terminus` at the broker's end.
     fn answer(&self, terminus: Value, message_bytes_max: u64) -> Value {
-        let own = |index| self.attach.field(index).clone();
+        let own = |field: AttachField| self.attach.field(field).clone();
         let mut fields = vec![
-            own(0),
-            own(1),
+            own(AttachField::Name),
+            own(AttachField::Handle),
             Value::Boolean(!self.is_consumer()),
-            own(3),
+            own(AttachField::SndSettleMode),
             Value::UByte(0),
-            own(5),
-            own(6),
+            own(AttachField::Source),
+            own(AttachField::Target),
         ];
         fields.resize(14, Value::Null);
         if self.is_consumer() {
             (fields[3], fields[4], fields[5], fields[9]) = (
                 Value::UByte(self.sends_settled().into()),
-                own(4),
+                own(AttachField::RcvSettleMode),
                 terminus,
                 Value::UInt(0),
             );
@@ -149,7 +154,12 @@ impl PendingAttach {
         let property = |name, argument| {
             Some((
                 argument,
-                AMQPValue::LongLongInt(self.attach.field(13).get(name).number()?),
+                AMQPValue::LongLongInt(
+                    self.attach
+                        .field(AttachField::Properties)
+                        .get(name)
+                        .number()?,
+                ),
             ))
         };
         let of_queue = [
@@ -179,7 +189,7 @@ impl PendingAttach {
         let durable = !is_temporary
             && self
                 .terminus()
-                .field(1)
+                .field(TerminusField::Durable)
                 .number::<u32>()
                 .is_some_and(|durability| durability > 0);
         let arguments = table([("x-queue-type", long_string("classic"))]);
@@ -209,7 +219,7 @@ fn random_name(prefix: &str) -> String {
 
 impl Amqp10Connection {
     pub(super) fn on_attach(&mut self, number: u16, attach: Value) -> Result<(), Amqp10Error> {
-        let handle = required(&attach, 1, "handle")?;
+        let handle = required(&attach, AttachField::Handle, "handle")?;
         let Some((session, _)) = self.open_session(number) else {
             return Ok(());
         };
@@ -260,13 +270,18 @@ impl Amqp10Connection {
     fn plan_attach(&self, pending: &mut PendingAttach) -> Result<Vec<JobStep>, Amqp10Error> {
         let (terminus, is_consumer, number) =
             (pending.terminus(), pending.is_consumer(), pending.session);
-        if !pending.attach.field(7).entries().is_empty() {
+        if !pending
+            .attach
+            .field(AttachField::Unsettled)
+            .entries()
+            .is_empty()
+        {
             return Err(error("not-implemented", "link recovery is not supported"));
         }
         // JMS clients do not check which filters are in effect, so they would consume every message.
         if is_consumer
             && terminus
-                .field(7)
+                .field(TerminusField::Filter)
                 .entries()
                 .iter()
                 .any(|(_, filter)| is_selector(filter))
@@ -281,9 +296,11 @@ impl Amqp10Connection {
         {
             return Ok(Vec::new());
         }
-        if terminus.field(4).is_true()
+        if terminus.field(TerminusField::Dynamic).is_true()
             && is_consumer
-            && terminus.field(10).has_symbol("rabbitmq:volatile-queue")
+            && terminus
+                .field(TerminusField::Capabilities)
+                .has_symbol("rabbitmq:volatile-queue")
         {
             let consume = JobStep::channel(
                 number,
@@ -302,11 +319,15 @@ impl Amqp10Connection {
                 .then(|| vec![consume])
                 .ok_or_else(refusal);
         }
-        if terminus.field(4).is_true() {
+        if terminus.field(TerminusField::Dynamic).is_true() {
             let queue = random_name(&format!(
                 "amq.dyn-{:.24}-{:.24}",
                 self.container_id,
-                pending.attach.field(0).text().unwrap_or_default()
+                pending
+                    .attach
+                    .field(AttachField::Name)
+                    .text()
+                    .unwrap_or_default()
             ));
             let steps = [pending.declare(&queue, true)]
                 .into_iter()
@@ -316,10 +337,13 @@ impl Amqp10Connection {
                 (Some(Address::Queue(queue.clone())), Some(queue));
             return Ok(steps);
         }
-        if terminus.field(0).is_null() && !is_consumer {
+        if terminus.field(TerminusField::Address).is_null() && !is_consumer {
             return Ok(Vec::new());
         }
-        let text = terminus.field(0).text().unwrap_or_default();
+        let text = terminus
+            .field(TerminusField::Address)
+            .text()
+            .unwrap_or_default();
         let address = Address::parse(text, !is_consumer)
             .ok_or_else(|| error("invalid-field", format!("invalid address '{text}'")))?;
         let steps = match &address {
@@ -365,8 +389,14 @@ impl Amqp10Connection {
         pending.is_stream = found.is_some_and(|found| found.record.kind == QueueKind::Stream)
             && pending.is_consumer();
         if pending.is_stream {
-            pending.filters = LinkFilters::parse(pending.terminus().field(7));
-        } else if pending.is_consumer() && pending.terminus().field(6).text() == Some("copy") {
+            pending.filters = LinkFilters::parse(pending.terminus().field(TerminusField::Filter));
+        } else if pending.is_consumer()
+            && pending
+                .terminus()
+                .field(TerminusField::DistributionMode)
+                .text()
+                == Some("copy")
+        {
             return self.refuse_attach(
                 &pending,
                 &error(
@@ -422,7 +452,7 @@ impl Amqp10Connection {
         let dynamic_queue = pending
             .temporary_queue
             .as_ref()
-            .filter(|_| pending.terminus().field(4).is_true());
+            .filter(|_| pending.terminus().field(TerminusField::Dynamic).is_true());
         let terminus = pending.terminus_in_effect(
             reply_queue
                 .as_ref()
@@ -432,11 +462,14 @@ impl Amqp10Connection {
         let (name, shown) = (
             pending
                 .attach
-                .field(0)
+                .field(AttachField::Name)
                 .text()
                 .unwrap_or_default()
                 .to_owned(),
-            terminus.field(0).text().map(str::to_owned),
+            terminus
+                .field(TerminusField::Address)
+                .text()
+                .map(str::to_owned),
         );
         self.send_in_order(
             pending.session,
@@ -475,7 +508,10 @@ impl Amqp10Connection {
                 consumer,
                 is_direct: is_management || reply_queue.is_some(),
                 sends_settled: sends_settled || is_management,
-                message_bytes_max: attach.field(10).number().filter(|bytes| *bytes > 0),
+                message_bytes_max: attach
+                    .field(AttachField::MaxMessageSize)
+                    .number()
+                    .filter(|bytes| *bytes > 0),
                 temporary_queue,
                 filters,
                 is_stream,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, BytesMut};
 
 use leveret_amqp::value::{as_text, long_string};
+use leveret_amqp10_codec::fields::{OpenField, SaslInitField};
 use leveret_client::Credentials;
 use leveret_core::ConnectionInfo;
 use leveret_transport::{CloseCode, LoginFailure, SessionRequest};
@@ -70,8 +71,12 @@ impl Amqp10Connection {
 
     pub(super) fn on_sasl_init(&mut self, init: &Value) -> Result<(), Amqp10Error> {
         let (mechanism, response) = (
-            init.field(0).text().unwrap_or_default(),
-            init.field(1).binary().map_or(&[][..], |bytes| bytes),
+            init.field(SaslInitField::Mechanism)
+                .text()
+                .unwrap_or_default(),
+            init.field(SaslInitField::InitialResponse)
+                .binary()
+                .map_or(&[][..], |bytes| bytes),
         );
         let is_offered = self
             .peer
@@ -115,8 +120,12 @@ impl Amqp10Connection {
             return Ok(());
         };
         let (frame_max, idle_ms) = (
-            open.field(2).number().unwrap_or(u32::MAX),
-            open.field(4).number::<u64>().unwrap_or(0),
+            open.field(OpenField::MaxFrameSize)
+                .number()
+                .unwrap_or(u32::MAX),
+            open.field(OpenField::IdleTimeOut)
+                .number::<u64>()
+                .unwrap_or(0),
         );
         if frame_max < FRAME_BYTES_MIN {
             return Err(error(
@@ -132,24 +141,26 @@ impl Amqp10Connection {
                 ),
             ));
         }
-        open.field(0)
+        open.field(OpenField::ContainerId)
             .text()
             .unwrap_or_default()
             .clone_into(&mut self.container_id);
         self.frame_bytes_max = frame_max as usize;
-        self.channel_max = self
-            .channel_max
-            .min(open.field(3).number().unwrap_or(u16::MAX));
+        self.channel_max = self.channel_max.min(
+            open.field(OpenField::ChannelMax)
+                .number()
+                .unwrap_or(u16::MAX),
+        );
         let heartbeat = (idle_ms > 0).then(|| Duration::from_millis(idle_ms / 2));
         let silence_limit = Some(self.settings.idle_timeout).filter(|limit| !limit.is_zero());
         self.io.timers.set_heartbeats(heartbeat, silence_limit);
         let vhost = open
-            .field(1)
+            .field(OpenField::Hostname)
             .text()
             .and_then(|host| host.strip_prefix("vhost:"))
             .unwrap_or(&self.settings.default_vhost)
             .to_owned();
-        let mut properties = to_table(open.field(9));
+        let mut properties = to_table(open.field(OpenField::Properties));
         properties.insert("container_id".into(), long_string(&self.container_id));
         let info = ConnectionInfo {
             protocol: if self.peer.is_web {
@@ -158,7 +169,7 @@ impl Amqp10Connection {
                 "AMQP 1-0"
             },
             name: open
-                .field(9)
+                .field(OpenField::Properties)
                 .get("connection_name")
                 .text()
                 .unwrap_or_default()

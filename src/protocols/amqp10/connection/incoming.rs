@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use leveret_amqp10_codec::fields::{AttachField, FlowField, TransactionField, TransferField};
 use leveret_core::Publication;
 use leveret_transport::{SessionIo, SessionPublish, SessionRequest};
 
@@ -88,8 +89,14 @@ impl IncomingLink {
         temporary_queue: Option<String>,
     ) -> Self {
         let (settle_mode, delivery_count) = (
-            attach.field(3).number().unwrap_or(2),
-            attach.field(9).number().unwrap_or(0),
+            attach
+                .field(AttachField::SndSettleMode)
+                .number()
+                .unwrap_or(2),
+            attach
+                .field(AttachField::InitialDeliveryCount)
+                .number()
+                .unwrap_or(0),
         );
         Self {
             name,
@@ -119,7 +126,9 @@ impl IncomingLink {
 
     /// Handles a publisher's `flow`, and returns the answer if it wants one.
     pub fn on_flow(&self, handle: u32, flow: &Value) -> Option<Vec<Value>> {
-        flow.field(9).is_true().then(|| self.flow_fields(handle))
+        flow.field(FlowField::Echo)
+            .is_true()
+            .then(|| self.flow_fields(handle))
     }
 
     /// Adds a frame, and returns the delivery if it is complete.
@@ -131,7 +140,7 @@ impl IncomingLink {
         let (mut delivery, mut message) = match self.partial.take() {
             Some((delivery, _))
                 if transfer
-                    .field(1)
+                    .field(TransferField::DeliveryId)
                     .number()
                     .is_some_and(|id: u32| id != delivery.id) =>
             {
@@ -147,7 +156,7 @@ impl IncomingLink {
                 })?;
                 self.delivery_count = self.delivery_count.wrapping_add(1);
                 if transfer
-                    .field(3)
+                    .field(TransferField::MessageFormat)
                     .number::<u32>()
                     .is_some_and(|format| format != 0)
                 {
@@ -158,9 +167,9 @@ impl IncomingLink {
                 }
                 (
                     IncomingDelivery {
-                        id: required(transfer, 1, "delivery-id")?,
+                        id: required(transfer, TransferField::DeliveryId, "delivery-id")?,
                         tag: if matches!(self.target, LinkTarget::Anonymous) {
-                            identifier(transfer.field(2))
+                            identifier(transfer.field(TransferField::DeliveryTag))
                         } else {
                             Value::Null
                         },
@@ -170,15 +179,18 @@ impl IncomingLink {
                 )
             }
         };
-        delivery.is_settled |= transfer.field(4).is_true();
-        let state = transfer.field(7);
+        delivery.is_settled |= transfer.field(TransferField::Settled).is_true();
+        let state = transfer.field(TransferField::State);
         if state.code() == Some(descriptor::TRANSACTIONAL_STATE) {
-            let id = identifier(state.field(0));
+            let id = identifier(state.field(TransactionField::TxnId));
             delivery.state = Value::composite(descriptor::TRANSACTIONAL_STATE, [id]);
         } else if !state.is_null() {
             delivery.state = Value::Null;
         }
-        match (transfer.field(9).is_true(), transfer.field(5).is_true()) {
+        match (
+            transfer.field(TransferField::Aborted).is_true(),
+            transfer.field(TransferField::More).is_true(),
+        ) {
             (true, _) => return Ok(None),
             (_, true) => {
                 message.put_slice(&payload);
@@ -346,7 +358,7 @@ impl Amqp10Connection {
         payload: Bytes,
     ) -> Result<(), Amqp10Error> {
         let (handle, bytes_max) = (
-            required(transfer, 0, "handle")?,
+            required(transfer, TransferField::Handle, "handle")?,
             self.peer.message_bytes_max,
         );
         let Some((session, _)) = self.open_session(number) else {
@@ -366,7 +378,7 @@ impl Amqp10Connection {
                 0
             }
         };
-        if transfer.field(5).is_true()
+        if transfer.field(TransferField::More).is_true()
             && session.links.values().map(partial).sum::<u64>() > PARTIAL_MESSAGES_MAX * bytes_max
         {
             return Err(error(

@@ -2,6 +2,7 @@
 
 use bytes::BytesMut;
 
+use leveret_amqp10_codec::fields::PropertiesField;
 use leveret_base::{BrokerError, ErrorCode};
 use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration, QueueDeclaration};
 use leveret_transport::SessionRequest;
@@ -331,12 +332,12 @@ impl Amqp10Connection {
             decoded(descriptor::PROPERTIES)?,
             decoded(descriptor::VALUE)?,
         );
-        let [target, method] =
-            [2, 3].map(|index| properties.field(index).text().unwrap_or_default());
+        let [target, method] = [PropertiesField::To, PropertiesField::Subject]
+            .map(|field| properties.field(field).text().unwrap_or_default());
         let mut pending = PendingManagement {
             session: number,
             handle,
-            message_id: properties.field(0).clone(),
+            message_id: properties.field(PropertiesField::MessageId).clone(),
             operation: ManagementOperation::Other,
         };
         match plan(number, method, target, &body)

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 
 use leveret_amqp::FieldTable;
+use leveret_amqp10_codec::fields::{DispositionField, FlowField, ModifiedField, TransactionField};
 use leveret_base::ConsumerId;
 use leveret_client::{
     ChannelRequest, CreditReport, DELIVERY_TIME, Lease, OutgoingMessage, SettleOutcome, Settlement,
@@ -85,16 +86,17 @@ impl OutgoingLink {
 
     /// Handles a consumer's `flow`, and returns the answer if there is one at once.
     pub fn on_flow(&mut self, handle: u32, flow: &Value) -> Option<Vec<Value>> {
-        if let Some(credit) = flow.field(6).number::<u32>() {
+        if let Some(credit) = flow.field(FlowField::LinkCredit).number::<u32>() {
             self.credit = credit.saturating_sub(
                 self.delivery_count
-                    .wrapping_sub(flow.field(5).number().unwrap_or(0)),
+                    .wrapping_sub(flow.field(FlowField::DeliveryCount).number().unwrap_or(0)),
             );
         }
-        let echo = (flow.field(9).is_true() || self.report == Some(CreditReport::Echo))
-            .then_some(CreditReport::Echo);
+        let echo = (flow.field(FlowField::Echo).is_true()
+            || self.report == Some(CreditReport::Echo))
+        .then_some(CreditReport::Echo);
         self.report = flow
-            .field(8)
+            .field(FlowField::Drain)
             .is_true()
             .then_some(CreditReport::Drain)
             .or(echo);
@@ -108,8 +110,12 @@ pub(super) fn settle_outcome(state: &Value) -> Option<SettleOutcome> {
     Some(match state.code() {
         Some(descriptor::ACCEPTED) => SettleOutcome::Ack,
         Some(descriptor::REJECTED) => SettleOutcome::Reject,
-        Some(descriptor::MODIFIED) if state.field(1).is_true() => SettleOutcome::Reject,
-        Some(descriptor::MODIFIED) if state.field(0).is_true() => SettleOutcome::RequeueFailed,
+        Some(descriptor::MODIFIED) if state.field(ModifiedField::UndeliverableHere).is_true() => {
+            SettleOutcome::Reject
+        }
+        Some(descriptor::MODIFIED) if state.field(ModifiedField::DeliveryFailed).is_true() => {
+            SettleOutcome::RequeueFailed
+        }
         Some(descriptor::MODIFIED | descriptor::RELEASED | descriptor::RECEIVED) => {
             SettleOutcome::Requeue
         }
@@ -119,7 +125,7 @@ pub(super) fn settle_outcome(state: &Value) -> Option<SettleOutcome> {
 
 /// Returns the annotations of a `modified` outcome as headers, and the bytes that they count.
 fn modified_annotations(state: &Value) -> Result<Option<(Arc<FieldTable>, usize)>, Amqp10Error> {
-    let annotations = state.field(2);
+    let annotations = state.field(ModifiedField::MessageAnnotations);
     if state.code() != Some(descriptor::MODIFIED) || annotations.entries().is_empty() {
         return Ok(None);
     }
@@ -330,19 +336,25 @@ impl Amqp10Connection {
         number: u16,
         disposition: &Value,
     ) -> Result<(), Amqp10Error> {
-        let (is_settled, state) = (disposition.field(3).is_true(), disposition.field(4));
+        let (is_settled, state) = (
+            disposition.field(DispositionField::Settled).is_true(),
+            disposition.field(DispositionField::State),
+        );
         let is_progress =
             !is_settled && (state.is_null() || state.code() == Some(descriptor::RECEIVED));
         // The broker has already settled whatever a publisher could settle.
         let Some(session) = self
             .sessions
             .get_mut(&number)
-            .filter(|_| disposition.field(0).is_true() && !is_progress)
+            .filter(|_| disposition.field(DispositionField::Role).is_true() && !is_progress)
         else {
             return Ok(());
         };
-        let first: u32 = required(disposition, 1, "first")?;
-        let last = disposition.field(2).number().unwrap_or(first);
+        let first: u32 = required(disposition, DispositionField::First, "first")?;
+        let last = disposition
+            .field(DispositionField::Last)
+            .number()
+            .unwrap_or(first);
         // Delivery IDs are serial numbers, so an ID stands for the nearest delivery with those low bits.
         let start = session.deliveries.saturating_add_signed(
             first
@@ -358,7 +370,7 @@ impl Amqp10Connection {
         };
         let is_transactional = state.code() == Some(descriptor::TRANSACTIONAL_STATE);
         if let Some((headers, bytes)) = modified_annotations(if is_transactional {
-            state.field(1)
+            state.field(TransactionField::Outcome)
         } else {
             state
         })? {

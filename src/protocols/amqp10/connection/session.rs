@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{BufMut, BytesMut};
 
+use leveret_amqp10_codec::fields::{AttachField, BeginField, DetachField, FlowField};
 use leveret_base::BrokerError;
 use leveret_client::{ChannelRequest, Lease, SettleOutcome, Settlement};
 use leveret_transport::SessionIo;
@@ -190,8 +191,8 @@ impl Amqp10Connection {
     /// Sends an `attach`, a `detach` or a `disposition`.
     pub(super) fn send_in_order(&mut self, number: u16, performative: Value) {
         let handle = match performative.code() {
-            Some(descriptor::ATTACH) => performative.field(1).number(),
-            Some(descriptor::DETACH) => performative.field(0).number(),
+            Some(descriptor::ATTACH) => performative.field(AttachField::Handle).number(),
+            Some(descriptor::DETACH) => performative.field(DetachField::Handle).number(),
             _ => None,
         };
         match (self.open_session(number), handle) {
@@ -216,15 +217,15 @@ impl Amqp10Connection {
         let session = LinkSession {
             number,
             handle_max: begin
-                .field(4)
+                .field(BeginField::HandleMax)
                 .number()
                 .unwrap_or(u32::MAX)
                 .min(self.settings.links_max - 1),
-            next_incoming_id: required(begin, 1, "next-outgoing-id")?,
+            next_incoming_id: required(begin, BeginField::NextOutgoingId, "next-outgoing-id")?,
             incoming_window: INCOMING_WINDOW,
             is_window_shut: self.is_blocked,
-            remote_incoming_window: required(begin, 2, "incoming-window")?,
-            remote_outgoing_window: required(begin, 3, "outgoing-window")?,
+            remote_incoming_window: required(begin, BeginField::IncomingWindow, "incoming-window")?,
+            remote_outgoing_window: required(begin, BeginField::OutgoingWindow, "outgoing-window")?,
             ..LinkSession::default()
         };
         self.sessions.insert(number, session);
@@ -310,7 +311,7 @@ impl Amqp10Connection {
         };
         let in_flight = session
             .next_outgoing_id
-            .wrapping_sub(flow.field(0).number().unwrap_or(0));
+            .wrapping_sub(flow.field(FlowField::NextIncomingId).number().unwrap_or(0));
         if in_flight > i32::MAX.unsigned_abs() {
             return Err(error(
                 "session:window-violation",
@@ -320,12 +321,12 @@ impl Amqp10Connection {
         session.remote_incoming_window =
             required::<u32>(flow, 1, "incoming-window")?.saturating_sub(in_flight);
         session.remote_outgoing_window = flow
-            .field(3)
+            .field(FlowField::OutgoingWindow)
             .number()
             .unwrap_or(session.remote_outgoing_window);
         session.send_held(io);
-        let wants_echo = flow.field(9).is_true();
-        let Some(handle) = flow.field(4).number() else {
+        let wants_echo = flow.field(FlowField::Echo).is_true();
+        let Some(handle) = flow.field(FlowField::Handle).number() else {
             if wants_echo {
                 session.send_flow(io, Vec::new());
             }
@@ -347,7 +348,7 @@ impl Amqp10Connection {
     }
 
     fn on_detach(&mut self, number: u16, detach: &Value) -> Result<(), Amqp10Error> {
-        let handle = required(detach, 0, "handle")?;
+        let handle = required(detach, DetachField::Handle, "handle")?;
         let link = self
             .sessions
             .get_mut(&number)
@@ -361,7 +362,7 @@ impl Amqp10Connection {
                 descriptor::DETACH,
                 [
                     Value::UInt(handle),
-                    Value::Boolean(detach.field(1).is_true()),
+                    Value::Boolean(detach.field(DetachField::Closed).is_true()),
                 ],
             ),
         );

@@ -8,6 +8,9 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
+use leveret_amqp10_codec::fields::{
+    DeclareField, DischargeField, ErrorField, RejectedField, TransactionField,
+};
 use leveret_client::{ChannelRequest, Lease, SettleOutcome, Settlement};
 use leveret_core::Publication;
 
@@ -59,7 +62,7 @@ fn unknown_id() -> Amqp10Error {
 
 fn transaction_id(value: &Value) -> Result<u64, Amqp10Error> {
     value
-        .field(0)
+        .field(DischargeField::TxnId)
         .binary()
         .and_then(|id| id[..].try_into().ok())
         .map(u64::from_be_bytes)
@@ -107,7 +110,7 @@ impl Amqp10Connection {
         Ok(Value::composite(
             descriptor::TRANSACTIONAL_STATE,
             [
-                state.field(0).clone(),
+                state.field(TransactionField::TxnId).clone(),
                 Value::composite(descriptor::ACCEPTED, []),
             ],
         ))
@@ -120,13 +123,20 @@ impl Amqp10Connection {
         (is_settled, has_timed_out): (bool, bool),
         state: &Value,
     ) -> Result<(), Amqp10Error> {
-        let outcome = settle_outcome(state.field(1))
+        let outcome = settle_outcome(state.field(TransactionField::Outcome))
             .ok_or_else(|| error("not-implemented", "the delivery state is unknown"))?;
         let Some(session) = self.sessions.get_mut(&number) else {
             return Ok(());
         };
-        let unsettled_state = (!is_settled)
-            .then(|| Value::composite(state.field(1).code().unwrap_or(descriptor::RELEASED), []));
+        let unsettled_state = (!is_settled).then(|| {
+            Value::composite(
+                state
+                    .field(TransactionField::Outcome)
+                    .code()
+                    .unwrap_or(descriptor::RELEASED),
+                [],
+            )
+        });
         let settlement = |(delivery, (_, lease))| TransactionalSettlement {
             session: number,
             delivery,
@@ -168,10 +178,12 @@ impl Amqp10Connection {
             self.transactions.contains_key(id)
         });
         let state = match (request.code(), transaction_id(&request).ok().filter(known)) {
-            (Some(descriptor::DECLARE), _) if !request.field(0).is_null() => rejected(&error(
-                "not-implemented",
-                "distributed transactions are not supported",
-            )),
+            (Some(descriptor::DECLARE), _) if !request.field(DeclareField::GlobalId).is_null() => {
+                rejected(&error(
+                    "not-implemented",
+                    "distributed transactions are not supported",
+                ))
+            }
             (Some(descriptor::DECLARE), _) if self.transactions.len() >= TRANSACTIONS_MAX => {
                 rejected(&error(
                     "resource-limit-exceeded",
@@ -201,7 +213,7 @@ impl Amqp10Connection {
                     session: number,
                     delivery: delivery.id,
                 };
-                if request.field(1).is_true() {
+                if request.field(DischargeField::Fail).is_true() {
                     self.roll_back(discharge);
                 } else {
                     self.commit(discharge);
@@ -259,8 +271,8 @@ impl Amqp10Connection {
             } else if state.code() == Some(descriptor::REJECTED) {
                 transaction.failure = Some(
                     state
-                        .field(0)
-                        .field(1)
+                        .field(RejectedField::Error)
+                        .field(ErrorField::Description)
                         .text()
                         .unwrap_or_default()
                         .to_owned(),
