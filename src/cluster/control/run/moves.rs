@@ -33,6 +33,7 @@ use tokio::sync::OwnedMutexGuard;
 pub(super) use self::place::{StoredMessages, with_active};
 use crate::run::rules::MoveError;
 use crate::run::rules::STEP_TIMEOUT;
+use crate::run::rules::replacement_of_parts;
 use crate::run::sets::Cluster;
 use leveret_base::{ClusterLevel, Feature, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, PartStatus, PartSurvey, Reply};
@@ -254,12 +255,7 @@ impl Mover {
     async fn replace_parts(&self, record: &QueueRecord, parts: Vec<Part>) -> Result<(), MoveError> {
         let queue = record.id;
         let command = if self.supports_ordered_moves() {
-            let expected = record.parts.clone();
-            MembersCommand::ReplaceParts {
-                queue,
-                expected,
-                parts,
-            }
+            replacement_of_parts(record, parts)
         } else {
             MembersCommand::SetParts { queue, parts }
         };

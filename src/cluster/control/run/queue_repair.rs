@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use crate::run::moves::retire::has_messages;
 use crate::run::moves::with_active;
+use crate::run::rules::replacement_of_parts;
 use crate::run::sets::Cluster;
 use crate::run::sets::deletion::remove_record;
 use leveret_base::{Feature, HashMap, QueueId, SetId};
@@ -204,11 +205,7 @@ async fn attach(
         tracing::warn!(queue = record.title(), %set, "a recovery has left a second copy of a stream; deleting the stream removes both");
         return Ok(());
     };
-    let replace = MembersCommand::ReplaceParts {
-        queue,
-        expected: record.parts,
-        parts,
-    };
+    let replace = replacement_of_parts(&record, parts);
     cluster
         .submit_topology_command(&TopologyCommand::Members(replace))
         .await

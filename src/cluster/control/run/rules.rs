@@ -5,6 +5,8 @@ mod queues;
 
 use std::time::Duration;
 
+use leveret_topology::{MembersCommand, Part, QueueRecord};
+
 pub(crate) use self::move_error::MoveError;
 pub(crate) use self::queues::*;
 
@@ -21,3 +23,22 @@ pub const DISK_FULL: u8 = 80;
 pub const DISK_ALARM: u8 = 100;
 
 pub(crate) const UNSUPPORTED: &str = "this node's release does not support the request";
+
+/// Returns the command that gives a queue these partitions, if it still has those of `record`.
+pub(crate) fn replacement_of_parts(record: &QueueRecord, parts: Vec<Part>) -> MembersCommand {
+    debug_assert!(
+        parts.iter().any(|part| part.state.is_active()),
+        "no partition accepts publishes: {parts:?}"
+    );
+    debug_assert!(
+        parts
+            .iter()
+            .all(|part| parts.iter().filter(|other| other.set == part.set).count() == 1),
+        "a set has two partitions: {parts:?}"
+    );
+    MembersCommand::ReplaceParts {
+        queue: record.id,
+        expected: record.parts.clone(),
+        parts,
+    }
+}

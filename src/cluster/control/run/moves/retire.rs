@@ -151,6 +151,7 @@ impl Mover {
             self.cluster.flush_all(set).await?;
             self.cluster.flush_all(next).await?;
         }
+        debug_assert!(drains_in(record, set), "set {set} still accepts publishes");
         let mut parts = record.parts.clone();
         parts.retain(|part| part.set != set);
         self.replace_parts(record, parts).await?;

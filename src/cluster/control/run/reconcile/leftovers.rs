@@ -102,6 +102,11 @@ impl Reconciler {
 
     /// Deletes the files of a replica that does not run. If that fails, [`Self::check_leftovers`] tries again.
     pub(crate) async fn delete_replica(&self, set: SetId, leftovers: &mut Leftovers) {
+        debug_assert_ne!(set, SetId::TOPOLOGY);
+        debug_assert!(
+            self.cluster.group_of(set).is_none(),
+            "the replica of set {set} still runs"
+        );
         let path = self.cluster.options().set_dir(set);
         let directory = path.display();
         let cause = match self

@@ -3,6 +3,7 @@
 use futures_util::future::try_join_all;
 
 use crate::run::deleted_queues::QUEUES_PER_COMMAND_MAX;
+use crate::run::rules::replacement_of_parts;
 use crate::run::sets::Cluster;
 use leveret_base::{QueueId, SetId};
 use leveret_topology::{
@@ -90,11 +91,7 @@ async fn replace_partition(
             new_set = Some(set);
         }
     }
-    let replace = MembersCommand::ReplaceParts {
-        queue: record.id,
-        expected: record.parts.clone(),
-        parts,
-    };
+    let replace = replacement_of_parts(record, parts);
     if let (TopologyReply::Queue { record, .. }, Some(set)) = (
         submit(cluster, TopologyCommand::Members(replace)).await?,
         new_set,

@@ -36,8 +36,16 @@ impl TierLeader {
             return Ok(());
         }
         // The set may have taken a new owner ID during these checks.
-        let released = self
-            .read(|machine| Vec::from_iter(machine.tier().deletable().take(IDS_PER_ACTION_MAX)))?;
+        let released = self.read(|machine| {
+            let released = Vec::from_iter(machine.tier().deletable().take(IDS_PER_ACTION_MAX));
+            debug_assert!(
+                released
+                    .iter()
+                    .all(|id| machine.tier().object(*id).is_none()),
+                "an object is in use"
+            );
+            released
+        })?;
         if released.is_empty() || self.reader.tier.is_backing_up() {
             return Ok(());
         }
