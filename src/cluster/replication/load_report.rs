@@ -168,6 +168,7 @@ fields!(ClusterLoad {
 #[cfg(test)]
 mod test {
     use super::*;
+    use leveret_base::coding::{Reader, Stored};
 
     #[test]
     fn the_cpu_average_from_before_a_restart_is_no_measurement() {

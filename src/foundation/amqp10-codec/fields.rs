@@ -1,5 +1,17 @@
 //! The fields of the composite types, for [`Value::field`](crate::types::Value::field). Their names and order are those of the specification.
 
+/// A field of a composite type: its name, or its position for code that visits several.
+pub trait FieldIndex {
+    /// Returns its position in the list.
+    fn index(self) -> usize;
+}
+
+impl FieldIndex for usize {
+    fn index(self) -> usize {
+        self
+    }
+}
+
 macro_rules! composite_fields {
     ($($(#[$doc:meta])* $name:ident: $($field:ident)*;)*) => {$(
         $(#[$doc])*
@@ -9,9 +21,9 @@ macro_rules! composite_fields {
             $($field),*
         }
 
-        impl From<$name> for usize {
-            fn from(field: $name) -> Self {
-                field as Self
+        impl FieldIndex for $name {
+            fn index(self) -> usize {
+                self as usize
             }
         }
     )*};
@@ -61,5 +73,6 @@ composite_fields! {
     /// The fields of a message's header.
     HeaderField: Durable Priority Ttl;
     /// The fields of a message's properties.
-    PropertiesField: MessageId UserId To Subject ReplyTo;
+    PropertiesField: MessageId UserId To Subject ReplyTo CorrelationId ContentType ContentEncoding AbsoluteExpiryTime CreationTime
+        GroupId GroupSequence ReplyToGroupId;
 }

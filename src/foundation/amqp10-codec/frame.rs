@@ -2,6 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::fields::FieldIndex;
 use leveret_base::{BrokerError, ErrorCode};
 
 use crate::types::{Value, ValueDecoder, descriptor};
@@ -168,7 +169,7 @@ pub fn put_frame(
 /// The field is missing or out of range.
 pub fn required<T: TryFrom<i128>>(
     performative: &Value,
-    field: impl Into<usize>,
+    field: impl FieldIndex,
     name: &str,
 ) -> Result<T, Amqp10Error> {
     performative.field(field).number().ok_or_else(|| {

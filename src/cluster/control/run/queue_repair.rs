@@ -21,7 +21,7 @@ use leveret_base::{Feature, HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply, TransferAction};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::set_handle::SetHandle;
-use leveret_topology::{MembersCommand, Part, PartState, QueueKind, Topology, TopologyCommand};
+use leveret_topology::{Part, PartState, QueueKind, Topology, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(4);

@@ -8,7 +8,7 @@ mod release;
 mod test;
 mod transfer;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
 pub use self::call::ControlError;
 pub use self::lease::{LeaseGrant, LeaseRequest};

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::fields::HeaderField;
+use crate::fields::{HeaderField, PropertiesField};
 use leveret_amqp::headers::GROUP;
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable, PERSISTENT, Properties};
@@ -129,7 +129,7 @@ pub(super) fn properties(
     filter: Option<&[u8]>,
 ) -> Properties {
     let (field, is_checked) = (
-        |index| head.properties.field(index),
+        |field: PropertiesField| head.properties.field(field),
         source == MessageSource::Amqp,
     );
     // As application properties, these two names do not route the message.
@@ -149,7 +149,7 @@ pub(super) fn properties(
         )
     }));
     // RabbitMQ has no message groups, and converts this property only to `app-id`.
-    if let Some(group) = field(10)
+    if let Some(group) = field(PropertiesField::GroupId)
         .text()
         .filter(|_| is_checked && headers.iter().all(|(name, _)| *name != GROUP))
     {
@@ -157,15 +157,15 @@ pub(super) fn properties(
     }
     // A confirmed entry of the stream protocol is in its stream, in order, so it is never delayed.
     headers.retain(|(name, _)| is_checked || !matches!(*name, "x-delay" | "x-deliver-at"));
-    let reply_to = field(4)
-        .text()
-        .and_then(|address| match address.strip_prefix("/queues/") {
+    let reply_to = field(PropertiesField::ReplyTo).text().and_then(|address| {
+        match address.strip_prefix("/queues/") {
             Some(queue) => short(percent_decode(queue)?.as_bytes()),
             None => short(address.as_bytes()),
-        });
+        }
+    });
     Properties {
-        content_type: short_text(field(6)),
-        content_encoding: short_text(field(7)),
+        content_type: short_text(field(PropertiesField::ContentType)),
+        content_encoding: short_text(field(PropertiesField::ContentEncoding)),
         delivery_mode: (!head.header.is_null()).then(|| {
             if head.header.field(HeaderField::Durable).is_true() {
                 PERSISTENT
@@ -179,10 +179,18 @@ pub(super) fn properties(
             .field(HeaderField::Ttl)
             .number::<u32>()
             .map(|ms| ms.to_string().into()),
-        message_id: identifier(field(0), "x-message-id", &mut headers),
-        correlation_id: identifier(field(5), "x-correlation-id", &mut headers),
+        message_id: identifier(
+            field(PropertiesField::MessageId),
+            "x-message-id",
+            &mut headers,
+        ),
+        correlation_id: identifier(
+            field(PropertiesField::CorrelationId),
+            "x-correlation-id",
+            &mut headers,
+        ),
         reply_to,
-        timestamp: if let Value::Timestamp(ms) = field(9) {
+        timestamp: if let Value::Timestamp(ms) = field(PropertiesField::CreationTime) {
             u64::try_from(ms / 1000).ok()
         } else {
             None
@@ -193,11 +201,11 @@ pub(super) fn properties(
             short_text(head.annotations.get("x-basic-type"))
         },
 
-        user_id: field(1)
+        user_id: field(PropertiesField::UserId)
             .binary()
             .filter(|user| !user.is_empty())
             .map(|user| user.slice(..user.len().min(SHORT_BYTES_MAX))),
-        app_id: short_text(field(10)),
+        app_id: short_text(field(PropertiesField::GroupId)),
         cluster_id: None,
         headers: (!headers.is_empty()).then(|| table(headers)),
     }

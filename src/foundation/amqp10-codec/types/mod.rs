@@ -5,6 +5,7 @@ mod encode;
 #[cfg(test)]
 mod test;
 
+use crate::fields::FieldIndex;
 use bytes::Bytes;
 
 pub use decode::{DecodeError, ValueDecoder, map_entries, value_length};
@@ -156,9 +157,9 @@ impl Value {
 
     /// Returns a field of a list, which may be described. A field that is left out is null.
     #[must_use]
-    pub fn field(&self, field: impl Into<usize>) -> &Self {
+    pub fn field(&self, field: impl FieldIndex) -> &Self {
         if let Self::List(fields) = self.inner() {
-            fields.get(field.into()).unwrap_or(&NULL)
+            fields.get(field.index()).unwrap_or(&NULL)
         } else {
             &NULL
         }

@@ -97,7 +97,7 @@ impl PendingAttach {
             fields[11] = Value::symbols(&["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"]);
         }
         if self.is_management() {
-            fields[13] = own(13);
+            fields[13] = own(AttachField::Properties);
         }
         Value::composite(descriptor::ATTACH, fields)
     }

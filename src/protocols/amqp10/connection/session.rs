@@ -319,7 +319,8 @@ impl Amqp10Connection {
             ));
         }
         session.remote_incoming_window =
-            required::<u32>(flow, 1, "incoming-window")?.saturating_sub(in_flight);
+            required::<u32>(flow, FlowField::IncomingWindow, "incoming-window")?
+                .saturating_sub(in_flight);
         session.remote_outgoing_window = flow
             .field(FlowField::OutgoingWindow)
             .number()

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::version::Version;
 use crate::{AccessKey, Hashing, KeyCommand, OPERATOR, User, no_vhost, precondition};
-use leveret_base::coding::{CodecError, Format, Reader, Stored, put_all};
+use leveret_base::coding::{CodecError, Reader, Stored, put_all};
 use leveret_base::limits::KEYS_PER_USER_MAX;
 use leveret_base::{BrokerError, ErrorCode, Millis};
 

@@ -72,7 +72,8 @@ mod test {
     fn change(topology: &mut Topology, command: MembersCommand) -> bool {
         let mut bytes = Vec::new();
         TopologyCommand::Members(command).encode(&mut bytes);
-        let decoded = TopologyCommand::decode(&mut Reader::new(&bytes)).unwrap();
+        let decoded =
+            TopologyCommand::decode(&mut leveret_base::coding::Reader::new(&bytes)).unwrap();
         let succeeded = run(topology, decoded).is_ok();
         let snapshot = topology.snapshot();
         topology.restore(&snapshot).unwrap();

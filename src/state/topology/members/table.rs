@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::BufMut;
-
 use crate::members::layout::{CORES_PER_SET, DEFAULT_SETS_PER_NODE_MAX};
 use crate::{
     Formation, Layout, NodeProfile, NodeRecord, NodeRole, NodeState, RetireSet, RetirementStep,

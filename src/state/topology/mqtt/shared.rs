@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{MqttSessionKey, MqttState};
 use leveret_base::QueueId;
-use leveret_base::coding::{CodecError, Format, Reader, Stored};
+use leveret_base::coding::{CodecError, Reader, Stored};
 
 #[derive(Debug, Default)]
 pub(super) struct SharedSubscriptions {

@@ -1,7 +1,5 @@
 //! Names for a queue's partitions that stay the same when they move. Receipts and the assignment of message groups use them.
 
-use bytes::BufMut;
-
 use leveret_base::SetId;
 use leveret_base::coding::{CodecError, Fixed, Format, List, Reader, Stored};
 

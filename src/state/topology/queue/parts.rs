@@ -1,12 +1,10 @@
 //! A queue's partitions: the command that changes them, and their encoding in commands and snapshots.
 
-use bytes::BufMut;
-
 use crate::command::{TopologyCommand, TopologyReply};
 use crate::queue::record::{Part, PartState, QueueRecord};
 use crate::{PartitionKeys, QueueTable, Topology, precondition};
 use leveret_base::coding::List;
-use leveret_base::coding::{CodecError, Fixed, Format, Plain, Reader, Stored};
+use leveret_base::coding::{CodecError, Fixed, Format, Plain, Reader};
 use leveret_base::{BrokerError, ClusterLevel, Feature, QueueId, SetId};
 use leveret_base::{fields, variants};
 

@@ -2,13 +2,11 @@
 //!
 //! The state is stored in the queue's record, and reaches its partitions as part of their configuration.
 
-use bytes::BufMut;
-
 use crate::command::TopologyReply;
 use crate::queue::record::QueueRecord;
 use crate::{QueueTable, Version};
 use leveret_base::QueueId;
-use leveret_base::coding::{CodecError, Format, Reader, Stored};
+use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::fields;
 use leveret_queue::set::PauseState;
 

@@ -9,15 +9,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::BufMut;
-
 use crate::command::TopologyReply;
 use crate::queue::record::{DeadLetterTarget, QueueKind, QueueRecord};
 use crate::table::Table;
 use crate::table::{format_value, integer, lookup, text};
 use crate::{QueueTable, Version, precondition};
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::coding::{CodecError, Format, Reader, Stored};
+use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::fields;
 use leveret_base::limits::{
     BODY_SIZE_CEILING_BYTES, DELAY_MS_MAX, PARTS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX,

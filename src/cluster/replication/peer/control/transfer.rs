@@ -55,6 +55,7 @@ fields!(SourceReport { epoch, applied, clock as PlusOne, queue_bytes, ready, is_
 #[cfg(test)]
 mod test {
     use super::*;
+    use leveret_base::coding::{Reader, Stored};
     use leveret_queue::set::ClockShift;
 
     #[test]
