@@ -41,9 +41,10 @@ class Part:
 
 
 LINTS = """
-    auth_backends::the_authentication_suite_passes_its_lints page::page_code protocols::the_ python_clients::the_python_of_all_suites
+    security::auth_backends::the_authentication_suite_passes_its_lints monitoring::page::page_code clients::protocols::the_
+    clients::python_clients::the_python_of_all_suites
 """
-CLIENTS = "amqprs:: python_clients::every stock_clients::"
+CLIENTS = "clients::amqprs:: clients::python_clients::every clients::stock_clients::"
 ACCESS_NODE = {"COMPAT_NODES": "4"}
 
 PARTS = {
@@ -51,13 +52,13 @@ PARTS = {
         "What .ci/run adds to the README's test command",
         [
             Command(f"{CARGO_TEST} --test seeds --bin leveret-sim --bin leveret-bench", "seeds leveret-sim leveret-bench"),
-            Suites(f"{LINTS} bursts:: crash:: manual:: released:: sqs:: sns:: streams::"),
+            Suites(f"{LINTS} delivery::bursts:: durability::crash:: manual:: released:: clients::sqs:: clients::sns:: delivery::streams::"),
         ],
         [tools.latest_release],
     ),
     "clients": Part(
         "Stock clients of AMQP 0-9-1 and the HTTP APIs, on one node",
-        [Suites(f"{CLIENTS} http_client::")],
+        [Suites(f"{CLIENTS} clients::http_client::")],
         [tools.rabbitmqadmin],
     ),
     "access-node": Part(
@@ -69,9 +70,8 @@ PARTS = {
         "One node: storage, configuration, commands and monitoring",
         [
             Suites("""
-                alarms:: auth_backends:: backup:: blocks:: certificates:: cli:: connection_close:: damage:: dead_letters:: disk_full::
-                doctor:: events:: fair_queues:: http_limits:: interceptors:: log_messages:: operations:: otlp:: prometheus:: purges::
-                rescue:: rewind:: safe_commands:: shovel_limits:: start_scripts:: startup_config::
+                durability:: monitoring:: operating:: security:: clients::purges:: delivery::fair_queues:: delivery::rewind::
+                links::shovel_limits::
             """),
             Command("cargo test --package compat-tests --lib", "compat_tests"),
         ],
@@ -79,16 +79,16 @@ PARTS = {
     ),
     "cluster": Part(
         "Membership, placement and queue moves",
-        [
-            Suites("""
-                cluster:: cluster_members:: kubernetes:: membership:: redeclaration:: replica_moves:: scheduling:: sets:: shovel_nodes::
-                surplus_sets:: workers:: zones::
-            """)
-        ],
+        [Suites("clustering:: delivery::redeclaration:: delivery::workers:: links::shovel_nodes:: operating::kubernetes::")],
     ),
     "faults": Part(
         "Random faults and outages",
-        [Suites("clocks:: deadlines:: downtime:: faults:: outages:: repeated_work:: stale_commands:: stale_topology::")],
+        [
+            Suites("""
+                clustering::stale_topology:: delivery::clocks:: delivery::repeated_work:: delivery::stale_commands:: durability::deadlines::
+                durability::downtime:: durability::faults:: durability::outages::
+            """)
+        ],
     ),
     "releases": Part(
         "Upgrades from the earlier releases, and the archived and tiered data of all",
@@ -107,18 +107,21 @@ PARTS = {
     "protocols": Part(
         "AMQP 1.0, MQTT, STOMP, the stream protocol and tiered storage",
         # The tests of the second step have time limits of a few seconds, so they run alone.
-        [Suites("protocols::"), Suites("protocols::tests_for_an_idle_host")],
+        [Suites("clients::protocols::"), Suites("clients::protocols::tests_for_an_idle_host")],
     ),
     "site": Part(
         "A small production site with stock frameworks",
         [Command(f"sh compat-tests/site/run.sh {BROKER}", "compat-tests/site/run.sh")],
         [tools.latest_release, tools.site_tools],
     ),
-    "web-ui": Part("The web UI in a browser", [Suites("page::")]),
-    "rabbitmq": Part("Comparison with RabbitMQ, migration and federation", [Suites("differential:: federation:: migration::")]),
+    "web-ui": Part("The web UI in a browser", [Suites("monitoring::page::")]),
+    "rabbitmq": Part(
+        "Comparison with RabbitMQ, migration and federation",
+        [Suites("clients::differential:: links::federation:: links::migration::")],
+    ),
     "peers": Part(
         "The suites of the other protocols and of authentication, on RabbitMQ and Mosquitto",
-        [Suites("protocols::tests_with_peers"), Suites("auth_backends::every", repeats=True)],
+        [Suites("clients::protocols::tests_with_peers"), Suites("security::auth_backends::every", repeats=True)],
         [tools.peers],
     ),
     "libraries": Part(

@@ -26,8 +26,8 @@ use std::time::Duration;
 use self::archive::{
     archived_backup_is_restored, archived_data_opens, tiered_backup_is_restored, tiered_data_opens,
 };
-use crate::backup::{download, restore_and_start};
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, cmq, connect, persistent, sqs, web};
+use crate::durability::backup::{download, restore_and_start};
 use compat_tests::{
     Broker, Settings, eventually_async, free_port, skip_on_external_broker, workspace_dir,
 };

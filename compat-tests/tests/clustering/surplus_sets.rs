@@ -3,9 +3,9 @@
 use std::net::TcpStream;
 use std::time::Duration;
 
+use crate::clustering::replica_moves::{replica_directories, start};
 use crate::common::web::get;
 use crate::common::{channel_with_queue, connect, publish_confirmed};
-use crate::replica_moves::{replica_directories, start};
 use compat_tests::{eventually, skip_on_external_broker};
 use lapin::options::{BasicGetOptions, QueueDeleteOptions};
 use lapin::types::FieldTable;

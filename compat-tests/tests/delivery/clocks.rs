@@ -11,7 +11,7 @@ use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Confirmation};
 
-const SKEW_SOURCE: &str = include_str!("../src/cluster/skew.c");
+const SKEW_SOURCE: &str = include_str!("../../src/cluster/skew.c");
 const HOUR_NS: i64 = 3_600_000_000_000;
 
 async fn declare(channel: &Channel, queue: &str, durable: bool, arguments: &[(&str, i32)]) {

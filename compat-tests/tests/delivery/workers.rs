@@ -18,8 +18,8 @@ use lapin::options::{
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Connection};
 
+use crate::clustering::replica_moves::start;
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
-use crate::replica_moves::start;
 
 const QUEUE: &str = "jobs";
 const TIMEOUT: Duration = Duration::from_secs(180);

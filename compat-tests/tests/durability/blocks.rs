@@ -213,7 +213,7 @@ async fn interleaved_queues_are_read_separately_from_the_log_and_from_blocks() {
         (depth(broker.url(), "9").await as usize == EACH).then_some(())
     })
     .await;
-    let restored = crate::backup::restore_and_start(&backup(&broker).unwrap());
+    let restored = crate::durability::backup::restore_and_start(&backup(&broker).unwrap());
     let connection = connect(restored.url()).await;
     assert_delivers(&connection.create_channel().await.unwrap(), "9", 9).await;
 

@@ -8,9 +8,9 @@ use lapin::ExchangeKind;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
 
-use crate::backup::{download, restore_and_start};
 use crate::common::load::depth;
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
+use crate::durability::backup::{download, restore_and_start};
 
 /// Long enough that the queue cannot expire between two steps of a test on a busy host.
 const EXPIRES: Duration = Duration::from_secs(20);

@@ -4,9 +4,9 @@ use compat_tests::cluster::{AMQP_PORT, MANAGEMENT_PORT};
 use compat_tests::{Broker, eventually, eventually_async, skip_on_external_broker};
 use serde_json::json;
 
+use crate::clustering::replica_moves;
 use crate::common::rabbitmq::RabbitMq;
 use crate::common::site::{LINK_TIMEOUT, Site, bodies, numbered};
-use crate::replica_moves;
 
 fn start(name: &str) -> (Broker, Site) {
     let broker = Broker::start_with(&[("cluster_name", name)]);

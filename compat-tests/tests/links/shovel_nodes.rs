@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::TcpStream;
 use std::time::Duration;
 
+use crate::clustering::replica_moves::start;
 use crate::common::web::get;
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
-use crate::replica_moves::start;
 use compat_tests::cluster::TestCluster;
 use compat_tests::{eventually, eventually_async, skip_on_external_broker};
 use lapin::options::BasicGetOptions;

@@ -9,7 +9,7 @@ use compat_tests::{Broker, TempDir, binary, workspace_dir};
 
 use super::TUTORIAL;
 use super::markdown::Page;
-use crate::stock_clients::{install_go, install_maven, install_node};
+use crate::clients::stock_clients::{install_go, install_maven, install_node};
 
 /// The access key that SQS, SNS and CMQ samples read from the environment.
 const KEY_ID: &str = "AKIDmanual";

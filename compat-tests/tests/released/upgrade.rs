@@ -11,9 +11,9 @@ use compat_tests::history::History;
 use compat_tests::{binary, skip_on_external_broker};
 
 use super::archive;
-use crate::backup::download;
 use crate::common::RESPONSE_TIMEOUT;
 use crate::common::load::{Load, LoadPlan, declare, drain};
+use crate::durability::backup::download;
 
 /// Replaces these nodes one after the other; all queues confirm again after each.
 async fn rolling_replace(

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::common::site::{LINK_TIMEOUT, Site};
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed, web};
-use crate::otlp::api;
+use crate::monitoring::otlp::api;
 
 const EC: &str = "ec -pkeyopt ec_paramgen_curve:prime256v1";
 const RSA: &str = "rsa:2048";

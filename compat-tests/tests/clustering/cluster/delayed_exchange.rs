@@ -8,8 +8,8 @@ use compat_tests::cluster::{AMQP_PORT, MANAGEMENT_PORT, TestCluster};
 use compat_tests::{Broker, eventually, skip_on_external_broker, workspace_dir};
 use serde_json::{Value, json};
 
-use crate::backup::{download, restore_and_start};
 use crate::common::site::Site;
+use crate::durability::backup::{download, restore_and_start};
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const HOLDING_QUEUE: &str = "queues/%2F/amq.delayed.later";

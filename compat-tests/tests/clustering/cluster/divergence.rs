@@ -7,7 +7,7 @@ use compat_tests::{eventually, skip_on_external_broker};
 use serde_json::Value;
 
 use crate::common::RESPONSE_TIMEOUT;
-use crate::doctor::leveret;
+use crate::monitoring::doctor::leveret;
 
 const USER: &str = "user-on-all-replicas";
 const CHANGED_USER: &[u8] = b"user-on-this-replica";

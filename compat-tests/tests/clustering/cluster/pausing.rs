@@ -12,9 +12,9 @@ use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Consumer};
 use serde_json::{Value, json};
 
-use crate::backup::{download, restore_and_start};
 use crate::common::cmq::{AccessKey, cmq_params};
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed, web};
+use crate::durability::backup::{download, restore_and_start};
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) const GUEST: &str = "guest:guest";

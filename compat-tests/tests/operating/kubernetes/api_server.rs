@@ -9,7 +9,7 @@ use compat_tests::suite::{self, install_dir, install_once, require_tool};
 use compat_tests::{Certificates, eventually, free_port, workspace_dir};
 use serde_json::{Value, json};
 
-const SUITE: &str = "tests/kubernetes";
+const SUITE: &str = "tests/operating/kubernetes";
 const TOKEN: &str = "test-token";
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
