@@ -208,7 +208,13 @@ impl SetMachine {
         let purged = self.context.garbage.purged_pages();
         live += purged.iter().map(|page| page.messages).sum::<u64>();
         assert!(purged.is_empty() || self.context.garbage.deadline().is_some());
-        assert_eq!(self.live().total(), live);
+        // The search below also counts the messages of frozen and arriving queues.
+        if self.pending_transfers().next().is_none() {
+            assert_eq!(self.live().total(), live);
+        }
+        for frozen in self.transfers.frozen_states() {
+            frozen.context.consumers.check();
+        }
         // Tests with long backlogs would take too long.
         if live < 2 * RUNS_MAX as u64 || self.page_ids().next().is_none() {
             self.live_positions(0, u64::MAX).unwrap();
