@@ -1,4 +1,5 @@
-//! The fields of the composite types, for [`Value::field`](crate::types::Value::field). Their names and order are those of the specification.
+//! The fields of the composite types, for [`Value::field`](crate::types::Value::field). Their names and order are those of the
+//! specification.
 
 /// A field of a composite type: its name, or its position for code that visits several.
 pub trait FieldIndex {

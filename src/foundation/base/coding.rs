@@ -1,7 +1,7 @@
 //! A bounds-checked reader for all binary formats, and the matching writers. Integers are little-endian or LEB128 varints.
 //!
-//! A structure that is stored or sent lists its fields once, in [`fields!`](crate::fields) or [`variants!`](crate::variants). Only publishes,
-//! log records and packed flags have hand-written encoders.
+//! A structure that is stored or sent lists its fields once, in [`fields!`](crate::fields) or [`variants!`](crate::variants). Only
+//! publishes, log records and packed flags have hand-written encoders.
 //!
 //! Every length is checked against the remaining input before anything is allocated or sliced.
 

@@ -1,8 +1,9 @@
 //! Raises the cluster's feature level ([`ClusterLevel`]) to the highest that all members support, and then raises each set.
 //!
-//! The topology's leader asks every member for its supported level. Once all have supported a higher level for [`UPGRADE_DELAY`], it raises
-//! the topology, and each broker set's leader then raises its set. Until then, any member can be rolled back to its previous release. A
-//! cluster in which no member has restarted was never upgraded, and does not wait.
+//! The topology's leader asks every member for its supported level. Once all have supported a higher level for
+//! [`UpgradeOptions::delay`](crate::UpgradeOptions::delay), it raises the topology, and each broker set's leader then raises its set. Until
+//! then, any member can be rolled back to its previous release. A cluster in which no member has restarted was never upgraded, and does not
+//! wait.
 //!
 //! Every member must respond, even one that is unreachable or leaving, because it could come back and find entries that it cannot apply.
 

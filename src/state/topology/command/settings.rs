@@ -1,7 +1,7 @@
 //! Topology commands for settings: users, vhost settings, limits, topic permissions, policies and parameters.
 //!
-//! Every change that the management API makes is a topology command. These commands extend [`crate::command`], and
-//! [`crate::command::settings_codec`] encodes them. A failed command changes nothing. A policy change reaches every queue and exchange of
+//! Every change that the management API makes is a topology command. These commands extend [`crate::command`].
+//! A failed command changes nothing. A policy change reaches every queue and exchange of
 //! its vhost in the same step. Authorisation and JSON are handled by the callers.
 
 use crate::Topology;

@@ -1,7 +1,8 @@
 //! Keeps queues writable while their broker set has no quorum. A minority is never made to lead, so nothing that was confirmed is lost.
 //!
 //! 1. The controller marks a set as unavailable when no node has led it for `leveret.cluster.failover_after`.
-//! 2. Each of its queues that the [rules](super::rules) allow gets a new active partition in a healthy set. The old one becomes draining.
+//! 2. Each of its queues that the [rules](crate::run::rules) allow gets a new active partition in a healthy set. The old one becomes
+//!    draining.
 //!    To keep the order, the new partition is held, and [`super::release`] releases it after the old one has returned and drained.
 //! 3. Every node sends the publishes that had not left it yet to the new partitions ([`crate::Cluster::reroute_publishes`]).
 //! 4. The mark is removed when the set has a leader again.

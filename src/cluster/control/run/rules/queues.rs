@@ -1,6 +1,6 @@
 //! The one table of what each queue feature allows. Operators' requests, the scheduler, failover, `doctor` and the manual all follow it.
 //!
-//! A [transfer](super::transfer) keeps a partition in one piece, so no feature limits it. The other changes add a partition.
+//! A [transfer](crate::run::moves) keeps a partition in one piece, so no feature limits it. The other changes add a partition.
 
 use super::move_error::MoveError;
 use leveret_base::Feature;

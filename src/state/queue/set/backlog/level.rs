@@ -6,7 +6,8 @@ use super::skipped::SkippedRuns;
 use crate::set::index::{AT_ONCE, PageContext, Piece, SortedRuns};
 use leveret_base::coding::{CodecError, Reader, Stored};
 
-/// One priority level or lane ([`crate::set::backlog::fair`]). `returned` is delivered first, then the messages restored by a rewind, then `ready`.
+/// One priority level or lane ([`crate::set::backlog::fair`]). `returned` is delivered first, then the messages restored by a rewind, then
+/// `ready`.
 #[derive(Default)]
 pub(crate) struct PriorityLevel {
     pub returned: SortedRuns,

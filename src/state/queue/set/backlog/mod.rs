@@ -6,17 +6,17 @@
 
 mod buckets;
 mod context;
-mod fair;
-mod groups;
-mod history;
-mod level;
+pub(super) mod fair;
+pub(super) mod groups;
+pub(super) mod history;
+pub(super) mod level;
 mod packed_runs;
-mod publish_order;
-mod ready;
+pub(super) mod publish_order;
+pub(super) mod ready;
 mod rescue;
 mod rewind;
 mod sections;
-mod skipped;
+pub(super) mod skipped;
 #[cfg(test)]
 mod test;
 

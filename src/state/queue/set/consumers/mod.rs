@@ -1,6 +1,6 @@
 //! The consumers of a broker set, and their leases.
 
-mod annotations;
+pub(super) mod annotations;
 mod consumer;
 mod lease_map;
 mod leases;

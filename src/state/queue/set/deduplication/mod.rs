@@ -3,7 +3,8 @@
 //! - [`window`] remembers the application's keys for a time, in queues with `x-deduplication`.
 //! - [`sequences`] remembers the transport's recent numbers, for every queue.
 //! - [`caches`] remembers the keys of deduplicating exchanges.
-//! - A stream remembers only the last number of each of its named publishers, because clients can ask for it ([`crate::set::queue::tracking`]).
+//! - A stream remembers only the last number of each of its named publishers, because clients can ask for it
+//!   ([`crate::set::queue::tracking`]).
 
 mod caches;
 mod sequences;

@@ -1,6 +1,6 @@
 //! The structures that list messages by their positions in the log, and the pages to which they move when memory is short.
 
-mod budget;
+pub(super) mod budget;
 mod clock;
 mod deadlines;
 mod garbage;
@@ -8,11 +8,11 @@ mod keys;
 mod live;
 mod packed_map;
 mod page_access;
-mod paged_table;
-mod pages;
+pub(super) mod paged_table;
+pub(super) mod pages;
 mod piece;
-mod relocation;
-mod sorted;
+pub(super) mod relocation;
+pub(super) mod sorted;
 mod stream;
 
 pub use self::budget::IndexBudget;

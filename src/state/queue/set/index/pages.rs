@@ -16,7 +16,8 @@
 //! | Key | 4 | Only if the run has one, which [`KEYED`] announces |
 //! | After the runs | | Only in a page of [sorted runs](crate::set::index::sorted): each run's due time and delivery state |
 //!
-//! A page without runs belongs to a [table](crate::set::index::paged_table). One byte for the kind of its records follows, and then the records.
+//! A page without runs belongs to a [table](crate::set::index::paged_table). One byte for the kind of its records follows, and then the
+//! records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,14 +1,14 @@
 //! The index of a stream: runs in arrival order, numbered by offsets from 0, and kept after they are read.
 //!
 //! Any number of consumers read at their own offsets, and only retention removes messages. The structure is that of a ready index
-//! ([`crate::set::backlog::ready`]): a decoded head once retention reaches it, immutable external pages, and the tail being filled. Each page
-//! records its first offset and its time range, so a seek by offset or time takes two binary searches and at most one page read. A few
+//! ([`crate::set::backlog::ready`]): a decoded head once retention reaches it, immutable external pages, and the tail being filled. Each
+//! page records its first offset and its time range, so a seek by offset or time takes two binary searches and at most one page read. A few
 //! recently read pages per broker set stay decoded.
 //!
-//! Offsets and times increase through `head`, `middle` and `tail`. Offsets are contiguous, unless a [rescue](crate::set::machine::rescue) has removed a
-//! page. A run's `expires_at` holds its arrival time here, because only the stream's retention rules expire messages. `head` holds at most
-//! one page, `tail` less than two, and the cache [`limits::STREAM_PAGES_HOT_MAX`] per broker set. Consumers and retention are in
-//! queue/stream_rules.rs.
+//! Offsets and times increase through `head`, `middle` and `tail`. Offsets are contiguous, unless a [rescue](crate::set::machine::rescue)
+//! has removed a page. A run's `expires_at` holds its arrival time here, because only the stream's retention rules expire messages. `head`
+//! holds at most one page, `tail` less than two, and the cache [`limits::STREAM_PAGES_HOT_MAX`] per broker set. Consumers and retention are
+//! in queue/stream_rules.rs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

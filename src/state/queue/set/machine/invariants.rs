@@ -1,4 +1,5 @@
-//! Exhaustive checks of the invariants that hold after every command. They walk the entire state, so only tests and the simulation run them.
+//! Exhaustive checks of the invariants that hold after every command. They walk the entire state, so only tests and the simulation run
+//! them.
 
 #![allow(clippy::unwrap_used, reason = "a violated invariant must panic")]
 

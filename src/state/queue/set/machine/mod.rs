@@ -18,33 +18,33 @@ mod deleted;
 mod enqueue;
 mod get;
 mod held;
-mod index_budget;
+pub(super) mod index_budget;
 #[cfg(any(test, feature = "sim"))]
 mod invariants;
-mod legacy;
+pub(super) mod legacy;
 mod link_credit;
 mod live_positions;
 mod mqtt;
-mod no_ack;
-mod node_failure;
+pub(super) mod no_ack;
+pub(super) mod node_failure;
 mod part;
 mod perform;
-mod pick;
+pub(super) mod pick;
 mod pipes;
 mod pool;
-mod purge;
-mod receive;
-mod rescue;
+pub(super) mod purge;
+pub(super) mod receive;
+pub(super) mod rescue;
 mod session;
 mod settle;
-mod snapshot;
+pub(super) mod snapshot;
 mod stream_view;
 mod tier;
 mod tier_fetch;
 mod totals;
-mod transfer;
+pub(super) mod transfer;
 mod turns;
-mod unfinished;
+pub(super) mod unfinished;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -114,7 +114,7 @@ pub struct SetMachine {
     pub(super) orphaned: BTreeMap<QueueId, DeadLetters>,
 
     pub(super) forwarded: ForwardedMessages,
-    /// The last entry of the replay after a [rescue](crate::set::machine::rescue).
+    /// The last entry of the replay after a [rescue].
     pub(super) rescued_until: Option<u64>,
     pub(super) transfers: Transfers,
     pub(super) context: QueueContext,

@@ -1,8 +1,8 @@
 //! Picks messages by position, anywhere in a queue, and either leases them as basic.get does or only reports them.
 //!
 //! This lets an operator delete or move a few of a million messages. They are located first, and then each is removed from where it is. The
-//! ready index is not rewritten: it records a tombstone until the message reaches the head ([`crate::set::backlog::ready`]). A picked message
-//! that is requeued is delivered first, like any returned message, but a delayed one waits for its due time again.
+//! ready index is not rewritten: it records a tombstone until the message reaches the head ([`crate::set::backlog::ready`]). A picked
+//! message that is requeued is delivered first, like any returned message, but a delayed one waits for its due time again.
 //!
 //! A queue has at most [`limits::REMOVED_AHEAD_MAX`] tombstones, after which picks are refused. A pick reads a limited number of the ready
 //! index's pages. For messages that it has not found elsewhere, it scans the delayed ones, and may then read all their pages.

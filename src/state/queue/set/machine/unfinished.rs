@@ -1,8 +1,8 @@
 //! Settlements that are too large for one log entry (from feature level 7 on).
 //!
 //! One nack, a closed channel or a lost node can end millions of leases. A command ends only
-//! [some of them](crate::set::IndexBudget::step_runs), and each later entry continues, so that the other queues of the broker set are not held
-//! up. Clients see the same result as if the command had ended all:
+//! [some of them](crate::set::IndexBudget::step_runs), and each later entry continues, so that the other queues of the broker set are not
+//! held up. Clients see the same result as if the command had ended all:
 //!
 //! - The remaining leases do not time out, and a later settlement that includes some of them waits.
 //! - During a requeue, their queue delivers nothing and drops nothing at its length limit, so no message is overtaken. Gets and long polls

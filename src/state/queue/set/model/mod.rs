@@ -3,12 +3,12 @@
 mod command;
 mod config;
 mod deduplication;
-mod delivery_limits;
+pub(super) mod delivery_limits;
 mod effect;
-mod keys;
-mod legacy;
+pub(super) mod keys;
+pub(super) mod legacy;
 mod mqtt;
-mod part;
+pub(super) mod part;
 mod pause;
 mod totals;
 mod transfer;

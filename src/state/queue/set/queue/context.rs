@@ -130,7 +130,8 @@ impl QueueContext {
     }
 }
 
-/// Returns the ID that [`take_appended_streams`](crate::set::SetMachine::take_appended_streams) has when a queue's turn may have changed. No queue has it.
+/// Returns the ID that [`take_appended_streams`](crate::set::SetMachine::take_appended_streams) has when a queue's turn may have changed.
+/// No queue has it.
 #[must_use]
 pub fn turn_signal(queue: QueueId) -> QueueId {
     QueueId(!queue.0)

@@ -133,7 +133,7 @@ impl DeadLetters {
         id
     }
 
-    /// Drops all dead letters. Those in pages are left to [`QueueContext::purged_pages`].
+    /// Drops all dead letters. Those in pages are left to the [garbage](crate::set::index::Garbage).
     pub fn clear(&mut self, context: &mut QueueContext) {
         context.release_runs(&std::mem::take(&mut self.runs));
         (self.count, self.bytes) = (0, 0);

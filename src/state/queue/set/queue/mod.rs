@@ -3,23 +3,23 @@
 //! After every command, no eligible consumer has capacity while a message is ready.
 
 mod context;
-mod dead_letters;
+pub(super) mod dead_letters;
 mod delays;
 mod deliver;
 mod duplicates;
 mod enqueue;
 mod holders;
-mod holds;
+pub(super) mod holds;
 mod keyed;
 mod lifecycle;
-mod limiter;
+pub(super) mod limiter;
 mod movers;
 mod mqtt;
 mod overhead;
 mod paging;
 mod part;
 mod pick;
-mod pool;
+pub(super) mod pool;
 mod purge;
 mod read_ahead;
 mod readers;
@@ -31,7 +31,7 @@ mod stream_rules;
 mod subscribers;
 mod timers;
 mod tracked;
-mod tracking;
+pub(super) mod tracking;
 mod transfer_history;
 mod unsettled;
 mod waiting_nodes;

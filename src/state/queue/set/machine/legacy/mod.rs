@@ -1,7 +1,7 @@
 //! The commands and the changes of state that only [earlier feature levels](crate::set::model::legacy) need.
 
-mod commands;
-mod read_ahead;
+pub(in crate::set) mod commands;
+pub(in crate::set) mod read_ahead;
 
 use super::SetMachine;
 use crate::set::consumers::InFlightRuns;

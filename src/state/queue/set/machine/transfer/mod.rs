@@ -2,7 +2,8 @@
 //!
 //! 1. The source [plans](plan) each step while it keeps serving. The target stores the messages and index pages in an [arrival].
 //! 2. The source *freezes* the queue: it moves the queue into a state machine of its own, which applies nothing.
-//! 3. The last step carries the snapshot of that state machine. The target decodes it with the [new positions](relocation).
+//! 3. The last step carries the snapshot of that state machine. The target decodes it with the [new
+//!    positions](crate::set::index::relocation).
 //! 4. The topology decides. One set *adopts* its frozen copy, and the other discards its own.
 //!
 //! Whatever a snapshot stores of a queue or a consumer therefore moves too.

@@ -93,7 +93,8 @@ pub struct RetainedLimits {
 pub enum RetainedWriter {
     /// A client or an operator.
     Client,
-    /// A will. It is retained only if the topic still has this [version](crate::set::mqtt::RetainedTopic::version), which it does not change.
+    /// A will. It is retained only if the topic still has this [version](crate::set::mqtt::RetainedTopic::version), which it does not
+    /// change.
     Will(u64),
     /// The migration from the topology. It writes only until the shard is in use.
     Import,
