@@ -9,7 +9,7 @@ use leveret_base::{ConsumerId, Millis, PipeId, QueueId, SessionId, fields, limit
 
 /// Whether a consumer gets deliveries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ConsumerStage {
+pub(crate) enum SubscriptionStage {
     /// It is attached to its queue, which delivers to it.
     Subscribed,
     /// It gets no more deliveries, and remains until its last lease ends.
@@ -18,7 +18,7 @@ pub(crate) enum ConsumerStage {
     HoldsGets,
 }
 
-impl Stored for ConsumerStage {
+impl Stored for SubscriptionStage {
     fn put(&self, out: &mut Vec<u8>) {
         (*self == Self::Subscribed, *self == Self::HoldsGets).put(out);
     }
@@ -40,7 +40,7 @@ pub(crate) struct Consumer {
     pub session: Option<SessionId>,
     pub channel: u16,
     pub pipe: PipeId,
-    pub stage: ConsumerStage,
+    pub stage: SubscriptionStage,
     pub no_ack: bool,
     pub until_sent: bool,
     pub priority: i32,
@@ -88,7 +88,7 @@ const STUCK_AFTER: Millis = Millis(60_000);
 impl Consumer {
     /// Returns whether its channel has closed, and it remains only for an [unfinished](crate::set::machine::unfinished) requeue.
     pub fn is_closed(&self) -> bool {
-        self.session.is_none() && self.stage == ConsumerStage::Cancelled && !self.keep_leases
+        self.session.is_none() && self.stage == SubscriptionStage::Cancelled && !self.keep_leases
     }
 
     /// Returns a holder of leases that has no subscription and no credit.
@@ -98,7 +98,7 @@ impl Consumer {
             session: channel.map(|(session, _)| session),
             channel: channel.map_or(0, |(_, number)| number),
             pipe,
-            stage: ConsumerStage::HoldsGets,
+            stage: SubscriptionStage::HoldsGets,
             no_ack: false,
             until_sent: false,
             priority: 0,
@@ -122,11 +122,11 @@ impl Consumer {
     }
 
     pub fn is_subscribed(&self) -> bool {
-        self.stage == ConsumerStage::Subscribed
+        self.stage == SubscriptionStage::Subscribed
     }
 
     pub fn is_get_holder(&self) -> bool {
-        self.stage == ConsumerStage::HoldsGets
+        self.stage == SubscriptionStage::HoldsGets
     }
 
     pub fn channel_key(&self) -> Option<ChannelKey> {
@@ -155,7 +155,7 @@ impl Consumer {
 
     pub fn held(&self, id: ConsumerId) -> HeldMessages {
         HeldMessages {
-            attached: self.stage != ConsumerStage::Cancelled,
+            attached: self.stage != SubscriptionStage::Cancelled,
             next_no: self.next_no,
             deliveries: match self.cursor.is_none() && !self.read_only {
                 true => self.deliveries(id),

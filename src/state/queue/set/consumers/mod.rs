@@ -8,10 +8,10 @@ mod table;
 mod unfinished;
 
 pub use self::annotations::AnnotatedMessages;
-pub(crate) use self::consumer::{Consumer, ConsumerStage, queue_of};
+pub(crate) use self::consumer::{Consumer, SubscriptionStage, queue_of};
 pub use self::consumer::{HeldMessages, receiver_of};
 pub(crate) use self::leases::{InFlightRuns, LeasedRun, TakenLeases};
-pub(crate) use self::table::{ChannelKey, Consumers};
+pub(crate) use self::table::{ChannelKey, ConsumerTable};
 pub(crate) use self::unfinished::{
     PurgedMessages, RemainingLeases, UnfinishedSettlements, keys_of,
 };

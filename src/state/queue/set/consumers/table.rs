@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::RangeInclusive;
 
-use super::{Consumer, ConsumerStage};
+use super::{Consumer, SubscriptionStage};
 use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{ConsumerId, NodeId, PipeId, QueueId, SessionId, fields};
 
@@ -23,7 +23,7 @@ fields!(ChannelLimit { limit, unsettled });
 
 /// The consumers and holders of a broker set.
 #[derive(Default)]
-pub(crate) struct Consumers {
+pub(crate) struct ConsumerTable {
     by_id: BTreeMap<ConsumerId, Consumer>,
     members: BTreeSet<(SessionId, u16, ConsumerId)>,
     /// The sessions that have had a consumer or a channel limit here, and that their node has not closed.
@@ -36,7 +36,7 @@ fn numbers(channel: Option<u16>) -> RangeInclusive<u16> {
     channel.map_or(0..=u16::MAX, |channel| channel..=channel)
 }
 
-impl Consumers {
+impl ConsumerTable {
     #[inline]
     pub fn get(&self, id: &ConsumerId) -> Option<&Consumer> {
         self.by_id.get(id)
@@ -98,7 +98,7 @@ impl Consumers {
             if let Some(session) = consumer.session.take() {
                 self.members.remove(&(session, consumer.channel, id));
             }
-            (consumer.stage, consumer.limited) = (ConsumerStage::Cancelled, false);
+            (consumer.stage, consumer.limited) = (SubscriptionStage::Cancelled, false);
         }
     }
 
@@ -284,8 +284,8 @@ mod test {
     const SESSION: SessionId = SessionId(7);
 
     /// Returns consumer 1 of queue 1 and consumer 2 of queue 2. They share channel 1, which allows five messages.
-    fn two_consumers() -> Consumers {
-        let mut consumers = Consumers::default();
+    fn two_consumers() -> ConsumerTable {
+        let mut consumers = ConsumerTable::default();
         for id in [1, 2] {
             let consumer = Consumer {
                 credit: Credit::Prefetch(10),
@@ -297,7 +297,7 @@ mod test {
         consumers
     }
 
-    fn capacity(consumers: &Consumers, id: u64) -> u64 {
+    fn capacity(consumers: &ConsumerTable, id: u64) -> u64 {
         consumers.capacity(consumers.get(&ConsumerId(id)).unwrap())
     }
 
@@ -325,7 +325,7 @@ mod test {
 
     #[test]
     fn moved_consumer_keeps_its_channel_and_that_limit() {
-        let (mut source, mut target) = (two_consumers(), Consumers::default());
+        let (mut source, mut target) = (two_consumers(), ConsumerTable::default());
         assert_eq!(source.move_queue(QueueId(2), &mut target), [ConsumerId(2)]);
         assert_eq!(source.members_of(SESSION, None), [ConsumerId(1)]);
         assert_eq!(target.members_of(SESSION, Some(1)), [ConsumerId(2)]);

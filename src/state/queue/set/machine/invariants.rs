@@ -394,7 +394,10 @@ impl SetMachine {
             }
             assert!(
                 !waiting || consumer.available_credit() == 0,
-                "consumer {id} has capacity for a ready message"
+                "consumer {id} has capacity for a ready message of queue {}: {:?}, {:?}",
+                queue.id(),
+                queue.stats(),
+                queue.config()
             );
         }
     }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::SetMachine;
-use crate::set::consumers::ConsumerStage;
+use crate::set::consumers::SubscriptionStage;
 use crate::set::consumers::{Consumer, PurgedMessages, TakenLeases, receiver_of};
 use crate::set::model::LateReason;
 use crate::set::model::{
@@ -467,7 +467,7 @@ impl SetMachine {
             consumer.leases.take_queue(queue, &mut taken);
         }
         if !consumer.is_get_holder() {
-            consumer.stage = ConsumerStage::Cancelled;
+            consumer.stage = SubscriptionStage::Cancelled;
         }
         if consumer.queue == queue {
             consumer.purged_unsent = 0;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::SetMachine;
-use crate::set::consumers::ConsumerStage;
+use crate::set::consumers::SubscriptionStage;
 use crate::set::consumers::{Consumer, TakenLeases};
 use crate::set::model::{ConsumerConfig, Effect, Effects, OldRule, Outcome, Reply, Source};
 use crate::set::queue::Abandonment;
@@ -47,7 +47,7 @@ impl SetMachine {
             .stream()
             .map(|stream| stream.seek(config.start, context.now, context.store.get_mut()));
         let consumer = Consumer {
-            stage: ConsumerStage::Subscribed,
+            stage: SubscriptionStage::Subscribed,
             no_ack: config.no_ack,
             until_sent: config.until_sent,
             priority: config.priority,
@@ -103,7 +103,7 @@ impl SetMachine {
         if !consumer.is_subscribed() {
             return None;
         }
-        consumer.stage = ConsumerStage::Cancelled;
+        consumer.stage = SubscriptionStage::Cancelled;
         let queue = self.queues.get_mut(&consumer.queue)?;
         if consumer.read_only {
             queue.remove_reader(id);

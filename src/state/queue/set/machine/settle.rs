@@ -4,7 +4,7 @@
 //! of one channel). The handling of returned messages is in queue/mod.rs.
 
 use super::SetMachine;
-use crate::set::consumers::ConsumerStage;
+use crate::set::consumers::SubscriptionStage;
 use crate::set::consumers::{Consumer, LeasedRun, TakenLeases, receiver_of};
 use crate::set::index::{Piece, Timer};
 use crate::set::model::LateReason;
@@ -319,7 +319,7 @@ impl SetMachine {
         let keeps_in_flight = !self.context.rules.include(OldRule::UnsentMessagesAreLost);
         let idle = |c: &Consumer| {
             let all_sent = !keeps_in_flight || c.in_flight.is_empty();
-            c.stage == ConsumerStage::Cancelled && c.leases.is_empty() && all_sent
+            c.stage == SubscriptionStage::Cancelled && c.leases.is_empty() && all_sent
         };
         if self.context.consumers.get(&id).is_some_and(idle) {
             self.remove_consumer(id);

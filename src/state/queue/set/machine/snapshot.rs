@@ -29,7 +29,7 @@
 //! Each type declares its own encoding. A queue's sections are in queue/sections.rs, and pages in index/pages.rs.
 
 use super::{SetMachine, SnapshotError};
-use crate::set::consumers::Consumers;
+use crate::set::consumers::ConsumerTable;
 use crate::set::consumers::InFlightRuns;
 use crate::set::deduplication::ForwardedMessages;
 use crate::set::index::{IndexBudget, LiveMap, Pages, Relocation, StreamIndex, Timer};
@@ -216,7 +216,7 @@ impl SetMachine {
         machine.context.now = Stored::get(from)?;
         machine.pipes = Stored::get(from)?;
         machine.queues = Stored::get(from)?;
-        (machine.context.consumers, machine.moved) = Consumers::get_around(from)?;
+        (machine.context.consumers, machine.moved) = ConsumerTable::get_around(from)?;
         machine.context.live = LiveMap::from_buckets(Stored::get(from)?);
         for word in machine.context.totals.words() {
             *word = Stored::get(from)?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::set::backlog::BacklogContext;
-use crate::set::consumers::{AnnotatedMessages, Consumers, UnfinishedSettlements};
+use crate::set::consumers::{AnnotatedMessages, ConsumerTable, UnfinishedSettlements};
 use crate::set::index::{
     Deadlines, Garbage, LiveMap, PageAccess, Pages, Piece, RetainedSize, SortedRuns,
 };
@@ -16,7 +16,7 @@ use leveret_base::{Millis, QueueId};
 pub(crate) struct QueueContext {
     pub rules: Rules,
     pub now: Millis,
-    pub consumers: Consumers,
+    pub consumers: ConsumerTable,
     pub live: LiveMap,
     pub tier: TierState,
     pub totals: SetTotals,
@@ -36,7 +36,7 @@ impl QueueContext {
         Self {
             rules: Rules::INITIAL,
             now: Millis(0),
-            consumers: Consumers::default(),
+            consumers: ConsumerTable::default(),
             live: LiveMap::default(),
             tier: TierState::default(),
             totals: SetTotals::default(),

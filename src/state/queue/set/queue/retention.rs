@@ -37,7 +37,7 @@ impl Queue {
     /// Returns the history offsets of the leased, pooled, delayed and returned messages, by priority level. O(those messages).
     pub fn outstanding(
         &self,
-        consumers: &crate::set::consumers::Consumers,
+        consumers: &crate::set::consumers::ConsumerTable,
         rules: Rules,
         store: &mut PageContext,
     ) -> BTreeMap<u8, BTreeMap<u64, (u32, u32)>> {

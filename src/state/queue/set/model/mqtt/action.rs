@@ -3,8 +3,6 @@
 use bytes::Bytes;
 
 use super::record::{MqttSessionRecord, MqttWill, OwnerNode};
-#[cfg(doc)]
-use crate::set::mqtt::MqttDuty;
 use leveret_base::{Millis, SessionId, fields, variants};
 
 /// A change of a shard. A `String` is a client ID, and a `SessionId` is a connection. The reply is `Done` unless another is stated.
@@ -180,7 +178,7 @@ fields!(
     } + { slot }
 );
 
-/// The kinds of [`MqttDuty`].
+/// The kinds of [`MqttDuty`](crate::set::mqtt::MqttDuty).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "the variants are those of the duty")]
 pub enum MqttDutyKind {
