@@ -44,11 +44,6 @@ impl Deadlines {
         self.0.remove(&(at, timer))
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub fn contains(&self, at: Millis, timer: Timer) -> bool {
-        self.0.contains(&(at, timer))
-    }
-
     pub fn earliest(&self) -> Option<Millis> {
         self.0.first().map(|(at, _)| *at)
     }

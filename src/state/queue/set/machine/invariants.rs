@@ -281,13 +281,12 @@ impl SetMachine {
 
     /// Whether any ready message can be delivered.
     fn has_deliverable(&self, queue: &Queue) -> bool {
-        // A search for an unlocked group may be unfinished.
-        if queue.allowance(&self.context) == 0
-            || self
-                .context
-                .deadlines
-                .contains(self.context.now.plus(Millis(1)), Timer::Limits(queue.id()))
-        {
+        // A search for an unlocked group may be unfinished. The timer of an adopted queue may have become due while the queue was frozen.
+        let soon = self.context.now.plus(Millis(1));
+        let continues = queue
+            .deadlines()
+            .any(|(at, timer)| timer == Timer::Limits(queue.id()) && at <= soon);
+        if continues || queue.allowance(&self.context) == 0 {
             return false;
         }
         if !queue.backlog().is_sorted() {
