@@ -172,7 +172,7 @@ fn will_that_a_new_connection_overtakes_is_not_retained() {
                 ..with_will(0)
             }
         ),
-        Reply::Late(LateReason::DutyIsObsolete)
+        Reply::Late(LateReason::SessionHasDuties)
     );
     let check = MqttAction::CheckDuty(shard.duties().pop().unwrap());
     assert_eq!(shard.apply(check.clone()), Reply::Done);
@@ -188,7 +188,7 @@ fn will_that_a_new_connection_overtakes_is_not_retained() {
     );
     assert_eq!(
         (shard.apply(check), shard.disconnect(1, true)),
-        (Reply::Late(LateReason::ShardIsInUse), Reply::InUse)
+        (Reply::Late(LateReason::DutyIsObsolete), Reply::InUse)
     );
     // A leader may have passed its check just before.
     let writers = [
