@@ -76,8 +76,14 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
     ];
     for request in requests {
         let bytes = request.encode();
+        // Earlier releases omit the last fields of `Place` if they have their default values.
+        let optional = if matches!(request, PeerRequest::Place { .. }) {
+            2
+        } else {
+            0
+        };
         assert_eq!(PeerRequest::decode(&bytes), Ok(request));
-        assert!((0..bytes.len()).all(|cut| PeerRequest::decode(&bytes[..cut]).is_err()));
+        assert!((0..bytes.len() - optional).all(|cut| PeerRequest::decode(&bytes[..cut]).is_err()));
     }
     let responses = [
         PeerResponse::Hello {
