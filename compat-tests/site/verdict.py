@@ -17,8 +17,6 @@ MIB = 1 << 20
 # What a node may keep beyond its first level: a share of that, and an amount. A broker set frees its log in whole segments.
 SLACK = {"memory": (0.25, 32 * MIB), "disk": (0.1, 192 * MIB), "descriptors": (0.1, 16)}
 SETTLING_MAX = 30
-# A framework may drop a connection without closing it, as Celery has done when its threads first published together. RabbitMQ warns too.
-DROPPED_CONNECTION, DROPPED_MAX = "client unexpectedly closed TCP connection", 2
 COMPLAINT = re.compile(r"\[(warning|error|critical)\]|panicked|repair|completing an interrupted")
 EXAMPLES_MAX = 3
 
@@ -97,8 +95,6 @@ class Verdict:
             for disturbance in reversed(self.disturbances):
                 del log[slice(*disturbance.log_offsets[host])]
             lines = log.decode(errors="replace").splitlines()
-            if sum(DROPPED_CONNECTION in line for line in lines) <= DROPPED_MAX:
-                lines = [line for line in lines if DROPPED_CONNECTION not in line]
             self.report(host.name, "complaints in the log", panics or list(filter(COMPLAINT.search, lines)))
 
     def check_application(self, application):

@@ -9,6 +9,9 @@ from events import amqp_url, jobs, report
 
 ROLE, HOST = sys.argv[1:]
 RESULT_TIMEOUT = 10
+# The producers take turns, as a web server's processes do, so each finds a node's restart at once. Threads would share a pool, whose idle
+# connections stay broken until the next burst. Kombu drops the first replacement of each, and the node warns about that.
+PROCESSES = 7
 app = Celery("shop", broker=amqp_url(HOST), backend="rpc://")
 
 
@@ -32,6 +35,6 @@ if ROLE == "worker":
     signals.worker_ready.connect(lambda **_: report("ready"), weak=False)
     app.worker_main(["worker"])
 else:
-    with concurrent.futures.ThreadPoolExecutor(6) as pool:
-        for job in jobs():
-            pool.submit(call, job)
+    processes = [concurrent.futures.ProcessPoolExecutor(1) for _ in range(PROCESSES)]
+    for job in jobs():
+        processes[job % PROCESSES].submit(call, job)
