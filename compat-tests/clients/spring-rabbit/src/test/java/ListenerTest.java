@@ -256,7 +256,9 @@ class ListenerTest {
                 return false;
             }
         });
-        assertEquals(command, Stage.take(listeners.worked));
+        // The broker may have stopped before it stored the acknowledgement of the previous message, which then comes again.
+        String first = Stage.take(listeners.worked);
+        assertEquals(command, first.equals(command) ? first : Stage.take(listeners.worked));
         assertTrue(context.isActive());
     }
 }
