@@ -29,7 +29,7 @@ pub(crate) use self::ready::{ReadyIndex, for_each_live_run};
 use crate::set::index::{AT_ONCE, Piece, SortedRuns};
 use crate::set::model::QueueConfig;
 
-/// The ready messages of one queue. Those of a stream are only counted here.
+/// The ready messages of one queue.
 #[derive(Default)]
 pub(crate) struct Backlog {
     levels: Vec<PriorityLevel>,
@@ -121,8 +121,8 @@ impl Backlog {
         &mut self.levels[at]
     }
 
-    /// Counts messages as ready. Outside this module, only a stream does so, because it has its own index.
-    pub fn count_in(&mut self, piece: &Piece, context: &mut BacklogContext<'_>) {
+    /// Counts messages as ready.
+    fn count_in(&mut self, piece: &Piece, context: &mut BacklogContext<'_>) {
         let count = u64::from(piece.run.count);
         self.count += count;
         self.bytes += piece.run.bytes();
@@ -131,7 +131,7 @@ impl Backlog {
     }
 
     /// The reverse of [`Self::count_in`].
-    pub fn count_out(&mut self, piece: &Piece, context: &mut BacklogContext<'_>) {
+    fn count_out(&mut self, piece: &Piece, context: &mut BacklogContext<'_>) {
         let count = u64::from(piece.run.count);
         assert!(self.count >= count, "{} ready, {count} taken", self.count);
         self.count -= count;

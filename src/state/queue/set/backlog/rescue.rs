@@ -23,17 +23,9 @@ impl Backlog {
         })
     }
 
-    /// Removes the lost pages, and counts the messages again. `of_stream` has the number and the size of a stream's messages.
-    pub(crate) fn give_up_pages(
-        &mut self,
-        lost: &LostPages,
-        of_stream: (u64, u64),
-        context: &mut BacklogContext<'_>,
-    ) {
-        let (mut count, mut bytes) = (
-            self.replay_count + of_stream.0,
-            self.replay_bytes + of_stream.1,
-        );
+    /// Removes the lost pages, and counts the messages again.
+    pub(crate) fn give_up_pages(&mut self, lost: &LostPages, context: &mut BacklogContext<'_>) {
+        let (mut count, mut bytes) = (self.replay_count, self.replay_bytes);
         let mut add =
             |run: &Run| (count, bytes) = (count + u64::from(run.count), bytes + run.bytes());
         let store = context.store.get_mut();

@@ -1,29 +1,17 @@
 //! A backlog's parts of a [snapshot](crate::set::machine::snapshot). Each feature level has added its own section.
 
-use super::Backlog;
+use super::{Backlog, PriorityLevel};
 use leveret_base::coding::{CodecError, Reader, Stored};
 
 impl Backlog {
-    /// Writes the first section. A stream's index is stored in the middle of it.
-    pub(crate) fn put_around(&self, stream: &impl Stored, out: &mut Vec<u8>) {
-        self.levels.put(out);
-        stream.put(out);
-        self.count.put(out);
-        self.bytes.put(out);
-    }
-
-    pub(crate) fn get_around<S: Stored>(from: &mut Reader<'_>) -> Result<(Self, S), CodecError> {
-        let (levels, stream) = Stored::get(from)?;
-        let (count, bytes) = Stored::get(from)?;
-        Ok((
-            Self {
-                levels,
-                count,
-                bytes,
-                ..Self::default()
-            },
-            stream,
-        ))
+    /// Returns a backlog from its part of the first section.
+    pub(crate) fn from_stored(levels: Vec<PriorityLevel>, count: u64, bytes: u64) -> Self {
+        Self {
+            levels,
+            count,
+            bytes,
+            ..Self::default()
+        }
     }
 
     /// Writes the histories, with a queue's other state of level 2 in their middle.

@@ -12,6 +12,4 @@ pub(crate) use self::consumer::{Consumer, SubscriptionStage, queue_of};
 pub use self::consumer::{HeldMessages, receiver_of};
 pub(crate) use self::leases::{InFlightRuns, LeasedRun, TakenLeases};
 pub(crate) use self::table::{ChannelKey, ConsumerTable};
-pub(crate) use self::unfinished::{
-    PurgedMessages, RemainingLeases, UnfinishedSettlements, keys_of,
-};
+pub(crate) use self::unfinished::{PurgedMessages, RemainingLeases, UnfinishedSettlements};

@@ -54,12 +54,12 @@ impl RemainingLeases {
 /// The unfinished settlements of a broker set. Each list is in the order of its commands, and is not empty.
 #[derive(Default)]
 pub(crate) struct UnfinishedSettlements {
-    pub(crate) by_consumer: BTreeMap<(QueueId, ConsumerId), VecDeque<RemainingLeases>>,
+    by_consumer: BTreeMap<(QueueId, ConsumerId), VecDeque<RemainingLeases>>,
 }
 
 fields!(UnfinishedSettlements { by_consumer });
 
-pub(crate) fn keys_of(queue: QueueId) -> RangeInclusive<(QueueId, ConsumerId)> {
+fn keys_of(queue: QueueId) -> RangeInclusive<(QueueId, ConsumerId)> {
     (queue, ConsumerId(0))..=(queue, ConsumerId(u64::MAX))
 }
 
@@ -68,7 +68,66 @@ impl UnfinishedSettlements {
         self.by_consumer.is_empty()
     }
 
-    pub(crate) fn of_queue(&self, queue: QueueId) -> impl Iterator<Item = &RemainingLeases> {
+    pub fn push_back(&mut self, key: (QueueId, ConsumerId), remaining: RemainingLeases) {
+        self.by_consumer
+            .entry(key)
+            .or_default()
+            .push_back(remaining);
+    }
+
+    /// Takes the next settlement of a queue, or of any queue.
+    pub fn pop_front(
+        &mut self,
+        queue: Option<QueueId>,
+    ) -> Option<((QueueId, ConsumerId), RemainingLeases)> {
+        let (&key, waiting) = match queue {
+            Some(queue) => self.by_consumer.range_mut(keys_of(queue)).next()?,
+            None => self.by_consumer.iter_mut().next()?,
+        };
+        let remaining = waiting.pop_front();
+        if waiting.is_empty() {
+            self.by_consumer.remove(&key);
+        }
+        Some((key, remaining?))
+    }
+
+    /// Puts back the rest of the settlement that [`Self::pop_front`] has returned.
+    pub fn push_front(&mut self, key: (QueueId, ConsumerId), remaining: RemainingLeases) {
+        self.by_consumer
+            .entry(key)
+            .or_default()
+            .push_front(remaining);
+    }
+
+    pub fn remove(&mut self, key: (QueueId, ConsumerId)) {
+        self.by_consumer.remove(&key);
+    }
+
+    /// Marks the messages that a queue's requeues would return.
+    pub fn purge(&mut self, queue: QueueId, purged: PurgedMessages) {
+        for remaining in self
+            .by_consumer
+            .range_mut(keys_of(queue))
+            .flat_map(|(_, waiting)| waiting)
+        {
+            remaining.purged = purged.max(remaining.purged);
+        }
+    }
+
+    pub fn of_consumer(
+        &self,
+        key: (QueueId, ConsumerId),
+    ) -> impl Iterator<Item = &RemainingLeases> {
+        self.by_consumer.get(&key).into_iter().flatten()
+    }
+
+    pub fn consumers_of(&self, queue: QueueId) -> impl Iterator<Item = ConsumerId> {
+        self.by_consumer
+            .range(keys_of(queue))
+            .map(|((_, id), _)| *id)
+    }
+
+    pub fn of_queue(&self, queue: QueueId) -> impl Iterator<Item = &RemainingLeases> {
         self.by_consumer
             .range(keys_of(queue))
             .flat_map(|(_, waiting)| waiting)
@@ -84,11 +143,44 @@ impl UnfinishedSettlements {
     }
 
     pub fn overlaps(&self, key: (QueueId, ConsumerId), first: u64, last: u64) -> bool {
-        let mut waiting = self.by_consumer.get(&key).into_iter().flatten();
-        waiting.any(|remaining| remaining.first <= last && first <= remaining.last)
+        self.of_consumer(key)
+            .any(|remaining| remaining.first <= last && first <= remaining.last)
     }
 
     pub fn has_consumer(&self, queue: QueueId, consumer: ConsumerId) -> bool {
         self.by_consumer.contains_key(&(queue, consumer))
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn queue_waits_for_a_requeue_until_its_last_step_or_a_purge() {
+        let (queue, mut unfinished) = (QueueId(1), UnfinishedSettlements::default());
+        let key = (queue, ConsumerId(2));
+        let requeue = RemainingLeases {
+            first: 1,
+            last: 9,
+            outcome: Outcome::Requeue { failed: false },
+            purged: PurgedMessages::None,
+        };
+        unfinished.push_back(key, requeue);
+        assert!(
+            unfinished.pop_front(Some(QueueId(2))).is_none()
+                && unfinished.pop_front(None).is_some()
+        );
+        assert!(unfinished.is_empty());
+        unfinished.push_front(
+            key,
+            RemainingLeases {
+                first: 5,
+                ..requeue
+            },
+        );
+        assert!(unfinished.requeues_to(queue) && !unfinished.overlaps(key, 1, 4));
+        unfinished.purge(queue, PurgedMessages::Ready);
+        assert!(unfinished.has_queue(queue) && !unfinished.requeues_to(queue));
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::SetMachine;
+use super::work_queue_mut;
 use crate::set::consumers::AnnotatedMessages;
 use crate::set::model::{Annotations, Delivery};
 use leveret_base::{ConsumerId, Position, QueueId};
@@ -34,10 +35,7 @@ impl SetMachine {
             .get(&id)
             .filter(|consumer| !(consumer.read_only || consumer.is_get_holder()))
             && let Some(position) = consumer.leases.position(no)
-            && let Some(queue) = self
-                .queues
-                .get_mut(&consumer.queue)
-                .filter(|queue| !queue.is_stream())
+            && let Some(queue) = work_queue_mut(&mut self.queues, consumer.queue)
         {
             queue.delay_requeue(position, self.context.now.plus(delay));
         }

@@ -223,6 +223,14 @@ impl BrowsePage {
         }
     }
 
+    fn delayed(&mut self, queue: &Queue, store: &mut PageContext) {
+        if let Some(delayed) = queue.delayed() {
+            self.sorted(delayed.runs(), store, |due, piece| {
+                BrowsedRun::from_piece(piece, due)
+            });
+        }
+    }
+
     fn stream(&mut self, stream: &StreamIndex, store: &mut PageContext) {
         let (first, none) = (stream.first(), std::collections::BTreeMap::new());
         self.add_range(stream, first, stream.next_offset(), &none, store);
@@ -259,7 +267,7 @@ impl SetMachine {
             .queues
             .get(&id)
             .into_iter()
-            .flat_map(|queue| queue.holders());
+            .flat_map(|queue| queue.header().holders());
         let leased = holders.filter_map(|holder| {
             let consumer = self
                 .context
@@ -283,13 +291,7 @@ impl SetMachine {
         messages: u64,
         store: &mut PageContext,
     ) -> Vec<Vec<(PositionRun, u32)>> {
-        let levels = || {
-            queue
-                .backlog()
-                .levels()
-                .iter()
-                .filter(|level| !level.is_empty())
-        };
+        let levels = || queue.levels().iter().filter(|level| !level.is_empty());
         let new_page = || BrowsePage {
             skip: 0,
             remaining: messages.div_ceil(levels().count().max(1) as u64),
@@ -301,9 +303,7 @@ impl SetMachine {
             page
         }));
         let (mut delayed, soon) = (new_page(), self.context.now.plus(DUE_SOON));
-        delayed.sorted(queue.delayed().runs(), store, |due, piece| {
-            BrowsedRun::from_piece(piece, due)
-        });
+        delayed.delayed(queue, store);
         delayed.runs.retain(|run| run.until <= Some(soon));
         pages.extend((!delayed.runs.is_empty()).then_some(delayed));
         let bare = |BrowsedRun {
@@ -329,26 +329,22 @@ impl SetMachine {
             remaining: max,
             runs: Vec::new(),
         };
-        match state {
-            MessageState::Ready => {
-                if let Some(stream) = queue.stream() {
-                    page.stream(stream, store);
-                }
+        match (state, &**queue) {
+            (MessageState::Ready, Queue::Stream(stream)) => page.stream(stream.index(), store),
+            (MessageState::Ready, Queue::Work(queue)) => {
                 for (at, level) in queue.backlog().levels_by_priority(queue.config()) {
                     page.level(at, level, store);
                 }
             }
-            MessageState::Leased => self.browse_leased(queue, &mut page),
-            MessageState::Delayed => page.sorted(queue.delayed().runs(), store, |due, piece| {
-                BrowsedRun::from_piece(piece, due)
-            }),
-            MessageState::Dead => {
+            (MessageState::Leased, _) => self.browse_leased(queue, &mut page),
+            (MessageState::Delayed, _) => page.delayed(queue, store),
+            (MessageState::Dead, Queue::Work(queue)) => {
                 page.sorted(queue.dead_letters().runs(), store, |_, piece| BrowsedRun {
                     death: Some(reason_of(piece)),
                     ..BrowsedRun::from_piece(piece, NEVER)
                 })
             }
-            MessageState::Rewindable(time) => {
+            (MessageState::Rewindable(time), Queue::Work(queue)) => {
                 let mut outstanding =
                     queue.outstanding(&self.context.consumers, self.context.rules, store);
                 for (at, level) in queue.backlog().levels().iter().enumerate().rev() {
@@ -369,9 +365,9 @@ impl SetMachine {
                     }
                 }
             }
-            MessageState::Retained(time) => {
+            (MessageState::Retained(time), _) => {
                 let none = std::collections::BTreeMap::new();
-                for level in queue.backlog().levels().iter().rev() {
+                for level in queue.levels().iter().rev() {
                     let Some(history) = &level.history else {
                         continue;
                     };
@@ -391,12 +387,13 @@ impl SetMachine {
                     }
                 }
             }
+            _ => {}
         }
         Some((page.runs, page.skip))
     }
 
     fn browse_leased(&self, queue: &Queue, page: &mut BrowsePage) {
-        for id in queue.holders() {
+        for id in queue.header().holders() {
             let consumer = self.context.consumers.get(id);
             let Some(consumer) = consumer.filter(|one| !one.read_only) else {
                 continue;

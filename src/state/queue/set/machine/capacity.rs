@@ -47,19 +47,30 @@ impl SetMachine {
     #[must_use]
     pub fn queue_demand(&self, queue: QueueId) -> Option<QueueDemand> {
         let queue = self.queues.get(&queue)?;
-        let consumers = queue.subscribers().serving(queue.config());
+        let consumers = queue.header().subscribers().serving(queue.config());
         let mut consumers = consumers
             .iter()
             .filter_map(|id| self.context.consumers.get(id));
         let is_free = |consumer: &Consumer| {
             consumer.priority >= 0 && self.context.consumers.capacity(consumer) > 0
         };
-        let is_empty = queue.backlog().len() + queue.pooled() == 0 && !queue.is_paused_or_held();
+        let (header, stats) = (queue.header(), queue.stats());
+        let is_open = !(header.is_stopped() || header.part().is_held());
+        let pooled_bytes = queue
+            .as_work()
+            .map_or(0, |queue| queue.pools().ready_size().1);
+        let has_long_poll = queue
+            .as_work()
+            .is_some_and(|queue| !queue.waiting_nodes().is_empty());
         Some(QueueDemand {
-            ready: queue.backlog().len() + queue.pooled() + queue.delayed().count(),
-            ready_bytes: Some(queue.backlog().bytes() + queue.delayed().bytes()),
-            wants_messages: is_empty
-                && (!queue.waiting_nodes().is_empty() || consumers.any(is_free)),
+            ready: stats.ready + stats.delayed,
+            ready_bytes: Some(
+                stats.ready_bytes - pooled_bytes
+                    + queue.delayed().map_or(0, |delayed| delayed.bytes()),
+            ),
+            wants_messages: stats.ready == 0
+                && is_open
+                && (has_long_poll || consumers.any(is_free)),
         })
     }
 
@@ -70,7 +81,7 @@ impl SetMachine {
         let Some(queue) = self.queues.get(&queue) else {
             return capacity;
         };
-        let active = queue.subscribers().serving(queue.config());
+        let active = queue.header().subscribers().serving(queue.config());
         for consumer in active
             .iter()
             .filter_map(|id| self.context.consumers.get(id))

@@ -1,9 +1,10 @@
 //! The commands and queries of [dead letters](crate::set::queue::dead_letters), including those of deleted queues.
 
 use super::SetMachine;
+use super::work_queue_mut;
 use crate::set::index::{DuePiece, PageError};
 use crate::set::model::{DeadLetter, OldRule};
-use crate::set::queue::{ACCEPTANCES_MAX, DeadLetters, reason_of};
+use crate::set::queue::{DeadLetters, reason_of};
 use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Millis, QueueId};
 
@@ -13,7 +14,7 @@ impl SetMachine {
         let of_queues = self
             .queues
             .iter()
-            .map(|(id, queue)| (*id, queue.dead_letters()));
+            .filter_map(|(id, queue)| Some((*id, queue.dead_letters()?)));
         let orphaned = self.orphaned.iter().map(|(id, letters)| (*id, letters));
         of_queues
             .chain(orphaned)
@@ -23,7 +24,7 @@ impl SetMachine {
     /// Returns the queues that have dead letters, each with its [`Self::last_dead_letter`].
     pub fn queues_with_dead_letters(&self) -> impl Iterator<Item = (QueueId, u64)> + '_ {
         self.all_dead_letters()
-            .map(|(queue, letters)| (queue, letters.next_id - 1))
+            .map(|(queue, letters)| (queue, letters.last_id()))
     }
 
     /// Returns the next dead letters of a queue after the one with this ID, in order.
@@ -48,7 +49,7 @@ impl SetMachine {
         };
         let runs = self.context.store.query(|store| {
             letters
-                .runs
+                .runs()
                 .starting_at(Millis(id.saturating_add(1)), max, store)
         })?;
         Ok(runs.into_iter().map(letter).collect())
@@ -58,13 +59,15 @@ impl SetMachine {
     #[must_use]
     pub fn last_dead_letter(&self, queue: QueueId) -> Option<u64> {
         let letters = self.dead_letters_of(queue)?;
-        (!letters.is_empty()).then(|| letters.next_id - 1)
+        (!letters.is_empty()).then(|| letters.last_id())
     }
 
     /// Whether this broker set has neither the queue nor any of its dead letters.
     #[must_use]
     pub fn has_nothing_of(&self, queue: QueueId) -> bool {
-        self.dead_letters_of(queue).is_none()
+        !(self.has_queue(queue)
+            || self.transfers.frozen.contains_key(&queue)
+            || self.orphaned.contains_key(&queue))
     }
 
     fn dead_letters_of(&self, queue: QueueId) -> Option<&DeadLetters> {
@@ -73,7 +76,10 @@ impl SetMachine {
             .frozen
             .get(&queue)
             .map_or(self, |frozen| &frozen.state);
-        let existing = owner.queues.get(&queue).map(|queue| queue.dead_letters());
+        let existing = owner
+            .queues
+            .get(&queue)
+            .and_then(|queue| queue.dead_letters());
         existing.or_else(|| self.orphaned.get(&queue))
     }
 
@@ -95,7 +101,7 @@ impl SetMachine {
             let existing = self
                 .queues
                 .get_mut(&id)
-                .map(|queue| queue.dead_letters_mut());
+                .and_then(|queue| queue.dead_letters_mut());
             existing
                 .or(self.orphaned.get_mut(&id))
                 .ok_or(CodecError::Inconsistent)?
@@ -105,10 +111,12 @@ impl SetMachine {
     }
 
     pub(super) fn forget_expiry_times(&mut self) {
-        for queue in self.queues.values_mut() {
-            queue
-                .dead_letters_mut()
-                .set_expiry_times(std::iter::repeat(Millis(0)));
+        for letters in self
+            .queues
+            .values_mut()
+            .filter_map(|queue| queue.dead_letters_mut())
+        {
+            letters.set_expiry_times(std::iter::repeat(Millis(0)));
         }
     }
 
@@ -120,26 +128,16 @@ impl SetMachine {
     }
 
     pub(super) fn accept_dead_letter(&mut self, queue: QueueId, id: u64, target: QueueId) {
-        let Some(letters) = self
-            .queues
-            .get_mut(&queue)
-            .map(|queue| queue.dead_letters_mut())
-        else {
-            return;
-        };
-        let next = letters
-            .runs
-            .starting_at(Millis(id), 1, self.context.store.get_mut());
-        if next.first().is_some_and(|(pending, _)| pending.0 == id)
-            && letters.accepted.len() < ACCEPTANCES_MAX
-        {
-            letters.accepted.insert((id, target));
+        if let Some(queue) = work_queue_mut(&mut self.queues, queue) {
+            queue
+                .dead_letters_mut()
+                .accept(id, target, self.context.store.get_mut());
         }
     }
 
     /// Removes a dead letter that has been published.
     pub(super) fn remove_dead_letter(&mut self, queue: QueueId, id: u64) {
-        if let Some(queue) = self.queues.get_mut(&queue) {
+        if let Some(queue) = work_queue_mut(&mut self.queues, queue) {
             queue.dead_letters_mut().remove(id, &mut self.context);
         } else if let Some(letters) = self.orphaned.get_mut(&queue) {
             letters.remove(id, &mut self.context);

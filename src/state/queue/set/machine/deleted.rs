@@ -94,7 +94,7 @@ impl SetMachine {
                 self.create(id, config);
                 self.queues
                     .entry(id)
-                    .and_modify(|queue| queue.abandon(Abandonment::NeverUsed));
+                    .and_modify(|queue| queue.header_mut().abandon(Abandonment::NeverUsed));
                 Reply::Done
             }
             _ => self.create(id, config),

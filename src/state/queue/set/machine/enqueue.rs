@@ -14,7 +14,7 @@ impl SetMachine {
     pub fn counts_whole_messages(&self, queue: QueueId) -> bool {
         self.queues
             .get(&queue)
-            .is_some_and(|queue| queue.is_stream())
+            .is_some_and(|queue| queue.as_stream().is_some())
             && !self.context.rules.include(OldRule::StreamsCountOnlyBodies)
     }
 
@@ -38,9 +38,9 @@ impl SetMachine {
             return;
         }
         let queue = self.queues.get_mut(&run.queue);
-        let sealed = queue.as_ref().is_some_and(|queue| queue.part().is_sealed());
-        let Some(queue) = queue.filter(|_| !sealed) else {
-            if sealed || !self.drops_publishes_to(run.queue) {
+        let exists = queue.is_some();
+        let Some(queue) = queue.filter(|queue| queue.takes_publishes()) else {
+            if exists || !self.drops_publishes_to(run.queue) {
                 // The queue has moved or is still being created, so the publish must not be confirmed.
                 let seqs = (skip..run.count).map(|slot| source.seq + u64::from(slot));
                 let sources = seqs.map(|seq| Source { seq, ..source });
@@ -48,11 +48,7 @@ impl SetMachine {
             }
             return;
         };
-        match key {
-            Some(key) => queue.enqueue_keyed(source, (run, key), &mut self.context, effects),
-            None => queue.enqueue(source, skip, (run, None), &mut self.context, effects),
-        }
-        queue.check_pools_after_publish(run.priority, &mut self.context, effects);
+        queue.enqueue(source, skip, (run, key), &mut self.context, effects);
     }
 }
 
@@ -65,9 +61,13 @@ impl SetMachine {
         change: KeyChange,
         effects: &mut Effects,
     ) -> Reply {
-        let reply = self.queues.get_mut(&id).map_or(Reply::NoQueue, |queue| {
-            queue.change_by_key((key, from), change, &mut self.context, effects)
-        });
+        let reply = match self.queues.get_mut(&id).map(|queue| queue.as_work_mut()) {
+            Some(Some(queue)) => {
+                queue.change_by_key((key, from), change, &mut self.context, effects)
+            }
+            Some(None) => Reply::Count(0),
+            None => Reply::NoQueue,
+        };
         if !matches!(reply, Reply::Count(1..) | Reply::PartlyChanged { .. }) {
             // An AMQP client publishes its request, and gets a nack if every partition reports this.
             effects.push(Effect::Refused(source, Refusal::Deleted));
@@ -96,7 +96,7 @@ impl SetMachine {
         if queue
             .as_mut()
             .zip(identity.cached)
-            .is_some_and(|(queue, key)| queue.count_cached(key, &mut self.context))
+            .is_some_and(|(queue, key)| queue.header_mut().count_cached(key, &mut self.context))
         {
             return;
         }
@@ -121,7 +121,7 @@ impl SetMachine {
             queue.remember(sequence, &mut self.forwarded, now);
         }
         if let Some(key) = identity.cached {
-            queue.cache(key, &mut self.context);
+            queue.header_mut().cache(key, &mut self.context);
         }
     }
 

@@ -24,11 +24,14 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&queue_id) else {
             return Reply::NoQueue;
         };
-        queue.touch(&mut self.context);
-        if queue.config().pause.is_paused() {
+        queue.header_mut().touch(&mut self.context);
+        let Some(queue) = queue
+            .as_work_mut()
+            .filter(|queue| !queue.config().pause.is_paused())
+        else {
             self.context.totals.got_nothing += 1;
             return Reply::GotNothing;
-        }
+        };
         if !self
             .context
             .rules
@@ -57,7 +60,7 @@ impl SetMachine {
         if let Some(delivery) = got {
             return Reply::Got {
                 delivery,
-                ready: queue.backlog().len() + queue.pooled(),
+                ready: queue.ready(),
             };
         }
         if queue.backlog().is_skipping(&mut self.context.backlog())

@@ -22,6 +22,7 @@ impl SetMachine {
         let pools = self
             .queues
             .values()
+            .filter_map(|queue| queue.as_work())
             .flat_map(|queue| queue.pools().iter())
             .map(|pool| pool.pipe());
         let pipes = self.context.consumers.oldest_pipes().chain(pools);

@@ -21,7 +21,7 @@ impl SetMachine {
         for caches in self
             .queues
             .values_mut()
-            .filter_map(|queue| queue.exchange_caches_mut())
+            .filter_map(|queue| queue.header_mut().exchange_caches_mut())
         {
             caches.by_id.retain(|_, cache| {
                 expired_max -= expire(cache, expired_max, self.context.now, store);

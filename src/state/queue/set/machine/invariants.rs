@@ -13,7 +13,7 @@ use crate::set::index::{
     NEVER, OffsetRun, PageRef, Piece, RUNS_MAX, Run, SortedRuns, StreamIndex, Timer,
 };
 use crate::set::model::{Credit, Overflow};
-use crate::set::queue::Queue;
+use crate::set::queue::{Queue, WorkQueue};
 use leveret_base::{ConsumerId, Millis, Position, QueueId, limits};
 
 impl SetMachine {
@@ -30,7 +30,6 @@ impl SetMachine {
         let mut live = 0;
         let mut sums = [0u64; 4];
         for (id, queue) in &self.queues {
-            live += queue.retained_topics().count() as u64;
             let mut seen = BTreeSet::new();
             let mut add = |first: Position, count: u32| {
                 for slot in 0..count {
@@ -40,131 +39,51 @@ impl SetMachine {
                     );
                 }
             };
-            let (mut ready, mut ready_bytes) = (0, 0);
-            let (mut replay, mut retained) = (0, 0);
-            if let Some(stream) = queue.stream() {
-                (ready, ready_bytes) = check_stream(stream, &mut add);
-                live += stream.pages().iter().map(|page| page.messages).sum::<u64>();
-            }
-            for level in queue.backlog().levels() {
-                let mut runs: Vec<_> = level
-                    .sorted()
-                    .flat_map(|runs| self.pieces(runs))
-                    .map(|p| p.run)
-                    .collect();
-                assert_eq!(level.ready.messages, level.ready.count_messages());
-                let tombstones = &level.ready.tombstones;
-                let mut own: Vec<_> = level.ready.in_memory().collect();
-                let first = level.ready.head.front();
-                assert!(first.is_none_or(|run| !tombstones.contains(&run.first)));
-                let pages = level.ready.middle.iter();
-                let (opened, pages): (Vec<&PageRef>, Vec<&PageRef>) =
-                    pages.partition(|page| page.may_hold(tombstones));
-                own.extend(opened.iter().flat_map(|page| self.read_page(page)));
-                for run in own {
-                    for_each_live_run(tombstones, run, &mut |run| runs.push(run));
-                }
-                for run in runs {
-                    ready += u64::from(run.count);
-                    ready_bytes += run.bytes();
-                    add(run.first, run.count);
-                }
-                for page in pages {
-                    ready += page.messages;
-                    ready_bytes += page.bytes;
-                    live += page.messages;
-                }
-                if let Some(history) = &level.history {
-                    assert_eq!(
-                        history.retained.next_offset() - history.first_undelivered,
-                        level.ready.messages
-                    );
-                    let (count, bytes) = check_replay(history);
-                    ready += count;
-                    ready_bytes += bytes;
-                    replay += count;
-                    retained += history.retained.size().0;
-                }
-            }
-            assert_eq!(queue.backlog().replay_len(), replay, "queue {id}");
-            live += retained;
+            let (stats, leased) = (queue.stats(), self.leased(*id, |_| true));
+            let unsettled = leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();
+            let unsettled_bytes = leased.iter().map(|p| p.run.bytes()).sum::<u64>();
             assert_eq!(
-                (queue.backlog().len(), queue.backlog().bytes()),
-                (ready, ready_bytes),
+                (stats.unsettled, stats.unsettled_bytes),
+                (unsettled, unsettled_bytes),
                 "queue {id}"
             );
-            queue
-                .pools()
-                .messages()
-                .for_each(|piece| add(piece.run.first, piece.run.count));
-            for pool in queue.pools().iter() {
-                assert_eq!(
-                    pool.messages()
-                        .map(|piece| u64::from(piece.run.count))
-                        .sum::<u64>(),
-                    pool.count(),
-                    "queue {id}"
-                );
-            }
+            live += match &**queue {
+                Queue::Work(queue) => {
+                    leased.iter().for_each(|p| add(p.run.first, p.run.count));
+                    self.check_work_queue(queue, &mut add)
+                }
+                Queue::Stream(stream) => {
+                    assert_eq!(
+                        check_stream(stream.index(), &mut add),
+                        (stats.ready, stats.ready_bytes),
+                        "queue {id}"
+                    );
+                    unsettled
+                        + stream
+                            .index()
+                            .pages()
+                            .iter()
+                            .map(|page| page.messages)
+                            .sum::<u64>()
+                }
+                Queue::Shard(_) => queue.retained_topics().count() as u64,
+            };
             let mut delayed = 0;
-            for piece in self.pieces(queue.delayed().runs()) {
+            for piece in queue
+                .delayed()
+                .iter()
+                .flat_map(|delayed| self.pieces(delayed.runs()))
+            {
                 add(piece.run.first, piece.run.count);
                 delayed += u64::from(piece.run.count);
             }
-            assert_eq!(queue.delayed().count(), delayed);
-            if !queue.backlog().has_discarded_history()
-                && queue
-                    .backlog()
-                    .levels()
-                    .iter()
-                    .all(|level| level.history.is_none())
-            {
-                self.pieces(queue.dead_letters().runs())
-                    .for_each(|piece| add(piece.run.first, 1));
-            } else {
-                // A rewind may have restored a message that is also a pending dead letter.
-                live += queue.dead_letters().count();
-            }
-            let readers_may_wait = queue.config().pause.is_paused();
-            assert!(
-                readers_may_wait || !queue.readers().has_runnable(),
-                "queue {id}"
-            );
-            let leased: Vec<Piece> = self.leased(*id, |_| true);
-            if queue.is_stream() {
-                live += leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();
-            } else {
-                leased.iter().for_each(|p| add(p.run.first, p.run.count));
-            }
-            self.check_tracked(queue);
-            let mut locking = self.leased(*id, |holder| queue.locks_groups(holder));
-            locking.extend(
-                self.pieces(queue.delayed().runs())
-                    .filter(|piece| piece.acquired > 0 && queue.config().delay_locks_group(piece)),
-            );
-            queue.backlog().check_groups(&locking);
-            let unsettled = leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();
-            assert_eq!(queue.unsettled().count(), unsettled, "queue {id}");
-            assert_eq!(
-                queue.unsettled().bytes(),
-                leased.iter().map(|p| p.run.bytes()).sum::<u64>()
-            );
+            assert_eq!(stats.delayed, delayed);
             live += seen.len() as u64;
-            for (sum, part) in sums.iter_mut().zip([
-                ready + queue.pooled(),
-                unsettled,
-                queue.subscribers().attached().len() as u64,
-                1,
-            ]) {
-                *sum += part;
-            }
-            if !queue.is_stream()
-                && queue.config().overflow == Overflow::DropHead
-                && !queue.may_exceed_limit(&self.context)
-                && let Some(max) = queue.config().max_length
+            for (sum, part) in
+                sums.iter_mut()
+                    .zip([stats.ready, unsettled, stats.consumers.into(), 1])
             {
-                let own = ready - replay;
-                assert!(own <= max, "{own} ready, at most {max}");
+                *sum += part;
             }
         }
         let totals = self.totals();
@@ -224,8 +143,108 @@ impl SetMachine {
         self.check_consumers();
     }
 
+    /// Passes the waiting messages to `add`, except the delayed ones. Returns the number of references that it has not passed.
+    fn check_work_queue(&self, queue: &WorkQueue, add: &mut dyn FnMut(Position, u32)) -> u64 {
+        let (id, mut live) = (queue.header().id(), 0);
+        let (mut ready, mut ready_bytes) = (0, 0);
+        let (mut replay, mut retained) = (0, 0);
+        for level in queue.backlog().levels() {
+            let mut runs: Vec<_> = level
+                .sorted()
+                .flat_map(|runs| self.pieces(runs))
+                .map(|p| p.run)
+                .collect();
+            assert_eq!(level.ready.messages, level.ready.count_messages());
+            let tombstones = &level.ready.tombstones;
+            let mut own: Vec<_> = level.ready.in_memory().collect();
+            let first = level.ready.head.front();
+            assert!(first.is_none_or(|run| !tombstones.contains(&run.first)));
+            let pages = level.ready.middle.iter();
+            let (opened, pages): (Vec<&PageRef>, Vec<&PageRef>) =
+                pages.partition(|page| page.may_hold(tombstones));
+            own.extend(opened.iter().flat_map(|page| self.read_page(page)));
+            for run in own {
+                for_each_live_run(tombstones, run, &mut |run| runs.push(run));
+            }
+            for run in runs {
+                ready += u64::from(run.count);
+                ready_bytes += run.bytes();
+                add(run.first, run.count);
+            }
+            for page in pages {
+                ready += page.messages;
+                ready_bytes += page.bytes;
+                live += page.messages;
+            }
+            if let Some(history) = &level.history {
+                assert_eq!(
+                    history.retained.next_offset() - history.first_undelivered,
+                    level.ready.messages
+                );
+                let (count, bytes) = check_replay(history);
+                ready += count;
+                ready_bytes += bytes;
+                replay += count;
+                retained += history.retained.size().0;
+            }
+        }
+        assert_eq!(queue.backlog().replay_len(), replay, "queue {id}");
+        live += retained;
+        assert_eq!(
+            (queue.backlog().len(), queue.backlog().bytes()),
+            (ready, ready_bytes),
+            "queue {id}"
+        );
+        queue
+            .pools()
+            .messages()
+            .for_each(|piece| add(piece.run.first, piece.run.count));
+        for pool in queue.pools().iter() {
+            assert_eq!(
+                pool.messages()
+                    .map(|piece| u64::from(piece.run.count))
+                    .sum::<u64>(),
+                pool.count(),
+                "queue {id}"
+            );
+        }
+        if !queue.backlog().has_discarded_history()
+            && queue
+                .backlog()
+                .levels()
+                .iter()
+                .all(|level| level.history.is_none())
+        {
+            self.pieces(queue.dead_letters().runs())
+                .for_each(|piece| add(piece.run.first, 1));
+        } else {
+            // A rewind may have restored a message that is also a pending dead letter.
+            live += queue.dead_letters().count();
+        }
+        let readers_may_wait = queue.config().pause.is_paused();
+        assert!(
+            readers_may_wait || !queue.readers().has_runnable(),
+            "queue {id}"
+        );
+        self.check_tracked(queue);
+        let mut locking = self.leased(id, |holder| queue.locks_groups(holder));
+        locking.extend(
+            self.pieces(queue.delayed().runs())
+                .filter(|piece| piece.acquired > 0 && queue.config().delay_locks_group(piece)),
+        );
+        queue.backlog().check_groups(&locking);
+        if queue.config().overflow == Overflow::DropHead
+            && !queue.may_exceed_limit(&self.context)
+            && let Some(max) = queue.config().max_length
+        {
+            let own = ready - replay;
+            assert!(own <= max, "{own} ready, at most {max}");
+        }
+        live
+    }
+
     /// Checks that the tracked messages are exactly those that were received and returned, wherever they are now.
-    fn check_tracked(&self, queue: &Queue) {
+    fn check_tracked(&self, queue: &WorkQueue) {
         let mut tracked = BTreeSet::new();
         let mut add = |piece: &Piece, least: u32| {
             if piece.receives >= least {
@@ -235,13 +254,13 @@ impl SetMachine {
         let waits = queue.sorted_runs().flat_map(|runs| self.pieces(runs));
         waits.for_each(|piece| add(&piece, 1));
         for (id, consumer) in self.context.consumers.iter() {
-            let own = u32::from(*id == receiver_of(queue.id()));
+            let own = u32::from(*id == receiver_of(queue.header().id()));
             let leases = consumer.leases.all().map(|(_, lease)| lease);
-            let leases = leases.filter(|lease| lease.queue == queue.id());
+            let leases = leases.filter(|lease| lease.queue == queue.header().id());
             leases.for_each(|lease| add(&lease.piece, 1 + own));
         }
         let known: BTreeSet<_> = queue.tracked().receipts().keys().copied().collect();
-        assert_eq!(known, tracked, "queue {}", queue.id());
+        assert_eq!(known, tracked, "queue {}", queue.header().id());
     }
 
     fn leased(&self, queue: QueueId, is_wanted: impl Fn(ConsumerId) -> bool) -> Vec<Piece> {
@@ -280,12 +299,12 @@ impl SetMachine {
     }
 
     /// Whether any ready message can be delivered.
-    fn has_deliverable(&self, queue: &Queue) -> bool {
+    fn has_deliverable(&self, queue: &WorkQueue) -> bool {
         // A search for an unlocked group may be unfinished. The timer of an adopted queue may have become due while the queue was frozen.
         let soon = self.context.now.plus(Millis(1));
-        let continues = queue
+        let continues = self.queues[&queue.header().id()]
             .deadlines()
-            .any(|(at, timer)| timer == Timer::Limits(queue.id()) && at <= soon);
+            .any(|(at, timer)| timer == Timer::Limits(queue.header().id()) && at <= soon);
         if continues || queue.allowance(&self.context) == 0 {
             return false;
         }
@@ -360,14 +379,7 @@ impl SetMachine {
             if queue.config().pause.is_paused() || self.tier().windows.is_waiting(queue.id()) {
                 continue;
             }
-            if consumer.read_only {
-                assert!(
-                    consumer.available_credit() == 0 || queue.readers().is_waiting(*id),
-                    "consumer {id} has capacity for more retained messages"
-                );
-                continue;
-            }
-            if let Some(stream) = queue.stream() {
+            if let Some(stream) = queue.as_stream().map(|stream| stream.index()) {
                 let at = consumer.cursor.map(|at| at.max(stream.first()));
                 let behind = at.is_some_and(|at| at < stream.next_offset());
                 assert!(
@@ -376,10 +388,18 @@ impl SetMachine {
                 );
                 continue;
             }
+            let queue = queue.as_work().unwrap();
+            if consumer.read_only {
+                assert!(
+                    consumer.available_credit() == 0 || queue.readers().is_waiting(*id),
+                    "consumer {id} has capacity for more retained messages"
+                );
+                continue;
+            }
             let limited = consumer.limited && !consumer.no_ack;
             let eligible = !queue.config().single_active || queue.sole_consumer() == Some(*id);
-            let delivers = !(queue.withholds_deliveries(&self.context)
-                || queue.part().is_held()
+            let delivers = !(queue.delivery_wait(&self.context).is_some()
+                || queue.header().part().is_held()
                 || queue.pools().serve(consumer.pipe));
             let waiting = eligible && delivers && !limited && self.has_deliverable(queue);
             let next = queue.backlog().next_level(queue.config()).filter(|_| {
@@ -394,7 +414,7 @@ impl SetMachine {
             assert!(
                 !waiting || consumer.available_credit() == 0,
                 "consumer {id} has capacity for a ready message of queue {}: {:?}, {:?}",
-                queue.id(),
+                consumer.queue,
                 queue.stats(),
                 queue.config()
             );

@@ -140,12 +140,17 @@ impl LiveSearch<'_> {
 
     fn add_waiting(&mut self, queue: &Queue) {
         let (from, to, first_lane) = (self.from, self.to, lane(queue.id(), 0));
-        let pooled = queue.pools().messages();
+        let pooled = queue
+            .as_work()
+            .into_iter()
+            .flat_map(|queue| queue.pools().messages());
         pooled.for_each(|piece| in_lane(self.each, first_lane)(&piece.run));
-        if let Some(stream) = queue.stream() {
-            stream.visit(from, to, self.store, in_lane(self.each, first_lane));
+        if let Some(stream) = queue.as_stream() {
+            stream
+                .index()
+                .visit(from, to, self.store, in_lane(self.each, first_lane));
         }
-        for (number, level) in queue.backlog().levels().iter().enumerate() {
+        for (number, level) in queue.levels().iter().enumerate() {
             let lane = lane(queue.id(), number);
             level.sorted().for_each(|runs| self.add_sorted(lane, runs));
             level
@@ -157,7 +162,9 @@ impl LiveSearch<'_> {
                     .visit(from, to, self.store, in_lane(self.each, lane));
             }
         }
-        self.add_sorted(first_lane, queue.delayed().runs());
+        if let Some(delayed) = queue.delayed() {
+            self.add_sorted(first_lane, delayed.runs());
+        }
         for topic in queue.retained_topics() {
             (self.each)(
                 first_lane,
@@ -289,10 +296,12 @@ impl SetMachine {
             store,
             each,
         };
-        search.add_sorted(0, queue.dead_letters().runs());
+        if let Some(letters) = queue.dead_letters() {
+            search.add_sorted(0, letters.runs());
+        }
         let consumers = self.context.consumers.iter();
-        let own =
-            consumers.filter(|(id, one)| one.queue == queue.id() || queue.holders().contains(id));
+        let own = consumers
+            .filter(|(id, one)| one.queue == queue.id() || queue.header().holders().contains(id));
         own.for_each(|(_, consumer)| search.add_consumer(consumer));
         search.add_waiting(queue);
     }

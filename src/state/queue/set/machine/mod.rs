@@ -65,7 +65,7 @@ use crate::set::model::{
     Command, Effect, Effects, Enqueue, OldRule, PublishIdentity, QueueConfig, QueueCounters,
     QueueStats, ReachedLimit, SetTotals, Source,
 };
-use crate::set::queue::{Abandonment, DeadLetters, Queue, QueueContext, QueueTimer};
+use crate::set::queue::{Abandonment, DeadLetters, Queue, QueueContext, QueueTimer, WorkQueue};
 use leveret_base::{ConsumerId, Digest, Millis, PipeId, QueueId, limits};
 
 /// The result of applying a command.
@@ -94,14 +94,25 @@ pub enum SnapshotError {
     },
 }
 
+/// Queues by ID. They are boxed, because IDs only increase and the map's nodes therefore stay half empty.
+type Queues = BTreeMap<QueueId, Box<Queue>>;
+
+fn work_queue(queues: &Queues, id: QueueId) -> Option<&WorkQueue> {
+    queues.get(&id)?.as_work()
+}
+
+fn work_queue_mut(queues: &mut Queues, id: QueueId) -> Option<&mut WorkQueue> {
+    queues.get_mut(&id)?.as_work_mut()
+}
+
 /// All queues of one broker set.
 pub struct SetMachine {
     pub(super) index: u64,
     /// False for a node's local set, which has no snapshots.
     pub(super) is_durable: bool,
     pipes: Pipes,
-    /// Boxed, because IDs only increase and the map's nodes therefore stay half empty.
-    pub(super) queues: BTreeMap<QueueId, Box<Queue>>,
+
+    pub(super) queues: Queues,
 
     /// Queues whose partition in this broker set was retired.
     pub(super) moved: BTreeSet<QueueId>,
@@ -131,7 +142,7 @@ impl SetMachine {
             index: 0,
             is_durable: true,
             pipes: Pipes::default(),
-            queues: BTreeMap::new(),
+            queues: Queues::new(),
 
             moved: BTreeSet::new(),
             deleted: RecentDeletions::default(),
@@ -165,13 +176,13 @@ impl SetMachine {
         }
         self.context.now = self.context.now.max(now);
         for queue in self.queues.values_mut() {
-            if let Some(shard) = queue.mqtt_mut() {
+            if let Some(shard) = queue.as_shard_mut() {
                 shard.resume(self.context.now);
             }
-            match queue.abandonment() {
+            match queue.header().abandonment() {
                 // The client has had no chance to use another node.
-                Some(Abandonment::WithNode(_)) => queue.touch(&mut self.context),
-                _ => queue.restart_expiry(&mut self.context),
+                Some(Abandonment::WithNode(_)) => queue.header_mut().touch(&mut self.context),
+                _ => queue.header_mut().restart_expiry(&mut self.context),
             }
         }
     }
@@ -202,37 +213,12 @@ impl SetMachine {
         match timer {
             Timer::Leases(id) => self.expire_leases(id, at, budget, effects),
             Timer::MessageExpiry(id) => {
-                if let Some(queue) = self.queues.get_mut(&id) {
-                    queue.timer_fired(QueueTimer::MessageExpiry);
-                    if queue.is_stream() {
-                        queue.drop_aged(at, budget, &mut self.context);
-                    } else {
-                        queue.drop_expired(at, budget, &mut self.context, effects);
-                    }
-                    queue.dispatch(&mut self.context, effects);
-                }
+                self.fire_in(id, QueueTimer::MessageExpiry, at, budget, effects)
             }
-            Timer::Delayed(id) => {
-                if let Some(queue) = self.queues.get_mut(&id) {
-                    queue.timer_fired(QueueTimer::Delayed);
-                    queue.release_due(at, budget, &mut self.context);
-                    queue.dispatch(&mut self.context, effects);
-                }
-            }
-            Timer::Limits(id) => {
-                self.queues
-                    .entry(id)
-                    .and_modify(|queue| queue.timer_fired(QueueTimer::Limits));
-                self.dispatch(id, effects);
-            }
+            Timer::Delayed(id) => self.fire_in(id, QueueTimer::Delayed, at, budget, effects),
+            Timer::Limits(id) => self.fire_in(id, QueueTimer::Limits, at, budget, effects),
+            Timer::Retention(id) => self.fire_in(id, QueueTimer::Retention, at, budget, effects),
             Timer::QueueExpiry(id) => self.on_expiry_timer(id, at, effects),
-            Timer::Retention(id) => {
-                if let Some(queue) = self.queues.get_mut(&id) {
-                    queue.timer_fired(QueueTimer::Retention);
-                    queue.expire_history(budget, &mut self.context);
-                    queue.dispatch(&mut self.context, effects);
-                }
-            }
             Timer::Garbage => {
                 self.context.collect_garbage(budget);
                 self.continue_settlements(None, effects);
@@ -242,13 +228,24 @@ impl SetMachine {
         }
     }
 
+    fn fire_in(
+        &mut self,
+        id: QueueId,
+        timer: QueueTimer,
+        at: Millis,
+        budget: &mut usize,
+        effects: &mut Effects,
+    ) {
+        if let Some(queue) = self.queues.get_mut(&id) {
+            queue.on_timer(timer, at, budget, &mut self.context, effects);
+        }
+    }
+
     fn on_expiry_timer(&mut self, id: QueueId, at: Millis, effects: &mut Effects) {
         let context = &mut self.context;
-        if !self
-            .queues
-            .get_mut(&id)
-            .is_some_and(|queue| queue.on_expiry_timer(at, context))
-        {
+        if !self.queues.get_mut(&id).is_some_and(|queue| {
+            queue.header_mut().on_expiry_timer(at, context) && queue.may_expire(context)
+        }) {
             return;
         }
         if self.is_durable && !context.rules.include(OldRule::OutageCountsAsDisuse) {
@@ -376,15 +373,13 @@ impl SetMachine {
     ) -> impl Iterator<Item = (QueueId, QueueStats, QueueCounters)> + '_ {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let queues = self.queues.range((from, Bound::Unbounded));
-        queues.map(|(id, queue)| (*id, self.stats_of(queue), queue.counters()))
+        queues.map(|(id, queue)| (*id, self.stats_of(queue), queue.header().counters()))
     }
 
     /// The log index of the ready message that has waited longest in a queue. `None` for a stream.
     #[must_use]
     pub fn oldest(&self, queue: QueueId) -> Option<u64> {
-        self.queues
-            .get(&queue)
-            .and_then(|queue| queue.backlog().oldest())
+        work_queue(&self.queues, queue)?.backlog().oldest()
     }
 
     /// The number of a consumer's unsettled messages, and the log index of the one delivered first. O(log).
@@ -397,7 +392,9 @@ impl SetMachine {
     /// A queue's message counters.
     #[must_use]
     pub fn queue_counters(&self, queue: QueueId) -> Option<QueueCounters> {
-        self.queues.get(&queue).map(|queue| queue.counters())
+        self.queues
+            .get(&queue)
+            .map(|queue| queue.header().counters())
     }
 
     /// A queue's configuration.

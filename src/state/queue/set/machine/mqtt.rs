@@ -11,7 +11,10 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&queue) else {
             return Reply::NoQueue;
         };
-        let (shard, context) = (queue.mqtt_mut().get_or_insert_default(), &mut self.context);
+        let (id, context) = (queue.id(), &mut self.context);
+        let Some(shard) = queue.become_shard() else {
+            return Reply::NoQueue;
+        };
         let duties = shard.sessions.duties.len();
         let result = shard.apply(
             action,
@@ -22,7 +25,7 @@ impl SetMachine {
             &mut context.live,
         );
         if shard.sessions.duties.len() > duties {
-            context.appended_streams.insert(queue.id());
+            context.appended_streams.insert(id);
         }
         result.unwrap_or_else(|refusal| refusal)
     }
@@ -30,7 +33,7 @@ impl SetMachine {
     /// Returns a shard, if this broker set has it and it has applied a command.
     #[must_use]
     pub fn mqtt_shard(&self, queue: QueueId) -> Option<&MqttShard> {
-        self.queues.get(&queue)?.mqtt()
+        self.queues.get(&queue)?.as_shard()
     }
 
     /// Answers a query. Returns `None` if this replica does not have the shard.
@@ -39,7 +42,7 @@ impl SetMachine {
         Some(
             self.queues
                 .get(&queue)?
-                .mqtt()
+                .as_shard()
                 .unwrap_or(&MqttShard::default())
                 .view(query),
         )

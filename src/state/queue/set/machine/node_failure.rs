@@ -93,7 +93,7 @@ impl SetMachine {
         let exclusive = self
             .queues
             .values()
-            .filter_map(|queue| queue.subscribers().exclusive());
+            .filter_map(|queue| queue.header().subscribers().exclusive());
         for consumer in exclusive.filter(is_on_node).collect::<Vec<_>>() {
             effects.push(Effect::TimedOut(TimedOut {
                 consumer,
@@ -153,13 +153,14 @@ impl SetMachine {
     /// Detaches a consumer of a failed node. If that would auto-delete its queue, the deletion waits.
     fn leave_with_node(&mut self, id: ConsumerId, pipe: PipeId) {
         if let Some(queue) = self.leave(id).and_then(|queue| self.queues.get_mut(&queue)) {
-            queue.abandon(Abandonment::WithNode(pipe));
+            queue.header_mut().abandon(Abandonment::WithNode(pipe));
         }
     }
 
     fn delete_queues_of_lost_node(&mut self, pipe: PipeId, effects: &mut Effects) {
         let abandoned = self.queues.values().filter(|queue| {
-            queue.abandonment() == Some(Abandonment::WithNode(pipe)) && queue.config().auto_delete
+            queue.header().abandonment() == Some(Abandonment::WithNode(pipe))
+                && queue.config().auto_delete
         });
         for id in abandoned.map(|queue| queue.id()).collect::<Vec<QueueId>>() {
             self.delete(id, effects);

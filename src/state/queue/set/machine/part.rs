@@ -1,6 +1,7 @@
 //! The commands and queries of a [queue move](crate::set::model::part).
 
 use super::SetMachine;
+use super::work_queue;
 use crate::set::model::{Effects, PartChange, PartStatus, Reply};
 use leveret_base::{Position, QueueId, limits};
 
@@ -14,9 +15,7 @@ impl SetMachine {
     /// Returns whether a partition has a released ready message. This reads no page, so it may miss one.
     #[must_use]
     pub fn shows_released_backlog(&self, queue: QueueId) -> bool {
-        self.queues
-            .get(&queue)
-            .is_some_and(|queue| queue.shows_released_backlog())
+        work_queue(&self.queues, queue).is_some_and(|queue| queue.shows_released_backlog())
     }
 
     /// Returns whether a consumer has exclusive use of a queue's partition.
@@ -24,13 +23,21 @@ impl SetMachine {
     pub fn has_exclusive_consumer(&self, queue: QueueId) -> bool {
         self.queues
             .get(&queue)
-            .is_some_and(|queue| queue.subscribers().exclusive().is_some())
+            .is_some_and(|queue| queue.header().subscribers().exclusive().is_some())
     }
 
     /// For every queue in this broker set, whether its partition is sealed and whether it is held.
     pub fn part_flags(&self) -> impl Iterator<Item = (QueueId, (bool, bool))> + '_ {
         let queues = self.queues.iter();
-        queues.map(|(id, queue)| (*id, (queue.part().is_sealed(), queue.part().is_held())))
+        queues.map(|(id, queue)| {
+            (
+                *id,
+                (
+                    queue.header().part().is_sealed(),
+                    queue.header().part().is_held(),
+                ),
+            )
+        })
     }
 
     pub(super) fn change_part(
@@ -57,7 +64,7 @@ impl SetMachine {
             return Reply::NoQueue;
         };
         let (max, now) = (limits::DEDUPLICATION_KEYS_PER_COMMAND, self.context.now);
-        let window = queue.deduplication();
+        let window = queue.header().deduplication();
         Reply::Window(window.map_or_else(Vec::new, |window| window.export(after, max, now)))
     }
 }

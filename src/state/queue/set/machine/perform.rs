@@ -9,7 +9,8 @@ use crate::set::consumers::SubscriptionStage;
 use crate::set::consumers::{Consumer, PurgedMessages, TakenLeases, receiver_of};
 use crate::set::model::LateReason;
 use crate::set::model::{
-    Command, Credit, Effect, Effects, OldRule, Outcome, QueueConfig, Refusal, Reply, Rewind, Source,
+    Command, Credit, Effect, Effects, OldRule, Outcome, QueueConfig, Refusal, Reply, Rewind,
+    Rewound, Source,
 };
 use crate::set::queue::{Abandonment, Queue};
 use leveret_base::{ConsumerId, PipeId, QueueId};
@@ -260,6 +261,9 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;
         };
+        let Some(queue) = queue.as_work_mut() else {
+            return Reply::Rewound(Rewound::default());
+        };
         let reply = queue.rewind(to, dry_run, &mut self.context);
         queue.dispatch(&mut self.context, effects);
         reply
@@ -292,7 +296,9 @@ impl SetMachine {
     /// Shares the previous queue's configuration if it is equal, as it usually is for queues declared in a row.
     fn shared_config(&self, id: QueueId, config: QueueConfig) -> Arc<QueueConfig> {
         match self.queues.range(..id).next_back() {
-            Some((_, before)) if *before.config() == config => Arc::clone(before.shared_config()),
+            Some((_, before)) if *before.config() == config => {
+                Arc::clone(before.header().shared_config())
+            }
             _ => Arc::new(config),
         }
     }
@@ -304,8 +310,12 @@ impl SetMachine {
         if !self.queues.contains_key(&id) {
             let mut queue = Queue::new(id, self.shared_config(id, config), self.context.now);
             // A move can bring a queue back.
-            *queue.dead_letters_mut() = self.orphaned.remove(&id).unwrap_or_default();
-            queue.touch(&mut self.context);
+            if let Some((letters, orphaned)) =
+                queue.dead_letters_mut().zip(self.orphaned.remove(&id))
+            {
+                *letters = orphaned;
+            }
+            queue.header_mut().touch(&mut self.context);
             self.queues.insert(id, Box::new(queue));
             self.context.totals.queues += 1;
         }
@@ -320,7 +330,10 @@ impl SetMachine {
     ) -> Reply {
         let config = config.normalized();
         let config = self.queues.get(&id).map(|queue| {
-            let stream = queue.is_stream().then(|| config.stream.unwrap_or_default());
+            let stream = queue
+                .as_stream()
+                .is_some()
+                .then(|| config.stream.unwrap_or_default());
             let groups = queue.config().groups;
             self.shared_config(
                 id,
@@ -336,7 +349,7 @@ impl SetMachine {
         let Some((queue, config)) = self.queues.get_mut(&id).zip(config) else {
             return Reply::NoQueue;
         };
-        if config.auto_delete && queue.abandonment() == Some(Abandonment::ByClient) {
+        if config.auto_delete && queue.header().abandonment() == Some(Abandonment::ByClient) {
             self.delete(id, effects);
             effects.push(Effect::QueueDeleted(id));
         } else {
@@ -350,7 +363,7 @@ impl SetMachine {
             return Reply::NoQueue;
         };
         if touch {
-            queue.touch(&mut self.context);
+            queue.header_mut().touch(&mut self.context);
         }
         let stats = queue.stats();
         let requeuing = self.requeuing(id).min(stats.unsettled);
@@ -376,16 +389,13 @@ impl SetMachine {
             self.deleted.insert(id);
             return Reply::Count(0);
         };
+        let stats = queue.stats();
         let has_waiting = !self.context.rules.include(OldRule::OnlyReadyMessagesCount)
-            && (queue.delayed().count() > 0 || !queue.dead_letters().is_empty());
-        if if_empty
-            && (queue.backlog().len() + queue.pooled() > 0
-                || self.context.unfinished.requeues_to(id)
-                || has_waiting)
-        {
+            && stats.delayed + stats.dead_letters > 0;
+        if if_empty && (stats.ready > 0 || self.context.unfinished.requeues_to(id) || has_waiting) {
             return Reply::NotEmpty;
         }
-        if if_unused && !queue.subscribers().attached().is_empty() {
+        if if_unused && !queue.header().subscribers().attached().is_empty() {
             return Reply::InUse;
         }
         Reply::Count(self.delete(id, effects))
@@ -405,11 +415,11 @@ impl SetMachine {
             consumer.is_some_and(|consumer| !consumer.in_flight.is_empty())
         };
         let any_in_flight = !self.context.rules.include(OldRule::UnsentMessagesAreLost)
-            && queue.holders().iter().any(has_in_flight);
+            && queue.header().holders().iter().any(has_in_flight);
         let held =
             stats.ready + stats.unsettled + stats.delayed + stats.dead_letters + stats.retained;
         // A late command must not retire a partition that has become active again.
-        let open = !queue.part().is_sealed()
+        let open = !queue.header().part().is_sealed()
             && !self
                 .context
                 .rules
@@ -434,11 +444,12 @@ impl SetMachine {
         self.release_purged_pages();
         let mut touched = Vec::new();
         let mut budget = self.context.step_runs();
-        for holder in queue.holders().clone() {
+        for holder in queue.header().holders().clone() {
             self.drop_holder(holder, id, &mut budget, &mut touched);
         }
-        queue.unsettled().remove_from(&mut self.context.totals);
-        self.orphan_dead_letters(id, std::mem::take(queue.dead_letters_mut()));
+        if let Some(letters) = queue.dead_letters_mut() {
+            self.orphan_dead_letters(id, std::mem::take(letters));
+        }
         for queue in touched {
             self.dispatch(queue, effects);
         }

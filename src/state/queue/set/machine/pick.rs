@@ -9,6 +9,7 @@
 //! `leveret_core` decides what happens to picked messages.
 
 use super::SetMachine;
+use super::work_queue_mut;
 use crate::set::index::Piece;
 use crate::set::model::{Effects, Reply};
 use crate::set::queue::Location;
@@ -25,7 +26,7 @@ impl SetMachine {
         positions: Vec<Position>,
         effects: &mut Effects,
     ) -> Reply {
-        let Some(queue) = self.queues.get_mut(&id).filter(|queue| !queue.is_stream()) else {
+        let Some(queue) = work_queue_mut(&mut self.queues, id) else {
             return Reply::NoQueue;
         };
         if take && queue.backlog().tombstone_count() + positions.len() > limits::REMOVED_AHEAD_MAX {
@@ -41,7 +42,7 @@ impl SetMachine {
         if !self.ensure_holder(pipe, id, (holder, session, 1), false) {
             return Reply::NoQueue;
         }
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = work_queue_mut(&mut self.queues, id) else {
             return Reply::NoQueue;
         };
         if let Some(holder) = self.context.consumers.get_mut(&holder) {

@@ -1,8 +1,9 @@
 //! The commands and queries of [lease pools](crate::set::queue::pool).
 
 use super::SetMachine;
+use super::{work_queue, work_queue_mut};
 use crate::set::model::{Command, Effect, Effects, OldRule};
-use crate::set::queue::{Pool, Queue};
+use crate::set::queue::{Pool, WorkQueue};
 use leveret_base::{ConsumerId, Millis, PipeId, QueueId};
 
 impl SetMachine {
@@ -15,27 +16,27 @@ impl SetMachine {
         pipe: PipeId,
         backlog_for: impl Fn(u64) -> u64,
     ) -> bool {
-        let can_open = |queue: &Queue| {
-            let consumers = queue.subscribers().serving(queue.config()).len() as u64;
+        let can_open = |queue: &WorkQueue| {
+            let consumers = queue.header().subscribers().serving(queue.config()).len() as u64;
             queue.backlog().len() >= backlog_for(consumers)
                 && queue.accepts_pool(pipe, &self.context)
         };
         !self.context.rules.include(OldRule::NoLeasePools)
-            && self.queues.get(&queue).is_some_and(|queue| can_open(queue))
+            && work_queue(&self.queues, queue).is_some_and(can_open)
     }
 
     /// Returns the number of a queue's ready messages, without those before delivery number `no` in the pool of `pipe`.
     #[must_use]
     pub fn ready_from_pooled(&self, queue: QueueId, pipe: PipeId, no: u64) -> u64 {
-        self.queues.get(&queue).map_or(0, |queue| {
-            queue.backlog().len() + queue.pooled() - queue.pools().ready_before(pipe, no)
+        work_queue(&self.queues, queue).map_or(0, |queue| {
+            queue.ready() - queue.pools().ready_before(pipe, no)
         })
     }
 
     /// Returns whether the pool of `pipe` has the message with delivery number `no`, or the queue has one that is in no pool.
     #[must_use]
     pub fn can_refill_pool(&self, queue: QueueId, pipe: PipeId, no: u64) -> bool {
-        self.queues.get(&queue).is_some_and(|queue| {
+        work_queue(&self.queues, queue).is_some_and(|queue| {
             !queue.backlog().is_empty()
                 || queue.pools().ready_before(pipe, no) < queue.pools().ready_before(pipe, u64::MAX)
         })
@@ -44,14 +45,14 @@ impl SetMachine {
     /// Returns whether a `basic.get` would find nothing and change nothing, unless a deadline has passed.
     #[must_use]
     pub fn has_nothing_to_get(&self, queue: QueueId) -> bool {
-        self.queues.get(&queue).is_some_and(|queue| {
+        work_queue(&self.queues, queue).is_some_and(|queue| {
             let leases_ahead = |id| {
                 self.context
                     .consumers
                     .get(&id)
                     .is_some_and(|one| one.leased_ahead() > 0)
             };
-            queue.backlog().len() + queue.pooled() == 0
+            queue.ready() == 0
                 && queue.config().expires.is_none()
                 && !queue.awaits_recall(&self.context)
                 && !queue.sole_consumer().is_some_and(leases_ahead)
@@ -66,7 +67,7 @@ impl SetMachine {
         size: u32,
         effects: &mut Effects,
     ) {
-        let Some(queue) = self.queues.get_mut(&queue) else {
+        let Some(queue) = work_queue_mut(&mut self.queues, queue) else {
             return effects.push(Effect::Cancelled(id));
         };
         queue.open_pool(pipe, id, size, &mut self.context, effects);
@@ -80,7 +81,7 @@ impl SetMachine {
         size: u32,
         effects: &mut Effects,
     ) {
-        let Some(queue) = self.queues.get_mut(&queue) else {
+        let Some(queue) = work_queue_mut(&mut self.queues, queue) else {
             return;
         };
         queue.resize_pool(id, size, &mut self.context, effects);
@@ -94,14 +95,14 @@ impl SetMachine {
         no_ack: bool,
         effects: &mut Effects,
     ) {
-        let Some(queue) = self.queues.get_mut(&queue) else {
+        let Some(queue) = work_queue_mut(&mut self.queues, queue) else {
             return;
         };
         queue.claim(pipe, claim, no_ack, &mut self.context, effects);
     }
 
     pub(super) fn end_pool_recall(&mut self, queue: QueueId, at: Millis, effects: &mut Effects) {
-        if let Some(queue) = self.queues.get_mut(&queue) {
+        if let Some(queue) = work_queue_mut(&mut self.queues, queue) {
             queue.end_pool_recall(at, &mut self.context, effects);
         }
     }
@@ -112,6 +113,7 @@ impl SetMachine {
         for queue in self
             .queues
             .values_mut()
+            .filter_map(|queue| queue.as_work_mut())
             .filter(|queue| queue.pools().iter().any(is_lost))
         {
             queue.close_pools(is_lost, true, &mut self.context, effects);
@@ -131,7 +133,7 @@ impl SetMachine {
         | Command::Receive { queue, .. }
         | Command::Configure { queue, .. }
         | Command::ChangePart { queue, .. } = command
-            && let Some(queue) = self.queues.get_mut(queue)
+            && let Some(queue) = work_queue_mut(&mut self.queues, *queue)
         {
             match *command {
                 Command::Get { holder, .. } => {

@@ -9,6 +9,7 @@
 //! The purged messages in index pages are released by later entries, so that a long backlog does not hold up the other queues.
 
 use super::SetMachine;
+use super::{work_queue, work_queue_mut};
 use crate::set::consumers::{PurgedMessages, TakenLeases, receiver_of};
 use crate::set::model::{Effects, OldRule, Outcome, Reply};
 use leveret_base::{ConsumerId, QueueId};
@@ -20,9 +21,9 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;
         };
-        if queue.is_stream() {
+        let Some(queue) = queue.as_work_mut() else {
             return Reply::Count(0);
-        }
+        };
         if queue.config().at_least_once {
             queue.dead_letters_mut().clear(&mut self.context);
         }
@@ -40,14 +41,14 @@ impl SetMachine {
     /// Acts as [`Self::purge_ready`], and then removes the delayed messages. Replies with the number of both.
     pub(super) fn purge_waiting(&mut self, id: QueueId, effects: &mut Effects) -> Reply {
         let reply = self.purge_ready(id, effects);
-        let queue = self.queues.get(&id).filter(|queue| !queue.is_stream());
+        let queue = work_queue(&self.queues, id);
         let (Reply::Count(ready), Some(queue)) = (&reply, queue) else {
             return reply;
         };
         let count = ready + queue.delayed().count();
         // A requeue can delay messages for a retry. This comes after the first step, which would remove the dead letters of a rejection.
         self.complete_settlements(id, effects);
-        if let Some(queue) = self.queues.get_mut(&id) {
+        if let Some(queue) = work_queue_mut(&mut self.queues, id) {
             let leased = queue.leased_keys(&mut self.context);
             queue.purge_delayed(&mut self.context);
             queue.restore_keys(leased, &mut self.context);
@@ -59,26 +60,22 @@ impl SetMachine {
     /// Removes all messages, and replies with the number of ready, delayed and leased ones.
     pub(super) fn purge_all(&mut self, id: QueueId, effects: &mut Effects) -> Reply {
         self.dead_letter_overflow(id, effects);
-        let queue = self.queues.get_mut(&id);
-        let Some(queue) = queue.filter(|queue| !queue.is_stream()) else {
+        let Some(queue) = work_queue_mut(&mut self.queues, id) else {
             return self.purge_ready(id, effects);
         };
-        let count = queue.backlog().len()
-            + queue.pooled()
-            + queue.delayed().count()
-            + queue.unsettled().count();
+        let count = queue.ready() + queue.delayed().count() + queue.header().unsettled().count();
         if queue.config().groups
             && !self
                 .context
                 .rules
                 .include(OldRule::PurgeKeepsDeduplicationKeys)
         {
-            queue.forget_deduplication_keys();
+            queue.header_mut().forget_deduplication_keys();
         }
         queue.purge_delayed(&mut self.context);
         queue.discard_history(&mut self.context);
         queue.discard_pools(&mut self.context, effects);
-        let holders = queue.holders().clone();
+        let holders = queue.header().holders().clone();
         self.purge_ready(id, effects);
         let mut budget = self.context.step_runs();
         for holder in holders {

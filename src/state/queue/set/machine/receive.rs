@@ -8,6 +8,7 @@
 //! `leveret_core`.
 
 use super::SetMachine;
+use super::work_queue_mut;
 use crate::set::consumers::{Consumer, LeasedRun, queue_of, receiver_of};
 use crate::set::model::{
     Credit, Effect, Effects, EndedLease, Outcome, ReceiptClaim, ReceiveOptions, Reply,
@@ -35,11 +36,11 @@ impl SetMachine {
         options: ReceiveOptions,
         effects: &mut Effects,
     ) -> Reply {
-        let Some(queue) = self.queues.get_mut(&id).filter(|queue| !queue.is_stream()) else {
+        let Some(queue) = work_queue_mut(&mut self.queues, id) else {
             return Reply::NoQueue;
         };
         let context = &mut self.context;
-        queue.touch(context);
+        queue.header_mut().touch(context);
         let visibility = options.visibility.unwrap_or(queue.config().visibility);
         let holder = receiver_of(id);
         let receiver_entry = context
@@ -74,7 +75,7 @@ impl SetMachine {
         claim: ReceiptClaim,
         effects: &mut Effects,
     ) -> Reply {
-        let queue = queue_of(id).and_then(|queue| self.queues.get_mut(&queue));
+        let queue = queue_of(id).and_then(|queue| work_queue_mut(&mut self.queues, queue));
         let Some(queue) = queue else {
             return Reply::EndedLease(EndedLease::Removed);
         };
@@ -93,7 +94,7 @@ impl SetMachine {
 
     /// Tracks the messages of ended leases that return to the queue, if they were received over HTTP.
     pub(super) fn track_returned(&mut self, holder: ConsumerId, ended: &[(u64, LeasedRun)]) {
-        let queue = queue_of(holder).and_then(|queue| self.queues.get_mut(&queue));
+        let queue = queue_of(holder).and_then(|queue| work_queue_mut(&mut self.queues, queue));
         let Some(queue) = queue else { return };
         for (first, lease) in ended {
             queue.mark_returned(&lease.piece, *first);
@@ -108,9 +109,13 @@ impl SetMachine {
         notify: bool,
         effects: &mut Effects,
     ) {
-        for (id, queue) in &mut self.queues {
+        for queue in self
+            .queues
+            .values_mut()
+            .filter_map(|queue| queue.as_work_mut())
+        {
             if let Some(pipe) = queue.waiting_nodes_mut().unregister(node, incarnation) {
-                effects.extend(notify.then_some(Effect::Available(pipe, *id)));
+                effects.extend(notify.then_some(Effect::Available(pipe, queue.header().id())));
             }
         }
     }

@@ -76,7 +76,7 @@ impl SetMachine {
                 | Command::DeadLettered { queue, .. } => self
                     .queues
                     .get(queue)
-                    .is_none_or(|queue| queue.is_rescued()),
+                    .is_none_or(|queue| queue.header().is_rescued()),
                 _ => false,
             }
     }
@@ -88,7 +88,11 @@ impl SetMachine {
             .take_if(|until| *until < self.index)
             .is_some()
         {
-            for queue in self.queues.values_mut().filter(|queue| queue.is_rescued()) {
+            for queue in self
+                .queues
+                .values_mut()
+                .filter(|queue| queue.header().is_rescued())
+            {
                 queue.end_rescue(&mut self.context, effects);
             }
         }

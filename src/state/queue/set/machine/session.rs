@@ -22,30 +22,35 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         let reply = |reply| Effect::Reply(source, reply);
-        let Some(queue) = self.queues.get_mut(&queue_id) else {
+        let queue = self.queues.get_mut(&queue_id);
+        let Some(queue) = queue.filter(|queue| queue.as_shard().is_none()) else {
             effects.push(reply(Reply::NoQueue));
             return;
         };
-        let read_only = config.read_only && !queue.is_stream();
+        let is_stream = queue.as_stream().is_some();
+        let read_only = config.read_only && !is_stream;
         if self.context.consumers.contains_key(&id) {
             effects.push(reply(Reply::Subscribed));
             return;
         }
-        let alone = queue.subscribers().attached().is_empty() && !queue.config().single_active;
-        if !read_only && (queue.subscribers().exclusive().is_some() || (config.exclusive && !alone))
+        let alone =
+            queue.header().subscribers().attached().is_empty() && !queue.config().single_active;
+        if !read_only
+            && (queue.header().subscribers().exclusive().is_some() || (config.exclusive && !alone))
         {
             effects.push(reply(Reply::ExclusiveUse));
             return;
         }
         let channel_key = (config.session, config.channel);
         // A channel's limit does not apply to stream consumers or read-only consumers, which have their own credit.
-        let limited = !queue.is_stream()
-            && !read_only
-            && self.context.consumers.limit_of(channel_key).is_some();
+        let limited =
+            !is_stream && !read_only && self.context.consumers.limit_of(channel_key).is_some();
         let context = &mut self.context;
-        let cursor = queue
-            .stream()
-            .map(|stream| stream.seek(config.start, context.now, context.store.get_mut()));
+        let cursor = queue.as_stream().map(|stream| {
+            stream
+                .index()
+                .seek(config.start, context.now, context.store.get_mut())
+        });
         let consumer = Consumer {
             stage: SubscriptionStage::Subscribed,
             no_ack: config.no_ack,
@@ -58,27 +63,28 @@ impl SetMachine {
             cursor,
             read_only,
             // Leases without a deadline would never end.
-            keep_leases: config.keep_leases && !read_only && !queue.is_stream(),
+            keep_leases: config.keep_leases && !read_only && !is_stream,
             ..Consumer::holder(queue_id, source.pipe, Some(channel_key))
         };
         self.context.consumers.insert(id, consumer);
-        queue.add_holder(id);
+        queue.header_mut().add_holder(id);
 
-        if read_only {
-            queue.add_reader(id, config.start, &mut self.context);
-            effects.push(reply(Reply::Subscribed));
-            queue.dispatch(&mut self.context, effects);
-            return;
+        match queue.as_work_mut() {
+            Some(queue) if read_only => queue.add_reader(id, config.start, &mut self.context),
+            Some(queue)
+                if !(queue.config().single_active
+                    || self
+                        .context
+                        .rules
+                        .include(OldRule::CompetitorsOvertakeReadAhead)) =>
+            {
+                queue.start_contention(&mut self.context);
+            }
+            _ => {}
         }
-        if !queue.config().single_active
-            && !self
-                .context
-                .rules
-                .include(OldRule::CompetitorsOvertakeReadAhead)
-        {
-            queue.start_contention(&mut self.context);
+        if !read_only {
+            queue.attach(id, &config, &mut self.context);
         }
-        queue.attach(id, &config, &mut self.context);
         effects.push(reply(Reply::Subscribed));
         queue.dispatch(&mut self.context, effects);
     }
@@ -92,7 +98,7 @@ impl SetMachine {
             .rules
             .include(OldRule::NewHomeForgetsLastConsumer)
         {
-            queue.abandon(Abandonment::ByClient);
+            queue.header_mut().abandon(Abandonment::ByClient);
         }
         queue.config().auto_delete.then_some(id)
     }
@@ -106,11 +112,12 @@ impl SetMachine {
         consumer.stage = SubscriptionStage::Cancelled;
         let queue = self.queues.get_mut(&consumer.queue)?;
         if consumer.read_only {
-            queue.remove_reader(id);
+            queue.as_work_mut()?.remove_reader(id);
             return None;
         }
         queue.detach(id, &mut self.context);
         queue
+            .header()
             .subscribers()
             .attached()
             .is_empty()
@@ -227,7 +234,7 @@ impl SetMachine {
                 to_fail = to_fail.saturating_sub(rest.run.count);
                 queue.requeue(rest, failed, &mut self.context, effects);
                 if !is_unfinished {
-                    queue.remove_holder(id);
+                    queue.header_mut().remove_holder(id);
                 }
             }
         }

@@ -1,16 +1,16 @@
 //! Ends leases, by settlement or by timeout, and uses the freed credit for further deliveries.
 //!
 //! Credit freed on a limited channel is offered to every consumer of that channel in this broker set, so a step costs at most O(consumers
-//! of one channel). The handling of returned messages is in queue/mod.rs.
+//! of one channel). The handling of returned messages is in queue/work/leases.rs.
 
 use super::SetMachine;
+use super::work_queue_mut;
 use crate::set::consumers::SubscriptionStage;
 use crate::set::consumers::{Consumer, LeasedRun, TakenLeases, receiver_of};
 use crate::set::index::{Piece, Timer};
 use crate::set::model::LateReason;
 use crate::set::model::{
-    DeathReason, Effect, Effects, OldRule, Outcome, ReceiptClaim, Reply, SendState, TimedOut,
-    TimeoutAction,
+    Effect, Effects, OldRule, Outcome, ReceiptClaim, Reply, SendState, TimedOut, TimeoutAction,
 };
 use crate::set::queue::{Queue, QueueContext};
 use leveret_base::{ConsumerId, Millis, QueueId, SessionId, limits};
@@ -104,9 +104,7 @@ impl SetMachine {
             effects,
             |queue, piece, context, effects| match outcome {
                 Outcome::Requeue { failed } => queue.requeue(piece, failed, context, effects),
-                Outcome::Reject => {
-                    queue.dead_letter(piece, DeathReason::Rejected, context, effects)
-                }
+                Outcome::Reject => queue.reject(piece, context, effects),
                 Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } | Outcome::Mark(_) => {
                     queue.acknowledge(&piece, context)
                 }
@@ -212,7 +210,7 @@ impl SetMachine {
         // The lease may have ended during an outage. If the consumer's node is running, it cancels the consumer itself.
         let auto_delete = config.auto_delete;
         if auto_delete
-            && queue.subscribers().attached() == [id]
+            && queue.header().subscribers().attached() == [id]
             && !self.context.rules.include(OldRule::OutageCountsAsDisuse)
         {
             return None;
@@ -300,7 +298,7 @@ impl SetMachine {
             touched.push(consumer.queue);
         }
         if consumer.read_only {
-            if let Some(queue) = self.queues.get_mut(&consumer.queue) {
+            if let Some(queue) = work_queue_mut(&mut self.queues, consumer.queue) {
                 queue.resume_reader(id);
             }
             return;
@@ -310,7 +308,7 @@ impl SetMachine {
         };
         if consumer.parked {
             consumer.parked = false;
-            queue.resume_consumer(id, consumer.priority);
+            queue.header_mut().resume_consumer(id, consumer.priority);
         }
     }
 

@@ -120,7 +120,11 @@ impl SetMachine {
             self.put_queues(QueueSection::Movers, &mut out);
         }
         if self.rescued_until.is_some()
-            || self.queues.values().any(|queue| queue.has_raised_limits())
+            || self
+                .queues
+                .values()
+                .filter_map(|queue| queue.as_work())
+                .any(|queue| queue.has_raised_limits())
         {
             self.rescued_until.put(&mut out);
             self.put_queues(QueueSection::Rescued, &mut out);
@@ -204,7 +208,7 @@ impl SetMachine {
         let mut before: Option<&Queue> = None;
         for queue in self.queues.values_mut() {
             if let Some(before) = before {
-                queue.share_config_of(before);
+                queue.header_mut().share_config_of(before.header());
             }
             before = Some(queue);
         }
@@ -239,10 +243,7 @@ impl SetMachine {
         }
         self.get_queues(QueueSection::RetentionAndDeduplication, from)?;
         self.context.garbage.get_histories(from)?;
-        let levels = self
-            .queues
-            .values()
-            .flat_map(|queue| queue.backlog().levels());
+        let levels = self.queues.values().flat_map(|queue| queue.levels());
         let retained =
             levels.filter_map(|level| level.history.as_ref().map(|history| &history.retained));
         for (messages, bytes) in retained

@@ -97,7 +97,9 @@ impl SetMachine {
 
     fn read_stream(&self, query: &StreamQuery, store: &mut PageContext) -> Option<StreamView> {
         let (queue, context) = (self.queues.get(&query.queue)?, &self.context);
-        let stream = queue.stream()?;
+        let (stream, tracking) = queue
+            .as_stream()
+            .map(|stream| (stream.index(), stream.tracking()))?;
         let mut last_run = stream.seek(StreamStart::Last, context.now, store);
         // Messages that arrived together are in separate runs if their sizes differ.
         if query.from.map_or(query.member.is_none(), |from| {
@@ -157,7 +159,7 @@ impl SetMachine {
                 view.next = span.end();
             }
         }
-        let Some(tracking) = queue.tracking() else {
+        let Some(tracking) = tracking else {
             return Some(view);
         };
         if let Some((group, member)) = query
@@ -264,7 +266,7 @@ impl SetMachine {
         match self
             .queues
             .get_mut(&queue)
-            .filter(|queue| queue.is_stream())
+            .and_then(|queue| queue.as_stream_mut())
         {
             Some(queue) => queue
                 .tracking_or_default()

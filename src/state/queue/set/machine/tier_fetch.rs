@@ -25,7 +25,10 @@ impl SetMachine {
             .map(|run| u64::from(run.count))
             .sum();
         let lists = self.context.store.query(|store| {
-            if !queue.backlog().is_sorted() {
+            if !queue
+                .as_work()
+                .is_some_and(|queue| queue.backlog().is_sorted())
+            {
                 return self.upcoming(
                     queue,
                     fetched + 2 * (bytes / weight(head.size)).max(head.count.into()),

@@ -1,14 +1,14 @@
 //! The gauges of a broker set, and the sizes of its queues.
 
 use super::SetMachine;
-use crate::set::mqtt::MqttShard;
+
 use crate::set::queue::Queue;
 use leveret_base::QueueId;
 
 impl Queue {
     /// Returns this queue's share of the gauges of its broker set.
     pub(crate) fn gauges(&self) -> [u64; 8] {
-        let (stats, levels) = (self.stats(), self.backlog().levels().iter());
+        let (stats, levels) = (self.stats(), self.levels().iter());
         let retained = levels.filter_map(|level| Some(level.history.as_ref()?.retained.size()));
         let (count, bytes) = retained.fold((0, 0), |sum, size| (sum.0 + size.0, sum.1 + size.1));
         [
@@ -21,35 +21,6 @@ impl Queue {
             count,
             bytes,
         ]
-    }
-
-    fn stored_bytes(&self) -> u64 {
-        let overhead = self.overhead_bytes();
-        let size = |(count, bytes): (u64, u64)| bytes + count * overhead;
-        let (stats, delayed, dead) = (self.stats(), self.delayed(), self.dead_letters());
-        let leased = if self.is_stream() {
-            0
-        } else {
-            size((stats.unsettled, stats.unsettled_bytes))
-        };
-        // The retained messages include the ready and leased ones.
-        let histories = self
-            .backlog()
-            .levels()
-            .iter()
-            .filter_map(|level| level.history.as_ref());
-        let retained: u64 = histories.map(|history| size(history.retained.size())).sum();
-        let visible = retained.max(size((stats.ready, stats.ready_bytes)) + leased);
-        let topics = self
-            .mqtt()
-            .map(MqttShard::retained_size)
-            .unwrap_or_default();
-        visible
-            + size(topics.into())
-            + size((
-                delayed.count() + dead.count(),
-                delayed.bytes() + dead.bytes(),
-            ))
     }
 }
 

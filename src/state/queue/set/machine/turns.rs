@@ -14,7 +14,7 @@ impl SetMachine {
         session: SessionId,
     ) -> Option<bool> {
         let (active, consumers) = (
-            self.queues.get(&queue)?.subscribers().active(),
+            self.queues.get(&queue)?.header().subscribers().active(),
             &self.context.consumers,
         );
         let owner = active

@@ -13,7 +13,8 @@
 //!   would otherwise discard dead letters. That does hold up the broker set.
 
 use super::SetMachine;
-use crate::set::consumers::{PurgedMessages, RemainingLeases, TakenLeases, keys_of};
+use super::work_queue_mut;
+use crate::set::consumers::{PurgedMessages, RemainingLeases, TakenLeases};
 use crate::set::index::Timer;
 use crate::set::model::{Command, Effects, OldRule, Outcome, Overflow, QueueConfig};
 use leveret_base::{ConsumerId, QueueId};
@@ -56,17 +57,15 @@ impl SetMachine {
         };
         // The settlement does not apply to later deliveries.
         let last = last.min(consumer.next_no - 1);
-        let waiting = self
-            .context
-            .unfinished
-            .by_consumer
-            .entry((consumer.queue, id));
-        waiting.or_default().push_back(RemainingLeases {
-            first,
-            last,
-            outcome,
-            purged: PurgedMessages::None,
-        });
+        self.context.unfinished.push_back(
+            (consumer.queue, id),
+            RemainingLeases {
+                first,
+                last,
+                outcome,
+                purged: PurgedMessages::None,
+            },
+        );
         self.context.arm_garbage_timer();
         true
     }
@@ -74,17 +73,14 @@ impl SetMachine {
     /// Returns the first lease of a consumer that has unfinished settlements, apart from the leases that these end.
     pub(super) fn first_beyond_settlements(&self, id: ConsumerId) -> Option<u64> {
         let consumer = self.context.consumers.get(&id)?;
-        let (waiting, mut no) = (
-            self.context
-                .unfinished
-                .by_consumer
-                .get(&(consumer.queue, id))?,
-            0,
-        );
+        let (unfinished, mut no) = (&self.context.unfinished, 0);
+        if !unfinished.has_consumer(consumer.queue, id) {
+            return None;
+        }
         loop {
             no = consumer.leases.first_from(no)?;
-            match waiting
-                .iter()
+            match unfinished
+                .of_consumer((consumer.queue, id))
                 .find(|remaining| (remaining.first..=remaining.last).contains(&no))
             {
                 Some(remaining) => no = remaining.last + 1,
@@ -95,23 +91,12 @@ impl SetMachine {
 
     /// Takes one step for the settlements of a queue, or of any queue.
     pub(super) fn continue_settlements(&mut self, queue: Option<QueueId>, effects: &mut Effects) {
-        let keys = queue.map_or(
-            (QueueId(0), ConsumerId(0))..=(QueueId(u64::MAX), ConsumerId(u64::MAX)),
-            keys_of,
-        );
         let mut budget = self.context.step_runs();
         while budget > 0
-            && let Some((&(queue, id), waiting)) = self
-                .context
-                .unfinished
-                .by_consumer
-                .range_mut(keys.clone())
-                .next()
+            && let Some(((queue, id), remaining)) = self.context.unfinished.pop_front(queue)
         {
-            let Some((remaining, consumer)) =
-                waiting.pop_front().zip(self.context.consumers.get_mut(&id))
-            else {
-                self.context.unfinished.by_consumer.remove(&(queue, id));
+            let Some(consumer) = self.context.consumers.get_mut(&id) else {
+                self.context.unfinished.remove((queue, id));
                 self.dispatch(queue, effects);
                 continue;
             };
@@ -121,21 +106,27 @@ impl SetMachine {
                     .leases
                     .take_some(remaining.first, remaining.last, budget, &mut taken)
             {
-                waiting.push_front(RemainingLeases { first, ..remaining });
+                self.context
+                    .unfinished
+                    .push_front((queue, id), RemainingLeases { first, ..remaining });
             }
             budget -= taken.len().max(1);
-            if waiting.is_empty() {
-                self.context.unfinished.by_consumer.remove(&(queue, id));
-                if let Some(at) = consumer.leases.earliest() {
-                    self.context
-                        .deadlines
-                        .arm(&mut consumer.armed, at, Timer::Leases(id));
-                }
+            if !self.context.unfinished.has_consumer(queue, id)
+                && let Some(at) = consumer.leases.earliest()
+            {
+                self.context
+                    .deadlines
+                    .arm(&mut consumer.armed, at, Timer::Leases(id));
             }
             match (remaining.outcome, remaining.purged) {
                 (Outcome::Requeue { failed }, PurgedMessages::Ready) => {
                     self.end_leases(id, &taken, effects, |queue, piece, context, effects| {
-                        queue.requeue_unless_purged(piece, failed, true, context, effects);
+                        match queue.as_work_mut() {
+                            Some(queue) => {
+                                queue.requeue_unless_purged(piece, failed, true, context, effects)
+                            }
+                            None => queue.discard(&piece, context),
+                        }
                     })
                 }
                 (Outcome::Requeue { .. }, PurgedMessages::All) => {
@@ -175,7 +166,7 @@ impl SetMachine {
         if self.context.unfinished.requeues_to(id) {
             self.complete_settlements(id, effects);
         }
-        if let Some(queue) = self.queues.get_mut(&id) {
+        if let Some(queue) = work_queue_mut(&mut self.queues, id) {
             queue.drop_whole_overflow(&mut self.context, effects);
         }
     }
@@ -186,7 +177,7 @@ impl SetMachine {
         let Some((config, holders)) = self
             .queues
             .get(&queue)
-            .map(|one| (one.config(), one.holders()))
+            .map(|one| (one.config(), one.header().holders()))
         else {
             return;
         };
@@ -198,24 +189,21 @@ impl SetMachine {
             Outcome::Ack | Outcome::Delete | Outcome::Extend { .. } | Outcome::Mark(_) => false,
         };
         let unfinished = &mut self.context.unfinished;
-        let is_get_holder = |((_, id), _): (&(QueueId, ConsumerId), _)| {
+        let is_get_holder = |id| {
             self.context
                 .consumers
-                .get(id)
+                .get(&id)
                 .is_some_and(|one| one.is_get_holder())
         };
         // The settlement of a `basic.get` holder may include the leases of other queues.
         if (config.dead_letters && unfinished.of_queue(queue).any(may_dead_letter))
-            || unfinished
-                .by_consumer
-                .range(keys_of(queue))
-                .any(is_get_holder)
+            || unfinished.consumers_of(queue).any(is_get_holder)
         {
             self.complete_settlements(queue, effects);
         } else {
-            unfinished
-                .by_consumer
-                .retain(|(of, id), _| *of != queue || !holders.contains(id));
+            holders
+                .iter()
+                .for_each(|id| unfinished.remove((queue, *id)));
         }
     }
 
@@ -229,29 +217,20 @@ impl SetMachine {
     /// Keeps the messages that are about to be requeued from returning, and returns their number.
     pub(super) fn purge_requeues(&mut self, queue: QueueId, purged: PurgedMessages) -> u64 {
         let count = self.requeuing(queue);
-        for (_, waiting) in self
-            .context
-            .unfinished
-            .by_consumer
-            .range_mut(keys_of(queue))
-        {
-            waiting
-                .iter_mut()
-                .for_each(|remaining| remaining.purged = purged.max(remaining.purged));
-        }
+        self.context.unfinished.purge(queue, purged);
         count
     }
 
     /// Returns the number of a queue's leased messages that are about to be requeued.
     pub(super) fn requeuing(&self, queue: QueueId) -> u64 {
         let mut count = 0;
-        for ((_, id), waiting) in self.context.unfinished.by_consumer.range(keys_of(queue)) {
+        for id in self.context.unfinished.consumers_of(queue) {
             let mut unsettled = self
                 .context
                 .consumers
-                .get(id)
+                .get(&id)
                 .map_or(0, |one| one.unsettled);
-            for remaining in waiting {
+            for remaining in self.context.unfinished.of_consumer((queue, id)) {
                 let ending = unsettled.min((remaining.last + 1).saturating_sub(remaining.first));
                 unsettled -= ending;
                 if remaining.is_requeue() {

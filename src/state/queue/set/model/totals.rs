@@ -50,6 +50,16 @@ pub struct SetTotals {
 }
 
 impl SetTotals {
+    /// Returns the number and the size of the ready messages.
+    pub(crate) fn of_ready(&mut self) -> [&mut u64; 2] {
+        [&mut self.ready, &mut self.ready_bytes]
+    }
+
+    /// Returns the number and the size of the leased messages.
+    pub(crate) fn of_unsettled(&mut self) -> [&mut u64; 2] {
+        [&mut self.unsettled, &mut self.unsettled_bytes]
+    }
+
     pub(crate) const WORDS: usize = 21;
 
     /// The values in a fixed order, for the snapshot.

@@ -13,17 +13,17 @@ use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Millis, Position, QueueId};
 
 /// The most acceptances that one queue remembers. Beyond this, a new leader sends a dead letter to all its targets again.
-pub(crate) const ACCEPTANCES_MAX: usize = 65_536;
+const ACCEPTANCES_MAX: usize = 65_536;
 
 /// The pending dead letters of one queue. Each holds a reference to its log entry in the [`LiveMap`](crate::set::LiveMap).
 pub(crate) struct DeadLetters {
     /// A run of one message for each. Its due time is the ID, its level the reason, and its expiry [`DeadLetter::expired_at`].
-    pub(crate) runs: SortedRuns,
+    runs: SortedRuns,
     count: u64,
     bytes: u64,
-    pub(crate) next_id: u64,
+    next_id: u64,
     /// The IDs of those that are being retried, each with a target that has accepted it.
-    pub(crate) accepted: BTreeSet<(u64, QueueId)>,
+    accepted: BTreeSet<(u64, QueueId)>,
 }
 
 impl Default for DeadLetters {
@@ -156,6 +156,20 @@ impl DeadLetters {
         }
         for target in self.accepted_by(id) {
             self.accepted.remove(&(id, target));
+        }
+    }
+
+    pub fn last_id(&self) -> u64 {
+        self.next_id - 1
+    }
+
+    /// Notes that a target has stored a pending dead letter.
+    pub fn accept(&mut self, id: u64, target: QueueId, store: &mut PageContext) {
+        let next = self.runs.starting_at(Millis(id), 1, store);
+        if next.first().is_some_and(|(pending, _)| pending.0 == id)
+            && self.accepted.len() < ACCEPTANCES_MAX
+        {
+            self.accepted.insert((id, target));
         }
     }
 

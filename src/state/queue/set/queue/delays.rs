@@ -1,8 +1,5 @@
 //! A queue's delayed messages, with their number and size.
 
-use super::Queue;
-use super::context::QueueContext;
-use super::timers::QueueTimer;
 use crate::set::index::{LostPages, PageContext, Piece, SortedRuns};
 use leveret_base::{Millis, Position, fields};
 
@@ -15,47 +12,6 @@ pub(crate) struct Delays {
 }
 
 fields!(Delays { runs, count, bytes });
-
-impl Queue {
-    pub fn delay(&mut self, piece: Piece, due: Millis, context: &mut QueueContext) {
-        self.tracked.mark_waiting(&piece, due);
-        self.count_retry(&piece, true);
-        self.update_key(&piece, due, context.store.get_mut());
-        self.delayed.insert(due, piece, context.store.get_mut());
-        self.arm(QueueTimer::Delayed, due, context);
-    }
-
-    /// Takes one message from the delayed ones.
-    pub(super) fn take_delayed(
-        &mut self,
-        due: Millis,
-        at: Position,
-        context: &mut QueueContext,
-    ) -> Option<Piece> {
-        self.delayed
-            .remove(due, at, context.store.get_mut())
-            .inspect(|piece| self.count_retry(piece, false))
-    }
-
-    /// Makes up to `budget` delayed runs visible that were due at or before `at`.
-    pub fn release_due(&mut self, at: Millis, budget: &mut usize, context: &mut QueueContext) {
-        while let Some((due, mut piece)) = self.delayed.runs().first() {
-            if due > at || *budget == 0 {
-                return self.arm(QueueTimer::Delayed, due, context);
-            }
-            *budget -= 1;
-            self.delayed.pop_first(context.store.get_mut());
-            self.count_retry(&piece, false);
-            // A rescheduled message may already be in the history.
-            if piece.acquired == 0 && piece.history_offset == 0 {
-                self.assign_place(&mut piece, context);
-                self.push(piece, context);
-            } else {
-                self.put_back(piece, context);
-            }
-        }
-    }
-}
 
 impl Delays {
     pub fn runs(&self) -> &SortedRuns {
@@ -82,12 +38,28 @@ impl Delays {
         self.runs.insert(due, piece, store);
     }
 
-    /// Removes the run that is due first.
-    pub fn pop_first(&mut self, store: &mut PageContext) {
-        if let Some((_, piece)) = self.runs.first() {
-            self.runs.advance(piece.run.count, store);
-            self.subtract(&piece);
-        }
+    pub fn next_due(&self) -> Option<Millis> {
+        self.runs.first().map(|(due, _)| due)
+    }
+
+    /// Removes the run that is due first, if it was due at `at` and `budget` allows.
+    pub fn take_due(
+        &mut self,
+        at: Millis,
+        budget: &mut usize,
+        store: &mut PageContext,
+    ) -> Option<Piece> {
+        let (_, piece) = self.runs.first().filter(|(due, _)| *due <= at)?;
+        *budget = budget.checked_sub(1)?;
+        self.runs.advance(piece.run.count, store);
+        self.subtract(&piece);
+        Some(piece)
+    }
+
+    /// Returns whether a message may have been published before this position.
+    pub fn has_any_before(&self, end: Position) -> bool {
+        self.runs.pages().any(|page| page.positions().start < end)
+            || self.runs.in_memory().any(|(_, one)| one.run.first < end)
     }
 
     /// Removes one message.
@@ -138,7 +110,9 @@ mod test {
         delays.insert(Millis(5), Piece::new(run, 0), store);
         assert!(delays.remove(Millis(5), first, store).is_some());
         assert_eq!((delays.count(), delays.bytes()), (2, 20));
-        delays.pop_first(store);
+        assert!(delays.take_due(Millis(4), &mut 1, store).is_none());
+        assert!(delays.take_due(Millis(5), &mut 0, store).is_none());
+        assert!(delays.take_due(Millis(5), &mut 1, store).is_some());
         assert_eq!((delays.count(), delays.bytes()), (0, 0));
     }
 }

@@ -1,50 +1,30 @@
 //! A queue's side of [deduplication](crate::set::deduplication).
 
-use super::Queue;
 use super::context::QueueContext;
-use super::tracking::{StreamTracking, is_stream_publisher};
+use super::header::QueueHeader;
 use crate::set::deduplication::{
-    EXPIRED_KEYS_MAX, ExchangeCaches, ForwardedMessages, PublishOutcome,
+    DeduplicationWindow, EXPIRED_KEYS_MAX, ExchangeCaches, PublishOutcome,
 };
+use crate::set::index::TimedTable;
 use crate::set::model::{
-    CachedKey, DeduplicationKey, Effect, Effects, Enqueue, ExportedKeys, KeyCursor, MessageKey,
-    OldRule, Source,
+    CachedKey, DeduplicationKey, Effect, Effects, ExportedKeys, KeyCursor, OldRule, Source,
+    WindowEntry,
 };
-use leveret_base::{Millis, SourceSequence};
+use leveret_base::Millis;
 
-impl Queue {
-    /// Returns a stream's stored offsets, publishers and groups, and creates that state if it is missing.
-    pub fn tracking_or_default(&mut self) -> &mut StreamTracking {
-        self.tracking.get_or_insert_default()
+impl QueueHeader {
+    pub fn deduplication(&self) -> Option<&DeduplicationWindow> {
+        self.deduplication.as_deref()
     }
 
-    /// Returns whether the queue has stored the message with this number, and if so counts the duplicate.
-    pub fn count_duplicate(
-        &mut self,
-        sequence: SourceSequence,
-        forwarded: &ForwardedMessages,
-        now: Millis,
-    ) -> bool {
-        let is_duplicate = if self.is_stream() && is_stream_publisher(sequence) {
-            self.tracking_or_default().has_stored(sequence, now)
-        } else {
-            forwarded.contains(sequence, self.id)
-        };
-        self.counters.duplicates += u64::from(is_duplicate);
-        is_duplicate
+    pub fn forget_deduplication_keys(&mut self) {
+        self.deduplication = None;
     }
 
-    pub fn remember(
-        &mut self,
-        sequence: SourceSequence,
-        forwarded: &mut ForwardedMessages,
-        now: Millis,
-    ) {
-        if self.is_stream() && is_stream_publisher(sequence) {
-            self.tracking_or_default().record_stored(sequence, now);
-        } else {
-            forwarded.insert(sequence, self.id, now);
-        }
+    /// Returns the cache of each exchange, with that exchange's ID.
+    pub fn caches(&self) -> impl Iterator<Item = (u64, &TimedTable)> {
+        let caches = self.exchange_caches.iter().flat_map(|caches| &caches.by_id);
+        caches.map(|(id, cache)| (*id, cache))
     }
 
     /// Returns whether an exchange has routed this key to the queue before, and if so counts the duplicate.
@@ -70,14 +50,14 @@ impl Queue {
         );
     }
 
-    pub(super) fn export_keys(&self, from: KeyCursor, now: Millis) -> ExportedKeys {
+    pub fn export_keys(&self, from: KeyCursor, now: Millis) -> ExportedKeys {
         let window = self.deduplication().zip(self.config.deduplication);
         window.map_or_else(ExportedKeys::default, |(keys, span)| {
             keys.export_from(from.max((now.since(span), 0)), now)
         })
     }
 
-    pub(super) fn import_keys(&mut self, keys: &[u8], is_partial: bool, now: Millis) {
+    pub fn import_keys(&mut self, keys: &[u8], is_partial: bool, now: Millis) {
         if let Some(span) = self.config.deduplication {
             let window = self.deduplication.get_or_insert_default();
             window.import_all(keys, is_partial, span, now);
@@ -87,44 +67,41 @@ impl Queue {
         }
     }
 
+    pub fn import_window(&mut self, entries: &[WindowEntry], now: Millis) {
+        if self.config.deduplication.is_some() {
+            let window = self.deduplication.get_or_insert_default();
+            entries.iter().for_each(|entry| window.import(entry, now));
+        }
+    }
+
+    /// Returns how long the key of a publish is remembered, if it is.
+    pub fn deduplication_span(&self) -> Option<Millis> {
+        self.config.deduplication.filter(|_| !self.part.is_sealed())
+    }
+
     /// Adds the key of a publish to the queue's window. If it is already there, counts and reports the duplicate, and returns true.
     pub fn record_key(
         &mut self,
         source: Source,
-        run: Enqueue,
-        (key, message_key): (DeduplicationKey, Option<MessageKey>),
-        context: &mut QueueContext,
+        (key, span): (DeduplicationKey, Millis),
+        outcome: PublishOutcome,
+        context: &QueueContext,
         effects: &mut Effects,
     ) -> bool {
-        let (rules, now) = (context.rules, context.now);
-        let Some(window) = self.config.deduplication.filter(|_| !self.part.is_sealed()) else {
-            return false;
-        };
-        let outcome = if rules.include(OldRule::RefusedPublishIsRemembered) {
-            PublishOutcome::Unchecked
-        } else if self.refuses(run.size, context)
-            || message_key.is_some_and(|key| self.refuses_key(key, context))
-        {
-            PublishOutcome::Refused
-        } else if self.part.has_moved_in() {
-            PublishOutcome::StoredAfterMove
-        } else {
-            PublishOutcome::Stored
-        };
         let seen_keys = self.deduplication.get_or_insert_default();
-        let max = if rules.include(OldRule::StepsAreUnlimited) {
+        let max = if context.rules.include(OldRule::StepsAreUnlimited) {
             usize::MAX
         } else {
             EXPIRED_KEYS_MAX
         };
-        seen_keys.expire(key.name, max, window, now);
+        seen_keys.expire(key.name, max, span, context.now);
         if seen_keys.is_duplicate(key) {
             self.counters.duplicates += 1;
             let first = key.first.and(seen_keys.originals().find(key.name));
             effects.extend(first.map(|(_, first)| Effect::Duplicate(source, first)));
             return true;
         }
-        seen_keys.record(key, outcome, now);
+        seen_keys.record(key, outcome, context.now);
         false
     }
 }

@@ -1,16 +1,16 @@
 //! A published message is appended to its priority level, delivered immediately, delayed or refused.
 //!
-//! A refused message has no effect other than the refusal and its dead letter. Dropping from a full queue is in deliver.rs.
+//! A refused message has no effect other than the refusal and its dead letter. Dropping from a full queue is in overflow.rs.
 
-use super::Queue;
 use super::context::QueueContext;
+use super::work::WorkQueue;
 use crate::set::index::{NEVER, Piece, Run};
 use crate::set::model::{
     DeathReason, Effect, Effects, Enqueue, MessageKey, OldRule, Overflow, Refusal, Source,
 };
 use leveret_base::Millis;
 
-impl Queue {
+impl WorkQueue {
     /// Adds a run, without its first `skip` messages.
     pub fn enqueue(
         &mut self,
@@ -20,22 +20,20 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        if !(self.refuses(run.size, context) || context.rules.include(OldRule::OverheadIsUnknown)) {
-            self.overhead
-                .add(self.stored_count(), run.count, run.overhead);
+        if !self.refuses(run.size, context) {
+            self.header
+                .add_overhead(self.stored_count(), &run, context.rules);
         }
-        let ttl = match (self.config.message_ttl, run.ttl) {
-            _ if self.is_stream() => None,
+        let ttl = match (self.header.config.message_ttl, run.ttl) {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
         };
         let delay = run.delay.filter(|delay| delay.0 > 0);
         let visible_at = context.now.plus(delay.unwrap_or_default());
-        let level = self.config.level_of(run.priority);
-        let uses_group = self.backlog.has_groups() || self.config.schedules_fairly(&run);
+        let level = self.header.config.level_of(run.priority);
+        let uses_group = self.backlog.has_groups() || self.header.config.schedules_fairly(&run);
         // A policy may limit the groups of the messages that are already in the queue.
-        let keeps_group =
-            uses_group || !(self.is_stream() || context.rules.include(OldRule::NoDeliveryLimits));
+        let keeps_group = uses_group || !context.rules.include(OldRule::NoDeliveryLimits);
         let fresh = Run {
             first: run.first.plus(skip),
             count: run.count - skip,
@@ -60,8 +58,8 @@ impl Queue {
         let due = delay.map(|_| visible_at);
         // Each message may drop the last released one.
         while piece.run.count > 1
-            && self.protects_held_messages()
-            && self.config.has_length_limit()
+            && self.header.part.is_partly_held()
+            && self.header.config.has_length_limit()
             && !self.refuses_when_full(context)
         {
             admit_drop_head(self, piece.split(1), due, ttl, context, effects);
@@ -87,28 +85,16 @@ impl Queue {
         refuse(self, source, piece, context, effects);
     }
 
-    /// Returns the average space that a message takes apart from its body.
-    pub fn overhead_bytes(&self) -> u64 {
-        self.overhead.average(self.stored_count())
-    }
-
-    fn stored_count(&self) -> u64 {
-        // The retained messages include the ready and leased ones.
-        let visible = self.backlog.len() + self.unsettled.count();
-        visible.max(self.backlog.retained_count())
-            + self.delayed.count()
-            + self.dead_letters.count()
-    }
-
     /// Returns whether the queue is too full to accept a message of this size.
-    pub(super) fn refuses(&mut self, size: u32, context: &mut QueueContext) -> bool {
+    pub fn refuses(&mut self, size: u32, context: &mut QueueContext) -> bool {
         self.refuses_when_full(context) && self.remaining_capacity(size) == 0
     }
 
     /// No held message is dropped to make room, because the consumers have had no chance to receive it.
     fn refuses_when_full(&mut self, context: &mut QueueContext) -> bool {
-        !(self.is_stream() || self.is_rescued)
-            && (self.config.overflow != Overflow::DropHead || self.would_drop_held_message(context))
+        !self.header.is_rescued
+            && (self.header.config.overflow != Overflow::DropHead
+                || self.would_drop_held_message(context))
     }
 }
 
@@ -117,14 +103,14 @@ impl Queue {
 /// With a TTL of 0, a message expires immediately only if it is at the head, and that depends on what the length limit drops before it.
 /// With fair queuing, each message can change which lane is the longest. In both cases the messages are added one at a time.
 fn admit_drop_head(
-    queue: &mut Queue,
+    queue: &mut WorkQueue,
     mut piece: Piece,
     due: Option<Millis>,
     ttl: Option<Millis>,
     context: &mut QueueContext,
     effects: &mut Effects,
 ) {
-    let parts = match queue.config.has_length_limit()
+    let parts = match queue.header.config.has_length_limit()
         && (ttl == Some(Millis(0)) || queue.backlog.has_lanes() || queue.backlog.needs_lane(&piece))
     {
         true => piece.run.count,
@@ -139,23 +125,20 @@ fn admit_drop_head(
 
 /// Adds a run: delays it, delivers it directly, or appends it to its priority level.
 fn admit(
-    queue: &mut Queue,
+    queue: &mut WorkQueue,
     mut piece: Piece,
     due: Option<Millis>,
     ttl: Option<Millis>,
     context: &mut QueueContext,
     effects: &mut Effects,
 ) {
-    let count = u64::from(piece.run.count);
-    context.live.add(piece.run.first, count);
-    context.totals.enqueued += count;
-    queue.counters.published += count;
+    queue.header.count_published(&piece, context);
     if let Some(due) = due {
         queue.delay(piece, due, context);
         return;
     }
     queue.assign_place(&mut piece, context);
-    let rest = if queue.backlog.is_empty() && !queue.is_stream() {
+    let rest = if queue.backlog.is_empty() {
         queue.deliver_directly(piece, context, effects)
     } else {
         Some(piece)
@@ -168,14 +151,14 @@ fn admit(
         .mark_delivered_directly(piece.level, piece.run.count - stays);
     match rest {
         Some(rest) if expires => queue.dead_letter(rest, DeathReason::Expired, context, effects),
-        Some(rest) => queue.push(rest, context),
+        Some(rest) => queue.backlog.push(rest, &mut context.backlog()),
         None => {}
     }
 }
 
 /// Refuses a run because the queue is full. `source` is that of its first message.
 fn refuse(
-    queue: &mut Queue,
+    queue: &mut WorkQueue,
     source: Source,
     piece: Piece,
     context: &mut QueueContext,
@@ -187,10 +170,12 @@ fn refuse(
         let seq = source.seq + u64::from(slot);
         effects.push(Effect::Refused(
             Source { seq, ..source },
-            Refusal::Full(queue.id),
+            Refusal::Full(queue.header.id),
         ));
     }
-    if queue.config.overflow == Overflow::RejectPublishDlx && queue.config.dead_letters {
+    if queue.header.config.overflow == Overflow::RejectPublishDlx
+        && queue.header.config.dead_letters
+    {
         context.live.add(piece.run.first, u64::from(count));
         queue.dead_letter(piece, DeathReason::MaxLen, context, effects);
     } else {

@@ -1,7 +1,7 @@
 //! A queue's side of [messages by key](crate::set::model::keys).
 
-use super::Queue;
 use super::context::QueueContext;
+use super::work::WorkQueue;
 use crate::set::index::{KeyRecord, NEVER, PageContext, Piece};
 use crate::set::model::{
     DeathReason, Effect, Effects, Enqueue, KeyChange, KeyMode, KeyRole, MessageKey, Refusal, Reply,
@@ -9,7 +9,7 @@ use crate::set::model::{
 };
 use leveret_base::{Millis, Position, limits};
 
-impl Queue {
+impl WorkQueue {
     /// Adds one message with a key, unless the queue keeps an earlier one instead.
     pub fn enqueue_keyed(
         &mut self,
@@ -19,7 +19,7 @@ impl Queue {
         effects: &mut Effects,
     ) {
         // The replay after a rescue delivers nothing, so it would find messages that had left the queue.
-        let mode = self.config.keys.filter(|_| !self.is_rescued);
+        let mode = self.header.config.keys.filter(|_| !self.header.is_rescued);
         match (mode, key.role) {
             (_, KeyRole::Returning) => {}
             (Some(KeyMode::KeepFirst | KeyMode::RefuseDuplicates), _)
@@ -29,7 +29,7 @@ impl Queue {
                 if (mode, key.role) == (Some(KeyMode::RefuseDuplicates), KeyRole::Published) {
                     effects.push(Effect::Refused(source, Refusal::Duplicate));
                 }
-                return self.counters.duplicates += 1;
+                return self.header.counters.duplicates += 1;
             }
             (Some(KeyMode::KeepLatest), KeyRole::Published | KeyRole::Forwarded) => {
                 self.remove_replaced(key, run.size, context)
@@ -40,9 +40,9 @@ impl Queue {
     }
 
     /// Returns whether the queue would refuse a message with this key as a duplicate.
-    pub(super) fn refuses_key(&mut self, key: MessageKey, context: &mut QueueContext) -> bool {
-        (self.config.keys, key.role) == (Some(KeyMode::RefuseDuplicates), KeyRole::Published)
-            && !self.is_rescued
+    pub fn refuses_key(&mut self, key: MessageKey, context: &mut QueueContext) -> bool {
+        (self.header.config.keys, key.role) == (Some(KeyMode::RefuseDuplicates), KeyRole::Published)
+            && !self.header.is_rescued
             && self.has_first(key, context)
     }
 
@@ -87,7 +87,7 @@ impl Queue {
         if self.refuses(size, context) {
             return self.restore_waiting(waiting, context);
         }
-        self.counters.duplicates += waiting.len() as u64;
+        self.header.counters.duplicates += waiting.len() as u64;
         waiting
             .iter()
             .for_each(|(piece, _)| self.discard(piece, context));
@@ -179,7 +179,7 @@ impl Queue {
 
     /// Forgets the receipts and the key of messages that leave the queue.
     #[inline]
-    pub(super) fn forget(&mut self, piece: &Piece, store: &mut PageContext) {
+    pub fn forget(&mut self, piece: &Piece, store: &mut PageContext) {
         self.tracked.forget(piece);
         if let Some(keys) = self.keys.as_mut().filter(|_| piece.run.key != 0) {
             keys.remove((piece.run.key, piece.run.first), store);
@@ -196,7 +196,7 @@ impl Queue {
 
     /// Frees the pages of the keys when the last message has left.
     pub(super) fn clear_keys_if_empty(&mut self, context: &mut QueueContext) {
-        if self.backlog.len() + self.unsettled.count() + self.delayed.count() == 0 {
+        if self.backlog.len() + self.header.unsettled.count() + self.delayed.count() == 0 {
             self.clear_keys(context.store.get_mut());
         }
     }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::Queue;
 use super::context::QueueContext;
 use super::timers::QueueTimer;
+use super::work::WorkQueue;
 use crate::set::index::Piece;
 use crate::set::model::{DeliveryLimits, ReachedLimit, TokenBucket};
 use leveret_base::{ConsumerId, Millis, fields};
@@ -23,12 +23,13 @@ pub(crate) struct QueueLimiter {
 
 fields!(QueueLimiter { bucket, retries } + { leased_at, group_leased_at });
 
-impl Queue {
+impl WorkQueue {
     /// Returns the number of deliveries that the limits of the whole queue allow now.
     #[inline]
     pub fn allowance(&self, context: &QueueContext) -> u64 {
         self.limiter.as_ref().map_or(u64::MAX, |limiter| {
-            self.config
+            self.header
+                .config
                 .limits
                 .queue
                 .allowance(self.occupied_slots(limiter), limiter.bucket, context.now)
@@ -38,8 +39,8 @@ impl Queue {
 
     fn occupied_slots(&self, limiter: &QueueLimiter) -> u64 {
         let movers = self.movers.as_ref();
-        let exempt = movers.filter(|_| !self.config.limits.queue.keeps_order());
-        self.unsettled.count() + limiter.retries - exempt.map_or(0, |movers| movers.leased)
+        let exempt = movers.filter(|_| !self.header.config.limits.queue.keeps_order());
+        self.header.unsettled.count() + limiter.retries - exempt.map_or(0, |movers| movers.leased)
     }
 
     pub fn is_mover(&self, id: ConsumerId) -> bool {
@@ -50,18 +51,14 @@ impl Queue {
 
     /// Returns whether a consumer's leases count towards the limits of their groups.
     pub fn locks_groups(&self, id: ConsumerId) -> bool {
-        !self.is_mover(id) || self.config.groups || self.config.limits.group.keeps_order()
+        !self.is_mover(id)
+            || self.header.config.groups
+            || self.header.config.limits.group.keeps_order()
     }
 
-    /// Counts a new lease.
+    /// Counts a new lease towards the limits.
     #[inline]
-    pub(super) fn begin_lease(
-        &mut self,
-        id: ConsumerId,
-        piece: &Piece,
-        context: &mut QueueContext,
-    ) {
-        self.unsettled.add(piece, &mut context.totals);
+    pub(super) fn occupy_slots(&mut self, id: ConsumerId, piece: &Piece, now: Millis) {
         if self.locks_groups(id) {
             self.backlog.lock_group(piece);
         }
@@ -72,17 +69,16 @@ impl Queue {
         {
             movers.leased += u64::from(piece.run.count);
         } else if let Some(limiter) = &mut self.limiter {
-            limiter.leased_at = Some(context.now);
-            if self.config.limits.group.in_flight.is_some() {
-                limiter.group_leased_at.insert(piece.run.group, context.now);
+            limiter.leased_at = Some(now);
+            if self.header.config.limits.group.in_flight.is_some() {
+                limiter.group_leased_at.insert(piece.run.group, now);
             }
         }
     }
 
-    /// The reverse of [`Self::begin_lease`].
+    /// The reverse of [`Self::occupy_slots`].
     #[inline]
-    pub fn end_lease(&mut self, id: ConsumerId, piece: &Piece, context: &mut QueueContext) {
-        self.unsettled.remove(piece, &mut context.totals);
+    pub fn free_slots(&mut self, id: ConsumerId, piece: &Piece) {
         if self.locks_groups(id) {
             self.backlog.unlock_group(piece);
         }
@@ -104,7 +100,7 @@ impl Queue {
         let Some(limiter) = &mut self.limiter else {
             return;
         };
-        if let Some(rate) = self.config.limits.queue.rate {
+        if let Some(rate) = self.header.config.limits.queue.rate {
             limiter.bucket.take(piece.run.count, rate, context.now);
         }
         self.backlog
@@ -120,7 +116,7 @@ impl Queue {
         if let Some(limiter) = self
             .limiter
             .as_mut()
-            .filter(|_| self.config.limits.queue.keeps_order() && !piece.is_postponed)
+            .filter(|_| self.header.config.limits.queue.keeps_order() && !piece.is_postponed)
         {
             limiter.retries = if begins {
                 limiter.retries + count
@@ -129,7 +125,7 @@ impl Queue {
             };
         }
         match begins {
-            _ if !self.config.delay_locks_group(piece) => {}
+            _ if !self.header.config.delay_locks_group(piece) => {}
             true => self.backlog.lock_group(piece),
             false => self.backlog.unlock_group(piece),
         }
@@ -145,9 +141,9 @@ impl Queue {
         self.limiter
             .iter_mut()
             .for_each(|limiter| limiter.retries = 0);
-        if self.config.groups
-            || self.config.limits.group.keeps_order()
-            || self.config.limits.queue.keeps_order()
+        if self.header.config.groups
+            || self.header.config.limits.group.keeps_order()
+            || self.header.config.limits.queue.keeps_order()
         {
             let delayed = std::mem::take(&mut self.delayed);
             delayed.runs().visit(
@@ -161,10 +157,10 @@ impl Queue {
 
     /// Follows a new configuration.
     pub(super) fn change_limits(&mut self, old: DeliveryLimits, context: &mut QueueContext) {
-        let new = self.config.limits;
+        let new = self.header.config.limits;
         self.backlog
             .convert_buckets(new.group.rate, &mut context.backlog());
-        self.backlog.configure_groups(&self.config);
+        self.backlog.configure_groups(&self.header.config);
         self.limiter = new
             .is_set()
             .then(|| self.limiter.take().unwrap_or_default());
@@ -188,7 +184,7 @@ impl Queue {
         let token = self
             .limiter
             .as_ref()
-            .zip(self.config.limits.queue.rate)
+            .zip(self.header.config.limits.queue.rate)
             .map(|(limiter, rate)| limiter.bucket.time_of(1, rate));
         let token = token.filter(|at| *at > context.now);
         if !self.backlog.is_empty()
@@ -197,7 +193,7 @@ impl Queue {
                 .chain(self.backlog.next_group_event(&mut context.backlog()))
                 .min()
         {
-            self.arm(QueueTimer::Limits, at, context);
+            self.header.arm(QueueTimer::Limits, at, context);
         }
     }
 
@@ -205,7 +201,7 @@ impl Queue {
     pub fn restart_skipping(&mut self, context: &mut QueueContext) {
         self.backlog.return_skipped();
         if self.backlog.has_groups() && !self.backlog.is_empty() {
-            self.arm(QueueTimer::Limits, context.now, context);
+            self.header.arm(QueueTimer::Limits, context.now, context);
         }
     }
 
@@ -234,7 +230,7 @@ impl Queue {
             limiter.leased_at = leased.first().map(|_| context.now);
             let grouped = leased
                 .iter()
-                .filter(|_| self.config.limits.group.in_flight.is_some());
+                .filter(|_| self.header.config.limits.group.in_flight.is_some());
             limiter.group_leased_at = grouped
                 .map(|piece| (piece.run.group, context.now))
                 .collect();
@@ -244,11 +240,12 @@ impl Queue {
     pub(super) fn reached_limit(&self) -> Option<ReachedLimit> {
         let (limiter, limits) = (
             self.limiter.as_ref().filter(|_| !self.backlog.is_empty())?,
-            &self.config.limits,
+            &self.header.config.limits,
         );
         // The timer is armed no later than for the next token, unless the bucket has one.
         let awaits_token = |rate| {
-            self.timers
+            self.header
+                .timers
                 .due(QueueTimer::Limits)
                 .is_some_and(|at| at <= limiter.bucket.time_of(1, rate))
         };

@@ -1,538 +1,336 @@
-//! One queue: its [`Backlog`], its delayed messages and its consumers.
+//! One queue: a [work queue](work), a [stream] or an [MQTT shard](shard). Each begins with the same [header].
 //!
-//! After every command, no eligible consumer has capacity while a message is ready.
+//! [`Queue`] has the operations that all kinds share. A command for one kind asks for that kind first.
 
+mod consume;
 mod context;
 pub(super) mod dead_letters;
 mod delays;
 mod deliver;
 mod duplicates;
 mod enqueue;
+mod expiry;
+mod header;
+mod header_sections;
 mod holders;
 pub(super) mod holds;
 mod keyed;
-mod lifecycle;
+mod leases;
 pub(super) mod limiter;
+mod message_count;
 mod movers;
-mod mqtt;
+mod overflow;
 mod overhead;
+mod pages;
 mod paging;
 mod part;
+mod partition;
 mod pick;
 pub(super) mod pool;
+mod publish;
 mod purge;
+mod queue_index;
 mod read_ahead;
 mod readers;
 mod recalls;
 mod receive;
 mod retention;
 mod sections;
-mod stream_rules;
+mod shard;
+mod stream;
 mod subscribers;
 mod timers;
 mod tracked;
 pub(super) mod tracking;
 mod transfer_history;
-mod unsettled;
 mod waiting_nodes;
+mod work;
+mod work_sections;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub(crate) use self::context::QueueContext;
 pub use self::context::turn_signal;
-pub(crate) use self::dead_letters::{ACCEPTANCES_MAX, DeadLetters, reason_of};
+pub(crate) use self::dead_letters::{DeadLetters, reason_of};
 use self::delays::Delays;
-pub(crate) use self::lifecycle::Abandonment;
-use self::overhead::RecentOverhead;
-pub(crate) use self::paging::QueueIndex;
-use self::part::PartFlags;
+
+pub(crate) use self::expiry::Abandonment;
+use self::header::QueueHeader;
+pub(crate) use self::header_sections::QueueSection;
 pub(crate) use self::pick::Location;
 pub(crate) use self::pool::Pool;
-use self::pool::QueuePools;
-use self::readers::HistoryReaders;
-use self::recalls::Recalls;
-pub(crate) use self::sections::QueueSection;
-use self::subscribers::Subscribers;
+pub(crate) use self::queue_index::QueueIndex;
+use self::shard::ShardQueue;
+use self::stream::StreamQueue;
 pub(crate) use self::timers::QueueTimer;
-use self::timers::QueueTimers;
-use self::tracked::TrackedMessages;
 #[cfg(test)]
 pub(crate) use self::tracking::NAMES_MAX;
-use self::tracking::StreamTracking;
 pub use self::tracking::stream_publisher_source;
 pub(crate) use self::transfer_history::EarlierReceipt;
-use self::transfer_history::TransferHistory;
-use self::unsettled::Unsettled;
-use self::waiting_nodes::WaitingNodes;
-use crate::set::backlog::Backlog;
-use crate::set::deduplication::{DeduplicationWindow, ExchangeCaches};
-use crate::set::index::{KeyTable, Piece, StreamIndex, Timer};
-use crate::set::model::{
-    DeadLetter, DeathReason, Effect, Effects, OldRule, QueueConfig, QueueCounters, QueueStats,
-    SendState,
-};
-use crate::set::mqtt::MqttShard;
-use leveret_base::{ConsumerId, Millis, QueueId};
+pub(crate) use self::work::WorkQueue;
+use crate::set::backlog::PriorityLevel;
+use crate::set::index::Timer;
+use crate::set::model::{Effect, Effects, OldRule, QueueConfig, QueueStats};
+use crate::set::mqtt::{MqttShard, RetainedTopic};
+use leveret_base::{Millis, QueueId};
 
 /// The replicated state of one queue.
-pub(crate) struct Queue {
-    id: QueueId,
-    /// Often shared with the previous queue.
-    config: Arc<QueueConfig>,
-    backlog: Backlog,
-    /// The messages of a stream, which has no priority levels.
-    stream: Option<Box<StreamIndex>>,
-    unsettled: Unsettled,
-    delayed: Delays,
-    dead_letters: DeadLetters,
-    subscribers: Subscribers,
-    /// The consumers and holders that may have leases from this queue.
-    holders: BTreeSet<ConsumerId>,
-    last_used: Millis,
-    /// Set if its last use was the departure of its last consumer.
-    abandonment: Option<Abandonment>,
-    /// Whether it has lost messages in a [rescue](crate::set::machine::rescue) whose replay is not over.
-    is_rescued: bool,
-    /// Its length and size after that. They raise its limits until it is within them again, because consumed messages have returned.
-    rescued_size: (u64, u64),
-    counters: QueueCounters,
-    overhead: RecentOverhead,
-    timers: QueueTimers,
-    deduplication: Option<Box<DeduplicationWindow>>,
-    exchange_caches: Option<Box<ExchangeCaches>>,
-    keys: Option<Box<KeyTable>>,
-    limiter: Option<Box<limiter::QueueLimiter>>,
-    movers: Option<Box<movers::Movers>>,
-    readers: HistoryReaders,
-    waiting_nodes: WaitingNodes,
-    tracked: TrackedMessages,
-    recalls: Recalls,
-    /// Whether a move has sealed or is holding this partition.
-    part: PartFlags,
-    holds: Option<Box<holds::PartHolds>>,
-    /// While it is held and refuses publishes at its length limits: the number and the size of other partitions' messages that count too.
-    others_size: Option<(u64, u64)>,
-    /// The messages that are reserved for nodes. `backlog` does not count them.
-    pools: QueuePools,
-    tracking: Option<Box<StreamTracking>>,
-    mqtt: Option<Box<MqttShard>>,
-    transfer_history: Option<Box<TransferHistory>>,
+#[allow(
+    clippy::large_enum_variant,
+    reason = "most queues are work queues, and the state machine boxes each queue"
+)]
+pub(crate) enum Queue {
+    Work(WorkQueue),
+    Stream(StreamQueue),
+    Shard(ShardQueue),
 }
 
 impl Queue {
+    /// Creates a work queue or a stream.
     pub fn new(id: QueueId, config: Arc<QueueConfig>, now: Millis) -> Self {
-        Self {
-            id,
-            backlog: Backlog::new(&config),
-            stream: config.stream.map(|_| Box::default()),
-            limiter: config.limits.is_set().then(Box::default),
-            config,
-            unsettled: Unsettled::default(),
-            delayed: Delays::default(),
-            dead_letters: DeadLetters::default(),
-            subscribers: Subscribers::default(),
-            holders: BTreeSet::new(),
-            last_used: now,
-            abandonment: None,
-            is_rescued: false,
-            rescued_size: (0, 0),
-            overhead: RecentOverhead::default(),
-            counters: QueueCounters::default(),
-            timers: QueueTimers::default(),
-            deduplication: None,
-            exchange_caches: None,
-            keys: None,
-            movers: None,
-            readers: HistoryReaders::default(),
-            waiting_nodes: WaitingNodes::default(),
-            tracked: TrackedMessages::default(),
-            recalls: Recalls::default(),
-            part: PartFlags::default(),
-            holds: None,
-            others_size: None,
-            pools: QueuePools::default(),
-            tracking: None,
-            mqtt: None,
-            transfer_history: None,
+        let header = QueueHeader::new(id, config, now);
+        match header.config.stream {
+            Some(_) => Self::Stream(StreamQueue::new(header)),
+            None => Self::Work(WorkQueue::new(header)),
+        }
+    }
+
+    /// Returns the state of a shard. The command that creates a shard is that of a work queue, so an unused one becomes a shard here.
+    pub fn become_shard(&mut self) -> Option<&mut MqttShard> {
+        if let Self::Work(queue) = self
+            && queue.stored_count() + queue.pooled() == 0
+            && queue.header.holders.is_empty()
+        {
+            let unused = QueueHeader::new(queue.header.id, Arc::default(), Millis(0));
+            let header = std::mem::replace(&mut queue.header, unused);
+            *self = Self::Shard(ShardQueue {
+                header,
+                state: MqttShard::default(),
+            });
+        }
+        self.as_shard_mut()
+    }
+
+    #[inline]
+    pub fn header(&self) -> &QueueHeader {
+        match self {
+            Self::Work(queue) => &queue.header,
+            Self::Stream(stream) => &stream.header,
+            Self::Shard(shard) => &shard.header,
+        }
+    }
+
+    #[inline]
+    pub fn header_mut(&mut self) -> &mut QueueHeader {
+        match self {
+            Self::Work(queue) => &mut queue.header,
+            Self::Stream(stream) => &mut stream.header,
+            Self::Shard(shard) => &mut shard.header,
+        }
+    }
+
+    pub fn as_work(&self) -> Option<&WorkQueue> {
+        match self {
+            Self::Work(queue) => Some(queue),
+            _ => None,
+        }
+    }
+
+    pub fn as_work_mut(&mut self) -> Option<&mut WorkQueue> {
+        match self {
+            Self::Work(queue) => Some(queue),
+            _ => None,
+        }
+    }
+
+    pub fn as_stream(&self) -> Option<&StreamQueue> {
+        match self {
+            Self::Stream(stream) => Some(stream),
+            _ => None,
+        }
+    }
+
+    pub fn as_stream_mut(&mut self) -> Option<&mut StreamQueue> {
+        match self {
+            Self::Stream(stream) => Some(stream),
+            _ => None,
+        }
+    }
+
+    pub fn as_shard(&self) -> Option<&MqttShard> {
+        match self {
+            Self::Shard(shard) => Some(&shard.state),
+            _ => None,
+        }
+    }
+
+    pub fn as_shard_mut(&mut self) -> Option<&mut MqttShard> {
+        match self {
+            Self::Shard(shard) => Some(&mut shard.state),
+            _ => None,
         }
     }
 
     pub fn id(&self) -> QueueId {
-        self.id
+        self.header().id
     }
 
     pub fn config(&self) -> &QueueConfig {
-        &self.config
+        &self.header().config
     }
 
-    pub fn shared_config(&self) -> &Arc<QueueConfig> {
-        &self.config
+    /// Returns the priority levels, which only a work queue has.
+    pub fn levels(&self) -> &[PriorityLevel] {
+        self.as_work().map_or(&[], |queue| queue.backlog().levels())
     }
 
-    pub fn backlog(&self) -> &Backlog {
-        &self.backlog
+    pub fn delayed(&self) -> Option<&Delays> {
+        match self {
+            Self::Work(queue) => Some(queue.delayed()),
+            Self::Stream(stream) => Some(&stream.delayed),
+            Self::Shard(_) => None,
+        }
     }
 
-    pub fn stream(&self) -> Option<&StreamIndex> {
-        self.stream.as_deref()
+    fn delayed_mut(&mut self) -> Option<&mut Delays> {
+        match self {
+            Self::Work(queue) => Some(queue.delayed_mut()),
+            Self::Stream(stream) => Some(&mut stream.delayed),
+            Self::Shard(_) => None,
+        }
     }
 
-    pub fn unsettled(&self) -> &Unsettled {
-        &self.unsettled
+    pub fn dead_letters(&self) -> Option<&DeadLetters> {
+        self.as_work().map(WorkQueue::dead_letters)
     }
 
-    pub fn delayed(&self) -> &Delays {
-        &self.delayed
+    pub fn dead_letters_mut(&mut self) -> Option<&mut DeadLetters> {
+        self.as_work_mut().map(WorkQueue::dead_letters_mut)
     }
 
-    pub fn dead_letters(&self) -> &DeadLetters {
-        &self.dead_letters
-    }
-
-    pub fn subscribers(&self) -> &Subscribers {
-        &self.subscribers
-    }
-
-    pub fn holders(&self) -> &BTreeSet<ConsumerId> {
-        &self.holders
-    }
-
-    pub fn counters(&self) -> QueueCounters {
-        self.counters
-    }
-
-    pub fn deduplication(&self) -> Option<&DeduplicationWindow> {
-        self.deduplication.as_deref()
-    }
-
-    pub fn forget_deduplication_keys(&mut self) {
-        self.deduplication = None;
-    }
-
-    #[cfg(any(test, feature = "sim"))]
-    pub fn readers(&self) -> &HistoryReaders {
-        &self.readers
-    }
-
-    pub fn waiting_nodes(&self) -> &WaitingNodes {
-        &self.waiting_nodes
-    }
-
-    pub fn tracked(&self) -> &TrackedMessages {
-        &self.tracked
-    }
-
-    pub fn recalls(&self) -> &Recalls {
-        &self.recalls
-    }
-
-    pub fn part(&self) -> PartFlags {
-        self.part
-    }
-
-    pub fn pools(&self) -> &QueuePools {
-        &self.pools
-    }
-
-    pub fn tracking(&self) -> Option<&StreamTracking> {
-        self.tracking.as_deref()
-    }
-
-    pub fn dead_letters_mut(&mut self) -> &mut DeadLetters {
-        &mut self.dead_letters
+    pub fn retained_topics(&self) -> impl Iterator<Item = RetainedTopic> {
+        self.as_shard().into_iter().flat_map(MqttShard::retained)
     }
 
     pub fn stats(&self) -> QueueStats {
-        QueueStats {
-            ready: self.backlog.len() + self.pooled(),
-            ready_bytes: self.backlog.bytes() + self.pools.ready_size().1,
-            unsettled: self.unsettled.count(),
-            unsettled_bytes: self.unsettled.bytes(),
-            delayed: self.delayed.count(),
-            dead_letters: self.dead_letters.count(),
-            consumers: u32::try_from(self.subscribers.attached().len()).unwrap_or(u32::MAX),
-            active: self.subscribers.active(),
-            retained: self.backlog.retained_count(),
-            replayed: self.backlog.replay_len(),
-            reached_limit: self.reached_limit(),
-            limit_filled_at: self.limit_filled_at(),
+        match self {
+            Self::Work(queue) => queue.stats(),
+            Self::Stream(stream) => stream.stats(),
+            Self::Shard(shard) => shard.header.stats(),
         }
     }
 
-    /// Gives a run that becomes visible for the first time its lane, and its place in the history.
-    #[inline]
-    fn assign_place(&mut self, piece: &mut Piece, context: &mut QueueContext) {
-        let level = piece.level;
-        self.backlog.assign_lane(piece, context.rules);
-        if piece.level != level {
-            self.update_key(piece, Millis(0), context.store.get_mut());
-        }
-        self.retain_run(piece, context);
-    }
-
-    /// Appends a new run to its priority level, or to the stream.
-    pub fn push(&mut self, piece: Piece, context: &mut QueueContext) {
-        if self.is_stream() {
-            self.backlog.count_in(&piece, &mut context.backlog());
-            self.append(piece.run, context);
-        } else {
-            self.backlog.push(piece, &mut context.backlog());
+    /// Estimates the uncompressed size of the messages in all states.
+    pub fn stored_bytes(&self) -> u64 {
+        let size = |stored: u64, (count, bytes): (u64, u64)| {
+            bytes + count * self.header().overhead.average(stored)
+        };
+        match self {
+            Self::Work(queue) => queue.stored_bytes(),
+            Self::Stream(stream) => size(stream.stored_count(), stream.waiting_size()),
+            Self::Shard(shard) => size(0, shard.state.retained_size().into()),
         }
     }
 
-    /// Puts a previously delivered run back at its original position.
-    pub fn put_back(&mut self, piece: Piece, context: &mut QueueContext) {
-        self.tracked.mark_waiting(&piece, Millis(0));
-        self.backlog.put_back(piece, &mut context.backlog());
+    /// Returns the armed timers.
+    pub fn deadlines(&self) -> impl Iterator<Item = (Millis, Timer)> {
+        let recalls = self
+            .as_work()
+            .into_iter()
+            .flat_map(WorkQueue::recall_deadlines);
+        self.header().timers.deadlines(self.id()).chain(recalls)
     }
 
-    /// Drops heads of all levels that expired at or before `at`, at most `budget` runs.
-    pub fn drop_expired(
+    /// Handles a timer that was due at `at`, other than that of `x-expires`. It changes at most `budget` runs.
+    pub fn on_timer(
         &mut self,
+        timer: QueueTimer,
         at: Millis,
         budget: &mut usize,
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        for level in (0..self.backlog.levels().len()).rev() {
-            while *budget > 0 {
-                let head =
-                    self.backlog
-                        .expiring_head(level as u8, &self.config, &mut context.backlog());
-                let Some(head) = head.filter(|piece| piece.run.expires_at <= at) else {
-                    break;
-                };
-                *budget -= 1;
-                let piece = self
-                    .backlog
-                    .take_head(head, u64::MAX, &mut context.backlog());
-                self.dead_letter(piece, DeathReason::Expired, context, effects);
+        self.header_mut().timers.fired(timer);
+        match (&mut *self, timer) {
+            (Self::Work(queue), QueueTimer::MessageExpiry) => {
+                queue.drop_expired(at, budget, context, effects)
             }
+            (Self::Work(queue), QueueTimer::Delayed) => queue.release_due(at, budget, context),
+            (Self::Work(queue), QueueTimer::Retention) => queue.expire_history(budget, context),
+            (Self::Stream(stream), QueueTimer::MessageExpiry) => {
+                stream.drop_aged(at, budget, context)
+            }
+            (Self::Stream(stream), QueueTimer::Delayed) => stream.release_due(at, budget, context),
+            _ => {}
         }
+        self.dispatch(context, effects);
     }
 
-    /// Adds a run to the pending dead letters, or drops it if there is no dead-letter exchange. In a stream, only the lease ends.
-    pub fn dead_letter(
+    pub fn configure(
         &mut self,
-        piece: Piece,
-        reason: DeathReason,
+        config: Arc<QueueConfig>,
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        let count = u64::from(piece.run.count);
-        if self.is_stream() {
-            context.live.remove(piece.run.first, count);
-            return;
+        let old = std::mem::replace(&mut self.header_mut().config, config);
+        if let Self::Work(queue) = self {
+            queue.follow_config(&old, context);
         }
-        self.forget(&piece, context.store.get_mut());
-        *match reason {
-            DeathReason::Rejected => &mut context.totals.died_rejected,
-            DeathReason::Expired => &mut context.totals.died_expired,
-            DeathReason::MaxLen => &mut context.totals.died_max_len,
-            DeathReason::DeliveryLimit => &mut context.totals.died_delivery_limit,
-        } += count;
-        if !self.config.dead_letters {
-            context.live.remove(piece.run.first, count);
-            return;
+        let header = self.header_mut();
+        if header.config.deduplication.is_none() {
+            header.forget_deduplication_keys();
         }
-        let expired_at = match reason {
-            DeathReason::Expired => piece.run.expires_at.min(context.now),
-            _ => Millis(0),
-        };
-        for slot in 0..piece.run.count {
-            let position = piece.run.first.plus(slot);
-            let id = self.dead_letters.push(
-                position,
-                reason,
-                piece.run.size,
-                expired_at,
-                context.store.get_mut(),
-            );
-            effects.push(Effect::DeadLetter(DeadLetter {
-                queue: self.id,
-                id,
-                position,
-                reason,
-                expired_at,
-            }));
-        }
+        header.elect_active(context);
+        header.restart_expiry(context);
+        self.dispatch(context, effects);
     }
 
-    /// Returns an unsettled run from a consumer. It becomes visible again, is delayed, or is dead-lettered.
-    pub fn requeue(
-        &mut self,
-        piece: Piece,
-        failed: bool,
-        context: &mut QueueContext,
-        effects: &mut Effects,
-    ) {
-        self.requeue_unless_purged(piece, failed, false, context, effects);
-    }
-
-    /// Like [`Self::requeue`]. With `is_purged`, a message that would become ready is removed instead.
-    pub fn requeue_unless_purged(
-        &mut self,
-        mut piece: Piece,
-        failed: bool,
-        is_purged: bool,
-        context: &mut QueueContext,
-        effects: &mut Effects,
-    ) {
-        if self.is_stream() {
-            // The message stays in the stream. Only the lease's reference to its entry is released.
-            context
-                .live
-                .remove(piece.run.first, u64::from(piece.run.count));
-            return;
-        }
-        let send_state = std::mem::take(&mut piece.send_state);
-        if send_state != SendState::Sent {
-            if is_purged {
-                return self.discard(&piece, context);
-            }
-            // Other consumers may have received later messages, so these are out of order.
-            let competes = !self.config.single_active && !self.subscribers.attached().is_empty();
-            if piece.acquired == 0 && (competes || send_state == SendState::Uncertain) {
-                (piece.acquired, piece.is_uncounted) = (1, true);
-            }
-            return self.put_back_unsent(piece, context);
-        }
-        (piece.acquired, piece.is_uncounted) = (piece.counted_returns().saturating_add(1), false);
-        piece.failed = piece.failed.saturating_add(u32::from(failed));
-        let counted = if self.config.count_every_return {
-            piece.acquired
-        } else {
-            piece.failed
-        };
-        let limit = self.config.delivery_limit;
-        if (failed || self.config.count_every_return) && limit.is_some_and(|limit| counted > limit)
-        {
-            self.dead_letter(piece, DeathReason::DeliveryLimit, context, effects);
-            return;
-        }
-        while self.tracked.has_picked() && piece.run.count > 1 {
-            let one = piece.split(1);
-            self.delay_or_put_back(one, failed, is_purged, context);
-        }
-        self.delay_or_put_back(piece, failed, is_purged, context);
-    }
-
-    /// The last step of [`Self::requeue`]. A message that was picked before its due time is delayed again.
-    fn delay_or_put_back(
-        &mut self,
-        piece: Piece,
-        failed: bool,
-        is_purged: bool,
-        context: &mut QueueContext,
-    ) {
-        if let Some(due) = self.tracked.take_picked(piece.run.first)
-            && due > context.now
-        {
-            let is_postponed = !context.rules.include(OldRule::NoDeliveryLimits);
-            self.delay(
-                Piece {
-                    is_postponed,
-                    ..piece
-                },
-                due,
-                context,
-            );
-            return;
-        }
-        let retry = self
-            .config
-            .delayed_retry
-            .filter(|r| if failed { r.failed } else { r.returned });
-        if let Some(retry) = retry {
-            let span = retry
-                .min
-                .0
-                .saturating_mul(u64::from(piece.failed.max(1)))
-                .min(retry.max.0);
-            if span > 0 {
-                self.delay(
-                    Piece {
-                        is_postponed: false,
-                        ..piece
-                    },
-                    context.now.plus(Millis(span)),
-                    context,
-                );
-                return;
-            }
-        }
-        if is_purged {
-            self.discard(&piece, context);
-        } else {
-            self.put_back(piece, context);
-        }
-    }
-
-    /// The number and the size of the waiting messages that count towards the length limits.
-    pub fn limited_size(&self) -> (u64, u64) {
-        let (count, bytes) = self.backlog.regular_size();
-        (count + self.delayed.count(), bytes + self.delayed.bytes())
-    }
-
-    /// The number of ready messages, or 0 if none can be delivered.
-    pub fn deliverable(&mut self, context: &mut QueueContext) -> u64 {
-        if (self.backlog.is_sorted()
+    /// Returns whether `x-expires` has passed, and the queue may be deleted.
+    pub fn may_expire(&self, context: &QueueContext) -> bool {
+        // The dead letters of a deleted queue do not wait for a missing or full target.
+        let must_stay = self.config().at_least_once
             && self
-                .backlog
-                .next_head(&self.config, &mut context.backlog())
-                .is_none())
-            || self.allowance(context) == 0
-            || self.is_stopped()
-            || self.awaits_release(context)
-            || self.awaits_fetch(context)
-        {
-            return 0;
-        }
-        self.backlog.len()
+                .dead_letters()
+                .is_some_and(|letters| !letters.is_empty())
+            && !context.rules.include(OldRule::DeadLettersGoWithTheirQueue);
+        !must_stay && self.header().has_expired(context.now)
     }
 
-    /// Number of messages of `size` bytes that fit within the length limits. Pooled messages do not count, because clients may have them.
-    pub fn remaining_capacity(&self, size: u32) -> u64 {
-        let (own, others) = (self.limited_size(), self.others_size.unwrap_or_default());
-        let (mut length, mut bytes) = (own.0 + others.0, own.1 + others.1);
-        if self.config.at_least_once {
-            length += self.dead_letters.count();
-            bytes += self.dead_letters.bytes();
-        }
-        let count = self
-            .config
-            .max_length
-            .map_or(u64::MAX, |max| max.saturating_sub(length));
-        let by_bytes = self.config.max_length_bytes.map_or(u64::MAX, |max| {
-            if size == 0 && bytes <= max {
-                u64::MAX
-            } else {
-                max.saturating_sub(bytes) / u64::from(size.max(1))
+    /// Drops the waiting messages and the timers, and cancels the consumers. Returns the number of ready messages.
+    pub fn close(&mut self, context: &mut QueueContext, effects: &mut Effects) -> u64 {
+        let count = match self {
+            Self::Work(queue) => queue.drop_messages(context, effects),
+            Self::Stream(stream) => stream.drop_messages(context),
+            Self::Shard(shard) => {
+                shard
+                    .state
+                    .retained()
+                    .for_each(|topic| context.live.remove(topic.position, 1));
+                0
             }
-        });
-        count.min(by_bytes)
-    }
-
-    /// Makes sure that the timer fires at `at` or before.
-    pub fn arm(&mut self, timer: QueueTimer, at: Millis, context: &mut QueueContext) {
-        self.timers.arm(&mut context.deadlines, self.id, timer, at);
-    }
-
-    pub fn timer_fired(&mut self, timer: QueueTimer) {
-        self.timers.fired(timer);
-    }
-
-    /// Returns the armed timers.
-    pub fn deadlines(&self) -> impl Iterator<Item = (Millis, Timer)> {
-        let recall = self
-            .recalls
-            .awaited()
-            .map(|(_, until)| (until, Timer::Recall(self.id)));
-        let pools = self
-            .pools
-            .deadlines()
-            .map(|at| (at, Timer::PoolRecall(self.id)));
-        self.timers.deadlines(self.id).chain(recall).chain(pools)
+        };
+        for (at, timer) in self.deadlines() {
+            context.deadlines.remove(at, timer);
+        }
+        let header = self.header_mut();
+        for mut cache in header
+            .exchange_caches
+            .take()
+            .into_iter()
+            .flat_map(|caches| caches.by_id.into_values())
+        {
+            cache.clear(context.store.get_mut());
+        }
+        let attached = header.subscribers.attached();
+        context.totals.queues -= 1;
+        context.totals.consumers -= attached.len() as u64;
+        header
+            .unsettled
+            .remove(header.unsettled, context.totals.of_unsettled());
+        effects.extend(attached.iter().map(|id| Effect::Cancelled(*id)));
+        if let Self::Work(queue) = self {
+            queue.cancel_readers(effects);
+        }
+        count
     }
 }

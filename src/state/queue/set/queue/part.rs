@@ -1,69 +1,17 @@
-//! A queue's state during a [move](crate::set::model::part).
+//! The commands of a [move](crate::set::model::part), for a queue of any kind.
 
 use super::Queue;
 use super::context::QueueContext;
-use super::lifecycle::Abandonment;
-use super::transfer_history::TransferHistory;
+use super::expiry::Abandonment;
 use crate::set::consumers::Consumer;
 use crate::set::deduplication::ForwardedMessages;
-use crate::set::model::LateReason;
-use crate::set::model::{ConsumerChannel, Effects, Overflow, PartChange, PartStatus, Reply};
-use leveret_base::{ConsumerId, Position, fields};
-
-/// The replicated flags of a queue partition.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PartFlags {
-    /// The epoch of the last change applied.
-    epoch: u64,
-    sealed: bool,
-    held: bool,
-    /// The queue was moved here from another broker set.
-    moved_in: bool,
-}
-
-fields!(PartFlags {
-    epoch,
-    sealed,
-    held,
-    moved_in
-});
-
-impl PartFlags {
-    fn hold(&mut self) {
-        (self.sealed, self.held, self.moved_in) = (false, true, true);
-    }
-
-    pub fn epoch(self) -> u64 {
-        self.epoch
-    }
-
-    pub fn is_sealed(self) -> bool {
-        self.sealed
-    }
-
-    pub fn is_held(self) -> bool {
-        self.held
-    }
-
-    pub fn has_moved_in(self) -> bool {
-        self.moved_in
-    }
-}
+use crate::set::model::{
+    ConsumerChannel, Effects, LateReason, Overflow, PartChange, PartStatus, PartSurvey, Reply,
+    partition_of_group,
+};
+use leveret_base::{Position, SetId};
 
 impl Queue {
-    /// Refuses the delayed commands of this epoch and of earlier ones from now on.
-    pub fn end_epoch(&mut self, epoch: u64) {
-        self.part.epoch = self.part.epoch.max(epoch.saturating_add(1));
-    }
-
-    pub fn transfer_history(&self) -> Option<&TransferHistory> {
-        self.transfer_history.as_deref()
-    }
-
-    pub fn transfer_history_mut(&mut self) -> &mut TransferHistory {
-        self.transfer_history.get_or_insert_default()
-    }
-
     /// `next_entry` is the first position after the current entry.
     pub fn change_part(
         &mut self,
@@ -73,7 +21,8 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) -> Reply {
-        if epoch < self.part.epoch {
+        let header = self.header_mut();
+        if epoch < header.part.epoch() {
             return Reply::Late(LateReason::StaleEpoch);
         }
         match change {
@@ -82,45 +31,45 @@ impl Queue {
                 if status.undelivered + status.leased > 0 {
                     return Reply::NotEmpty;
                 }
-                self.part.hold();
+                self.header_mut().part.hold();
             }
             PartChange::HoldNew => {
-                if !self.add_hold(epoch, next_entry) {
+                if !header.part.add_hold(epoch, next_entry) {
                     return Reply::NotEmpty;
                 }
-                self.part.hold();
             }
-            PartChange::Import(entries) if self.config.deduplication.is_some() => {
-                let window = self.deduplication.get_or_insert_default();
-                for entry in &entries {
-                    window.import(entry, context.now);
-                }
-            }
-            PartChange::Import(_) => {}
+            PartChange::Import(entries) => header.import_window(&entries, context.now),
             PartChange::ImportForwarded(entries) => {
-                forwarded.import(self.id, &entries, context.now)
+                forwarded.import(header.id, &entries, context.now)
             }
             PartChange::CountOthers { size } => self.count_others(size, context, effects),
             PartChange::Release { active } => self.release_holds(u64::MAX, active, context),
             PartChange::ReleaseUpTo { hold, active } => self.release_holds(hold, active, context),
-            PartChange::AwaitGroups(groups) => self.await_groups(groups),
-            PartChange::Abandon if self.abandonment == Some(Abandonment::NeverUsed) => {
-                self.abandon(Abandonment::ByClient)
+            PartChange::AwaitGroups(groups) => {
+                if let Some(queue) = self.as_work_mut()
+                    && queue.backlog().has_groups()
+                    && queue.header.part.await_groups(groups)
+                {
+                    queue.follow_awaited_groups();
+                }
+            }
+            PartChange::Abandon if header.abandonment == Some(Abandonment::NeverUsed) => {
+                header.abandon(Abandonment::ByClient)
             }
             PartChange::Abandon => {}
             PartChange::ExportKeys(from) => {
-                return Reply::Keys(Box::new(self.export_keys(from, context.now)));
+                return Reply::Keys(Box::new(header.export_keys(from, context.now)));
             }
             PartChange::ImportKeys { keys, is_partial } => {
-                self.import_keys(&keys, is_partial, context.now)
+                header.import_keys(&keys, is_partial, context.now)
             }
             PartChange::Survey { set, active } => {
                 return Reply::Survey(Box::new(self.survey(set, &active, context)));
             }
-            PartChange::Seal => self.part.sealed = true,
-            PartChange::Open => self.part.sealed = false,
+            PartChange::Seal => header.part.set_sealed(true),
+            PartChange::Open => header.part.set_sealed(false),
         }
-        self.part.epoch = epoch;
+        self.header_mut().part.enter_epoch(epoch);
         self.dispatch(context, effects);
         Reply::Part(self.part_status(context))
     }
@@ -129,16 +78,19 @@ impl Queue {
         &mut self,
         hold: u64,
         active: Option<ConsumerChannel>,
-        context: &mut QueueContext,
+        context: &QueueContext,
     ) {
-        let Some(is_still_held) = self.remove_holds(hold) else {
+        let header = self.header_mut();
+        if !header.part.release(hold) {
             return;
-        };
-        self.part.held = is_still_held;
-        self.others_size.take_if(|_| !is_still_held);
-        if let Some(id) = active.and_then(|active| self.consumer_on(active, context)) {
-            self.subscribers.activate(id);
-            self.elect_active(context);
+        }
+        if let Some(channel) = active {
+            header.activate_consumer_on(channel, context);
+        }
+        if let Self::Work(queue) = self
+            && queue.header.part.has_had_start()
+        {
+            queue.follow_awaited_groups();
         }
     }
 
@@ -148,46 +100,78 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        let drops_head = self.config.overflow == Overflow::DropHead;
-        self.others_size = (self.part.held && !drops_head).then_some(size);
-        if drops_head
-            && !(self.is_stream() || self.is_rescued || context.unfinished.requeues_to(self.id))
+        let drops_head = self.config().overflow == Overflow::DropHead;
+        self.header_mut()
+            .part
+            .count_others((!drops_head).then_some(size));
+        if let Self::Work(queue) = self
+            && queue.may_drop_head(context)
         {
-            self.drop_overflow(context.step_runs(), size, context, effects);
+            queue.drop_overflow(context.step_runs(), size, context, effects);
         }
     }
 
     pub fn part_status(&self, context: &QueueContext) -> PartStatus {
-        let holders = self.holders.iter();
-        let holders = holders.filter_map(|id| context.consumers.get(id));
+        let (header, stats) = (self.header(), self.stats());
         let (mut ahead, mut unwritten) = (0, 0);
-        for consumer in holders {
+        for consumer in header
+            .holders
+            .iter()
+            .filter_map(|id| context.consumers.get(id))
+        {
             ahead += consumer.leased_ahead();
-            let runs = consumer.in_flight.iter();
-            unwritten += runs.map(|piece| u64::from(piece.run.count)).sum::<u64>();
+            unwritten += consumer.in_flight.messages();
         }
-        let active = self
-            .subscribers
-            .active()
-            .filter(|_| self.config.single_active);
+        let active = stats.active.filter(|_| header.config.single_active);
         let active = active.and_then(|id| context.consumers.get(&id));
         PartStatus {
-            sealed: self.part.sealed,
-            held: self.part.held,
-            undelivered: self.backlog.len() + self.pooled() + ahead,
-            leased: self.unsettled.count() + unwritten,
-            delayed: self.delayed.count(),
-            dead_letters: self.dead_letters.count(),
-            retained: self.backlog.retained_count(),
+            sealed: header.part.is_sealed(),
+            held: header.part.is_held(),
+            undelivered: stats.ready + ahead,
+            leased: stats.unsettled + unwritten,
+            delayed: stats.delayed,
+            dead_letters: stats.dead_letters,
+            retained: stats.retained,
             active: active.and_then(Consumer::channel_key),
-            pause: self.config.pause,
+            pause: header.config.pause,
         }
     }
 
-    fn consumer_on(&self, channel: ConsumerChannel, context: &QueueContext) -> Option<ConsumerId> {
-        self.subscribers.attached().iter().copied().find(|id| {
-            let consumer = context.consumers.get(id);
-            consumer.is_some_and(|consumer| consumer.channel_key() == Some(channel))
-        })
+    fn survey(&mut self, set: SetId, active: &[SetId], context: &mut QueueContext) -> PartSurvey {
+        let (header, status) = (self.header(), self.part_status(context));
+        let end = header.part.released_until();
+        let mut survey = PartSurvey {
+            status,
+            first_hold: header.part.first_hold().map(|(id, _)| id),
+            has_later_hold: header.part.hold_count() > 1,
+            last_release: header.part.last_release(),
+            has_delayed: self
+                .delayed()
+                .is_some_and(|delayed| delayed.has_any_before(end)),
+            has_undelivered: false,
+            size: (0, 0),
+            stream_end: 0,
+            handover: header
+                .transfer_history()
+                .map_or(0, |history| history.departure_from(set)),
+            leaving_groups: (active.contains(&set) && !status.held).then(Vec::new),
+        };
+        match self {
+            Self::Work(queue) => {
+                survey.has_undelivered =
+                    status.undelivered > queue.backlog().len() || queue.has_released(context);
+                survey.size = queue.limited_size();
+                let is_leaving = |group| partition_of_group(group, active) != Some(set);
+                survey.leaving_groups = survey
+                    .leaving_groups
+                    .or_else(|| queue.leaving_groups(end, is_leaving, context));
+            }
+            Self::Stream(stream) => {
+                (survey.size, survey.stream_end) =
+                    (stream.waiting_size(), stream.index().next_offset())
+            }
+            Self::Shard(_) => {}
+        }
+        survey
     }
 }

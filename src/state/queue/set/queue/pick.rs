@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::Queue;
 use super::context::QueueContext;
+use super::work::WorkQueue;
 use crate::set::backlog::{History, ReadyIndex};
 use crate::set::index::{NEVER, PageContext, Piece, Run, SortedRuns};
 use leveret_base::{Millis, Position};
@@ -160,7 +160,7 @@ impl Search<'_> {
     }
 }
 
-impl Queue {
+impl WorkQueue {
     /// Gives a leased message a due time, like one that was picked while it was delayed.
     pub fn delay_requeue(&mut self, position: Position, due: leveret_base::Millis) {
         self.tracked.mark_picked(position, due);

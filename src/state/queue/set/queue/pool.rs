@@ -20,14 +20,15 @@ mod admission;
 mod table;
 
 pub(crate) use self::table::{Pool, QueuePools};
-use super::Queue;
+
 use super::context::QueueContext;
+use super::work::WorkQueue;
 use crate::set::consumers::Consumer;
 use crate::set::index::Timer;
 use crate::set::model::{Credit, Effect, Effects, OldRule};
 use leveret_base::{ConsumerId, Millis, PipeId, limits};
 
-impl Queue {
+impl WorkQueue {
     pub fn open_pool(
         &mut self,
         pipe: PipeId,
@@ -44,11 +45,12 @@ impl Queue {
             context.consumers.values().map(|one| one.next_no).max()
         } else {
             let known = self
+                .header
                 .holders
                 .iter()
                 .filter_map(|id| context.consumers.get(id));
             known
-                .filter(|one| one.queue == self.id && !one.read_only)
+                .filter(|one| one.queue == self.header.id && !one.read_only)
                 .map(|one| one.next_no)
                 .max()
         };
@@ -85,7 +87,7 @@ impl Queue {
         let first = no;
         let is_valid = context.consumers.get(&id).is_some_and(|one| {
             let takes_leases = one.is_get_holder() || !(one.no_ack || one.read_only);
-            one.queue == self.id && one.next_no <= no && takes_leases && !one.is_closed()
+            one.queue == self.header.id && one.next_no <= no && takes_leases && !one.is_closed()
         });
         while count > 0
             && let Some(pool) = self.pools.of(pipe).filter(|pool| pool.first_no() == no)
@@ -96,8 +98,8 @@ impl Queue {
                 consumer.next_no = no;
                 if consumer.is_get_holder() {
                     consumer.no_ack = no_ack;
-                    self.touch(context);
-                    self.count_get(no_ack, context);
+                    self.header.touch(context);
+                    self.header.count_get(no_ack, context);
                 } else {
                     self.count_acknowledged_deliveries(piece.run.count.into(), context);
                 }
@@ -119,7 +121,7 @@ impl Queue {
             // The pool was closed first. The client holds this number, so it must not be used again.
             holder.next_no = no.saturating_add(1);
             if !context.rules.include(OldRule::OnePoolForPlainQueues) {
-                self.add_holder(id);
+                self.header.add_holder(id);
             }
         }
     }
@@ -144,7 +146,7 @@ impl Queue {
                 self.backlog.take(level, max, &mut context.backlog())
             } else {
                 self.backlog
-                    .take_next(level, max, &self.config, &mut context.backlog())
+                    .take_next(level, max, &self.header.config, &mut context.backlog())
             };
             let Some(piece) = piece else { return };
             let pool = &mut self.pools.all[at];
@@ -162,12 +164,13 @@ impl Queue {
         for at in 0..self.pools.all.len() {
             let (pipe, room) = (
                 self.pools.all[at].pipe,
-                self.pools.all[at].room(&self.config, context.now),
+                self.pools.all[at].room(&self.header.config, context.now),
             );
             if room > 0
                 && self
+                    .header
                     .subscribers
-                    .next_with_capacity(&self.config, |_, one| one.pipe == pipe, context)
+                    .next_with_capacity(&self.header.config, |_, one| one.pipe == pipe, context)
                     .is_none()
             {
                 let filled = |at: &usize| {
@@ -200,7 +203,7 @@ impl Queue {
         effects: &mut Effects,
     ) {
         if self.pools.is_empty()
-            || !self.subscribers.attached().is_empty()
+            || !self.header.subscribers.attached().is_empty()
             || context.rules.include(OldRule::OnePoolForPlainQueues)
         {
             return;
@@ -209,7 +212,7 @@ impl Queue {
             && self
                 .pools
                 .messages()
-                .any(|piece| piece.level < self.config.level_of(priority));
+                .any(|piece| piece.level < self.header.config.level_of(priority));
         if outranks || self.is_near_length_limit() {
             self.recall_pools(|_| true, context, effects);
         }
@@ -237,7 +240,7 @@ impl Queue {
         if !context.rules.include(OldRule::OnePoolForPlainQueues) {
             self.pools.record_get(
                 (holder, pipe.node),
-                self.pools.withhold_all() && !self.is_stopped(),
+                self.pools.withhold_all() && !self.header.is_stopped(),
                 now,
             );
         }
@@ -265,7 +268,9 @@ impl Queue {
             let until = *pool
                 .recalled
                 .insert(context.now.plus(Millis(limits::RECALL_WAIT_MS)));
-            context.deadlines.insert(until, Timer::PoolRecall(self.id));
+            context
+                .deadlines
+                .insert(until, Timer::PoolRecall(self.header.id));
             effects.push(Effect::Recalled(pool.id));
         }
     }
@@ -322,7 +327,9 @@ impl Queue {
                 .recalled
                 .filter(|until| self.pools.deadlines().all(|other| other != *until))
             {
-                context.deadlines.remove(until, Timer::PoolRecall(self.id));
+                context
+                    .deadlines
+                    .remove(until, Timer::PoolRecall(self.header.id));
             }
             effects.push(Effect::Cancelled(pool.id));
             // Clients may hold pooled numbers whose claims have not arrived.
@@ -332,7 +339,7 @@ impl Queue {
                     && (is_old
                         || (one.pipe == pool.pipe && matches!(one.credit, Credit::Prefetch(_))))
             };
-            for id in self.subscribers.attached() {
+            for id in self.header.subscribers.attached() {
                 if let Some(consumer) = context.consumers.get_mut(id).filter(may_hold) {
                     consumer.next_no = consumer.next_no.max(pool.next_no);
                 }

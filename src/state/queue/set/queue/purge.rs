@@ -1,20 +1,18 @@
 //! Removes a queue's waiting messages for a [purge](crate::set::machine::purge) or a deletion. The messages in pages are left to
 //! the [garbage](crate::set::index::Garbage).
 
-use super::Queue;
 use super::context::QueueContext;
 use super::timers::QueueTimer;
+use super::tracked::TrackedMessages;
+use super::work::WorkQueue;
 use crate::set::index::SortedRuns;
+use crate::set::model::Effects;
 
-impl Queue {
+impl WorkQueue {
     /// Removes all ready messages.
     pub fn purge(&mut self, context: &mut QueueContext) -> u64 {
         let count = self.backlog.len();
-        if let Some(stream) = &mut self.stream {
-            let live = &mut context.live;
-            let pages = stream.drain(|run| live.remove(run.first, u64::from(run.count)));
-            context.garbage.add_pages(pages);
-        }
+
         for returned in self.backlog.purge(&mut context.backlog()) {
             self.release(&returned, context);
         }
@@ -28,8 +26,21 @@ impl Queue {
         self.recount_leases(context);
         self.clear_keys(context.store.get_mut());
         self.release(delayed.runs(), context);
-        self.timers
-            .disarm(&mut context.deadlines, self.id, QueueTimer::Delayed);
+        self.header
+            .timers
+            .disarm(&mut context.deadlines, self.header.id, QueueTimer::Delayed);
+    }
+
+    /// Drops all waiting messages of a queue that is being deleted. Returns the number of ready ones.
+    pub fn drop_messages(&mut self, context: &mut QueueContext, effects: &mut Effects) -> u64 {
+        let pooled = self.discard_pools(context, effects);
+        self.tracked = TrackedMessages::default();
+        self.clear_keys(context.store.get_mut());
+        let count = pooled + self.purge(context);
+        self.discard_history(context);
+        self.purge_delayed(context);
+        self.backlog.convert_buckets(None, &mut context.backlog());
+        count
     }
 
     fn release(&mut self, runs: &SortedRuns, context: &mut QueueContext) {

@@ -1,13 +1,13 @@
 //! A queue's side of [leasing ahead](crate::set::machine::legacy::read_ahead).
 
-use super::Queue;
 use super::context::QueueContext;
+use super::work::WorkQueue;
 use crate::set::consumers::Consumer;
 use crate::set::index::{Piece, Timer};
 use crate::set::model::Effects;
 use leveret_base::{ConsumerId, Millis, limits};
 
-impl Queue {
+impl WorkQueue {
     /// Takes back a recalled run that no client has seen.
     pub fn put_back_unsent(&mut self, piece: Piece, context: &mut QueueContext) {
         self.recalls.add_unsent(piece.run.count.into());
@@ -30,7 +30,9 @@ impl Queue {
         {
             let until = context.now.plus(Millis(limits::RECALL_WAIT_MS));
             self.recalls.wait_for(id, until);
-            context.deadlines.insert(until, Timer::Recall(self.id));
+            context
+                .deadlines
+                .insert(until, Timer::Recall(self.header.id));
         }
     }
 
@@ -45,7 +47,7 @@ impl Queue {
 
     /// The only consumer that currently gets messages, if there is exactly one.
     pub fn sole_consumer(&self) -> Option<ConsumerId> {
-        self.subscribers.sole(&self.config)
+        self.header.subscribers.sole(&self.header.config)
     }
 
     /// Leases the remaining ready messages to the sole consumer, up to its read-ahead limit.
@@ -56,7 +58,8 @@ impl Queue {
     ) {
         while !self.backlog.is_empty()
             && self.recalls.awaited().is_none()
-            && !self.is_paused_or_held()
+            && !self.header.part.is_held()
+            && self.delivery_wait(context).is_none()
             && self.limiter.is_none()
             && let Some(id) = self.sole_consumer()
             && let capacity = context
@@ -65,10 +68,10 @@ impl Queue {
                 .map_or(0, Consumer::read_ahead_capacity)
             && capacity > 0
             && let Some(level) = self.next_priority(context, effects)
-            && self.config.allows_reserving(level)
+            && self.header.config.allows_reserving(level)
             && let Some(piece) =
                 self.backlog
-                    .take_next(level, capacity, &self.config, &mut context.backlog())
+                    .take_next(level, capacity, &self.header.config, &mut context.backlog())
         {
             self.deliver(id, piece, None, context, effects);
         }

@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Queue;
 use super::context::QueueContext;
+use super::work::WorkQueue;
 use crate::set::index::{NEVER, OffsetRun, Piece, Run};
 use crate::set::model::{Credit, Effects, StreamStart};
 use leveret_base::{ConsumerId, Millis, fields};
@@ -60,7 +60,7 @@ impl HistoryReaders {
     }
 }
 
-impl Queue {
+impl WorkQueue {
     pub fn remove_reader(&mut self, id: ConsumerId) {
         self.readers.remove(id);
     }
@@ -130,7 +130,7 @@ impl Queue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {
-        while !self.config.pause.is_paused()
+        while !self.header.config.pause.is_paused()
             && let Some(id) = self.readers.runnable.pop_first()
         {
             self.dispatch_to_reader(id, context, effects);

@@ -1,14 +1,15 @@
 //! A queue's side of [receiving over HTTP](crate::set::machine::receive).
 
-use super::Queue;
 use super::context::QueueContext;
+use super::deliver::DeliveryWait;
 use super::waiting_nodes::WaitingNodes;
+use super::work::WorkQueue;
 use crate::set::consumers::Consumer;
 use crate::set::index::Piece;
 use crate::set::model::{DeathReason, Effects, ReceiveOptions, ReceivedRun};
 use leveret_base::{ConsumerId, Millis, Position, limits};
 
-impl Queue {
+impl WorkQueue {
     /// Leases the next messages to `holder`. Also returns whether there were more messages to drop first than one step allows.
     pub fn receive(
         &mut self,
@@ -38,11 +39,10 @@ impl Queue {
         effects: &mut Effects,
     ) -> (Vec<ReceivedRun>, bool) {
         let mut runs = Vec::new();
-        if self.is_stopped() {
-            return (runs, false);
-        }
-        if context.unfinished.requeues_to(self.id) {
-            return (runs, true);
+        match self.delivery_wait(context) {
+            Some(DeliveryWait::Stopped) => return (runs, false),
+            Some(DeliveryWait::Requeue) => return (runs, true),
+            Some(DeliveryWait::Recall) | None => {}
         }
         let credit = context
             .consumers
@@ -61,7 +61,7 @@ impl Queue {
             let Some(head) = self.backlog.head(level, &mut context.backlog()) else {
                 break;
             };
-            let limit = self.config.receive_limit;
+            let limit = self.header.config.receive_limit;
             if remaining > 0 && limit.is_some_and(|limit| head.receives >= limit) {
                 if budget == 0 {
                     let unfinished = runs.is_empty();
@@ -81,7 +81,7 @@ impl Queue {
             let Some(mut piece) = self.backlog.take_next(
                 level,
                 remaining.min(fits),
-                &self.config,
+                &self.header.config,
                 &mut context.backlog(),
             ) else {
                 break;
@@ -96,7 +96,7 @@ impl Queue {
             piece.receives = piece.receives.saturating_add(1);
             let count = u64::from(piece.run.count);
             context.totals.got_manual += count;
-            self.counters.got += count;
+            self.header.counters.got += count;
             runs.push(ReceivedRun {
                 delivery: self.lease(holder, piece, context),
                 receives: piece.receives,
@@ -117,7 +117,7 @@ impl Queue {
         let Some(piece) = piece else { return };
         self.forget(&piece, context.store.get_mut());
         context.totals.acked += 1;
-        self.counters.acked += 1;
+        self.header.counters.acked += 1;
         context.live.remove(position, 1);
     }
 }

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::Queue;
 use super::context::QueueContext;
-use super::stream_rules::retention_slack;
-use super::timers::QueueTimer;
+use super::timers::{QueueTimer, retention_slack};
+use super::work::WorkQueue;
 use crate::set::index::{PageContext, Piece};
 use crate::set::model::{OldRule, Reply, Rewind, Rules};
 use leveret_base::Millis;
 
-impl Queue {
+impl WorkQueue {
     pub fn rewind(&mut self, to: Rewind, dry_run: bool, context: &mut QueueContext) -> Reply {
         let outstanding =
             self.outstanding(&context.consumers, context.rules, context.store.get_mut());
@@ -20,17 +19,17 @@ impl Queue {
 
     /// Retains a run that becomes visible for the first time.
     pub(super) fn retain_run(&mut self, piece: &mut Piece, context: &mut QueueContext) {
-        let Some(retain) = self.config.retain.filter(|_| !self.is_stream()) else {
+        let Some(retain) = self.header.config.retain else {
             return;
         };
         self.backlog.retain(piece, &mut context.backlog());
         self.readers.wake();
-        if self.timers.due(QueueTimer::Retention).is_none() {
+        if self.header.timers.due(QueueTimer::Retention).is_none() {
             let at = context
                 .now
                 .plus(retain.rewind)
                 .plus(retention_slack(retain.rewind));
-            self.arm(QueueTimer::Retention, at, context);
+            self.header.arm(QueueTimer::Retention, at, context);
         }
     }
 
@@ -48,10 +47,18 @@ impl Queue {
                 runs.insert(piece.history_offset, (piece.run.count, piece.run.size));
             }
         };
-        for consumer in self.holders.iter().filter_map(|id| consumers.get(id)) {
-            let own = consumer.leases.all().filter(|(_, l)| l.queue == self.id);
+        for consumer in self
+            .header
+            .holders
+            .iter()
+            .filter_map(|id| consumers.get(id))
+        {
+            let own = consumer
+                .leases
+                .all()
+                .filter(|(_, l)| l.queue == self.header.id);
             own.for_each(|(_, lease)| add(&lease.piece));
-            if consumer.queue == self.id {
+            if consumer.queue == self.header.id {
                 consumer.in_flight.iter().for_each(&mut add);
             }
         }
@@ -70,7 +77,7 @@ impl Queue {
 
     /// Drops up to `budget` retained runs that are older than `x-rewind`.
     pub fn expire_history(&mut self, budget: &mut usize, context: &mut QueueContext) {
-        if let Some(retain) = self.config.retain {
+        if let Some(retain) = self.header.config.retain {
             self.backlog
                 .expire_history(retain, budget, &mut context.backlog());
             self.arm_retention_timer(*budget == 0, context);
@@ -79,7 +86,8 @@ impl Queue {
 
     /// Arms the timer for the expiry of the oldest retained message.
     pub(super) fn arm_retention_timer(&mut self, unfinished: bool, context: &mut QueueContext) {
-        let Some((retain, oldest)) = self.config.retain.zip(self.backlog.retained_since()) else {
+        let Some((retain, oldest)) = self.header.config.retain.zip(self.backlog.retained_since())
+        else {
             return;
         };
         let at = if unfinished {
@@ -91,13 +99,16 @@ impl Queue {
                 .max(context.now)
                 .plus(retention_slack(retain.rewind))
         };
-        self.arm(QueueTimer::Retention, at, context);
+        self.header.arm(QueueTimer::Retention, at, context);
     }
 
     /// Stops retaining messages.
     pub fn discard_history(&mut self, context: &mut QueueContext) {
         self.backlog.discard_history(&mut context.backlog());
-        self.timers
-            .disarm(&mut context.deadlines, self.id, QueueTimer::Retention);
+        self.header.timers.disarm(
+            &mut context.deadlines,
+            self.header.id,
+            QueueTimer::Retention,
+        );
     }
 }

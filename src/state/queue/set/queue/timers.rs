@@ -5,6 +5,11 @@
 use crate::set::index::{Deadlines, Timer};
 use leveret_base::{Millis, QueueId, fields};
 
+/// How long a message may outlive its maximum age, so that retention on a busy queue does not run for every message.
+pub(crate) fn retention_slack(age: Millis) -> Millis {
+    Millis((age.0 / 64).clamp(50, 10_000))
+}
+
 /// One of a queue's timers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum QueueTimer {

@@ -222,10 +222,7 @@ fn long_history_is_paged_out_and_rewinds_in_one_step() {
         assert_eq!(applied, Applied::Done);
     }
     set.run(Command::Purge { queue: Q });
-    let history = set.machine.queues[&Q].backlog().levels()[0]
-        .history
-        .as_ref()
-        .unwrap();
+    let history = set.machine.queues[&Q].levels()[0].history.as_ref().unwrap();
     assert!(
         history.retained.pages().len() >= 10,
         "{}",

@@ -487,13 +487,7 @@ fn long_queue_is_paged_out_and_delivered_in_order() {
         set.machine
             .apply(source, Command::Enqueue(run), &mut Vec::new());
     }
-    assert!(
-        set.machine.queues[&Q].backlog().levels()[0]
-            .ready
-            .middle
-            .len()
-            >= 2
-    );
+    assert!(set.machine.queues[&Q].levels()[0].ready.middle.len() >= 2);
     assert_eq!(set.machine.live_runs(5000, 5004).len(), 5);
     let all = set.consume(1, 30_000);
     let indexes: Vec<u64> = delivered(&all).iter().map(|d| d.2.0).collect();

@@ -29,6 +29,7 @@ impl SetMachine {
             self.deleted.clear();
             self.queues
                 .values_mut()
+                .filter_map(|queue| queue.as_work_mut())
                 .for_each(|queue| queue.restart_skipping(&mut self.context));
             // A pool's delivery numbers now start above those of its queue's holders.
             for (id, holder) in self
@@ -39,7 +40,7 @@ impl SetMachine {
             {
                 self.queues
                     .entry(holder.queue)
-                    .and_modify(|queue| queue.add_holder(*id));
+                    .and_modify(|queue| queue.header_mut().add_holder(*id));
             }
             // The next entry checks the budget.
             self.context.store.get_mut().growth = u64::from(u32::MAX);

@@ -13,6 +13,7 @@
 
 use crate::set::consumers::{Consumer, TakenLeases};
 use crate::set::machine::SetMachine;
+use crate::set::machine::{work_queue, work_queue_mut};
 use crate::set::model::{Effect, Effects};
 use leveret_base::{ConsumerId, QueueId, limits};
 
@@ -44,7 +45,7 @@ impl SetMachine {
             .get(&id)
             .map(|consumer| consumer.queue);
         let awaited = queue
-            .and_then(|queue| self.queues.get(&queue))
+            .and_then(|queue| work_queue(&self.queues, queue))
             .is_some_and(|queue| {
                 queue.awaits_recall(&self.context)
                     && queue
@@ -62,21 +63,23 @@ impl SetMachine {
         self.track_returned(id, &taken);
         self.end_leases(id, &taken, effects, |queue, piece, context, effects| {
             let competes = queue
+                .header()
                 .subscribers()
                 .attached()
                 .iter()
                 .any(|other| *other != id);
-            if competes && !queue.config().single_active && !awaited {
-                // Another consumer may have received later messages, so these are out of order.
-                return queue.requeue(piece, false, context, effects);
+            // If another consumer may have received later messages, these are out of order.
+            let is_in_order = !competes || queue.config().single_active || awaited;
+            match queue.as_work_mut() {
+                Some(queue) if is_in_order => queue.put_back_unsent(piece, context),
+                _ => queue.requeue(piece, false, context, effects),
             }
-            queue.put_back_unsent(piece, context);
         });
     }
 
     /// Ends the wait for read-ahead messages. A consumer that still has some gets no more until its node requests read-ahead again.
     pub(crate) fn end_contention(&mut self, id: QueueId, effects: &mut Effects) {
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = work_queue_mut(&mut self.queues, id) else {
             return;
         };
         if let Some(consumer) = queue.end_contention()

@@ -162,9 +162,11 @@ impl Arrival {
                 .entries
                 .first()
                 .map_or(index, |(_, first)| *first);
-            queue
-                .transfer_history_mut()
-                .record_arrival(step.source, *handover, first_index);
+            queue.header_mut().transfer_history_mut().record_arrival(
+                step.source,
+                *handover,
+                first_index,
+            );
             self.frozen = Some(frozen);
         }
         Ok(())

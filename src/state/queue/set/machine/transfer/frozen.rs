@@ -67,11 +67,7 @@ impl FrozenQueue {
 
     /// Returns the messages that a page lists, although they are not live.
     pub(super) fn paged_tombstones(&self) -> impl Iterator<Item = Position> {
-        let levels = self
-            .state
-            .queues
-            .values()
-            .flat_map(|queue| queue.backlog().levels());
+        let levels = self.state.queues.values().flat_map(|queue| queue.levels());
         let sorted = self
             .state
             .queues
@@ -112,10 +108,12 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;
         };
-        if handover < queue.part().epoch() {
+        if handover < queue.header().part().epoch() {
             return Reply::Late(LateReason::StaleEpoch);
         }
-        queue.recall_pools(|_| true, &mut self.context, effects);
+        if let Some(queue) = queue.as_work_mut() {
+            queue.recall_pools(|_| true, &mut self.context, effects);
+        }
         let must_stay = |(holder, one): (_, &Consumer)| {
             let is_own = one.queue == id;
             // The get holders of early releases served several queues.
@@ -127,10 +125,12 @@ impl SetMachine {
                         .any(|(_, lease)| (lease.queue == id) != is_own)
             };
             (is_own && one.session.is_some() && absent.contains(&one.pipe.node))
-                || ((is_own || queue.holders().contains(holder)) && is_shared())
+                || ((is_own || queue.header().holders().contains(holder)) && is_shared())
         };
-        let is_busy = !queue.pools().is_empty()
-            || queue.is_rescued()
+        let is_busy = queue
+            .as_work()
+            .is_some_and(|queue| !queue.pools().is_empty())
+            || queue.header().is_rescued()
             || self.context.unfinished.has_queue(id);
         if is_busy || self.context.consumers.iter().any(must_stay) {
             return Reply::InUse;
@@ -177,10 +177,10 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;
         };
-        queue.end_epoch(handover);
+        queue.header_mut().end_epoch(handover);
         if has_waited && queue.config().expires.is_some() {
             // No client could use the queue while it was frozen.
-            queue.restart_expiry(&mut self.context);
+            queue.header_mut().restart_expiry(&mut self.context);
         }
         Reply::Done
     }

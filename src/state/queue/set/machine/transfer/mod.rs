@@ -22,6 +22,7 @@ pub use self::arrival::{CopyProgress, TransferStep};
 use self::frozen::FrozenQueue;
 pub use self::plan::TransferPlan;
 use super::SetMachine;
+use super::work_queue_mut;
 use crate::set::consumers::receiver_of;
 use crate::set::model::{Command, Effect, Effects, Reply, Source, TransferAction};
 use leveret_base::{ConsumerId, QueueId, fields};
@@ -156,7 +157,7 @@ impl SetMachine {
                 .into_iter()
                 .filter_map(|run| run.from_no(first));
             effects.extend(unsent.map(Effect::Deliver));
-        } else if let Some(queue) = self.queues.get_mut(&consumer.queue) {
+        } else if let Some(queue) = work_queue_mut(&mut self.queues, consumer.queue) {
             queue.move_reader_back(id, first, &mut self.context);
             queue.dispatch(&mut self.context, effects);
         }

@@ -132,7 +132,6 @@ impl SetMachine {
         // A removed message needs a slot for as long as it is part of a run.
         let range = Position::new(first, 0)..Position::new(last + 1, 0);
         let removed = queue
-            .backlog()
             .levels()
             .iter()
             .flat_map(|level| level.ready.tombstones.range(range.clone()));

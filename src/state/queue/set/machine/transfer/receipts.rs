@@ -2,20 +2,19 @@
 
 use crate::set::consumers::{queue_of, receiver_of};
 use crate::set::machine::SetMachine;
+use crate::set::machine::work_queue_mut;
 use crate::set::model::{DeadLetter, ReceiptClaim};
 use crate::set::queue::EarlierReceipt;
 use leveret_base::{ConsumerId, Position, QueueId, SetId};
 
 impl SetMachine {
     pub(super) fn remember_receipts(&mut self, id: QueueId) {
-        let Some((queue, receiver)) = self
-            .queues
-            .get_mut(&id)
-            .zip(self.context.consumers.get(&receiver_of(id)))
+        let Some((queue, receiver)) =
+            work_queue_mut(&mut self.queues, id).zip(self.context.consumers.get(&receiver_of(id)))
         else {
             return;
         };
-        let earlier = std::mem::take(&mut queue.transfer_history_mut().receipts);
+        let earlier = std::mem::take(&mut queue.header_mut().transfer_history_mut().receipts);
         let leased = receiver.leases.all().flat_map(|(no, lease)| {
             (0..lease.piece.run.count)
                 .map(move |slot| (no + u64::from(slot), lease.piece.run.first.plus(slot)))
@@ -38,7 +37,7 @@ impl SetMachine {
                     }),
                 )
             });
-        queue.transfer_history_mut().receipts = valid.collect();
+        queue.header_mut().transfer_history_mut().receipts = valid.collect();
     }
 
     fn earlier_receipt(
@@ -50,6 +49,7 @@ impl SetMachine {
         let receipt = self
             .queues
             .get(&queue)?
+            .header()
             .transfer_history()?
             .receipts
             .get(&no)?;
@@ -92,6 +92,7 @@ impl SetMachine {
     pub fn has_moved(&self, letter: &DeadLetter) -> bool {
         match self.queues.get(&letter.queue) {
             Some(queue) => queue
+                .header()
                 .transfer_history()
                 .is_some_and(|history| letter.position.index() < history.first_index),
             None => !self.orphaned.contains_key(&letter.queue),

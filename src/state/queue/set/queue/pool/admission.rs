@@ -6,11 +6,11 @@
 use super::table::PoolConditions;
 use crate::set::index::Piece;
 use crate::set::model::OldRule;
-use crate::set::queue::Queue;
 use crate::set::queue::context::QueueContext;
+use crate::set::queue::work::WorkQueue;
 use leveret_base::{Millis, PipeId, limits};
 
-impl Queue {
+impl WorkQueue {
     pub fn accepts_pool(&self, pipe: PipeId, context: &QueueContext) -> bool {
         self.pool_conditions(pipe, context).is_some()
     }
@@ -21,26 +21,30 @@ impl Queue {
         pipe: PipeId,
         context: &QueueContext,
     ) -> Option<PoolConditions> {
-        if self.is_stream()
-            || self.config.decides_each_delivery()
-            || [self.config.max_length, self.config.max_length_bytes]
-                .into_iter()
-                .flatten()
-                .any(|limit| limit < limits::POOL_SHARES_OF_LIMIT)
-            || self.part.is_held()
-            || self.withholds_deliveries(context)
+        if self.header.config.decides_each_delivery()
+            || [
+                self.header.config.max_length,
+                self.header.config.max_length_bytes,
+            ]
+            .into_iter()
+            .flatten()
+            .any(|limit| limit < limits::POOL_SHARES_OF_LIMIT)
+            || self.header.part.is_held()
+            || self.delivery_wait(context).is_some()
         {
             return None;
         }
         let attached = || {
-            self.subscribers
+            self.header
+                .subscribers
                 .attached()
                 .iter()
                 .filter_map(|id| context.consumers.get(id))
         };
         let serving = || {
-            self.subscribers
-                .serving(&self.config)
+            self.header
+                .subscribers
+                .serving(&self.header.config)
                 .iter()
                 .filter_map(|id| context.consumers.get(id))
         };
@@ -50,17 +54,17 @@ impl Queue {
             && attached().all(|one| {
                 one.pipe != pipe || (one.can_use_pool() && Some(one.priority) == priority)
             });
-        let is_plain = !(self.config.fair
+        let is_plain = !(self.header.config.fair
             || self.backlog.has_lanes()
-            || self.config.single_active
-            || self.config.retain.is_some());
+            || self.header.config.single_active
+            || self.header.config.retain.is_some());
         let has_other_nodes = serving().any(|one| one.pipe != pipe);
         let mut conditions = PoolConditions::default();
         let is_suitable = if context.rules.include(OldRule::OnePoolForPlainQueues) {
             is_plain
                 && !(has_other_nodes
-                    || self.config.has_length_limit()
-                    || self.part.is_sealed()
+                    || self.header.config.has_length_limit()
+                    || self.header.part.is_sealed()
                     || attached().count() == 1)
         } else if priority.is_none() {
             conditions.until = self.pools.overlap_until(context.now);
@@ -69,7 +73,7 @@ impl Queue {
         } else {
             conditions.is_shared = has_other_nodes;
             serving().any(|one| one.pipe == pipe)
-                && (!self.config.single_active || self.sole_consumer().is_some())
+                && (!self.header.config.single_active || self.sole_consumer().is_some())
         };
         let fits = self.pools.iter().all(|pool| {
             pool.pipe != pipe
@@ -82,19 +86,23 @@ impl Queue {
     /// Whether the queue is more than half full. Its limit is then likely to need the exact number of messages.
     pub(super) fn is_near_length_limit(&self) -> bool {
         let (waiting, pooled) = (self.limited_size(), self.pools.ready_size());
-        self.config
+        self.header
+            .config
             .max_length
             .is_some_and(|max| waiting.0 + pooled.0 > max / 2)
             || self
+                .header
                 .config
                 .max_length_bytes
                 .is_some_and(|max| waiting.1 + pooled.1 > max / 2)
     }
 
     pub(super) fn may_pool(&self, level: u8, head: &Piece, context: &QueueContext) -> bool {
-        let is_strict = self.subscribers.attached().is_empty()
+        let is_strict = self.header.subscribers.attached().is_empty()
             || context.rules.include(OldRule::OnePoolForPlainQueues);
         let expires_soon = head.run.expires_at <= context.now.plus(Millis(limits::RECALL_WAIT_MS));
-        head.receives == 0 && self.config.allows_reserving(level) && !(is_strict && expires_soon)
+        head.receives == 0
+            && self.header.config.allows_reserving(level)
+            && !(is_strict && expires_soon)
     }
 }

@@ -94,11 +94,11 @@ impl SecondSet {
     /// Copies one more step of a queue. Depending on `choice`, it then also hands the queue over and back, or rolls a handover back.
     pub fn interfere(&mut self, first: &mut SetMachine, queue: QueueId, choice: u64) {
         // A pool's node would have to close it, and a channel's limit applies to each broker set separately.
-        if first
-            .queues
-            .get(&queue)
-            .is_none_or(|queue| !queue.pools().is_empty())
-            || first.context.consumers.has_limits()
+        if first.queues.get(&queue).is_none_or(|queue| {
+            queue
+                .as_work()
+                .is_some_and(|queue| !queue.pools().is_empty())
+        }) || first.context.consumers.has_limits()
         {
             return;
         }

@@ -1,0 +1,18 @@
+//! The names of a queue's indexes, for the [budget](crate::set::index::budget).
+
+use crate::set::index::DueKey;
+
+/// An index of a queue, or a region of one. Those of the backlog have the index of their priority level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum QueueIndex {
+    Ready(u8),
+    Returned(u8, Option<DueKey>),
+    Skipped(u8, Option<DueKey>),
+    Keys,
+    GroupBuckets,
+    ExchangeCache(u64),
+    Retained(u8),
+    Delayed(Option<DueKey>),
+    Stream,
+    DeadLetters(Option<DueKey>),
+}
