@@ -16,7 +16,7 @@ const LAYERS: &[&[&str]] = &[
 ];
 
 /// Directories whose modules are layers: the path, its name in `use`, and the modules from the lowest up. Each may use only earlier ones.
-const MODULE_LAYERS: [(&str, &str, &str); 3] = [
+const MODULE_LAYERS: [(&str, &str, &str); 4] = [
     (
         "broker/core/",
         "crate",
@@ -26,6 +26,11 @@ const MODULE_LAYERS: [(&str, &str, &str); 3] = [
         "state/queue/set/",
         "crate::set",
         "model index backlog consumers deduplication mqtt tier queue machine",
+    ),
+    (
+        "state/queue/set/queue/",
+        "crate::set::queue",
+        "context message_count delays queue_index header work stream shard consume publish part pages sections",
     ),
     (
         "cluster/control/run/",

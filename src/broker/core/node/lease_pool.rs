@@ -1,7 +1,7 @@
 //! A node's pool of a queue's next messages, from which its consumers and `basic.get` take one without waiting for a commit.
 //!
 //! A client claims a message by removing it from the pool and appending [`Command::Claim`] under the same lock, so the broker set sees the
-//! claims in order. `leveret_queue::set::queue::pool` has the replicated rules, and `consume` has the connection's
+//! claims in order. `leveret_queue::set::queue::work::pool` has the replicated rules, and `consume` has the connection's
 //! side.
 //!
 //! A pool holds what the clients claim in [`buffered_work`]. Each has a task that resizes it, and closes it when its messages wait.

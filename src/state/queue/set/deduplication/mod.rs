@@ -4,7 +4,7 @@
 //! - [`sequences`] remembers the transport's recent numbers, for every queue.
 //! - [`caches`] remembers the keys of deduplicating exchanges.
 //! - A stream remembers only the last number of each of its named publishers, because clients can ask for it
-//!   ([`crate::set::queue::tracking`]).
+//!   ([`crate::set::queue::stream::tracking`]).
 
 mod caches;
 mod sequences;

@@ -1,4 +1,4 @@
-//! The commands and queries of [dead letters](crate::set::queue::dead_letters), including those of deleted queues.
+//! The commands and queries of [dead letters](crate::set::queue::work::dead_letters), including those of deleted queues.
 
 use super::SetMachine;
 use super::work_queue_mut;

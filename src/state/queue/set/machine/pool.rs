@@ -1,4 +1,4 @@
-//! The commands and queries of [lease pools](crate::set::queue::pool).
+//! The commands and queries of [lease pools](crate::set::queue::work::pool).
 
 use super::SetMachine;
 use super::{work_queue, work_queue_mut};

@@ -4,7 +4,7 @@
 //! *held*: it stores publishes and delivers nothing until it is released. The deduplication window and the numbers of the last
 //! [forwarded messages](crate::set::deduplication) are copied in between.
 //!
-//! From level 7 on, a partition [holds only its new messages](crate::set::queue::holds), so it need not be empty.
+//! From level 7 on, a partition [holds only its new messages](crate::set::queue::work::holds), so it need not be empty.
 //!
 //! Invariant: a change whose epoch is lower than the last one applied does nothing, so a former coordinator cannot undo the work
 //! of its successor. The coordinator is in `leveret_cluster`.

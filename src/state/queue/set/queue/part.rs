@@ -2,7 +2,7 @@
 
 use super::Queue;
 use super::context::QueueContext;
-use super::expiry::Abandonment;
+use super::header::expiry::Abandonment;
 use crate::set::consumers::Consumer;
 use crate::set::deduplication::ForwardedMessages;
 use crate::set::model::{

@@ -2,7 +2,7 @@
 
 use super::Queue;
 use super::context::QueueContext;
-use super::tracking::is_stream_publisher;
+use super::stream::tracking::is_stream_publisher;
 use crate::set::deduplication::{ForwardedMessages, PublishOutcome};
 use crate::set::model::{DeduplicationKey, Effects, Enqueue, MessageKey, OldRule, Source};
 use leveret_base::{Millis, SourceSequence};

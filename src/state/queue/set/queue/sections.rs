@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use super::Queue;
 use super::context::QueueContext;
-use super::dead_letters::DeadLetters;
 use super::delays::Delays;
 use super::header::QueueHeader;
-use super::header_sections::QueueSection;
+use super::header::sections::QueueSection;
 use super::message_count::MessageCount;
 use super::stream::StreamQueue;
 use super::work::WorkQueue;
+use super::work::dead_letters::DeadLetters;
 use crate::set::backlog::{Backlog, PriorityLevel};
 use crate::set::deduplication::DeduplicationWindow;
 use crate::set::index::StreamIndex;

@@ -1,10 +1,10 @@
 //! The indexes of a queue that can move to pages, for the [budget](crate::set::index::budget).
 
-use super::context::QueueContext;
-use super::queue_index::QueueIndex;
-use super::work::WorkQueue;
+use super::WorkQueue;
 use crate::set::index::{LostPages, PageContext, PageRef, SortedRuns};
 use crate::set::model::{Overflow, QueueLoss};
+use crate::set::queue::context::QueueContext;
+use crate::set::queue::queue_index::QueueIndex;
 
 impl WorkQueue {
     /// Passes each index to `each`, with the number of its runs that are in memory and not about to be consumed.

@@ -1,9 +1,9 @@
 //! A work queue's length limits, and the messages that it drops to keep them.
 
-use super::context::QueueContext;
-use super::timers::QueueTimer;
-use super::work::WorkQueue;
+use super::WorkQueue;
 use crate::set::model::{DeathReason, Effects, Overflow};
+use crate::set::queue::context::QueueContext;
+use crate::set::queue::header::timers::QueueTimer;
 use leveret_base::Millis;
 
 impl WorkQueue {

@@ -1,12 +1,12 @@
 //! A queue's side of [receiving over HTTP](crate::set::machine::receive).
 
-use super::context::QueueContext;
+use super::WorkQueue;
 use super::deliver::DeliveryWait;
 use super::waiting_nodes::WaitingNodes;
-use super::work::WorkQueue;
 use crate::set::consumers::Consumer;
 use crate::set::index::Piece;
 use crate::set::model::{DeathReason, Effects, ReceiveOptions, ReceivedRun};
+use crate::set::queue::context::QueueContext;
 use leveret_base::{ConsumerId, Millis, Position, limits};
 
 impl WorkQueue {

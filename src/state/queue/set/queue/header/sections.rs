@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::header::QueueHeader;
+use super::QueueHeader;
 use super::overhead::RecentOverhead;
 use crate::set::model::{PauseState, QueueConfig};
 use leveret_base::coding::{CodecError, Reader, Stored};

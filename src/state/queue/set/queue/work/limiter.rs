@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::context::QueueContext;
-use super::timers::QueueTimer;
-use super::work::WorkQueue;
+use super::WorkQueue;
 use crate::set::index::Piece;
 use crate::set::model::{DeliveryLimits, ReachedLimit, TokenBucket};
+use crate::set::queue::context::QueueContext;
+use crate::set::queue::header::timers::QueueTimer;
 use leveret_base::{ConsumerId, Millis, fields};
 
 /// The state of a queue that has any limit.

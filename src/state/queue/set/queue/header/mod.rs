@@ -1,16 +1,26 @@
 //! The state that every kind of queue has: its settings, its consumers, its timers and its part in a move.
 
+mod duplicates;
+pub(super) mod expiry;
+pub(super) mod holders;
+mod overhead;
+pub(super) mod partition;
+pub(super) mod sections;
+mod subscribers;
+pub(super) mod timers;
+pub(super) mod transfer_history;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use self::expiry::Abandonment;
+use self::overhead::RecentOverhead;
+use self::partition::Partition;
+use self::subscribers::Subscribers;
+use self::timers::{QueueTimer, QueueTimers};
+use self::transfer_history::TransferHistory;
 use super::context::QueueContext;
-use super::expiry::Abandonment;
 use super::message_count::MessageCount;
-use super::overhead::RecentOverhead;
-use super::partition::Partition;
-use super::subscribers::Subscribers;
-use super::timers::{QueueTimer, QueueTimers};
-use super::transfer_history::TransferHistory;
 use crate::set::deduplication::{DeduplicationWindow, ExchangeCaches};
 use crate::set::index::{LostPages, Piece};
 use crate::set::model::{Enqueue, OldRule, QueueConfig, QueueCounters, QueueStats, Rules};

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::context::QueueContext;
-use super::timers::{QueueTimer, retention_slack};
-use super::work::WorkQueue;
+use super::WorkQueue;
 use crate::set::index::{PageContext, Piece};
 use crate::set::model::{OldRule, Reply, Rewind, Rules};
+use crate::set::queue::context::QueueContext;
+use crate::set::queue::header::timers::{QueueTimer, retention_slack};
 use leveret_base::Millis;
 
 impl WorkQueue {

@@ -9,9 +9,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
-use super::context::QueueContext;
 use crate::set::consumers::Consumer;
 use crate::set::model::QueueConfig;
+use crate::set::queue::context::QueueContext;
 use leveret_base::{ConsumerId, fields};
 
 /// The consumers of one queue. Readers of its history and get holders are not among them.

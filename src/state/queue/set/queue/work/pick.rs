@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::context::QueueContext;
-use super::work::WorkQueue;
+use super::WorkQueue;
 use crate::set::backlog::{History, ReadyIndex};
 use crate::set::index::{NEVER, PageContext, Piece, Run, SortedRuns};
+use crate::set::queue::context::QueueContext;
 use leveret_base::{Millis, Position};
 
 /// The most pages of undelivered and retained messages that one command reads.

@@ -1,7 +1,6 @@
 //! A queue's side of [deduplication](crate::set::deduplication).
 
-use super::context::QueueContext;
-use super::header::QueueHeader;
+use super::QueueHeader;
 use crate::set::deduplication::{
     DeduplicationWindow, EXPIRED_KEYS_MAX, ExchangeCaches, PublishOutcome,
 };
@@ -10,6 +9,7 @@ use crate::set::model::{
     CachedKey, DeduplicationKey, Effect, Effects, ExportedKeys, KeyCursor, OldRule, Source,
     WindowEntry,
 };
+use crate::set::queue::context::QueueContext;
 use leveret_base::Millis;
 
 impl QueueHeader {

@@ -1,8 +1,8 @@
 //! The expiry of a queue that no client uses.
 
-use super::context::QueueContext;
-use super::header::QueueHeader;
+use super::QueueHeader;
 use super::timers::QueueTimer;
+use crate::set::queue::context::QueueContext;
 use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Millis, PipeId};
 

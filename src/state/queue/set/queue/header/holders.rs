@@ -1,11 +1,11 @@
 //! The consumers and holders of a queue, and the beginning and the end of their leases.
 
-use super::context::QueueContext;
-use super::header::QueueHeader;
-use super::message_count::MessageCount;
+use super::QueueHeader;
 use crate::set::consumers::LeasedRun;
 use crate::set::index::{NEVER, Piece, Timer};
 use crate::set::model::{ConsumerChannel, ConsumerConfig, Credit, Delivery, Effect, Effects};
+use crate::set::queue::context::QueueContext;
+use crate::set::queue::message_count::MessageCount;
 use leveret_base::ConsumerId;
 
 /// The way in which a consumer has received a run.

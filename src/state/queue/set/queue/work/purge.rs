@@ -1,12 +1,12 @@
 //! Removes a queue's waiting messages for a [purge](crate::set::machine::purge) or a deletion. The messages in pages are left to
 //! the [garbage](crate::set::index::Garbage).
 
-use super::context::QueueContext;
-use super::timers::QueueTimer;
+use super::WorkQueue;
 use super::tracked::TrackedMessages;
-use super::work::WorkQueue;
 use crate::set::index::SortedRuns;
 use crate::set::model::Effects;
+use crate::set::queue::context::QueueContext;
+use crate::set::queue::header::timers::QueueTimer;
 
 impl WorkQueue {
     /// Removes all ready messages.

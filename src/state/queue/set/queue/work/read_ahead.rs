@@ -1,10 +1,10 @@
 //! A queue's side of [leasing ahead](crate::set::machine::legacy::read_ahead).
 
-use super::context::QueueContext;
-use super::work::WorkQueue;
+use super::WorkQueue;
 use crate::set::consumers::Consumer;
 use crate::set::index::{Piece, Timer};
 use crate::set::model::Effects;
+use crate::set::queue::context::QueueContext;
 use leveret_base::{ConsumerId, Millis, limits};
 
 impl WorkQueue {

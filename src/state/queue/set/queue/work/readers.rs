@@ -9,10 +9,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::context::QueueContext;
-use super::work::WorkQueue;
+use super::WorkQueue;
 use crate::set::index::{NEVER, OffsetRun, Piece, Run};
 use crate::set::model::{Credit, Effects, StreamStart};
+use crate::set::queue::context::QueueContext;
 use leveret_base::{ConsumerId, Millis, fields};
 
 /// The readers of one queue.

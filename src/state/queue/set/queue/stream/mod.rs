@@ -6,13 +6,15 @@
 //!
 //! One step of retention drops at most `limits::DEADLINES_PER_APPLY_MAX` runs, and the next entry continues.
 
+pub(crate) mod tracking;
+
+use self::tracking::StreamTracking;
 use super::context::QueueContext;
 use super::delays::Delays;
 use super::header::QueueHeader;
-use super::holders::push_delivery;
+use super::header::holders::push_delivery;
+use super::header::timers::{QueueTimer, retention_slack};
 use super::message_count::MessageCount;
-use super::timers::{QueueTimer, retention_slack};
-use super::tracking::StreamTracking;
 use crate::set::index::{LostPages, NEVER, PageRef, Piece, Run, StreamIndex};
 use crate::set::model::{Delivery, Effects, Enqueue, QueueStats, StreamRules};
 use leveret_base::{ConsumerId, Millis, limits};

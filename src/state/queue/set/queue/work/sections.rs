@@ -1,14 +1,14 @@
-//! A work queue's parts of the [sections](super::sections) of a snapshot.
+//! A work queue's parts of the [sections](crate::set::queue::sections) of a snapshot.
 
-use super::context::QueueContext;
+use super::WorkQueue;
 use super::dead_letters::DeadLetters;
-use super::delays::Delays;
-use super::header::QueueHeader;
-use super::header_sections::QueueSection;
-use super::timers::QueueTimer;
-use super::work::WorkQueue;
 use crate::set::backlog::Backlog;
 use crate::set::deduplication::DeduplicationWindow;
+use crate::set::queue::context::QueueContext;
+use crate::set::queue::delays::Delays;
+use crate::set::queue::header::QueueHeader;
+use crate::set::queue::header::sections::QueueSection;
+use crate::set::queue::header::timers::QueueTimer;
 use leveret_base::coding::{CodecError, Reader, Stored};
 
 impl WorkQueue {

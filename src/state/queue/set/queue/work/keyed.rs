@@ -1,12 +1,12 @@
 //! A queue's side of [messages by key](crate::set::model::keys).
 
-use super::context::QueueContext;
-use super::work::WorkQueue;
+use super::WorkQueue;
 use crate::set::index::{KeyRecord, NEVER, PageContext, Piece};
 use crate::set::model::{
     DeathReason, Effect, Effects, Enqueue, KeyChange, KeyMode, KeyRole, MessageKey, Refusal, Reply,
     Source,
 };
+use crate::set::queue::context::QueueContext;
 use leveret_base::{Millis, Position, limits};
 
 impl WorkQueue {

@@ -21,11 +21,11 @@ mod table;
 
 pub(crate) use self::table::{Pool, QueuePools};
 
-use super::context::QueueContext;
-use super::work::WorkQueue;
+use super::WorkQueue;
 use crate::set::consumers::Consumer;
 use crate::set::index::Timer;
 use crate::set::model::{Credit, Effect, Effects, OldRule};
+use crate::set::queue::context::QueueContext;
 use leveret_base::{ConsumerId, Millis, PipeId, limits};
 
 impl WorkQueue {

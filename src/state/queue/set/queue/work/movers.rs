@@ -1,4 +1,4 @@
-//! The consumers that move a queue's messages elsewhere for an operator. [Limits](crate::set::queue::limiter) are for workers, so a *mover*
+//! The consumers that move a queue's messages elsewhere for an operator. [Limits](super::limiter) are for workers, so a *mover*
 //! takes whatever the workers leave, without tokens and regardless of locked groups.
 //!
 //! A mover's leases count towards a limit only where that limit keeps the order. A worker would otherwise overtake a message that the mover

@@ -4,11 +4,11 @@
 
 use std::collections::BTreeSet;
 
-use super::context::QueueContext;
 use crate::set::index::{LostPages, PageContext, Piece, Run, SortedRuns};
 #[cfg(doc)]
 use crate::set::model::DeadLetter;
 use crate::set::model::DeathReason;
+use crate::set::queue::context::QueueContext;
 use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Millis, Position, QueueId};
 

@@ -1,9 +1,9 @@
-//! A work queue's side of its [partition's holds](super::partition).
+//! A work queue's side of its [partition's holds](crate::set::queue::header::partition).
 
-use super::context::QueueContext;
-use super::partition::NO_HOLD;
-use super::work::WorkQueue;
+use super::WorkQueue;
 use crate::set::index::Piece;
+use crate::set::queue::context::QueueContext;
+use crate::set::queue::header::partition::NO_HOLD;
 use leveret_base::Position;
 
 /// The most groups that a survey lists.

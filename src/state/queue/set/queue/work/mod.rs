@@ -2,19 +2,41 @@
 //!
 //! After every command, no eligible consumer has capacity while a message is ready.
 
+pub(crate) mod dead_letters;
+mod deliver;
+mod enqueue;
+pub(crate) mod holds;
+mod keyed;
+mod leases;
+mod limiter;
+mod movers;
+mod overflow;
+mod paging;
+pub(super) mod pick;
+pub(crate) mod pool;
+mod purge;
+mod read_ahead;
+mod readers;
+mod recalls;
+mod receive;
+mod retention;
+mod sections;
+mod tracked;
+mod waiting_nodes;
+
+use self::dead_letters::DeadLetters;
 use super::context::QueueContext;
-use super::dead_letters::DeadLetters;
 use super::delays::Delays;
 
+use self::limiter::QueueLimiter;
+use self::movers::Movers;
+use self::pool::QueuePools;
+use self::readers::HistoryReaders;
+use self::recalls::Recalls;
+use self::tracked::TrackedMessages;
+use self::waiting_nodes::WaitingNodes;
 use super::header::QueueHeader;
-use super::limiter::QueueLimiter;
-use super::movers::Movers;
-use super::pool::QueuePools;
-use super::readers::HistoryReaders;
-use super::recalls::Recalls;
-use super::timers::QueueTimer;
-use super::tracked::TrackedMessages;
-use super::waiting_nodes::WaitingNodes;
+use super::header::timers::QueueTimer;
 use crate::set::backlog::Backlog;
 use crate::set::index::{KeyTable, Piece, Timer};
 use crate::set::model::{DeathReason, Effect, Effects, OldRule, QueueConfig, QueueStats, Rules};
@@ -23,20 +45,20 @@ use leveret_base::{ConsumerId, Millis, Position};
 /// A classic or quorum queue, from which a message is removed when it has been consumed.
 pub(crate) struct WorkQueue {
     pub(super) header: QueueHeader,
-    pub(super) backlog: Backlog,
-    pub(super) delayed: Delays,
-    pub(super) dead_letters: DeadLetters,
+    backlog: Backlog,
+    delayed: Delays,
+    dead_letters: DeadLetters,
     /// Its length and size after a rescue. They raise its limits until it is within them again, because consumed messages have returned.
-    pub(super) rescued_size: (u64, u64),
-    pub(super) keys: Option<Box<KeyTable>>,
-    pub(super) limiter: Option<Box<QueueLimiter>>,
-    pub(super) movers: Option<Box<Movers>>,
-    pub(super) readers: HistoryReaders,
-    pub(super) waiting_nodes: WaitingNodes,
-    pub(super) tracked: TrackedMessages,
-    pub(super) recalls: Recalls,
+    rescued_size: (u64, u64),
+    keys: Option<Box<KeyTable>>,
+    limiter: Option<Box<QueueLimiter>>,
+    movers: Option<Box<Movers>>,
+    readers: HistoryReaders,
+    waiting_nodes: WaitingNodes,
+    tracked: TrackedMessages,
+    recalls: Recalls,
     /// The messages that are reserved for nodes. `backlog` does not count them.
-    pub(super) pools: QueuePools,
+    pools: QueuePools,
 }
 
 impl WorkQueue {
@@ -173,11 +195,11 @@ impl WorkQueue {
         self.waiting_nodes.notify(self.header.id, effects);
     }
 
-    pub(super) fn leased_runs(&self, context: &QueueContext) -> Vec<Piece> {
+    fn leased_runs(&self, context: &QueueContext) -> Vec<Piece> {
         self.runs_leased_to(|_| true, context)
     }
 
-    pub(super) fn runs_leased_to(
+    fn runs_leased_to(
         &self,
         is_wanted: impl Fn(ConsumerId) -> bool,
         context: &QueueContext,
@@ -234,7 +256,7 @@ impl WorkQueue {
 
     /// Gives a run that becomes visible for the first time its lane, and its place in the history.
     #[inline]
-    pub(super) fn assign_place(&mut self, piece: &mut Piece, context: &mut QueueContext) {
+    fn assign_place(&mut self, piece: &mut Piece, context: &mut QueueContext) {
         let level = piece.level;
         self.backlog.assign_lane(piece, context.rules);
         if piece.level != level {
@@ -258,7 +280,7 @@ impl WorkQueue {
     }
 
     /// Takes one message from the delayed ones.
-    pub(super) fn take_delayed(
+    fn take_delayed(
         &mut self,
         due: Millis,
         at: Position,

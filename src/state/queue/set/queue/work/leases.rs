@@ -1,10 +1,10 @@
 //! The beginning and the end of a work queue's leases. A returned message becomes ready again, is delayed, or is dead-lettered.
 
-use super::context::QueueContext;
-use super::holders::{Recipient, push_delivery};
-use super::work::WorkQueue;
+use super::WorkQueue;
 use crate::set::index::Piece;
 use crate::set::model::{DeadLetter, DeathReason, Delivery, Effect, Effects, OldRule, SendState};
+use crate::set::queue::context::QueueContext;
+use crate::set::queue::header::holders::{Recipient, push_delivery};
 use leveret_base::{ConsumerId, Millis};
 
 impl WorkQueue {

@@ -3,19 +3,19 @@
 //! After [`WorkQueue::dispatch`], no consumer that is eligible for a ready message has spare capacity, unless more messages have expired at the
 //! head than one step may drop. The order of messages is kept in [`crate::set::backlog`].
 
-use super::context::QueueContext;
+use super::WorkQueue;
 use super::movers::Recipients;
-use super::timers::QueueTimer;
-use super::work::WorkQueue;
 use crate::set::index::Piece;
 use crate::set::model::{DeathReason, Delivery, Effects, OldRule};
+use crate::set::queue::context::QueueContext;
+use crate::set::queue::header::timers::QueueTimer;
 use crate::set::tier::Admission;
 use leveret_base::{ConsumerId, Millis, limits};
 
 /// The reason why a work queue delivers nothing, although it may have messages and consumers with capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeliveryWait {
-    /// The queue [is stopped](super::header::QueueHeader::is_stopped).
+    /// The queue [is stopped](crate::set::queue::header::QueueHeader::is_stopped).
     Stopped,
     /// A node has messages that must not be overtaken, because they were leased ahead or pooled.
     Recall,

@@ -2,12 +2,12 @@
 //!
 //! A refused message has no effect other than the refusal and its dead letter. Dropping from a full queue is in overflow.rs.
 
-use super::context::QueueContext;
-use super::work::WorkQueue;
+use super::WorkQueue;
 use crate::set::index::{NEVER, Piece, Run};
 use crate::set::model::{
     DeathReason, Effect, Effects, Enqueue, MessageKey, OldRule, Overflow, Refusal, Source,
 };
+use crate::set::queue::context::QueueContext;
 use leveret_base::Millis;
 
 impl WorkQueue {

@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use super::context::QueueContext;
 use crate::set::model::{Reply, TrackingAction};
+use crate::set::queue::context::QueueContext;
 use leveret_base::{ConsumerId, Millis, SourceSequence, fields};
 
 /// The most offsets, publishers and groups of one stream. Beyond it, the least recently used offset or publisher is forgotten.
