@@ -122,7 +122,10 @@ impl SetMachine {
             );
         }
         for (id, letters) in &self.orphaned {
-            assert!(!letters.is_empty() && !self.has_queue(*id), "queue {id}");
+            assert!(
+                !letters.is_empty() && super::work_queue(&self.queues, *id).is_none(),
+                "queue {id}"
+            );
             live += letters.count();
         }
         let purged = self.context.garbage.purged_pages();

@@ -310,10 +310,8 @@ impl SetMachine {
         if !self.queues.contains_key(&id) {
             let mut queue = Queue::new(id, self.shared_config(id, config), self.context.now);
             // A move can bring a queue back.
-            if let Some((letters, orphaned)) =
-                queue.dead_letters_mut().zip(self.orphaned.remove(&id))
-            {
-                *letters = orphaned;
+            if let Some(letters) = queue.dead_letters_mut() {
+                *letters = self.orphaned.remove(&id).unwrap_or_default();
             }
             queue.header_mut().touch(&mut self.context);
             self.queues.insert(id, Box::new(queue));
