@@ -14,7 +14,7 @@ if ! cmp -s "$here/requirements.txt" "$venv/requirements.txt"; then
     "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$here/requirements.txt"
     cp "$here/requirements.txt" "$venv"
 fi
-export PYTHONPATH="$here/../auth:$here/../protocols:$here/../../.ci" PYTHONDONTWRITEBYTECODE=1
+export PYTHONPATH="$here/../auth:$here/../protocols/across:$here/../../.ci" PYTHONDONTWRITEBYTECODE=1
 "$venv/bin/python" "$here/applications.py"
 # All hosts and programs end with these namespaces.
 exec unshare --net --mount --pid --fork --mount-proc --kill-child "$venv/bin/python" -u "$here/main.py" "$@"

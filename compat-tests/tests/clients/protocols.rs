@@ -1,4 +1,5 @@
 //! AMQP 1.0, MQTT, STOMP and the stream protocol. The tests are in pytest, in `compat-tests/protocols`, and start their own brokers.
+//! The same run includes the Python tests in the other directories here.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,8 +11,8 @@ use compat_tests::suite::{
 use compat_tests::{TestNode, binary};
 
 const SUITE: &str = "protocols";
-const S3_TOOLS: &str = "protocols/s3";
-const MQTT_CLIENTS: &str = "protocols/mqtt_clients";
+const S3_TOOLS: &str = "tests/durability/s3";
+const MQTT_CLIENTS: &str = "protocols/mqtt/clients";
 
 /// Installs the MQTT clients that are not written in Python. Returns false if the test has to be skipped.
 fn install_mqtt_clients() -> bool {
@@ -125,7 +126,7 @@ fn the_protocol_suite_and_the_site_pass_their_lints() {
     };
     let mut ruff = Command::new(python);
     // The rules are in each suite's `ruff.toml`.
-    ruff.args(["-m", "ruff", "check", "--no-cache", ".", "../site"])
+    ruff.args(["-m", "ruff", "check", "--no-cache", ".", "../tests", "../site"])
         .current_dir(source_dir(SUITE));
     let (succeeded, text) = run(&install_dir(SUITE), ruff);
     assert!(succeeded, "{text}");

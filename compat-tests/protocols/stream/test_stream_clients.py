@@ -1,4 +1,4 @@
-"""Stock clients of the stream protocol, on one node and behind a load balancer. `stream_clients` has the scenarios of other languages."""
+"""Stock clients of the stream protocol, on one node and behind a load balancer. `clients` has the scenarios of other languages."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from stream_fixtures import StreamClients
 
 pytest_plugins = ["stream_fixtures"]
 
-SOURCES = Path(__file__).with_name("stream_clients")
+SOURCES = Path(__file__).with_name("clients")
 # rstream has time limits of a few seconds.
 LANGUAGES = [pytest.param("python", marks=pytest.mark.idle_host), "javascript", "java", "go", "rust"]
 BUILD_DEADLINE = 1800

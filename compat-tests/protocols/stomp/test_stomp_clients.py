@@ -55,7 +55,7 @@ def test_stomp_py_sends_acknowledges_and_commits(stomp, queue, kind):
 
 @pytest.mark.long
 def test_springs_broker_relay_serves_user_sessions_and_the_application(stomp, tmp_path):
-    project = shutil.copytree(Path(__file__).with_name("stomp_clients") / "spring", tmp_path / "spring")
+    project = shutil.copytree(Path(__file__).with_name("clients") / "spring", tmp_path / "spring")
     environment = os.environ | {"STOMP_PORT": str(stomp.node.ports["stomp"])}
     done = subprocess.run(["mvn", "-B", "-ntp", "test"], cwd=project, env=environment, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0 and "Tests run: 1, Failures: 0, Errors: 0, Skipped: 0" in done.stdout, done.stdout + done.stderr

@@ -14,16 +14,16 @@ import sys
 import threading
 from pathlib import Path
 
-SUITE = Path(__file__).parent
-SOURCES, BUILD = SUITE / "applications", SUITE.parent / ".installed" / "applications"
+SUITE = Path(__file__).parents[1]
+SOURCES, BUILD = SUITE / "across/applications", SUITE.parent / ".installed" / "applications"
 BUILD_DEADLINE = 1800
 # The clients need different versions of Netty, so each application takes its class path from its protocol's project.
 MAVEN_PROJECTS = {
-    "Amqp": "amqp10_clients",
-    "Stream": "stream_clients/java",
-    "Mqtt3": "mqtt_clients",
-    "Mqtt5": "mqtt_clients",
-    "Stomp": "stomp_clients/spring",
+    "Amqp": "amqp10/clients",
+    "Stream": "stream/clients/java",
+    "Mqtt3": "mqtt/clients",
+    "Mqtt5": "mqtt/clients",
+    "Stomp": "stomp/clients/spring",
 }
 PYTHON, JAVASCRIPT = [sys.executable, "application.py"], ["node", "application.mjs"]
 
@@ -43,7 +43,7 @@ def run_if_changed(step, inputs, *command, directory=BUILD):
 def build():
     shutil.copytree(SOURCES, BUILD, dirs_exist_ok=True)
     run_if_changed("node_modules", [SOURCES / "package-lock.json"], "npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund")
-    requirements = SUITE / "amqp10_clients" / "requirements.txt"
+    requirements = SUITE / "amqp10/clients" / "requirements.txt"
     run_if_changed("python", [requirements], sys.executable, "-m", "pip", "install", "-q", "--target", "python", "-r", requirements)
     for name, project in MAVEN_PROJECTS.items():
         pom, sources = SUITE / project / "pom.xml", [SOURCES / "Application.java", SOURCES / f"{name}Application.java"]
@@ -51,7 +51,7 @@ def build():
         run_if_changed(f"jars/{name}", [pom], "mvn", "-B", "-ntp", "-q", "-f", pom, goal, f"-DoutputDirectory={BUILD}/jars/{name}")
         run_if_changed(f"{name}Application", [pom, *sources], "javac", "-cp", f"jars/{name}/*", "-d", ".", *sources)
     for name in ["amqp10", "stream"]:
-        module, sources = SUITE / f"{name}_clients" / "go", [SOURCES / "application.go", SOURCES / f"{name}.go"]
+        module, sources = SUITE / name / "clients/go", [SOURCES / "application.go", SOURCES / f"{name}.go"]
         run_if_changed(name, [module / "go.mod", *sources], "go", "build", "-C", module, "-buildvcs=false", "-o", BUILD / name, *sources)
 
 

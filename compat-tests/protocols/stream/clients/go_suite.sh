@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs the Go stream client's own tests, unmodified, against Leveret or RabbitMQ.
 #
-#   sh compat-tests/protocols/stream_clients/go_suite.sh PATH-OF-LEVERET-OR-RABBITMQ-SERVER [GINKGO-FLAG…]
+#   sh compat-tests/protocols/stream/clients/go_suite.sh PATH-OF-LEVERET-OR-RABBITMQ-SERVER [GINKGO-FLAG…]
 #
 # The tests expect the standard ports of localhost and name invented hosts, so they run in a network namespace, which requires root.
 # They are compiled first, outside the namespace. All files go into a temporary directory, which is kept.

@@ -1,6 +1,6 @@
 """Stock clients use QoS 0 to 2, a retained message, a will and a resumed session.
 
-MQTT.js needs `npm ci` in `mqtt_clients`, and `mosquitto_pub` and `mosquitto_sub` must be on the path.
+MQTT.js needs `npm ci` in `clients`, and `mosquitto_pub` and `mosquitto_sub` must be on the path.
 """
 
 import contextlib
@@ -18,7 +18,7 @@ import paho_support
 from mqtt_wire import V5, V31, V311
 from processes import DEADLINE
 
-SOURCES = Path(__file__).parent / "mqtt_clients"
+SOURCES = Path(__file__).parent / "clients"
 
 
 def run(*command, timeout=DEADLINE):

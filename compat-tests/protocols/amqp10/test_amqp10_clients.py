@@ -1,4 +1,4 @@
-"""Stock AMQP 1.0 clients. Each scenario is a program in `amqp10_clients` that prints "passed".
+"""Stock AMQP 1.0 clients. Each scenario is a program in `clients` that prints "passed".
 
 The tests need Maven, Go, npm and Cargo, and fetch the clients. Qpid Proton compiles a C library, for which it needs OpenSSL's headers.
 """
@@ -20,8 +20,8 @@ BUILD_DEADLINE = 1800
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    """Runs a command in a copy of `amqp10_clients`, and returns its output."""
-    sources = shutil.copytree(Path(__file__).with_name("amqp10_clients"), tmp_path_factory.mktemp("clients") / "sources")
+    """Runs a command in a copy of `clients`, and returns its output."""
+    sources = shutil.copytree(Path(__file__).with_name("clients"), tmp_path_factory.mktemp("clients") / "sources")
 
     def run(*command, timeout=DEADLINE):
         done = subprocess.run(command, cwd=sources, capture_output=True, text=True, timeout=timeout)
