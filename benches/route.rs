@@ -4,7 +4,7 @@ use std::hint::black_box;
 
 use criterion::Criterion;
 use leveret::amqp::{FieldTable, RawProperties};
-use leveret::base::{Millis, NodeId, SessionId, SetId};
+use leveret::base::{NodeId, SessionId, SetId, Timestamp};
 use leveret::model::Meta;
 use leveret::model::route::RouteInput;
 use leveret::model::topology::{Bind, DeclareQueue, Destination, Topology, TopologyCommand};
@@ -16,7 +16,7 @@ fn topology() -> Topology {
     let mut apply = |command| {
         let meta = Meta {
             index: 1,
-            now: Millis(0),
+            now: Timestamp(0),
         };
         black_box(topology.apply(meta, command));
     };

@@ -3,7 +3,7 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput};
-use leveret::base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId};
+use leveret::base::{ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId, Timestamp};
 use leveret::model::Meta;
 use leveret::model::set::{
     Command, ConsumerConfig, Credit, Effects, Enqueue, MemoryPages, Outcome, QueueConfig,
@@ -70,7 +70,7 @@ impl Load {
     fn begin(&mut self) {
         self.index += 1;
         self.effects.clear();
-        let now = Millis(self.index);
+        let now = Timestamp(self.index);
         self.machine.begin(
             Meta {
                 index: self.index,

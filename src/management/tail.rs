@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::broadcast;
 
 use super::recent::RecentBuffer;
-use leveret_base::{Clock, Millis, WallClock};
+use leveret_base::{Clock, Timestamp, WallClock};
 
 /// The maximum number of lines kept.
 pub const LINES_MAX: usize = 2_000;
@@ -19,7 +19,7 @@ const SUBSCRIBER_LAG_MAX: usize = 1_024;
 #[derive(Clone, Debug)]
 pub struct TailLine {
     /// The time at which it was logged.
-    pub at: Millis,
+    pub at: Timestamp,
     /// Its lines, each ending with a newline.
     pub text: Arc<str>,
 }

@@ -50,7 +50,7 @@ use std::process::ExitCode;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use leveret::base::Millis;
+use leveret::base::Timestamp;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
@@ -63,8 +63,8 @@ fn env_number(name: &str, default: u64) -> u64 {
     set.unwrap_or(default)
 }
 
-fn wall() -> Millis {
-    WORLD.get().map_or(Millis(0), node::wall)
+fn wall() -> Timestamp {
+    WORLD.get().map_or(Timestamp(0), node::wall)
 }
 
 fn main() -> ExitCode {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use leveret::base::{Clock, Millis, NodeId, PipeId, SetId, WallClock};
+use leveret::base::{Clock, NodeId, PipeId, SetId, Timestamp, WallClock};
 use leveret::broker::alarm::{self, Alarms};
 use leveret::broker::tls::NameFrom;
 use leveret::broker::{
@@ -488,7 +488,7 @@ pub fn amz_date() -> String {
 }
 
 /// Returns the wall clock of the currently running node, including its skew.
-pub fn wall(world: &World) -> Millis {
+pub fn wall(world: &World) -> Timestamp {
     let now = turmoil::sim_elapsed().unwrap_or_default().as_millis() as i64;
     let runtime = tokio::runtime::Handle::try_current()
         .ok()
@@ -497,5 +497,5 @@ pub fn wall(world: &World) -> Millis {
         let here = state.nodes.iter().find(|node| node.runtime == runtime);
         here.map_or(0, |node| node.skew)
     });
-    Millis((EPOCH_MS + now + skew) as u64)
+    Timestamp((EPOCH_MS + now + skew) as u64)
 }

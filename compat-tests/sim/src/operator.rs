@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leveret::amqp::{AMQPValue, FieldTable};
-use leveret::base::{BrokerError, Clock, ClusterLevel, Millis, SetId, SystemClock};
+use leveret::base::{BrokerError, Clock, ClusterLevel, SetId, SystemClock, Timestamp};
 use leveret::broker::DirectClient;
 use leveret::cluster::Cluster;
 use leveret::cluster::peer::control::{PeerRequest, PeerResponse};
@@ -131,7 +131,7 @@ impl Operator {
                 return;
             }
             let to = match back_ms > 500 {
-                true => Rewind::Time(SystemClock.now().since(Millis(back_ms))),
+                true => Rewind::Time(SystemClock.now().minus(Millis(back_ms))),
                 false => Rewind::Undo,
             };
             let rewound = direct.rewind(&name, to, false).await;

@@ -126,8 +126,16 @@ fn the_protocol_suite_and_the_site_pass_their_lints() {
     };
     let mut ruff = Command::new(python);
     // The rules are in each suite's `ruff.toml`.
-    ruff.args(["-m", "ruff", "check", "--no-cache", ".", "../tests", "../site"])
-        .current_dir(source_dir(SUITE));
+    ruff.args([
+        "-m",
+        "ruff",
+        "check",
+        "--no-cache",
+        ".",
+        "../tests",
+        "../site",
+    ])
+    .current_dir(source_dir(SUITE));
     let (succeeded, text) = run(&install_dir(SUITE), ruff);
     assert!(succeeded, "{text}");
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_core::ClaimedIdentity;
 use leveret_topology::{Authorizer, Permission};
 
@@ -46,7 +46,7 @@ pub(crate) struct AcceptedUser {
     pub name: String,
     pub tags: Vec<String>,
     /// Set for a token: its expiry by the wall clock, if it has one.
-    pub token: Option<Option<Millis>>,
+    pub token: Option<Option<Timestamp>>,
     pub permissions: PermissionSource,
 }
 

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use leveret_amqp::FieldTable;
 pub use leveret_amqp::OutgoingMessage;
-use leveret_base::{BrokerError, ChannelId, ConsumerId, Millis};
+use leveret_base::{BrokerError, ChannelId, ConsumerId, Timestamp};
 
 use crate::{ChannelAnswer, ChannelState, CreditReport, Lease};
 
@@ -186,7 +186,7 @@ pub struct StreamRunOrigin {
     /// The index of their log entry.
     pub entry: u64,
     /// The time at which they were stored.
-    pub stored_at: Millis,
+    pub stored_at: Timestamp,
     /// The offset after the stream's last message.
     pub stream_end: u64,
     /// The offset after the last of them.

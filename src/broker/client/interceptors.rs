@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use leveret_amqp::{AMQPValue, LongString, RawProperties};
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 
 const RECEIVED_HEADER: &str = "timestamp_in_ms";
 const ROUTED_BY_HEADER: &str = "x-routed-by";
@@ -26,7 +26,7 @@ pub struct MessageInterceptors {
     pub sent: bool,
 }
 
-fn timestamp_value(now: Millis) -> AMQPValue {
+fn timestamp_value(now: Timestamp) -> AMQPValue {
     AMQPValue::LongLongInt(i64::try_from(now.0).unwrap_or(i64::MAX))
 }
 
@@ -38,7 +38,13 @@ impl MessageInterceptors {
 
     /// Returns the properties to store for a message that `node` received at `now`.
     #[must_use]
-    pub fn on_publish(self, properties: RawProperties, node: &str, now: Millis) -> RawProperties {
+    pub fn on_publish(
+        self,
+        properties: RawProperties,
+        node: &str,
+        now: impl Into<Timestamp>,
+    ) -> RawProperties {
+        let now = now.into();
         if !self.rewrites_publishes() {
             return properties;
         }
@@ -71,7 +77,8 @@ impl MessageInterceptors {
 
     /// Returns the properties to send for a message that is delivered at `now`.
     #[inline]
-    pub fn on_delivery(self, properties: &[u8], now: Millis) -> Cow<'_, [u8]> {
+    pub fn on_delivery(self, properties: &[u8], now: impl Into<Timestamp>) -> Cow<'_, [u8]> {
+        let now = now.into();
         if !self.sent {
             return Cow::Borrowed(properties);
         }
@@ -86,7 +93,7 @@ mod test {
     use super::*;
     use leveret_amqp::{FieldTable, Properties};
 
-    const NOW: Millis = Millis(1_700_000_000_123);
+    const NOW: Timestamp = Timestamp(1_700_000_000_123);
 
     fn stamped(
         stamps: MessageInterceptors,

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use leveret_base::{Clock, Millis, SystemClock};
+use leveret_base::{Clock, SystemClock, Timestamp};
 use leveret_net::http_client::HttpClient;
 use leveret_runtime::Supervisor;
 
@@ -125,7 +125,7 @@ enum Outcome {
 }
 
 impl Outcome {
-    fn from_response(response: &Response<Bytes>, now: Millis) -> Self {
+    fn from_response(response: &Response<Bytes>, now: Timestamp) -> Self {
         let status = response.status();
         if status.is_success() {
             let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
@@ -155,7 +155,7 @@ impl Outcome {
 }
 
 /// Reads `Retry-After`, which is a number of seconds or a date.
-fn retry_after(response: &Response<Bytes>, now: Millis) -> Option<Duration> {
+fn retry_after(response: &Response<Bytes>, now: Timestamp) -> Option<Duration> {
     let text = response.headers().get(RETRY_AFTER)?.to_str().ok()?;
     let now = UNIX_EPOCH + Duration::from_millis(now.0);
     match text.parse() {
@@ -315,7 +315,7 @@ mod test {
     fn span() -> Span {
         let uid = Uid::parse(b"m1").unwrap();
         let kind = SpanKind::Producer;
-        Span::begin(kind, &uid, None, Millis(5), "q".into(), Vec::new()).unwrap()
+        Span::begin(kind, &uid, None, Timestamp(5), "q".into(), Vec::new()).unwrap()
     }
 
     fn exporter(url: &str) -> Arc<SpanExporter> {
@@ -363,7 +363,7 @@ mod test {
     fn outcome(status: u16, retry_after: &str, body: &'static str) -> Outcome {
         let response = Response::builder().status(status);
         let response = response.header(RETRY_AFTER, retry_after);
-        Outcome::from_response(&response.body(body.into()).unwrap(), Millis(0))
+        Outcome::from_response(&response.body(body.into()).unwrap(), Timestamp(0))
     }
 
     #[test]

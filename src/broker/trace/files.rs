@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use leveret_base::Millis;
+use leveret_base::{Millis, Timestamp};
 use leveret_log::{Disk, DiskFile, OpenMode};
 
 use super::record;
@@ -29,7 +29,7 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 
 struct OpenFile {
     file: Arc<dyn DiskFile>,
-    name: Millis,
+    name: Timestamp,
     size: u64,
 }
 
@@ -40,13 +40,13 @@ pub(super) struct TraceFiles {
     bytes_max: u64,
     age_max: Millis,
     /// The files that are no longer written, with their sizes.
-    closed: BTreeMap<Millis, u64>,
+    closed: BTreeMap<Timestamp, u64>,
     open: Option<OpenFile>,
     /// Time of the newest record.
-    pub last: Millis,
+    pub last: Timestamp,
 }
 
-fn path(dir: &Path, name: Millis) -> PathBuf {
+fn path(dir: &Path, name: Timestamp) -> PathBuf {
     dir.join(format!("{:016}{EXTENSION}", name.0))
 }
 
@@ -93,7 +93,7 @@ impl TraceFiles {
                 .and_then(|time| time.parse().ok());
             if let Some(time) = time {
                 let size = disk.open(&dir.join(&name), OpenMode::Read)?.size()?;
-                closed.insert(Millis(time), size);
+                closed.insert(Timestamp(time), size);
             }
         }
         let mut files = Self {
@@ -103,7 +103,7 @@ impl TraceFiles {
             age_max,
             closed,
             open: None,
-            last: Millis(0),
+            last: Timestamp(0),
         };
         files.reopen_newest()?;
         Ok(files)
@@ -184,13 +184,13 @@ impl TraceFiles {
         }
     }
 
-    fn start_file(&mut self, time: Millis) -> io::Result<()> {
+    fn start_file(&mut self, time: Timestamp) -> io::Result<()> {
         self.close();
         let newest = self
             .closed
             .last_key_value()
             .map_or(0, |(name, _)| name.0 + 1);
-        let name = Millis(time.0.max(newest));
+        let name = Timestamp(time.0.max(newest));
         self.make_room(time, self.file_max())?;
         let file = self.disk.open(&path(&self.dir, name), OpenMode::Write)?;
         self.open = Some(OpenFile {
@@ -205,8 +205,8 @@ impl TraceFiles {
     ///
     /// # Errors
     /// Any I/O error.
-    pub fn make_room(&mut self, now: Millis, needed: u64) -> io::Result<()> {
-        let oldest = now.since(self.age_max);
+    pub fn make_room(&mut self, now: Timestamp, needed: u64) -> io::Result<()> {
+        let oldest = now.minus(self.age_max);
         if self.last < oldest {
             self.close();
         }
@@ -227,9 +227,9 @@ impl TraceFiles {
     }
 
     /// Returns the files with records from `since` on, oldest first: the start time of each, and a reader that works without the lock.
-    pub fn since(&self, since: Millis) -> Vec<(Millis, TraceFileReader)> {
+    pub fn since(&self, since: Timestamp) -> Vec<(Timestamp, TraceFileReader)> {
         let open = self.open.as_ref().map(|open| open.name);
-        let names: Vec<Millis> = self.closed.keys().copied().chain(open).collect();
+        let names: Vec<Timestamp> = self.closed.keys().copied().chain(open).collect();
         let first = names.partition_point(|name| *name <= since).max(1) - 1;
         let names = names.into_iter().skip(first);
         let content = |name| TraceFileReader {

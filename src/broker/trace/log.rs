@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use leveret_base::{Clock, Millis, SystemClock};
+use leveret_base::{Clock, Millis, SystemClock, Timestamp};
 use leveret_log::Disk;
 use leveret_runtime::Supervisor;
 
@@ -58,7 +58,7 @@ pub struct TraceOptions {
 struct PendingEvents {
     bytes: Vec<u8>,
     count: u64,
-    last: Millis,
+    last: Timestamp,
 }
 
 /// The reason why writing is paused.
@@ -148,7 +148,7 @@ impl Trace {
     }
 
     /// Records a run of events that share the `common` [`fields`](super::fields), and clears the run.
-    pub fn record_run(&self, (kind, now): (Kind, Millis), common: &[u8], run: &mut EventRun) {
+    pub fn record_run(&self, (kind, now): (Kind, Timestamp), common: &[u8], run: &mut EventRun) {
         if self.writer.is_none() || run.bytes.is_empty() {
             return run.clear();
         }
@@ -192,7 +192,7 @@ impl Trace {
     }
 
     /// Returns the files that have events from `since` on.
-    pub(super) fn files(&self, since: Millis) -> Vec<(Millis, TraceFileReader)> {
+    pub(super) fn files(&self, since: Timestamp) -> Vec<(Timestamp, TraceFileReader)> {
         let writer = self.writer.as_ref();
         writer.map_or_else(Vec::new, |writer| writer.lock().files.since(since))
     }

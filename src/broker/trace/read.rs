@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use leveret_amqp::RawProperties;
 use leveret_amqp::value::matches_text;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 
 use super::record::{Event, Field, Value};
 use super::{Trace, Uid};
@@ -25,9 +25,9 @@ pub struct TraceQuery {
     /// In this vhost.
     pub vhost: String,
     /// Earliest event time, inclusive.
-    pub since: Millis,
+    pub since: Timestamp,
     /// Latest event time, inclusive.
-    pub until: Option<Millis>,
+    pub until: Option<Timestamp>,
     /// Page size. The remaining events of the last millisecond are added to it.
     pub count: usize,
     /// Events of these messages, and of the queues that they were in.
@@ -56,7 +56,7 @@ pub struct TracePage {
     /// The events, oldest first.
     pub events: Vec<Event>,
     /// Start time of the next page, if there may be more events.
-    pub next: Option<Millis>,
+    pub next: Option<Timestamp>,
 }
 
 impl TraceQuery {

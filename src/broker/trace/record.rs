@@ -21,7 +21,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use leveret_amqp::RawProperties;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_base::coding::{Reader, Writer as _};
 
 use super::Uid;
@@ -210,7 +210,7 @@ pub fn fields(write: impl FnOnce(&mut FieldWriter<'_>)) -> Box<[u8]> {
 /// Appends a record with these events, leaving its CRC blank. Returns false, and appends nothing, if the record is too long.
 pub(super) fn put(
     out: &mut Vec<u8>,
-    (kind, time): (Kind, Millis),
+    (kind, time): (Kind, Timestamp),
     common: &[u8],
     events: &[u8],
 ) -> bool {
@@ -231,7 +231,7 @@ pub(super) fn put(
 
 /// Fills in the CRC of the record at the start of `batch`, and returns its total length and its time. Returns `None` at the end of the
 /// batch.
-pub(super) fn seal(batch: &mut [u8]) -> Option<(usize, Millis)> {
+pub(super) fn seal(batch: &mut [u8]) -> Option<(usize, Timestamp)> {
     let length = u32::from_le_bytes(*batch.first_chunk()?) as usize;
     let body = batch.get(FRAME_LEN..FRAME_LEN + length)?;
     let (crc, time) = (crc32fast::hash(body), time(body)?);
@@ -250,9 +250,9 @@ pub(super) fn split_record(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Returns the timestamp in a record body.
-pub(super) fn time(body: &[u8]) -> Option<Millis> {
+pub(super) fn time(body: &[u8]) -> Option<Timestamp> {
     let time = body.get(1..)?.first_chunk()?;
-    Some(Millis(u64::from_le_bytes(*time)))
+    Some(Timestamp(u64::from_le_bytes(*time)))
 }
 
 /// An event read from a trace file.
@@ -264,7 +264,7 @@ pub struct Event {
     /// Byte ranges of the shared fields and of the event's own fields.
     fields: [Range<usize>; 2],
     /// Time of the event.
-    pub time: Millis,
+    pub time: Timestamp,
     /// Number of messages that the event represents.
     pub(super) times: u64,
     /// Index of this message among those that the stored event represents.

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_base::coding::Writer as _;
 
 use super::record::{Field, FieldWriter, Kind, TIMES_MAX};
@@ -187,7 +187,7 @@ impl EventRun {
 #[derive(Debug, Default)]
 pub struct EventBuffer {
     run: EventRun,
-    key: Option<(Kind, Millis, Arc<[u8]>)>,
+    key: Option<(Kind, Timestamp, Arc<[u8]>)>,
 }
 
 impl EventBuffer {
@@ -197,10 +197,10 @@ impl EventBuffer {
         &mut self,
         trace: &Trace,
         kind: Kind,
-        now: Millis,
+        now: Timestamp,
         common: &Arc<[u8]>,
     ) -> &mut EventRun {
-        let same_key = |(of, at, fields): &(Kind, Millis, Arc<[u8]>)| {
+        let same_key = |(of, at, fields): &(Kind, Timestamp, Arc<[u8]>)| {
             (*of, *at) == (kind, now) && Arc::ptr_eq(fields, common)
         };
         if self.run.is_full() || !self.key.as_ref().is_some_and(same_key) {
@@ -228,7 +228,7 @@ mod test {
     /// Reads a run back: the UID, delivery number and reason of each message.
     fn read(run: &EventRun) -> Vec<(String, Option<u64>, Vec<u8>)> {
         let mut out = Vec::new();
-        assert!(put(&mut out, (Kind::Acked, Millis(1)), &[], &run.bytes));
+        assert!(put(&mut out, (Kind::Acked, Timestamp(1)), &[], &run.bytes));
         seal(&mut out).unwrap();
         let body = Bytes::copy_from_slice(split_record(&out).unwrap().0);
         let all = Event::parse_record(body)

@@ -8,7 +8,7 @@ use data_encoding::HEXLOWER;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 
 use super::Uid;
 
@@ -32,8 +32,8 @@ pub struct Span {
     parent: Option<[u8; 8]>,
     /// The queue or exchange.
     destination: String,
-    started: Millis,
-    ended: Millis,
+    started: Timestamp,
+    ended: Timestamp,
     attributes: Vec<(&'static str, String)>,
     failed: Option<&'static str>,
 }
@@ -65,7 +65,7 @@ impl Span {
         kind: SpanKind,
         uid: &Uid,
         traceparent: Option<&str>,
-        now: Millis,
+        now: Timestamp,
         destination: String,
         attributes: Vec<(&'static str, String)>,
     ) -> Option<Self> {
@@ -95,7 +95,7 @@ impl Span {
 
     /// Ends the span, with an error message if it failed.
     #[must_use]
-    pub fn end(mut self, now: Millis, failed: Option<&'static str>) -> Self {
+    pub fn end(mut self, now: Timestamp, failed: Option<&'static str>) -> Self {
         (self.ended, self.failed) = (now.max(self.started), failed);
         self
     }
@@ -119,7 +119,7 @@ impl Span {
             .into_iter()
             .chain(more)
             .map(|(key, text)| attribute(key, text));
-        let nanos = |time: Millis| (u128::from(time.0) * 1_000_000).to_string();
+        let nanos = |time: Timestamp| (u128::from(time.0) * 1_000_000).to_string();
         let mut span = json!({
             "traceId": HEXLOWER.encode(&self.trace),
             "spanId": HEXLOWER.encode(&self.id),
@@ -179,7 +179,7 @@ mod test {
     #[test]
     fn publishes_with_the_same_uid_share_a_trace_and_have_different_ids() {
         for (uid, has_root) in [(Uid::new(), true), (Uid::parse(b"m1").unwrap(), false)] {
-            let begin = |kind| Span::begin(kind, &uid, None, Millis(5), "q".into(), Vec::new());
+            let begin = |kind| Span::begin(kind, &uid, None, Timestamp(5), "q".into(), Vec::new());
             let root = begin(SpanKind::Producer).unwrap();
             let [a, b] = [(); 2].map(|()| begin(SpanKind::ProducerWithUid).unwrap());
             assert_eq!([a.trace, b.trace], [root.trace; 2]);
@@ -192,7 +192,7 @@ mod test {
     fn span_joins_the_publishers_trace_or_one_derived_from_the_uid() {
         let uid = Uid::new();
         let begin =
-            |kind, parent| Span::begin(kind, &uid, parent, Millis(5), "q".into(), Vec::new());
+            |kind, parent| Span::begin(kind, &uid, parent, Timestamp(5), "q".into(), Vec::new());
         let traceparent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
         let published = begin(SpanKind::Producer, Some(traceparent))
             .unwrap()
@@ -206,7 +206,7 @@ mod test {
             .to_json();
         let got = begin(SpanKind::Consumer, None)
             .unwrap()
-            .end(Millis(7), Some("rejected"));
+            .end(Timestamp(7), Some("rejected"));
         let got = got.to_json();
         assert_eq!(got["traceId"], published["traceId"]);
         assert_eq!(got["parentSpanId"], published["spanId"]);

@@ -9,7 +9,7 @@ use super::files::TraceFiles;
 use super::record::put;
 use super::*;
 use leveret_amqp::{AMQPValue, FieldTable, Properties};
-use leveret_base::Millis;
+use leveret_base::{Millis, Timestamp};
 use leveret_log::faulty_disk::FaultyDisk;
 use leveret_log::{Disk, OsDisk};
 
@@ -30,7 +30,7 @@ fn batch(from: u64, names: &[&str]) -> Vec<u8> {
         run.add(&MessageSequence::new(uid(name), None), |_| {});
         assert!(put(
             &mut out,
-            (Kind::Acked, Millis(time)),
+            (Kind::Acked, Timestamp(time)),
             &common,
             &run.bytes
         ));
@@ -43,7 +43,7 @@ fn open(dir: &Path, bytes_max: u64, age_max: Millis) -> TraceFiles {
 }
 
 fn names(files: &TraceFiles) -> Vec<String> {
-    let contents = files.since(Millis(0)).into_iter();
+    let contents = files.since(Timestamp(0)).into_iter();
     let bodies = contents.flat_map(|(_, content)| content.bodies().0);
     let events = bodies.flat_map(Event::parse_record);
     events
@@ -127,9 +127,9 @@ fn expired_files_are_deleted_without_new_events() {
     let dir = tempfile::tempdir().unwrap();
     let mut files = open(dir.path(), 1 << 20, HOUR);
     files.append(&mut batch(1_000, &["old"])).unwrap();
-    files.make_room(Millis(HOUR.0), 0).unwrap();
+    files.make_room(Timestamp(HOUR.0), 0).unwrap();
     assert_eq!(names(&files), ["old"]);
-    files.make_room(Millis(HOUR.0 + 1_001), 0).unwrap();
+    files.make_room(Timestamp(HOUR.0 + 1_001), 0).unwrap();
     assert_eq!(files.bytes(), 0);
     files.append(&mut batch(HOUR.0 * 2, &["new"])).unwrap();
     assert_eq!(names(&files), ["new"]);
@@ -170,7 +170,7 @@ fn run_is_one_record_and_is_read_back_as_single_events() {
     for (number, name) in (0..).zip(&names) {
         run.add(&MessageSequence::new(uid(name), Some(number)), |_| {});
     }
-    trace.record_run((Kind::Acked, Millis(1)), &common, &mut run);
+    trace.record_run((Kind::Acked, Timestamp(1)), &common, &mut run);
     let query = TraceQuery {
         vhost: "/".to_owned(),
         queue: Some("q".to_owned()),
@@ -202,7 +202,10 @@ fn single_event_records_of_the_old_format_are_readable() {
     let [event] = &events[..] else {
         panic!("{events:?}")
     };
-    assert_eq!((event.kind(), event.time), (Some(Kind::Acked), Millis(77)));
+    assert_eq!(
+        (event.kind(), event.time),
+        (Some(Kind::Acked), Timestamp(77))
+    );
     assert_eq!(event.uid(), b"m1");
     let fields: Vec<_> = event.detached().fields().map(|(field, _)| field).collect();
     assert_eq!(fields, [Field::Vhost, Field::Queue, Field::Number]);
@@ -315,7 +318,7 @@ fn events_are_found_by_every_filter() {
         ),
         (
             TraceQuery {
-                until: Some(Millis(1)),
+                until: Some(Timestamp(1)),
                 ..all()
             },
             "",
@@ -341,7 +344,7 @@ fn pages_contain_every_event_exactly_once() {
             trace.flush();
         }
     }
-    let (mut since, mut got) = (Millis(0), Vec::new());
+    let (mut since, mut got) = (Timestamp(0), Vec::new());
     loop {
         let page = trace.read(&TraceQuery {
             vhost: "/".to_owned(),

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use leveret_base::{Digest, Millis};
+use leveret_base::{Digest, Timestamp};
 
 /// A checksum is taken whenever the state machine's clock passes a multiple of this. Each one costs as much as encoding a snapshot.
 const INTERVAL_MS: u64 = 300_000;
@@ -21,7 +21,7 @@ pub struct StateChecksum {
 }
 
 /// Returns whether a checksum follows an entry that has moved the state machine's clock from `before` to `after`.
-pub(super) fn is_due(starts_term: bool, before: Millis, after: Millis) -> bool {
+pub(super) fn is_due(starts_term: bool, before: Timestamp, after: Timestamp) -> bool {
     starts_term || before.0 / INTERVAL_MS != after.0 / INTERVAL_MS
 }
 
@@ -55,9 +55,9 @@ mod test {
     #[test]
     fn one_checksum_is_due_in_each_interval_and_each_term() {
         let step = INTERVAL_MS / 10;
-        let due = |at: &u64| is_due(false, Millis(at * step), Millis((at + 1) * step));
+        let due = |at: &u64| is_due(false, Timestamp(at * step), Timestamp((at + 1) * step));
         assert_eq!((0..30).filter(due).collect::<Vec<_>>(), [9, 19, 29]);
-        assert!(is_due(true, Millis(5), Millis(5)));
+        assert!(is_due(true, Timestamp(5), Timestamp(5)));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::liveness::{ExtractSlots, NothingLive, SnapshotReader};
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 
 /// The state machine rejected its input.
 #[derive(Debug, thiserror::Error)]
@@ -96,8 +96,8 @@ pub trait Machine: Send + 'static {
     }
 
     /// Returns the time of the last applied entry, by which the replicas agree on when to take a checksum of their state.
-    fn clock(&self) -> Millis {
-        Millis(0)
+    fn clock(&self) -> Timestamp {
+        Timestamp(0)
     }
 
     /// Returns the size of the pages that a snapshot would have to write, because the disk was full.

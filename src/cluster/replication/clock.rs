@@ -7,15 +7,15 @@
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use leveret_base::{Clock, Millis, SystemClock};
+use leveret_base::{Clock, Millis, SystemClock, Timestamp};
 
 /// One leader's clock.
 #[derive(Debug)]
 pub struct LeaderClock<C> {
     clock: C,
-    base: Millis,
+    base: Timestamp,
     since: Instant,
-    last: Millis,
+    last: Timestamp,
 }
 
 /// The interval at which the base is updated, so that slewing accumulates.
@@ -24,7 +24,7 @@ const SLEW_PPM: u64 = 500;
 
 impl<C: Clock> LeaderClock<C> {
     /// Creates a clock that continues from the state machine's last timestamp.
-    pub fn new(clock: C, last: Millis) -> Self {
+    pub fn new(clock: C, last: Timestamp) -> Self {
         let base = clock.now().max(last);
         Self {
             clock,
@@ -35,7 +35,7 @@ impl<C: Clock> LeaderClock<C> {
     }
 
     /// Returns the timestamp for an entry that is sealed now.
-    pub fn stamp(&mut self) -> Millis {
+    pub fn stamp(&mut self) -> Timestamp {
         let elapsed = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut now = self.base.plus(Millis(elapsed));
         if elapsed >= SLEW_INTERVAL_MS {
@@ -44,7 +44,7 @@ impl<C: Clock> LeaderClock<C> {
             if clock > now {
                 now = now.plus(step.min(clock.since(now)));
             } else if now > clock {
-                now = Millis(now.0 - step.min(now.since(clock)).0);
+                now = Timestamp(now.0 - step.min(now.since(clock)).0);
             }
             self.base = now;
             self.since = Instant::now();
@@ -60,13 +60,13 @@ pub struct SharedLeaderClock(Mutex<Option<LeaderClock<SystemClock>>>);
 
 impl SharedLeaderClock {
     /// Starts the clock from the state machine's last timestamp when this node becomes the leader. `None` stops it.
-    pub fn set_leadership(&self, last: Option<Millis>) {
+    pub fn set_leadership(&self, last: Option<Timestamp>) {
         *self.0.lock() = last.map(|last| LeaderClock::new(SystemClock, last));
     }
 
     /// Returns the timestamp for an entry that is sealed now, or `None` if this node is not the leader.
     #[must_use]
-    pub fn now(&self) -> Option<Millis> {
+    pub fn now(&self) -> Option<Timestamp> {
         self.0.lock().as_mut().map(LeaderClock::stamp)
     }
 }

@@ -12,7 +12,7 @@ use super::registry::Registry;
 use super::replica::{SetEffect, SetEffects, SetReplica};
 use super::ring::{EventRing, PipeEvent};
 use super::topology_replica::{SharedTopology, TopologyReplica};
-use leveret_base::{Millis, NodeId, PipeId, QueueId, SetId};
+use leveret_base::{NodeId, PipeId, QueueId, SetId, Timestamp};
 use leveret_queue::set::{Command, MemoryPages, Reply, SetMachine};
 use leveret_raft::Machine;
 use leveret_topology::TopologyCommand;
@@ -58,16 +58,16 @@ fn batch_after_a_gap_is_resent_and_not_confirmed() {
         Arc::new(EventRing::for_all(NodeId(9))),
     );
     outbox.push(&Command::OpenPipe);
-    let open = outbox.seal(Millis(1)).unwrap();
+    let open = outbox.seal(Timestamp(1)).unwrap();
     replica.apply(10, 1, &open);
     let inspect = Command::Inspect {
         queue: QueueId(1),
         touch: false,
     };
     let mut answer = outbox.request(&inspect);
-    let first = outbox.seal(Millis(2)).unwrap();
+    let first = outbox.seal(Timestamp(2)).unwrap();
     outbox.push(&Command::Tick);
-    let second = outbox.seal(Millis(3)).unwrap();
+    let second = outbox.seal(Timestamp(3)).unwrap();
     assert_eq!(answer.try_recv(), Err(TryRecvError::Empty));
     apply_with_gap(&mut replica, &outbox, &first, &second);
     answer.try_recv().unwrap();
@@ -92,7 +92,7 @@ fn node_without_a_replica_is_notified_of_a_gap() {
     let mut batches = Vec::new();
     for command in [Command::OpenPipe, Command::Tick, Command::Tick] {
         outbox.push(&command);
-        batches.push(outbox.seal(Millis(1)).unwrap());
+        batches.push(outbox.seal(Timestamp(1)).unwrap());
     }
     for (index, batch) in [(10, 0), (11, 2), (12, 1), (13, 2)] {
         replica.apply(index, 1, &batches[batch]);
@@ -124,7 +124,7 @@ fn topology_replies_to_reordered_commands() {
     let mut batches = Vec::new();
     for name in ["one", "two"] {
         answers.push(outbox.request_opaque(&add(name)));
-        batches.push(outbox.seal(Millis(1)).unwrap());
+        batches.push(outbox.seal(Timestamp(1)).unwrap());
     }
     apply_with_gap(&mut replica, &outbox, &batches[0], &batches[1]);
     for answer in answers {
@@ -157,7 +157,7 @@ fn versions_of_the_topology_do_not_repeat_after_a_snapshot() {
     };
     command.encode(&mut bytes);
     let _answer = outbox.request_opaque(&bytes);
-    replica.apply(1, 1, &outbox.seal(Millis(1)).unwrap());
+    replica.apply(1, 1, &outbox.seal(Timestamp(1)).unwrap());
     assert!(
         versions()
             .iter()
@@ -188,7 +188,7 @@ fn pipe_reopens_when_the_set_loses_applied_commands() {
         queue: QueueId(1),
         touch: false,
     };
-    let sent = |stamp| outbox.seal(Millis(stamp)).unwrap();
+    let sent = |stamp| outbox.seal(Timestamp(stamp)).unwrap();
     outbox.push(&Command::OpenPipe);
     replica.apply(10, 1, &sent(1));
     let old_snapshot = replica.snapshot();
@@ -216,7 +216,7 @@ fn request_and_snapshot(outbox: &Outbox<Reply>) -> (oneshot::Receiver<Reply>, Ve
         queue: QueueId(1),
         touch: false,
     });
-    let payload = outbox.seal(Millis(1)).unwrap();
+    let payload = outbox.seal(Timestamp(1)).unwrap();
     let (_, mut ahead, _effects) = replica(NodeId(9));
     ahead.apply(10, 1, &payload);
     (answer, ahead.snapshot())

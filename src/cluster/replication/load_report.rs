@@ -2,7 +2,7 @@
 
 use leveret_base::coding::Trailing;
 use leveret_base::fields;
-use leveret_base::{Millis, NodeId, QueueId, SetId};
+use leveret_base::{NodeId, QueueId, SetId, Timestamp};
 
 /// The state of a node's CPU, disk and alarms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub struct LoadReport {
     /// A new sample, if one is due.
     pub sample: Option<LoadSample>,
     /// The time of the newest decision that the sender knows.
-    pub last_decision: Millis,
+    pub last_decision: Timestamp,
     /// The share of time in which each busy replica writes and syncs its log, in percent. It is empty below feature level 7.
     pub disk_times: Vec<(SetId, u64)>,
     /// The sets whose pipes are full, so that the node's publishers wait. It is empty below feature level 7.
@@ -88,7 +88,7 @@ pub struct LoadReport {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
     /// The time of the decision. No two decisions have the same.
-    pub at: Millis,
+    pub at: Timestamp,
     /// The description that was logged.
     pub text: String,
 }
@@ -219,7 +219,7 @@ mod test {
                 sets: vec![(set, vec![queue])],
                 sent: vec![(SetId(1), 77)],
             }),
-            last_decision: Millis(1 << 42),
+            last_decision: Timestamp(1 << 42),
             disk_times: vec![(SetId(7), 90)],
             blocked_by: vec![SetId(8)],
         };

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use leveret_base::{Clock, Millis, SystemClock};
+use leveret_base::{Clock, SystemClock, Timestamp};
 use leveret_queue::batch::{detach_payload, restamp};
 use leveret_queue::set::{Command, Reply};
 use leveret_runtime::Supervisor;
@@ -68,7 +68,7 @@ impl LocalEntries {
 struct Inner {
     replica: SetReplica,
     index: u64,
-    last: Millis,
+    last: Timestamp,
     /// Entries that had no live message at the last sweep. The next sweep drops them.
     dead_at_last_sweep: BTreeSet<u64>,
     /// The size of all entries in memory.
@@ -97,7 +97,7 @@ impl LocalSet {
         let inner = Inner {
             replica,
             index: 0,
-            last: Millis(0),
+            last: Timestamp(0),
             dead_at_last_sweep: BTreeSet::new(),
             held_bytes: 0,
             live_bytes: 0,
@@ -385,7 +385,7 @@ mod test {
                 no_ack: true,
             });
         }
-        set.apply_peer_batch(peer_outbox.seal(Millis(0)).unwrap().to_vec());
+        set.apply_peer_batch(peer_outbox.seal(Timestamp(0)).unwrap().to_vec());
         outbox.push(&Command::Purge { queue });
         set.kick();
         tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 5).await;

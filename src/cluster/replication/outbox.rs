@@ -23,7 +23,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use leveret_base::limits;
-use leveret_base::{Millis, PipeId, QueueId, SetId};
+use leveret_base::{PipeId, QueueId, SetId, Timestamp};
 use leveret_queue::batch::{BatchBuilder, MessageParts, PublishOptions, restamped};
 use leveret_queue::set::{Command, OriginalPublish, Refusal};
 
@@ -355,7 +355,7 @@ impl<R> Outbox<R> {
     }
 
     /// Seals the next pending batch and marks it as in flight. Returns `None` if there is nothing to send.
-    pub fn seal(&self, stamp: Millis) -> Option<Bytes> {
+    pub fn seal(&self, stamp: Timestamp) -> Option<Bytes> {
         let mut inner = self.inner.lock();
         if !inner.has_closed() && inner.has_urgent_commands() {
             inner.close(self.pipe);
@@ -372,7 +372,7 @@ impl<R> Outbox<R> {
     /// Returns the payloads in flight, oldest first, for this node to propose again. They get the timestamp `stamp`, because they had an
     /// earlier leader's or none.
     #[must_use]
-    pub fn unapplied_at(&self, stamp: Millis) -> Vec<Bytes> {
+    pub fn unapplied_at(&self, stamp: Timestamp) -> Vec<Bytes> {
         let payloads = self.unapplied().into_iter();
         payloads.map(|payload| restamped(&payload, stamp)).collect()
     }

@@ -40,7 +40,7 @@ fn many_large_messages_at_once_become_several_entries() {
     }
     assert!(!outbox.has_room());
     let mut seqs = Vec::new();
-    while let Some(payload) = outbox.seal(Millis(7)) {
+    while let Some(payload) = outbox.seal(Timestamp(7)) {
         let mut batch = Batch::new(&payload).unwrap();
         let (chunk, _) = batch.next_chunk().unwrap().unwrap();
         seqs.push((chunk.first_seq, chunk.commands));
@@ -59,17 +59,17 @@ fn batch_is_timestamped_when_it_is_sent() {
     let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let from = Arc::new(Mailbox::default());
     publish(&outbox, &from, 1);
-    let first = outbox.seal(Millis(10)).unwrap();
+    let first = outbox.seal(Timestamp(10)).unwrap();
     publish(&outbox, &from, limits::BATCH_SPLIT_BYTES);
     publish(&outbox, &from, 1);
-    let later = [20, 30].map(|now| outbox.seal(Millis(now)).unwrap());
-    let stamps = |payloads: &[Bytes]| -> Vec<Option<Millis>> {
+    let later = [20, 30].map(|now| outbox.seal(Timestamp(now)).unwrap());
+    let stamps = |payloads: &[Bytes]| -> Vec<Option<Timestamp>> {
         payloads.iter().map(|payload| stamp(payload)).collect()
     };
-    assert_eq!(stamps(&later), [Some(Millis(20)), Some(Millis(30))]);
+    assert_eq!(stamps(&later), [Some(Timestamp(20)), Some(Timestamp(30))]);
     // Propose them again after a leader change.
-    let again = outbox.unapplied_at(Millis(99));
-    assert_eq!(stamps(&again), [Some(Millis(99)); 3]);
+    let again = outbox.unapplied_at(Timestamp(99));
+    assert_eq!(stamps(&again), [Some(Timestamp(99)); 3]);
     assert_eq!(again[0].len(), first.len());
 }
 
@@ -82,7 +82,7 @@ fn full_pipe_blocks_only_the_connection_that_filled_it() {
     let if_full = |set| (!outbox.has_room()).then_some(set);
     assert_eq!(light.find_full_pipe(if_full), None);
     assert_eq!(heavy.find_full_pipe(if_full), Some(SetId(1)));
-    while outbox.seal(Millis(1)).is_some() {}
+    while outbox.seal(Timestamp(1)).is_some() {}
     assert_eq!(heavy.find_full_pipe(if_full), None);
 }
 
@@ -90,7 +90,7 @@ fn full_pipe_blocks_only_the_connection_that_filled_it() {
 fn unapplied_batch_is_resent_and_replied_to_once() {
     let outbox = Outbox::<u8>::new(SetId(1), PIPE);
     let mut reply = outbox.request(&Command::Tick);
-    let payload = outbox.seal(Millis(1)).unwrap();
+    let payload = outbox.seal(Timestamp(1)).unwrap();
     assert_eq!(outbox.unapplied(), [payload]);
     outbox.reply(1, 9);
     outbox.reply(1, 8);
@@ -106,7 +106,7 @@ fn a_refusal_reaches_every_connection_of_the_batch() {
     publish(&outbox, &one, 1);
     publish(&outbox, &two, 1);
     publish(&outbox, &one, 1);
-    drop(outbox.seal(Millis(1)));
+    drop(outbox.seal(Timestamp(1)));
     outbox.report_rejected(2, Refusal::ByQueue);
     for mailbox in [one, two] {
         let mut events = Vec::new();
@@ -121,7 +121,7 @@ fn a_refusal_reaches_every_connection_of_the_batch() {
 #[test]
 fn deferred_command_is_sent_with_the_next_command_or_kick() {
     let outbox = Outbox::<()>::new(SetId(1), PIPE);
-    let seals = || outbox.seal(Millis(1)).is_some();
+    let seals = || outbox.seal(Timestamp(1)).is_some();
     outbox.push_deferred(&Command::Tick);
     assert!(!seals());
     outbox.push(&Command::Tick);
@@ -144,13 +144,13 @@ async fn small_batch_waits_for_those_in_flight_unless_they_are_slow() {
         outbox.applied(outbox.applied_seq() + outbox.in_flight() as u64);
         publish(&outbox, &client, 20_000);
         assert!(outbox.may_send(), "nothing is in flight");
-        outbox.seal(Millis(1)).unwrap();
+        outbox.seal(Timestamp(1)).unwrap();
     }
     publish(&outbox, &client, 1_000);
     assert!(!outbox.may_send());
     publish(&outbox, &client, 19_000);
     assert!(outbox.may_send(), "it is as large as the recent ones");
-    outbox.seal(Millis(1)).unwrap();
+    outbox.seal(Timestamp(1)).unwrap();
     publish(&outbox, &client, 1_000);
     assert!(!outbox.may_send());
     tokio::time::advance(std::time::Duration::from_millis(1)).await;
@@ -164,7 +164,7 @@ async fn proposer_yields_to_many_connections_until_its_batch_is_large() {
     for _ in 0..50 {
         publish(&outbox, &Arc::default(), 1);
     }
-    outbox.seal(Millis(1)).unwrap();
+    outbox.seal(Timestamp(1)).unwrap();
     outbox.applied(50);
     assert!(!yields(), "nothing is pending");
     publish(&outbox, &Arc::default(), 1);
@@ -186,13 +186,13 @@ async fn proposer_is_woken_only_when_it_can_send() {
     publish(&outbox, &client, 20_000);
     outbox.kick();
     assert!(was_proposer_woken(&outbox));
-    outbox.seal(Millis(1)).unwrap();
+    outbox.seal(Timestamp(1)).unwrap();
     publish(&outbox, &client, 1);
     outbox.kick();
     assert!(!was_proposer_woken(&outbox), "the small batch waits");
     outbox.applied(1);
     assert!(was_proposer_woken(&outbox));
-    outbox.seal(Millis(1)).unwrap();
+    outbox.seal(Timestamp(1)).unwrap();
     outbox.applied(2);
     assert!(!was_proposer_woken(&outbox), "nothing is pending");
 }
@@ -208,7 +208,7 @@ async fn timer_releases_deferred_commands_as_a_deferrable_batch() {
             tokio::time::timeout(step, &mut timer).await.unwrap_err();
             assert_eq!(was_proposer_woken(&outbox), is_due);
             let is_deferrable = outbox
-                .seal(Millis(1))
+                .seal(Timestamp(1))
                 .map(|batch| leveret_queue::batch::is_deferrable(&batch));
             assert_eq!(is_deferrable, is_due.then_some(true));
         }
@@ -236,7 +236,7 @@ fn request_is_in_the_batch_of_its_publish_whatever_their_sizes() {
         let options = PublishOptions::default();
         outbox.request_and_publish(&from, &[Command::Tick], &[QueueId(1)], options, &parts);
     }
-    let payloads: Vec<_> = std::iter::from_fn(|| outbox.seal(Millis(7))).collect();
+    let payloads: Vec<_> = std::iter::from_fn(|| outbox.seal(Timestamp(7))).collect();
     assert!(payloads.len() > 4);
     for payload in &payloads {
         let (chunk, _) = Batch::new(payload).unwrap().next_chunk().unwrap().unwrap();

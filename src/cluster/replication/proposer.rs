@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use leveret_base::{Clock, Millis, NodeId, SystemClock, limits};
+use leveret_base::{Clock, NodeId, SystemClock, Timestamp, limits};
 use leveret_queue::batch;
 use leveret_queue::set::{Command, Reply};
 use leveret_raft::{Group, Leadership};
@@ -118,7 +118,7 @@ impl Proposer<Reply> {
     #[must_use]
     pub fn into_task(
         self,
-        last_stamp: Box<dyn Fn() -> Millis + Send>,
+        last_stamp: Box<dyn Fn() -> Timestamp + Send>,
         supervisor: Supervisor,
     ) -> BoxedTask {
         Box::pin(self.run(last_stamp, supervisor))
@@ -129,7 +129,7 @@ impl<R: Send + 'static> Proposer<R> {
     /// Runs until the node or the replica stops. `last_stamp` reads the state machine's clock.
     pub async fn run(
         self,
-        last_stamp: impl Fn() -> Millis + Send + 'static,
+        last_stamp: impl Fn() -> Timestamp + Send + 'static,
         supervisor: Supervisor,
     ) {
         let mut leadership = self.group.leadership();
@@ -186,7 +186,7 @@ impl<R: Send + 'static> Proposer<R> {
         term: u64,
         commands: &[Command],
         is_after_outage: bool,
-        last_stamp: Millis,
+        last_stamp: Timestamp,
     ) {
         // The old stamp keeps deadlines from passing before these commands.
         for commands in commands.chunks(limits::ENTRY_COMMANDS_MAX) {
@@ -384,7 +384,7 @@ fn send<R>(outbox: &Outbox<R>, mut send_batch: impl FnMut(Bytes) -> bool) {
     // The leader sets the timestamp.
     while sent
         && outbox.may_send()
-        && let Some(payload) = outbox.seal(Millis(0))
+        && let Some(payload) = outbox.seal(Timestamp(0))
     {
         sent = send_batch(payload);
     }
@@ -414,7 +414,7 @@ mod test {
         assert_eq!(deadline, now + RESEND_TIMEOUT, "nothing is in flight");
         for _ in 0..2 {
             outbox.push(&Command::Tick);
-            outbox.seal(Millis(1)).unwrap();
+            outbox.seal(Timestamp(1)).unwrap();
         }
         let mut timeout = RESEND_TIMEOUT;
         for _ in 0..6 {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::peer::control::{PeerRequest, PeerResponse};
 use crate::peer::{PipeEvents, WatchHeader, WatchRequest};
 use leveret_base::coding::{Reader, Stored};
-use leveret_base::{Millis, NodeId, PipeId};
+use leveret_base::{NodeId, PipeId, Timestamp};
 use leveret_queue::batch::{Batch, BatchBuilder, BatchItem};
 use leveret_queue::set::Command;
 use leveret_topology::TopologyCommand;
@@ -42,7 +42,7 @@ fn entry_with(command: &Command) -> Vec<u8> {
         node: NodeId(1),
         incarnation: 1,
     };
-    builder.seal(pipe, 1, Millis(0)).to_vec()
+    builder.seal(pipe, 1, Timestamp(0)).to_vec()
 }
 
 fn decode_command(bytes: &[u8]) -> Option<Command> {

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use leveret_base::coding::Stored;
-use leveret_base::{HashMap, Millis, NodeId, PipeId, Position, PositionRun, SetId};
+use leveret_base::{HashMap, NodeId, PipeId, Position, PositionRun, SetId, Timestamp};
 use leveret_queue::set::{Reply, receiver_of};
 use leveret_runtime::Supervisor;
 
@@ -478,7 +478,7 @@ impl RemoteSet {
             if self.outbox.is_busy() {
                 // This includes the deferred commands in the next batch.
                 self.outbox.kick();
-                while self.outbox.seal(Millis(0)).is_some() {}
+                while self.outbox.seal(Timestamp(0)).is_some() {}
                 self.outbox.fail_up_to(u64::MAX);
             }
             self.outbox.kick.notified().await;

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use leveret_base::{ConsumerId, Feature, Millis, NodeId, PipeId, Position, QueueId, SetId};
+use leveret_base::{ConsumerId, Feature, NodeId, PipeId, Position, QueueId, SetId, Timestamp};
 use leveret_queue::Meta;
 use leveret_queue::batch::{self, Batch, BatchError, BatchItem, PublishItem};
 use leveret_queue::set::{
@@ -55,7 +55,7 @@ impl Default for Deadline {
 }
 
 impl Deadline {
-    fn set(&self, at: Option<Millis>) {
+    fn set(&self, at: Option<Timestamp>) {
         let at = at.map_or(u64::MAX, |at| at.0);
         if at < self.at.swap(at, Ordering::AcqRel) {
             self.earlier.notify_one();
@@ -64,9 +64,9 @@ impl Deadline {
 
     /// The time, if there is one.
     #[must_use]
-    pub fn get(&self) -> Option<Millis> {
+    pub fn get(&self) -> Option<Timestamp> {
         let at = self.at.load(Ordering::Acquire);
-        (at != u64::MAX).then_some(Millis(at))
+        (at != u64::MAX).then_some(Timestamp(at))
     }
 
     /// Completes when the deadline has moved to an earlier time.
@@ -223,7 +223,7 @@ impl SetReplica {
     pub fn has_deadline_soon(&self) -> bool {
         const COMMIT_TIME_MAX: Duration = Duration::from_secs(1);
         let unknown = self.last_applied_at.elapsed() + COMMIT_TIME_MAX;
-        let remaining = |at: Millis| Duration::from_millis(at.since(self.machine.clock()).0);
+        let remaining = |at: Timestamp| Duration::from_millis(at.since(self.machine.clock()).0);
         self.machine
             .next_deadline()
             .is_some_and(|at| remaining(at) <= unknown)
@@ -515,7 +515,7 @@ impl Machine for SetReplica {
         }
     }
 
-    fn clock(&self) -> Millis {
+    fn clock(&self) -> Timestamp {
         self.machine.clock()
     }
 

@@ -22,7 +22,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::outbox::Outbox;
-use leveret_base::{ClusterLevel, ConsumerId, Feature, HashSet, Millis, NodeId, PipeId, QueueId};
+use leveret_base::{
+    ClusterLevel, ConsumerId, Feature, HashSet, Millis, NodeId, PipeId, QueueId, Timestamp,
+};
 use leveret_queue::set::{Command, Delivery, OriginalPublish, Refusal, Reply, TimedOut};
 
 /// The number of events that are kept for one node even if it has acknowledged them.
@@ -138,7 +140,7 @@ struct NodeBuffer {
     /// The node needs no event of the entries up to this index.
     acknowledged: u64,
     /// An entry that the node must acknowledge within [`BEHIND_MAX`] of this time.
-    awaited: Option<(u64, Millis)>,
+    awaited: Option<(u64, Timestamp)>,
     /// The node's watch has passed the events of entries up to this index to the transport.
     sent_through: u64,
     /// The time at which the node was first found to have no watch.
@@ -271,7 +273,7 @@ impl EventRing {
 
     /// Marks the entry at `index` as applied, wakes the readers of its events, and drops the events that are no longer needed. `now` and
     /// `level` are those of the state machine.
-    pub fn applied(&self, index: u64, now: Millis, level: ClusterLevel) {
+    pub fn applied(&self, index: u64, now: Timestamp, level: ClusterLevel) {
         let mut nodes = self.nodes.lock();
         self.applied.store(index, Ordering::Relaxed);
         self.level.store(level.0, Ordering::Relaxed);
@@ -445,7 +447,7 @@ impl NodeBuffer {
     }
 
     /// Drops the events that are neither recent nor awaited, after the entry at `index`.
-    fn trim(&mut self, index: u64, now: Millis) {
+    fn trim(&mut self, index: u64, now: Timestamp) {
         let older = self.events.len().saturating_sub(recent_events());
         if older == 0 {
             self.awaited = None;

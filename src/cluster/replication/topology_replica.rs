@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::queue_uses::{QueueUse, QueueUses};
 use leveret_base::coding::CodecError;
 use leveret_base::coding::{Reader, Stored, Writer};
-use leveret_base::{Feature, Millis, NodeId, PipeId, QueueId, SetId};
+use leveret_base::{Feature, NodeId, PipeId, QueueId, SetId, Timestamp};
 use leveret_queue::Meta;
 use leveret_queue::batch::{Batch, BatchError, BatchItem};
 use leveret_raft::{Machine, MachineError, epoch_of};
@@ -242,7 +242,7 @@ pub struct TopologyReplica {
     epochs: BTreeMap<NodeId, (u64, u64)>,
     /// The [`epoch_of`] the last entry, from feature level 7 on.
     recoveries: u64,
-    last: Millis,
+    last: Timestamp,
 }
 
 const SNAPSHOT_VERSION: u8 = 1;
@@ -269,7 +269,7 @@ impl TopologyReplica {
             pipes: BTreeMap::new(),
             epochs: BTreeMap::new(),
             recoveries: 0,
-            last: Millis(0),
+            last: Timestamp(0),
         }
     }
 
@@ -413,7 +413,7 @@ impl TopologyReplica {
         if !(SNAPSHOT_VERSION..=SNAPSHOT_VERSION_FAILURES).contains(&version) {
             return Err(CodecError::UnknownVersion(version));
         }
-        self.last = Millis(reader.u64()?);
+        self.last = Timestamp(reader.u64()?);
         self.shared.clock.store(self.last.0, Ordering::Release);
         self.pipes = Stored::get(&mut reader)?;
         self.epochs.clear();
@@ -519,7 +519,7 @@ impl Machine for TopologyReplica {
         out
     }
 
-    fn clock(&self) -> Millis {
+    fn clock(&self) -> Timestamp {
         self.last
     }
 

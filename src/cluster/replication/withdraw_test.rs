@@ -11,7 +11,7 @@ use super::registry::Registry;
 use super::replica::{SetEffects, SetReplica};
 use super::ring::{EventRing, PipeEvent};
 use super::topology_replica::{SharedTopology, TopologyReplica};
-use leveret_base::{ClusterLevel, Millis, NodeId, PipeId, QueueId, SetId};
+use leveret_base::{ClusterLevel, NodeId, PipeId, QueueId, SetId, Timestamp};
 use leveret_queue::batch::{self, MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{Command, MemoryPages, Reply, SetMachine};
 use leveret_raft::Machine;
@@ -72,7 +72,7 @@ impl TestSet {
 
     fn commit(&mut self, pipe: PipeId) {
         let outbox = if pipe == OWN { &self.own } else { &self.other };
-        let payload = outbox.seal(Millis(1)).unwrap();
+        let payload = outbox.seal(Timestamp(1)).unwrap();
         self.apply(&payload);
     }
 
@@ -113,7 +113,7 @@ fn a_batch_is_sent_without_its_abandoned_commands() {
     publish(&set.own, &from, b"last");
     set.own.abandon([abandoned]);
     drop(AbandonOnDrop::new(&set.own, seq));
-    let payload = set.own.seal(Millis(1)).unwrap();
+    let payload = set.own.seal(Timestamp(1)).unwrap();
     let bodies = [0, 1].map(|slot| batch::message(&payload, slot).unwrap().body);
     assert_eq!(bodies, [&b"first"[..], b"last"]);
     set.apply(&payload);
@@ -129,7 +129,7 @@ fn an_abandoned_purge_in_flight_is_fenced_and_later_publishes_follow() {
         .enqueue_request_with_seq(&Command::Purge { queue: QUEUE });
     let orphaned = publish(&set.own, &Arc::default(), b"its connection ended");
     let live = publish(&set.own, &from, b"its client waits");
-    let on_the_wire = set.own.seal(Millis(1)).unwrap();
+    let on_the_wire = set.own.seal(Timestamp(1)).unwrap();
     set.own.abandon([purge]);
     set.own.abandon_if_fenced([orphaned]);
 
@@ -179,7 +179,7 @@ fn an_abandoned_change_of_the_topology_is_fenced_and_withdrawn() {
         }))
     };
     let (abandoned, awaited) = (add("abandoned"), add("awaited"));
-    let on_the_wire = own.seal(Millis(1)).unwrap();
+    let on_the_wire = own.seal(Timestamp(1)).unwrap();
     drop(abandoned);
 
     let (PipeId { node, incarnation }, level) = (OWN, ClusterLevel::SIXTH);
@@ -188,7 +188,7 @@ fn an_abandoned_change_of_the_topology_is_fenced_and_withdrawn() {
         MembersCommand::CloseNode { node, incarnation },
     ]
     .map(|command| other.request_opaque(&encoded(TopologyCommand::Members(command))));
-    replica.apply(1, 1, &other.seal(Millis(1)).unwrap());
+    replica.apply(1, 1, &other.seal(Timestamp(1)).unwrap());
     let snapshot = replica.snapshot();
     replica.restore(&snapshot).unwrap();
     replica.apply(2, 1, &on_the_wire);
@@ -228,7 +228,7 @@ fn a_node_counts_as_closed_until_its_next_command() {
         let mut bytes = BytesMut::new();
         TopologyCommand::Members(command).encode(&mut bytes);
         pending.push(outbox.request_opaque(&bytes));
-        replica.apply(index, 1, &outbox.seal(Millis(1)).unwrap());
+        replica.apply(index, 1, &outbox.seal(Timestamp(1)).unwrap());
         assert_eq!(shared.closed_at(OWN.node).is_some(), is_closed, "{index}");
         let (_, restored) = crate::topology_replica::open_snapshot(&replica.snapshot()).unwrap();
         assert_eq!(restored.closed_at(OWN.node).is_some(), is_closed, "{index}");
@@ -256,7 +256,7 @@ fn each_recovery_skips_the_ids_that_lost_entries_may_have_assigned() {
         .zip(1..)
     {
         let _pending = own.request_opaque(&command);
-        replica.apply(index, term, &own.seal(Millis(1)).unwrap());
+        replica.apply(index, term, &own.seal(Timestamp(1)).unwrap());
         let snapshot = replica.snapshot();
         replica.restore(&snapshot).unwrap();
         shared.read(|topology| {

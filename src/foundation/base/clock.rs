@@ -6,39 +6,79 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use super::limits::TIME_MS_FROM;
 
-/// Milliseconds since the Unix epoch, or a span of milliseconds.
+/// A duration in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Millis(pub u64);
 
 impl Millis {
-    /// Interprets an integer as a Unix timestamp: in milliseconds if it is at least [`TIME_MS_FROM`], otherwise in seconds.
+    /// The form of [`Timestamp::from_unix`] that earlier releases had.
     #[must_use]
     pub fn from_timestamp(number: u64) -> Self {
+        Self(Timestamp::from_unix(number).0)
+    }
+
+    /// Adds two durations. Saturates.
+    #[must_use]
+    #[inline]
+    pub fn plus(self, other: Self) -> Self {
+        Self(self.0.saturating_add(other.0))
+    }
+
+    /// Returns the amount by which this duration is longer than `other`, or 0.
+    #[must_use]
+    #[inline]
+    pub fn since(self, other: Self) -> Self {
+        Self(self.0.saturating_sub(other.0))
+    }
+}
+
+/// A point in time, in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Timestamp(pub u64);
+
+impl Timestamp {
+    /// Interprets an integer as a Unix timestamp: in milliseconds if it is at least [`TIME_MS_FROM`], otherwise in seconds.
+    #[must_use]
+    pub fn from_unix(number: u64) -> Self {
         match number < TIME_MS_FROM {
             true => Self(number * 1_000),
             false => Self(number),
         }
     }
 
-    /// Adds `span` to this time. Saturates, so that the maximum value still means "never".
+    /// Returns the time `span` later. Saturates, so that the maximum value still means "never".
     #[must_use]
     #[inline]
-    pub fn plus(self, span: Self) -> Self {
+    pub fn plus(self, span: Millis) -> Self {
         Self(self.0.saturating_add(span.0))
+    }
+
+    /// Returns the time `span` earlier, or the epoch.
+    #[must_use]
+    #[inline]
+    pub fn minus(self, span: Millis) -> Self {
+        Self(self.0.saturating_sub(span.0))
     }
 
     /// Returns the time elapsed since `earlier`, or 0 if `earlier` is in the future.
     #[must_use]
     #[inline]
-    pub fn since(self, earlier: Self) -> Self {
-        Self(self.0.saturating_sub(earlier.0))
+    pub fn since(self, earlier: Self) -> Millis {
+        Millis(self.0.saturating_sub(earlier.0))
+    }
+}
+
+/// Programs that were written for earlier releases give a time as the duration since the Unix epoch.
+impl From<Millis> for Timestamp {
+    fn from(since_epoch: Millis) -> Self {
+        Self(since_epoch.0)
     }
 }
 
 /// A source of the current time. Tests provide their own implementations.
 pub trait Clock: Send + Sync {
     /// Returns the current time, in milliseconds since the Unix epoch.
-    fn now(&self) -> Millis;
+    fn now(&self) -> Timestamp;
 }
 
 /// The process clock, which measures all timeouts, leases and expiries.
@@ -49,7 +89,7 @@ pub trait Clock: Send + Sync {
 pub struct SystemClock;
 
 impl Clock for SystemClock {
-    fn now(&self) -> Millis {
+    fn now(&self) -> Timestamp {
         #[cfg(feature = "sim")]
         if let Some(now) = SIMULATED.get() {
             return now();
@@ -67,7 +107,7 @@ impl Clock for SystemClock {
 pub struct WallClock;
 
 impl Clock for WallClock {
-    fn now(&self) -> Millis {
+    fn now(&self) -> Timestamp {
         #[cfg(feature = "sim")]
         if let Some(now) = SIMULATED.get() {
             return now();
@@ -75,7 +115,7 @@ impl Clock for WallClock {
         let since = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
-        Millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+        Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 }
 
@@ -92,16 +132,16 @@ impl SlewedClock {
     /// Minimum interval between comparisons with the wall clock. Each one corrects by at most 1 ms, which gives 500 ppm.
     const SYNC_INTERVAL_MS: u64 = 2_000;
 
-    fn from(begin: Millis) -> Self {
+    fn from(begin: Timestamp) -> Self {
         Self {
             base: AtomicU64::new(begin.0),
             last_sync_ms: AtomicU64::new(0),
         }
     }
 
-    fn now_at(&self, elapsed: u64, wall: impl FnOnce() -> Millis) -> Millis {
+    fn now_at(&self, elapsed: u64, wall: impl FnOnce() -> Timestamp) -> Timestamp {
         let last_sync_ms = self.last_sync_ms.load(Ordering::Relaxed);
-        let now = |base: u64| Millis(base.saturating_add(elapsed));
+        let now = |base: u64| Timestamp(base.saturating_add(elapsed));
         let base = self.base.load(Ordering::Relaxed);
         let due = elapsed.saturating_sub(last_sync_ms) >= Self::SYNC_INTERVAL_MS;
         let should_slew = due
@@ -123,7 +163,7 @@ impl SlewedClock {
 
 /// Simulated time source. When set, it replaces both clocks.
 #[cfg(feature = "sim")]
-pub static SIMULATED: std::sync::OnceLock<fn() -> Millis> = std::sync::OnceLock::new();
+pub static SIMULATED: std::sync::OnceLock<fn() -> Timestamp> = std::sync::OnceLock::new();
 
 /// Returns whether this process is a cluster simulation, in which all work must stay on one thread.
 ///
@@ -147,9 +187,9 @@ mod test {
         const HOUR: u64 = 3_600_000;
         const BEGIN: u64 = 10 * HOUR;
         for wall in [BEGIN + HOUR, BEGIN - HOUR, 0] {
-            let clock = SlewedClock::from(Millis(BEGIN));
+            let clock = SlewedClock::from(Timestamp(BEGIN));
             for elapsed in (0..=HOUR).step_by(500) {
-                let now = clock.now_at(elapsed, || Millis(wall + elapsed)).0;
+                let now = clock.now_at(elapsed, || Timestamp(wall + elapsed)).0;
                 let off = now.abs_diff(BEGIN + elapsed);
                 assert!(off <= elapsed / 2_000, "{off} ms after {elapsed}");
                 assert!(elapsed < HOUR || off > 0, "the clock never slews");

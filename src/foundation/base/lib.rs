@@ -19,7 +19,7 @@ pub mod uuid;
 
 #[cfg(feature = "sim")]
 pub use clock::SIMULATED;
-pub use clock::{Clock, Millis, SystemClock, WallClock, is_simulated};
+pub use clock::{Clock, Millis, SystemClock, Timestamp, WallClock, is_simulated};
 pub use digest::Digest;
 pub use error::{BrokerError, ErrorCode};
 pub use hash::{HashMap, HashSet};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use leveret_base::{Clock, Millis, WallClock};
+use leveret_base::{Clock, Timestamp, WallClock};
 
 use super::link::LinkDefinition;
 
@@ -37,7 +37,7 @@ pub struct LinkProgress {
     /// Its state.
     pub state: LinkState,
     /// The time of the last change of state.
-    pub since: Millis,
+    pub since: Timestamp,
     /// The index of the URI that it tried last.
     pub uri: usize,
     /// The number of messages that it has forwarded.

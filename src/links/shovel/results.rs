@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 
 const KEPT_MAX: usize = 200;
 
@@ -18,7 +18,7 @@ pub struct FinishedShovel {
     /// Its name.
     pub name: String,
     /// The time at which it ended, since the Unix epoch.
-    pub at: Millis,
+    pub at: Timestamp,
     /// Whether it completed its work, as opposed to being stopped.
     pub completed: bool,
     /// The number of messages forwarded.

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use leveret_base::{Clock, Millis, WallClock};
+use leveret_base::{Clock, Timestamp, WallClock};
 
 use super::definition::{ShovelDefinition, ShovelSource};
 use leveret_endpoint::BlockedProbe;
@@ -98,7 +98,7 @@ pub struct ShovelView {
     /// Its state.
     pub state: ShovelState,
     /// The time of the last state change, in ms since the Unix epoch.
-    pub since: Millis,
+    pub since: Timestamp,
     /// Whether the destination is blocking publishes (`connection.blocked`).
     pub blocked: bool,
     /// Its progress.
@@ -129,7 +129,7 @@ impl ShovelView {
 #[derive(Default)]
 struct CurrentState {
     state: ShovelState,
-    since: Millis,
+    since: Timestamp,
     destination: Option<BlockedProbe>,
 }
 

@@ -18,7 +18,7 @@ use super::header;
 use super::status::{ShovelProgress, ShovelStatus};
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::as_int;
-use leveret_base::{Clock, Millis, WallClock};
+use leveret_base::{Clock, Millis, Timestamp, WallClock};
 use leveret_core::{FilterableMessage, Publication};
 use leveret_endpoint::{Delivery, Disposition, EndpointError, Outgoing, Relay, RelayEvent};
 
@@ -45,7 +45,7 @@ pub(super) struct ShovelTransfer<'a> {
     /// in any order.
     late: u64,
     since: Instant,
-    started_at: Millis,
+    started_at: Timestamp,
     too_large_logged: bool,
 }
 

@@ -20,7 +20,7 @@ use super::error::ApiError;
 use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult};
 use crate::recent::{RecentBuffer, RecentCursor, RecentItems};
-use leveret_base::{Clock, Millis, NodeId, SetId, WallClock};
+use leveret_base::{Clock, NodeId, SetId, Timestamp, WallClock};
 use leveret_cluster::format_sets;
 use leveret_core::deadline::allow_wait;
 use leveret_topology::PolicyScope;
@@ -38,7 +38,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A change in the cluster's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterEvent {
-    at: Millis,
+    at: Timestamp,
     /// `node`, `alarm`, `leader` or `policy`.
     kind: String,
     /// The subject of the event.
@@ -65,7 +65,7 @@ impl ClusterEvent {
     fn from_json(value: &Value) -> Option<Self> {
         let text = |key: &str| value[key].as_str().map(str::to_owned);
         Some(Self {
-            at: Millis(value["time"].as_u64()?),
+            at: Timestamp(value["time"].as_u64()?),
             kind: text("kind")?,
             about: text("about")?,
             what: text("what")?,

@@ -13,7 +13,7 @@ use super::queue_stats::{self, QueueLocation};
 use super::request::ApiRequest;
 use super::{Api, Context, peek, peers, policies};
 use leveret_api_types::shovels::EndedShovel;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_http::{ClusterServices, ShovelRefused, ShovelResult, TimeLimits};
 use leveret_queue::set::QueueStats;
 use leveret_shovel::COMPONENT;
@@ -35,7 +35,7 @@ impl ClusterServices for ApiServices {
         Box::pin(stats_of_queues(&self.0, queues))
     }
 
-    fn oldest_ready_time<'a>(&'a self, queue: &'a QueueRecord) -> BoxFuture<'a, Option<Millis>> {
+    fn oldest_ready_time<'a>(&'a self, queue: &'a QueueRecord) -> BoxFuture<'a, Option<Timestamp>> {
         Box::pin(oldest_ready_time(&self.0, queue))
     }
 
@@ -98,7 +98,7 @@ async fn stats_of_queues(api: &Arc<Api>, queues: &[QueueRecord]) -> Vec<QueueSta
     summary.into_iter().map(|summary| summary.stats).collect()
 }
 
-async fn oldest_ready_time(api: &Arc<Api>, queue: &QueueRecord) -> Option<Millis> {
+async fn oldest_ready_time(api: &Arc<Api>, queue: &QueueRecord) -> Option<Timestamp> {
     peek::oldest(&context(api, ApiUser::operator()), queue).await
 }
 
@@ -167,7 +167,7 @@ async fn shovel_result(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Shovel
         .flatten()
         .filter(|row| row.vhost == vhost && row.name == name);
     rows.max_by_key(|row| row.ended_at).map(|row| ShovelResult {
-        ended_at: Millis(row.ended_at),
+        ended_at: Timestamp(row.ended_at),
         stopped: row.stopped,
         forwarded: row.forwarded,
         skipped: row.stayed,

@@ -13,7 +13,7 @@ use super::peers::{self, ClientFilter, ClientKind};
 use super::queue_stats::{self, QueueLocation};
 use super::request::JsonBody;
 use super::{Api, ApiResponse, Context, HandlerResult, import, no_effect, policies};
-use leveret_base::{ClusterLevel, Millis, NodeId, SessionId, SetId};
+use leveret_base::{ClusterLevel, NodeId, SessionId, SetId, Timestamp};
 use leveret_core::deadline::allow_wait;
 use leveret_core::{QueueStats, alarm};
 use leveret_migration::MigrationHost;
@@ -234,7 +234,7 @@ fn validate(section: &str, row: &JsonBody) -> Result<Vec<String>, ApiError> {
         topology.apply(
             Meta {
                 index: 1,
-                now: Millis(0),
+                now: Timestamp(0),
             },
             command,
         )

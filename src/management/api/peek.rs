@@ -14,7 +14,7 @@ use super::{Api, ApiResponse, Context, HandlerResult, channels, peers, shovels, 
 use leveret_amqp::RawProperties;
 use leveret_api_types::messages::{MessagePage, RewindCopy, RewindResult};
 use leveret_base::limits::TIME_MS_FROM;
-use leveret_base::{BrokerError, Clock, ErrorCode, Millis, QueueId, SetId, WallClock};
+use leveret_base::{BrokerError, Clock, ErrorCode, QueueId, SetId, Timestamp, WallClock};
 use leveret_core::{
     FetchedMessage, MessageFilter, PeekQuery, PeekedMessage, death_reason, peek_local,
 };
@@ -40,7 +40,7 @@ fn number(query: &PeekParameters, name: &str, default_value: u64) -> Result<u64,
     number.map_err(|_| ApiError::bad_request(format!("{name} must be a number, not '{text}'")))
 }
 
-fn parse_state(query: &PeekParameters, since: Millis) -> Result<MessageState, ApiError> {
+fn parse_state(query: &PeekParameters, since: Timestamp) -> Result<MessageState, ApiError> {
     Ok(match query.get("state").map_or("ready", String::as_str) {
         "ready" => MessageState::Ready,
         "leased" => MessageState::Leased,
@@ -80,7 +80,7 @@ fn parse_query(query: &PeekParameters, in_order: bool) -> Result<PeekQuery, ApiE
             state,
             MessageState::Rewindable(_) | MessageState::Retained(_)
         ) {
-            Millis(0)
+            Timestamp(0)
         } else {
             since
         },
@@ -358,7 +358,7 @@ pub async fn rewind(context: &Context, vhost: &str, queue: &str) -> HandlerResul
     };
     if let (Rewind::Time(since), true) = (to, copies) {
         // Smaller numbers would be parsed as seconds, and no message is that old.
-        let since = Millis(since.0.max(TIME_MS_FROM));
+        let since = Timestamp(since.0.max(TIME_MS_FROM));
         let record = direct.find_readable_queue(queue).map_err(detailed_error)?;
         let retained = count_retained(context, &record, since).await?;
         let shovel =
@@ -374,7 +374,7 @@ pub async fn rewind(context: &Context, vhost: &str, queue: &str) -> HandlerResul
 }
 
 /// Returns the publish time of a queue's oldest ready message.
-pub(super) async fn oldest(context: &Context, record: &QueueRecord) -> Option<Millis> {
+pub(super) async fn oldest(context: &Context, record: &QueueRecord) -> Option<Timestamp> {
     let query = [("count", "1"), ("truncate", "0")];
     let query = query.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let (query, mut oldest) = (PeekParameters::from(query), None::<u64>);
@@ -383,14 +383,14 @@ pub(super) async fn oldest(context: &Context, record: &QueueRecord) -> Option<Mi
         let published = page["items"][0]["published_at"].as_u64();
         oldest = [oldest, published].into_iter().flatten().min();
     }
-    oldest.map(Millis)
+    oldest.map(Timestamp)
 }
 
 /// Counts a queue's retained messages that became visible at or after `since`.
 async fn count_retained(
     context: &Context,
     record: &QueueRecord,
-    since: Millis,
+    since: Timestamp,
 ) -> Result<u64, ApiError> {
     // Skip all messages. The response reports how many were skipped.
     let query = [

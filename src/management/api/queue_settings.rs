@@ -12,7 +12,7 @@ use super::error::ApiError;
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, json as values};
 use leveret_amqp::FieldTable;
-use leveret_base::{Feature, Millis};
+use leveret_base::{Feature, Timestamp};
 use leveret_core::DirectClient;
 use leveret_topology::{
     ACCOUNT_DIGITS, QueueRecord, TopologyCommand, format_account, parse_account,
@@ -73,8 +73,8 @@ pub fn add_to_row(row: &mut Value, record: &QueueRecord) {
         ("modified_at", metadata.modified),
     ] {
         row[name] = match time {
-            Millis(0) => Value::Null,
-            Millis(time) => json!(time),
+            Timestamp(0) => Value::Null,
+            Timestamp(time) => json!(time),
         };
     }
 }

@@ -423,7 +423,7 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
         replayed: number(0, 9).unwrap_or(0),
         reached_limit: number(0, 10)
             .and_then(|at| leveret_core::ReachedLimit::ALL.get(at as usize).copied()),
-        limit_filled_at: number(0, 11).map(leveret_base::Millis),
+        limit_filled_at: number(0, 11).map(leveret_base::Timestamp),
     };
     let flow = QueueCounters {
         published: number(1, 0)?,

@@ -9,7 +9,7 @@ use super::node_query::NodeQuery;
 use super::request::{JsonBody, quote};
 use super::{Api, ApiResponse, Context, HandlerResult, peers, policies};
 use leveret_api_types::shovels::{EndedShovel, RunningShovel, ShovelRow, ShovelRowState};
-use leveret_base::{Clock, Millis, WallClock, date_and_time};
+use leveret_base::{Clock, Timestamp, WallClock, date_and_time};
 use leveret_shovel::{COMPONENT, FinishedShovel, ShovelState, ShovelView};
 use leveret_topology::{ParameterKey, SettingsCommand, TopologyCommand};
 
@@ -78,7 +78,7 @@ pub fn requests_copy(body: &JsonBody) -> bool {
 pub async fn start_copy(
     context: &Context,
     (vhost, queue): (&str, &str),
-    (since, count): (Millis, u64),
+    (since, count): (Timestamp, u64),
     body: &JsonBody,
     dry_run: bool,
 ) -> Result<String, ApiError> {

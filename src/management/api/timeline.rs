@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::trace::time;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 
 /// An event may be recorded up to this many milliseconds after it happened.
 const RECORDING_LAG_MS: u64 = 1_000;
@@ -81,7 +81,7 @@ fn arrivals(event: &Value) -> Vec<(String, QueuedMessage)> {
 
 /// Returns the events in time order, with inferred events added. Pass `now` if `events` is complete, to also infer events after the last
 /// one.
-pub fn timeline(events: Vec<Value>, now: Option<Millis>) -> Vec<Value> {
+pub fn timeline(events: Vec<Value>, now: Option<Timestamp>) -> Vec<Value> {
     let (mut timeline, mut messages) = (Vec::with_capacity(events.len()), QueuedMessages::new());
     for event in events {
         let (uid, queue) = (text(&event, "uid"), text(&event, "queue"));
@@ -231,7 +231,7 @@ mod test {
     }
 
     fn names(events: Vec<Value>, now: u64) -> Vec<String> {
-        let timeline = timeline(events, Some(Millis(now)));
+        let timeline = timeline(events, Some(Timestamp(now)));
         let name = |event: &Value| format!("{} {}", time(event), text(event, "event"));
         timeline.iter().map(name).collect()
     }

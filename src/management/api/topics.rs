@@ -9,7 +9,7 @@ use super::error::ApiError;
 use super::node_query::NodeQuery;
 use super::queue_stats::{self, QueueLocation, QueueSummary};
 use super::{Api, ApiResponse, Context, HandlerResult, list, peers};
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_pubsub::push::DeliveryStats;
 use leveret_pubsub::topics::{SUBSCRIPTIONS, Subscription, TOPICS, Topic};
 use leveret_topology::QueueRecord;
@@ -60,7 +60,7 @@ fn find_subscriptions(context: &Context, vhost: &str, prefix: &str) -> Vec<Liste
 }
 
 /// Returns `None` for a record that was imported without this time.
-fn optional_time(time: Millis) -> Option<u64> {
+fn optional_time(time: Timestamp) -> Option<u64> {
     Some(time.0).filter(|time| *time > 0)
 }
 
@@ -191,7 +191,7 @@ async fn merged_stats(context: &Context, all: &[ListedSubscription]) -> Vec<Deli
 /// Builds this node's response to [`merged_stats`].
 pub fn local_stats(api: &Api, rows: &[(String, String, u64)]) -> Value {
     let stats = |(vhost, key, created): &(String, String, u64)| {
-        json!(api.push_stats.get(vhost, key, Millis(*created)))
+        json!(api.push_stats.get(vhost, key, Timestamp(*created)))
     };
     rows.iter().map(stats).collect()
 }

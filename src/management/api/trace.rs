@@ -15,7 +15,7 @@ use super::messages::properties_json;
 use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult, peers, time_parser, timeline};
 use leveret_api_types::messages::TracePage;
-use leveret_base::{Clock, Millis, WallClock};
+use leveret_base::{Clock, Millis, Timestamp, WallClock};
 use leveret_trace::{Event, Field, TraceQuery, Uid, Value as FieldValue};
 
 /// The default number of events per page.
@@ -121,7 +121,7 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
         || criteria.header.is_some()
         || criteria.lease.is_some();
     if !by_message {
-        let recent = WallClock.now().since(DEFAULT_LOOKBACK);
+        let recent = WallClock.now().minus(DEFAULT_LOOKBACK);
         let since = match query.contains_key("since") || criteria.uids.is_some() {
             true => criteria.since,
             false => recent,
@@ -134,7 +134,7 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
         let count = count(default_count, COUNT_MAX);
         let mut found = gather(context, vhost, &query, (since, count, deadline)).await;
         if criteria.uids.is_some() && criteria.queue.is_none() && criteria.until.is_none() {
-            let exhausted = found.next.is_none() && since == Millis(0);
+            let exhausted = found.next.is_none() && since == Timestamp(0);
             found.events = timeline::timeline(found.events, exhausted.then(|| WallClock.now()));
         }
         return Ok(ApiResponse::Json(
@@ -164,7 +164,7 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
             context,
             vhost,
             &timeline_query,
-            (Millis(0), TIMELINE_EVENTS_MAX, deadline),
+            (Timestamp(0), TIMELINE_EVENTS_MAX, deadline),
         )
         .await;
         complete = found.next.is_none();
@@ -194,7 +194,7 @@ async fn gather(
     context: &Context,
     vhost: &str,
     query: &TraceParameters,
-    (since, count, deadline): (Millis, usize, Instant),
+    (since, count, deadline): (Timestamp, usize, Instant),
 ) -> EventPage {
     let (mut query, mut since) = (query.clone(), since.0);
     let mut events: Vec<Value> = Vec::new();

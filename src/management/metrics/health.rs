@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use super::MetricsState;
 use super::text::{FamilyKind, MetricsWriter, labels};
-use leveret_base::{Clock, Millis, SystemClock, WallClock};
+use leveret_base::{Clock, SystemClock, Timestamp, WallClock};
 
 const FAILING_SUBSCRIPTIONS_MAX: usize = 20;
 
 /// Returns the seconds elapsed since `since`.
-pub fn age_seconds(since: Millis) -> f64 {
+pub fn age_seconds(since: Timestamp) -> f64 {
     SystemClock.now().since(since).0 as f64 / 1e3
 }
 

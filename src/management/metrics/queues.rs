@@ -9,7 +9,7 @@ use super::health::age_seconds;
 use super::text::{FamilyKind, Metric, MetricsWriter, labels};
 use super::{MetricsState, ScrapeScope};
 use leveret_api_types::sets::DiskBytes;
-use leveret_base::{Clock, HashMap, Millis, QueueId, WallClock};
+use leveret_base::{Clock, HashMap, QueueId, Timestamp, WallClock};
 use leveret_queue::set::{ConsumerCapacity, QueueCounters, QueueStats};
 use leveret_topology::QueueKind;
 
@@ -52,7 +52,7 @@ pub struct QueueMetricsRow {
     capacity: ConsumerCapacity,
     disk: DiskBytes,
     /// The arrival time of its oldest ready message.
-    oldest_ready: Option<Millis>,
+    oldest_ready: Option<Timestamp>,
     head_timestamp: Option<u64>,
 }
 

@@ -2,7 +2,7 @@
 //! one channel's frames tend to be consecutive.
 
 use super::channel::{Channel, ChannelPhase};
-use leveret_base::{ChannelId, HashMap, Millis};
+use leveret_base::{ChannelId, HashMap, Millis, Timestamp};
 
 /// After a client's `channel.close-ok`, its frames on that channel are ignored for this long. Clients that write from several
 /// threads, such as the Java client with Netty, can send a method just after their close-ok.
@@ -15,7 +15,7 @@ pub(super) struct Channels {
     by_number: HashMap<ChannelId, usize>,
     last: Option<(ChannelId, usize)>,
     /// Channels that the broker has closed, with the end of their [`CLOSE_GRACE_PERIOD`]. At most one entry per channel number.
-    closed: HashMap<ChannelId, Millis>,
+    closed: HashMap<ChannelId, Timestamp>,
 }
 
 impl Channels {
@@ -72,13 +72,13 @@ impl Channels {
     }
 
     /// Removes a channel whose closing by the broker the client has acknowledged.
-    pub fn close_acknowledged(&mut self, id: ChannelId, now: Millis) {
+    pub fn close_acknowledged(&mut self, id: ChannelId, now: Timestamp) {
         self.remove(id);
         self.closed.insert(id, now.plus(CLOSE_GRACE_PERIOD));
     }
 
     /// Whether the client acknowledged the closing of this channel a moment ago.
-    pub fn was_just_closed(&self, id: ChannelId, now: Millis) -> bool {
+    pub fn was_just_closed(&self, id: ChannelId, now: Timestamp) -> bool {
         self.closed.get(&id).is_some_and(|until| now < *until)
     }
 

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use super::{ChannelRequest, Request, SessionConfig, Settlement};
 use leveret_amqp::oversized::{fits_frame, omit_largest_headers};
 use leveret_amqp::{AMQPClass, Method, ProtocolError, ReplyCode, ShortString, encode};
-use leveret_base::{ChannelId, Millis};
+use leveret_base::{ChannelId, Millis, Timestamp};
 use leveret_transport::{SessionIo, SocketEnd};
 
 /// Maximum number of unpolled requests before the session stops taking input.
@@ -66,7 +66,7 @@ impl Core {
     }
 
     #[inline]
-    pub fn now(&self) -> Millis {
+    pub fn now(&self) -> Timestamp {
         self.io.timers.now()
     }
 

@@ -14,7 +14,7 @@ use ring::hmac::{HMAC_SHA256, Key, sign, verify};
 use time::{Date, Month};
 
 use super::wire::QueueRequest;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_base::text::percent_encode;
 use leveret_http::url::decode;
 
@@ -183,7 +183,7 @@ impl<'a> RequestSignature<'a> {
         request: &QueueRequest,
         public_url: Option<&str>,
         key: &Key,
-        now: Millis,
+        now: Timestamp,
     ) -> Result<(), SignatureError> {
         let scope: Vec<&str> = self.scope.split('/').collect();
         let [day, _region, service, "aws4_request"] = scope[..] else {
@@ -314,7 +314,7 @@ mod test {
     use super::*;
 
     const SECRET: &str = "secretexample";
-    const NOW: Millis = Millis(1_797_537_600_000);
+    const NOW: Timestamp = Timestamp(1_797_537_600_000);
 
     fn signed_request(signature: &str, body: &str) -> QueueRequest {
         let authorization = format!(
@@ -344,10 +344,10 @@ mod test {
         };
         let valid = signed_request(VALID_SIGNATURE, "{}");
         assert_eq!(check(&valid, SECRET, NOW), Ok(()));
-        assert_eq!(check(&valid, SECRET, Millis(NOW.0 + 899_000)), Ok(()));
+        assert_eq!(check(&valid, SECRET, Timestamp(NOW.0 + 899_000)), Ok(()));
         for late in [NOW.0 + 901_000, NOW.0 - 901_000] {
             assert_eq!(
-                check(&valid, SECRET, Millis(late)),
+                check(&valid, SECRET, Timestamp(late)),
                 Err(SignatureError::Expired)
             );
         }

@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_queue::set::QueueStats;
 use leveret_topology::QueueRecord;
 
@@ -21,7 +21,7 @@ pub trait ClusterServices: Send + Sync {
     fn queue_stats<'a>(&'a self, queues: &'a [QueueRecord]) -> BoxFuture<'a, Vec<QueueStats>>;
 
     /// Returns the publish time of a queue's oldest ready message. `None` if there is none, or if a partition is unreachable.
-    fn oldest_ready_time<'a>(&'a self, queue: &'a QueueRecord) -> BoxFuture<'a, Option<Millis>>;
+    fn oldest_ready_time<'a>(&'a self, queue: &'a QueueRecord) -> BoxFuture<'a, Option<Timestamp>>;
 
     /// Defines and starts a shovel. A finished shovel with the same name is restarted.
     fn start_shovel<'a>(
@@ -49,7 +49,7 @@ pub trait ClusterServices: Send + Sync {
 #[derive(Clone, Copy, Debug)]
 pub struct ShovelResult {
     /// The time at which it ended.
-    pub ended_at: Millis,
+    pub ended_at: Timestamp,
     /// Whether it was stopped before it had finished.
     pub stopped: bool,
     /// The number of messages that it moved.

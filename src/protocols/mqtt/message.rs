@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes};
 use leveret_amqp::native::{self, NativeFormat};
 use leveret_amqp::value::{as_int, long_string, table};
 use leveret_amqp::{AMQPValue, PERSISTENT, Properties, RawProperties};
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_base::coding::{Reader, Truncated, Writer};
 
 use crate::codec::encode::put_text;
@@ -39,7 +39,7 @@ pub struct NativeSection<'a> {
     /// The publisher's client ID, if it has a subscription with No Local.
     pub publisher: Option<&'a str>,
     /// The end of the Message Expiry Interval, by the wall clock.
-    pub expires_at: Option<Millis>,
+    pub expires_at: Option<Timestamp>,
     /// The properties that subscribers receive unchanged, if the publisher sent any.
     pub properties: Option<&'a [u8]>,
 }
@@ -61,7 +61,7 @@ impl<'a> NativeSection<'a> {
         };
         let (topic, publisher) = (text(HAS_TOPIC)?, text(HAS_PUBLISHER)?);
         let expires_at = (flags & HAS_EXPIRY != 0)
-            .then(|| reader.varint().map(Millis))
+            .then(|| reader.varint().map(Timestamp))
             .transpose()?;
         let properties = (flags & HAS_PROPERTIES != 0).then(|| reader.rest());
         Ok(Self {
@@ -159,7 +159,7 @@ fn add_amqp_view(
 pub fn stored_properties(
     publish: &PublishPacket,
     publisher: PublisherFacts<'_>,
-    now: impl FnOnce() -> Option<Millis>,
+    now: impl FnOnce() -> Option<Timestamp>,
 ) -> RawProperties {
     let is_lossy = !publisher.mapping.escapes && publish.topic.contains('.');
     let mut section = NativeSection {
@@ -200,7 +200,7 @@ pub fn stored_properties(
         {
             (amqp.timestamp, section.expires_at) = (
                 Some(now.0 / 1000),
-                Some(Millis(now.0 + u64::from(seconds) * 1000)),
+                Some(Timestamp(now.0 + u64::from(seconds) * 1000)),
             );
         }
     }
@@ -232,7 +232,7 @@ pub fn qos_of(properties: &[u8], section: &NativeSection<'_>) -> u8 {
 pub fn remaining_expiry_s(
     properties: &[u8],
     section: &NativeSection<'_>,
-    now: impl FnOnce() -> Millis,
+    now: impl FnOnce() -> Timestamp,
 ) -> Option<u32> {
     native::section(properties, NativeFormat::Mqtt)?;
     let expiration = RawProperties(Bytes::copy_from_slice(properties)).expiration()?;
@@ -348,7 +348,7 @@ mod test {
             adds_client_id: false,
             mapping: TopicMapping::default(),
         };
-        let stored = stored_properties(&publish, facts, || Some(Millis(5_000)));
+        let stored = stored_properties(&publish, facts, || Some(Timestamp(5_000)));
         let amqp = stored.decode();
         assert_eq!(
             (amqp.headers, amqp.expiration, amqp.timestamp),
@@ -371,7 +371,7 @@ mod test {
         assert_eq!(
             (
                 qos_of(&stored.0, &section),
-                remaining_expiry_s(&stored.0, &section, || Millis(12_500))
+                remaining_expiry_s(&stored.0, &section, || Timestamp(12_500))
             ),
             (2, Some(3))
         );

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 
-use leveret_base::{BrokerError, ErrorCode, Millis};
+use leveret_base::{BrokerError, ErrorCode, Millis, Timestamp};
 use leveret_core::mqtt::{MqttDisconnect, MqttMessage, MqttSessionRecord, MqttWill};
 use leveret_topology::{Bind, Destination, MqttSessionKey, Principal, TopologyCommand};
 
@@ -22,7 +22,7 @@ pub struct SessionView {
     /// The Session Expiry Interval. `None` is for ever.
     pub expiry: Option<Millis>,
     /// The time at which it ends, unless its client is connected.
-    pub expires_at: Option<Millis>,
+    pub expires_at: Option<Timestamp>,
     /// The will that is neither published nor discarded.
     pub will: Option<Box<MqttWill>>,
 }
@@ -46,11 +46,11 @@ pub struct RetainedView {
     /// The QoS with which it was published.
     pub qos: u8,
     /// The end of its Message Expiry Interval.
-    pub expires_at: Option<Millis>,
+    pub expires_at: Option<Timestamp>,
 }
 
 impl RetainedView {
-    pub(crate) fn of(message: &MqttMessage, expires_at: Option<Millis>) -> Self {
+    pub(crate) fn of(message: &MqttMessage, expires_at: Option<Timestamp>) -> Self {
         Self {
             topic: message.topic.as_str().into(),
             body_bytes: message.body.len() as u32,

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_core::StreamStart;
 
 /// The keys of commands.
@@ -200,7 +200,7 @@ impl FieldReader {
             2 => StreamStart::Last,
             3 => StreamStart::Next,
             4 => StreamStart::Offset(self.u64()?),
-            5 => StreamStart::Time(Millis(
+            5 => StreamStart::Time(Timestamp(
                 u64::try_from(self.u64()?.cast_signed()).unwrap_or(0),
             )),
             _ => return None,

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use leveret_base::Millis;
+use leveret_base::{Millis, Timestamp};
 
 /// An expired timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,18 +24,18 @@ pub enum TimerEvent {
 /// The timers of one connection.
 #[derive(Debug, Default)]
 pub struct SessionTimers {
-    now: Millis,
-    own_at: Option<Millis>,
-    login_at: Option<Millis>,
+    now: Timestamp,
+    own_at: Option<Timestamp>,
+    login_at: Option<Timestamp>,
     heartbeat: Option<Millis>,
     silence_limit: Option<Millis>,
     /// The silence limit while the protocol sets none.
     idle_limit: Option<Millis>,
     write_limit: Option<Millis>,
-    last_sent: Millis,
-    last_received: Millis,
+    last_sent: Timestamp,
+    last_received: Timestamp,
     /// The time since which output has been waiting without any progress.
-    unsent_since: Option<Millis>,
+    unsent_since: Option<Timestamp>,
 }
 
 fn millis(duration: Duration) -> Millis {
@@ -44,7 +44,7 @@ fn millis(duration: Duration) -> Millis {
 
 impl SessionTimers {
     /// Starts the timers of a new connection. `idle_limit` is the silence limit for a protocol that sets none.
-    pub fn start(&mut self, now: Millis, login_timeout: Duration, idle_limit: Option<Duration>) {
+    pub fn start(&mut self, now: Timestamp, login_timeout: Duration, idle_limit: Option<Duration>) {
         self.now = now;
         self.last_sent = now;
         self.last_received = now;
@@ -55,13 +55,13 @@ impl SessionTimers {
     /// Returns the time of the current event.
     #[must_use]
     #[inline]
-    pub fn now(&self) -> Millis {
+    pub fn now(&self) -> Timestamp {
         self.now
     }
 
     /// Sets the time of the current event.
     #[inline]
-    pub fn set_now(&mut self, now: Millis) {
+    pub fn set_now(&mut self, now: Timestamp) {
         self.now = now;
     }
 
@@ -128,7 +128,7 @@ impl SessionTimers {
 
     /// Returns the time of each timer, the most important first.
     #[inline]
-    fn deadlines(&self) -> impl Iterator<Item = (Millis, TimerEvent)> {
+    fn deadlines(&self) -> impl Iterator<Item = (Timestamp, TimerEvent)> {
         let silence_limit = self.silence_limit.or(self.idle_limit);
         let write_at = self.unsent_since.zip(self.write_limit);
         let all = [
@@ -153,12 +153,12 @@ impl SessionTimers {
     /// Returns the time at which the next timer expires.
     #[must_use]
     #[inline]
-    pub fn next(&self) -> Option<Millis> {
+    pub fn next(&self) -> Option<Timestamp> {
         self.deadlines().map(|(at, _)| at).min()
     }
 
     /// Returns whether [`TimerEvent::Silence`] is due at this time.
-    pub(crate) fn is_silent_at(&self, now: Millis) -> bool {
+    pub(crate) fn is_silent_at(&self, now: Timestamp) -> bool {
         self.deadlines()
             .any(|(at, event)| event == TimerEvent::Silence && at <= now)
     }
@@ -182,7 +182,7 @@ mod test {
     use super::*;
 
     fn at(timers: &mut SessionTimers, now: u64) -> &mut SessionTimers {
-        timers.set_now(Millis(now));
+        timers.set_now(Timestamp(now));
         timers
     }
 
@@ -196,18 +196,18 @@ mod test {
         );
         assert_eq!(timers.take_expired(), None);
         at(&mut timers, 900).sent();
-        assert_eq!(timers.next(), Some(Millis(1400)));
+        assert_eq!(timers.next(), Some(Timestamp(1400)));
     }
 
     #[test]
     fn protocols_silence_limit_replaces_the_idle_limit() {
         let mut timers = SessionTimers::default();
         timers.start(
-            Millis(0),
+            Timestamp(0),
             Duration::from_secs(100),
             Some(Duration::from_secs(1)),
         );
-        assert_eq!(timers.next(), Some(Millis(1000)));
+        assert_eq!(timers.next(), Some(Timestamp(1000)));
         timers.set_heartbeats(None, Some(Duration::from_secs(2)));
         at(&mut timers, 1500).received();
         assert_eq!(at(&mut timers, 3499).take_expired(), None);
@@ -237,7 +237,7 @@ mod test {
     #[test]
     fn wait_for_an_authentication_backend_does_not_count_towards_the_login_timeout() {
         let mut timers = SessionTimers::default();
-        timers.start(Millis(0), Duration::from_secs(10), None);
+        timers.start(Timestamp(0), Duration::from_secs(10), None);
         let time_left = at(&mut timers, 4_000).pause_login();
         assert_eq!(at(&mut timers, 60_000).take_expired(), None);
         timers.resume_login(time_left);

@@ -6,7 +6,7 @@
 pub mod batch;
 pub mod set;
 
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 
 /// The metadata of an entry, passed to the state machine with its commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,5 +14,5 @@ pub struct Meta {
     /// Raft log index of the entry.
     pub index: u64,
     /// The leader's clock when it sealed the entry. State machines use `max(last, now)`.
-    pub now: Millis,
+    pub now: Timestamp,
 }

@@ -8,7 +8,7 @@ use super::{Topology, Vhost};
 use crate::access::password::Hashing;
 use crate::vhost::exchanges::check_alternate_type;
 use crate::{DeclareExchange, Principal, VhostSettings};
-use leveret_base::{BrokerError, Feature, Millis, NodeId, QueueId};
+use leveret_base::{BrokerError, Feature, NodeId, QueueId, Timestamp};
 use leveret_queue::Meta;
 
 impl Topology {
@@ -21,7 +21,7 @@ impl Topology {
 
     fn dispatch(
         &mut self,
-        now: Millis,
+        now: Timestamp,
         command: TopologyCommand,
     ) -> Result<TopologyReply, BrokerError> {
         match command {
@@ -268,7 +268,7 @@ impl Topology {
     }
 
     /// Restarts the timers of the MQTT sessions without an owner. It is called for a [`resumption`](leveret_queue::batch::resumption).
-    pub fn resume(&mut self, now: Millis) {
+    pub fn resume(&mut self, now: Timestamp) {
         if self.has(Feature::ExpiryIgnoresOutages) {
             self.mqtt.resume(now);
         }

@@ -1,6 +1,6 @@
 //! The topology of a cluster that is restored from a backup, or recovered from a replica that may have lagged.
 
-use leveret_base::{BrokerError, ClusterLevel, Millis, NodeId};
+use leveret_base::{BrokerError, ClusterLevel, NodeId, Timestamp};
 use leveret_queue::Meta;
 
 use super::{MembersCommand, Topology, TopologyCommand};
@@ -26,7 +26,7 @@ impl Topology {
     /// If no node ID is left.
     pub fn found_from_backup(
         &mut self,
-        now: Millis,
+        now: Timestamp,
         random: u32,
         (name, address, token): (&str, &str, u64),
     ) -> Result<NodeId, BrokerError> {

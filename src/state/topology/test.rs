@@ -14,13 +14,13 @@ use crate::route::RouteInput;
 use leveret_amqp::{
     FieldTable, {AMQPValue, LongString, RawProperties},
 };
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_base::coding::Reader;
 use leveret_queue::Meta;
 
 pub(super) const META: Meta = Meta {
     index: 1,
-    now: Millis(0),
+    now: Timestamp(0),
 };
 
 pub(super) fn args(entries: &[(&str, AMQPValue)]) -> FieldTable {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, join_all};
 use serde_json::Value;
 
-use leveret_base::{Clock, Millis, WallClock};
+use leveret_base::{Clock, Timestamp, WallClock};
 use leveret_core::ClaimedIdentity;
 use leveret_runtime::Supervisor;
 
@@ -268,9 +268,9 @@ impl OAuthBackend {
 /// Checks `exp` and `nbf`, and returns the expiry.
 fn check_times(
     claims: &Value,
-    now: Millis,
+    now: Timestamp,
     accepts_no_expiry: bool,
-) -> BackendResult<Option<Millis>> {
+) -> BackendResult<Option<Timestamp>> {
     let seconds = |name: &str| match &claims[name] {
         Value::Null => Ok(None),
         value => value
@@ -291,7 +291,7 @@ fn check_times(
             "the token becomes valid in {:.0} s",
             start - now_s
         ))),
-        (end, _) => Ok(end.map(|end| Millis((end * 1000.0) as u64))),
+        (end, _) => Ok(end.map(|end| Timestamp((end * 1000.0) as u64))),
     }
 }
 
@@ -318,11 +318,11 @@ mod test {
     #[test]
     fn token_is_valid_from_a_minute_before_nbf_until_exp() {
         let check = |claims: Value, accepts_no_expiry| {
-            check_times(&claims, Millis(1_000_000), accepts_no_expiry).ok()
+            check_times(&claims, Timestamp(1_000_000), accepts_no_expiry).ok()
         };
         assert_eq!(
             check(json!({"exp": 1000.5, "nbf": 1060}), false),
-            Some(Some(Millis(1_000_500)))
+            Some(Some(Timestamp(1_000_500)))
         );
         assert_eq!(check(json!({}), true), Some(None));
         for claims in [

@@ -5,7 +5,7 @@
 use tokio::time::Instant;
 
 use leveret_amqp::value::as_int;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_queue::set::DeathReason;
 use leveret_topology::{DeadLetterTarget, QueueRecord};
 
@@ -45,7 +45,7 @@ pub(super) fn target_of(record: &QueueRecord, reason: DeathReason) -> Option<Dea
 pub(super) fn receive_history(
     record: &QueueRecord,
     reason: DeathReason,
-    published: Option<Millis>,
+    published: Option<Timestamp>,
 ) -> Option<ReceiveHistory> {
     let applies = reason == DeathReason::DeliveryLimit && has_dead_letter_queue(record);
     let limit = record.setting("receive-limit").filter(|_| applies)?;

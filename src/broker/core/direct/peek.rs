@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use leveret_base::{BrokerError, ErrorCode, Millis, QueueId, SetId};
+use leveret_base::{BrokerError, ErrorCode, QueueId, SetId, Timestamp};
 use leveret_cluster::{ReadError, SetHandle};
 use leveret_queue::batch;
 use leveret_queue::batch::Message;
@@ -41,11 +41,11 @@ pub struct PeekQuery {
     /// The maximum total body size to return. At least one message is always returned.
     pub bytes: usize,
     /// The earliest publish time to include.
-    pub since: Millis,
+    pub since: Timestamp,
     /// Whether the list is in publish order, apart from a few messages.
     pub in_order: bool,
     /// The latest publish time to include.
-    pub until: Option<Millis>,
+    pub until: Option<Timestamp>,
     /// Further conditions that the messages must match.
     pub filter: MessageFilter,
 }
@@ -56,7 +56,7 @@ pub struct PeekedMessage {
     /// The message's position and delivery state.
     pub seen: BrowsedRun,
     /// The time at which it entered the queue.
-    pub published: Millis,
+    pub published: Timestamp,
     /// The message.
     pub message: Message,
 }
@@ -114,7 +114,7 @@ struct PageReader<'a> {
 impl PageReader<'_> {
     async fn page(&mut self) -> Result<PeekPage, BrokerError> {
         let (query, mut page) = (self.query, PeekPage::default());
-        let by_time = query.skip == 0 && query.since > Millis(0) && query.in_order;
+        let by_time = query.skip == 0 && query.since > Timestamp(0) && query.in_order;
         let mut offset = match by_time {
             true => self.find_start_offset().await?,
             false => query.skip,

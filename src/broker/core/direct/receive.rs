@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use leveret_amqp::RawProperties;
 use leveret_amqp::value::as_int;
 use leveret_base::uuid::uuid_from_bytes;
-use leveret_base::{BrokerError, ErrorCode, Feature, Millis, Position, QueueId, SetId};
+use leveret_base::{BrokerError, ErrorCode, Feature, Millis, Position, QueueId, SetId, Timestamp};
 use leveret_client::Lease;
 use leveret_cluster::{PendingReply, SetHandle, SetUnavailable};
 use leveret_queue::batch;
@@ -58,11 +58,11 @@ pub struct ReceivedMessage {
     /// The broker set and the position at which the message was first stored.
     pub location: (SetId, Position),
     /// The time at which it entered the queue.
-    pub published: Millis,
+    pub published: Timestamp,
     /// When it was received for the first time.
-    pub first_received: Millis,
+    pub first_received: Timestamp,
     /// The time of this receive, which is the start of the lease.
-    pub at: Millis,
+    pub at: Timestamp,
     /// How often it was received, this time included.
     pub receive_count: u32,
     /// Whether the broker has dead-lettered it.
@@ -86,9 +86,9 @@ impl ReceivedMessage {
 
     /// Returns the time at which it was sent. A receive limit does not change that time, except in a FIFO queue.
     #[must_use]
-    pub fn sent_at(&self) -> Millis {
+    pub fn sent_at(&self) -> Timestamp {
         self.dead_letter_number(FIRST_SENT)
-            .map_or(self.published, Millis)
+            .map_or(self.published, Timestamp)
     }
 
     /// Returns the publisher's `message_id`, or else an ID derived from the message's location, which is the same on every receive.
@@ -425,7 +425,7 @@ impl DirectClient {
         record: &QueueRecord,
         (set, handle): (SetId, &SetHandle),
         run: &ReceivedRun,
-        at: Millis,
+        at: Timestamp,
         ready: u64,
     ) -> Option<Vec<ReceivedMessage>> {
         let node = &self.0.node;

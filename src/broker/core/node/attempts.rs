@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use leveret_base::coding::{Reader, Truncated, Writer};
-use leveret_base::{ConsumerId, HashMap, Millis, Position, QueueId, SetId};
+use leveret_base::{ConsumerId, HashMap, Position, QueueId, SetId, Timestamp};
 use leveret_queue::set::{Delivery, ReceivedRun};
 
 const ATTEMPTS_MAX: usize = 10_000;
@@ -23,7 +23,7 @@ const ATTEMPTS_MAX: usize = 10_000;
 const ATTEMPT_TTL: Duration = Duration::from_secs(300);
 
 /// The messages of one receive. Each run has its set, the time by that set's clock, and its leases.
-pub(crate) type ReceivedBatch = Vec<(SetId, Millis, ReceivedRun)>;
+pub(crate) type ReceivedBatch = Vec<(SetId, Timestamp, ReceivedRun)>;
 
 type AttemptKey = (QueueId, String);
 
@@ -56,7 +56,10 @@ fn decode(encoded: &[u8]) -> Result<ReceivedBatch, Truncated> {
     let (mut reader, mut batch) = (Reader::new(encoded), Vec::new());
     let to_u32 = |number: u64| u32::try_from(number).map_err(|_| Truncated);
     while !reader.is_empty() {
-        let (set, at) = (SetId(to_u32(reader.varint()?)?), Millis(reader.varint()?));
+        let (set, at) = (
+            SetId(to_u32(reader.varint()?)?),
+            Timestamp(reader.varint()?),
+        );
         let delivery = Delivery {
             consumer: ConsumerId(reader.varint()?),
             first_no: reader.varint()?,
@@ -72,7 +75,7 @@ fn decode(encoded: &[u8]) -> Result<ReceivedBatch, Truncated> {
         let run = ReceivedRun {
             delivery,
             receives: to_u32(reader.varint()?)?,
-            first: Millis(reader.varint()?),
+            first: Timestamp(reader.varint()?),
         };
         batch.push((set, at, run));
     }
@@ -146,9 +149,9 @@ mod test {
         let run = ReceivedRun {
             delivery,
             receives: 6,
-            first: Millis(1 << 41),
+            first: Timestamp(1 << 41),
         };
-        let batch = vec![(SetId(1), Millis(8), run), (SetId(2), Millis(9), run)];
+        let batch = vec![(SetId(1), Timestamp(8), run), (SetId(2), Timestamp(9), run)];
         let attempts = ReceiveAttempts::default();
         attempts.insert_from_peer(QueueId(1), "a", &encode(&batch));
         attempts.insert_from_peer(QueueId(1), "b", &encode(&batch)[1..]);

@@ -16,7 +16,9 @@ use bytes::Bytes;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MAX;
-use leveret_base::{BrokerError, ConsumerId, ErrorCode, Feature, Millis, Position, QueueId, SetId};
+use leveret_base::{
+    BrokerError, ConsumerId, ErrorCode, Feature, Millis, Position, QueueId, SetId, Timestamp,
+};
 use leveret_client::Lease;
 use leveret_cluster::Cluster;
 use leveret_queue::set::{Command, Outcome, ReceiptClaim};
@@ -147,7 +149,7 @@ impl Receipt {
                 VERSION => None,
                 VERSION_CLAIMED => Some(ReceiptClaim {
                     position: Position(number()?),
-                    at: Millis(number()?),
+                    at: Timestamp(number()?),
                 }),
                 _ => return None,
             },
@@ -246,7 +248,7 @@ mod test {
         let claimed = Receipt {
             claim: Some(ReceiptClaim {
                 position: Position::new(1 << 40, 3),
-                at: Millis(1 << 41),
+                at: Timestamp(1 << 41),
             }),
             key: SetId(2),
             ..receipt

@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::limits::MESSAGE_DELAY_MS_MAX;
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Feature, Millis};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Feature, Millis, Timestamp};
 use leveret_client::SourceSequence;
 use leveret_client::admission::read_stored;
 use leveret_queue::batch::PublishOptions;
@@ -42,7 +42,7 @@ pub mod fifo {
 #[inline]
 pub(super) fn check_delay(
     properties: &RawProperties,
-    now: impl Fn() -> Millis,
+    now: impl Fn() -> Timestamp,
 ) -> Result<bool, BrokerError> {
     let mut headers = properties.iter_headers();
     if !headers.any(|(name, _)| name.starts_with(b"x-del")) {
@@ -63,7 +63,7 @@ pub(super) fn check_delay(
 /// Returns the delays that `x-delay` and `x-deliver-at` request. The longer one applies.
 fn requested_delays(
     properties: &RawProperties,
-    now: impl Fn() -> Millis,
+    now: impl Fn() -> Timestamp,
 ) -> (Option<Millis>, Option<Millis>) {
     let (delay, due) = (
         properties.header(b"x-delay"),
@@ -79,7 +79,7 @@ fn requested_delays(
 ///
 /// # Errors
 /// 406 unless `x-delay` or `x-deliver-at` is valid.
-pub(crate) fn new_delay(properties: &RawProperties, now: Millis) -> Result<Millis, BrokerError> {
+pub(crate) fn new_delay(properties: &RawProperties, now: Timestamp) -> Result<Millis, BrokerError> {
     check_delay(properties, || now)?;
     let (after, until) = requested_delays(properties, || now);
     let is_valid = |name: &str| {
@@ -102,7 +102,7 @@ pub(crate) fn publish_options<'a>(
     properties: &'a RawProperties,
     ttl: Option<Millis>,
     route: &Route,
-    now: impl Fn() -> Millis,
+    now: impl Fn() -> Timestamp,
 ) -> (PublishOptions, Cow<'a, RawProperties>) {
     let mut stored = Cow::Borrowed(properties);
     let mut delay = None;
@@ -196,12 +196,12 @@ fn parse_unsigned(value: &AMQPValue) -> Option<u64> {
 }
 
 /// Returns the time until `due`, which is a timestamp, or a number of seconds or milliseconds since the Unix epoch.
-fn delay_until(due: &AMQPValue, now: Millis) -> Option<Millis> {
+fn delay_until(due: &AMQPValue, now: Timestamp) -> Option<Millis> {
     let due = match due {
         AMQPValue::Timestamp(seconds) => seconds.saturating_mul(1000),
         value => parse_unsigned(value)?,
     };
-    Some(Millis::from_timestamp(due).since(now)).filter(|wait| wait.0 > 0)
+    Some(Timestamp::from_unix(due).since(now)).filter(|wait| wait.0 > 0)
 }
 
 /// Returns the deduplication key of a publish: its publisher ID and sequence number, otherwise its deduplication ID, otherwise its message
@@ -345,7 +345,7 @@ mod test {
             ..Properties::default()
         };
         let properties = properties.encode().with_headers_set(headers);
-        let now = || Millis(1_700_000_000_000);
+        let now = || Timestamp(1_700_000_000_000);
         let route = Route {
             deduplicates: true,
             ..Route::default()
@@ -379,7 +379,7 @@ mod test {
         assert_eq!(options.delay, Some(Millis(70)));
         let applied = stored.header(b"x-delay");
         assert_eq!(applied, Some(AMQPValue::LongLongInt(-70)));
-        let again = publish_options(&stored, None, &Route::default(), || Millis(0));
+        let again = publish_options(&stored, None, &Route::default(), || Timestamp(0));
         assert_eq!(again.0.delay, None);
     }
 
@@ -389,7 +389,7 @@ mod test {
         let check = |header, value| {
             let properties = Properties::default().encode();
             let properties = properties.with_headers_set(&[(header, value)]);
-            check_delay(&properties, || Millis(1_700_000_000_000)).ok()
+            check_delay(&properties, || Timestamp(1_700_000_000_000)).ok()
         };
         for (header, limit) in [
             ("x-delay", ten_years),
@@ -472,7 +472,7 @@ mod test {
         let group = |id| {
             let properties = Properties::default().encode();
             let properties = properties.with_headers_set(&[("x-group-id", id)]);
-            publish_options(&properties, None, &route, || Millis(0))
+            publish_options(&properties, None, &route, || Timestamp(0))
                 .0
                 .group
         };

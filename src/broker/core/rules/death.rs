@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldArray, FieldTable, LongString, Properties, RawProperties};
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_queue::batch::Message;
 use leveret_queue::set::DeathReason;
 
@@ -16,7 +16,7 @@ pub(crate) struct Death<'a> {
     /// The queue that dead-lettered the message.
     pub queue: &'a str,
     pub reason: DeathReason,
-    pub now: Millis,
+    pub now: Timestamp,
     /// Set if the queue's receive limit moves the message to its dead-letter queue.
     pub receives: Option<ReceiveHistory>,
 }
@@ -32,7 +32,7 @@ pub(crate) struct ReceiveHistory {
     /// The number of receives in this queue.
     pub count: u64,
     /// The time at which it entered this queue. `None` if its age restarts in the dead-letter queue.
-    pub sent: Option<Millis>,
+    pub sent: Option<Timestamp>,
 }
 
 /// Updates the headers that record a [`ReceiveHistory`]. Those of a message that is not a dead letter yet are left over from a redrive.

@@ -17,7 +17,7 @@ use crate::topics::{DeliveryFormat, Subscription, Topics, header};
 use leveret_amqp::attributes::{Attribute, TRACE, string_header};
 use leveret_base::text::percent_encode;
 use leveret_base::uuid::uuid;
-use leveret_base::{Millis, TimeFormat, UtcTime};
+use leveret_base::{TimeFormat, Timestamp, UtcTime};
 use leveret_core::fifo::SEQUENCE;
 
 /// The `User-Agent` values that CMQ and SNS send.
@@ -41,7 +41,7 @@ pub struct MessageFormatter {
 }
 
 /// Formats a time as in `2026-12-17T20:00:00.000Z`.
-fn iso_timestamp(moment: Millis) -> String {
+fn iso_timestamp(moment: Timestamp) -> String {
     UtcTime(Duration::from_millis(moment.0), TimeFormat::Rfc3339Millis).to_string()
 }
 
@@ -314,7 +314,7 @@ mod test {
     fn cmq_format_has_its_json_body_and_user_agent() {
         let message = PushMessage {
             id: "42".to_owned(),
-            published: Millis(1_797_537_600_123),
+            published: Timestamp(1_797_537_600_123),
             ..PushMessage::default()
         };
         let formatter = formatter(DeliveryFormat::Cmq, RetryStrategy::Decay);
@@ -343,7 +343,7 @@ mod test {
             "Message\na\nb\nMessageId\n1\nTimestamp\nnow\nTopicArn\nt\nType\nNotification\n"
         );
         assert_eq!(
-            iso_timestamp(Millis(1_797_537_600_123)),
+            iso_timestamp(Timestamp(1_797_537_600_123)),
             "2026-12-17T20:00:00.123Z"
         );
         let link = formatter(DeliveryFormat::Sns, RetryStrategy::Policy).link(&[("A", "arn:a b")]);

@@ -7,7 +7,7 @@ use leveret_amqp::attributes::{self, Attributes, TRACE, string_header};
 use leveret_amqp::headers::{MESSAGE_KEY, PLUGIN_KEY};
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable, RawProperties};
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_core::ReceivedMessage;
 use leveret_core::fifo::{DEDUPLICATION, FAIR, GROUP, SEQUENCE};
 
@@ -17,7 +17,7 @@ pub struct PushMessage {
     /// The message ID, which is the same on every attempt.
     pub id: String,
     /// When it was published.
-    pub published: Millis,
+    pub published: Timestamp,
     /// The properties that it was published with.
     pub properties: RawProperties,
     /// The decoded headers from those properties.

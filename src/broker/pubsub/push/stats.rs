@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::SubscriptionKey;
 use crate::topics::Subscription;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 
 /// The maximum length of a stored error, in characters.
 const ERROR_CHARS_MAX: usize = 500;
@@ -54,13 +54,13 @@ pub struct DeliveryStats {
 }
 
 impl DeliveryStats {
-    pub(super) fn record_success(&mut self, now: Millis) {
+    pub(super) fn record_success(&mut self, now: Timestamp) {
         self.delivered += 1;
         self.last_delivered_at = Some(now.0);
         self.failing_since = None;
     }
 
-    pub(super) fn record_failure(&mut self, reason: &str, now: Millis) {
+    pub(super) fn record_failure(&mut self, reason: &str, now: Timestamp) {
         self.failed += 1;
         self.failing_since.get_or_insert(now.0);
         let reason = reason.chars().take(ERROR_CHARS_MAX).collect();
@@ -94,7 +94,7 @@ impl DeliveryStats {
 
     /// Returns the time from the first to the last of the current consecutive failures. Returns `None` if the last attempt succeeded, or is
     /// so old that nothing is being retried.
-    fn failing_for(&self, now: Millis) -> Option<Duration> {
+    fn failing_for(&self, now: Timestamp) -> Option<Duration> {
         let (first, last) = (self.failing_since?, self.last_failed_at()?);
         let is_recent = now.0.saturating_sub(last) <= RETRY_DELAY_MS_MAX;
         is_recent.then(|| Duration::from_millis(last.saturating_sub(first)))
@@ -118,7 +118,7 @@ pub struct FailingSubscription {
 
 struct StatsEntry {
     /// The subscription's creation time, which distinguishes it from a deleted one with the same name.
-    created: Millis,
+    created: Timestamp,
     /// Whether this node currently delivers to the subscription.
     is_served: bool,
     /// Whether the endpoint has unsubscribed, so that its failures no longer matter.
@@ -170,7 +170,7 @@ impl PushStats {
 
     /// Returns this node's statistics for the subscription with this parameter name and creation time, if it has any.
     #[must_use]
-    pub fn get(&self, vhost: &str, key: &str, created: Millis) -> Option<DeliveryStats> {
+    pub fn get(&self, vhost: &str, key: &str, created: Timestamp) -> Option<DeliveryStats> {
         let entries = self.0.lock();
         let entry = entries.get(&(vhost.to_owned(), key.to_owned()))?;
         (entry.created == created).then(|| entry.stats.lock().clone())
@@ -178,7 +178,7 @@ impl PushStats {
 
     /// Returns at most `count` failing subscriptions that this node serves, starting with the one that has been failing longest.
     #[must_use]
-    pub fn failing(&self, now: Millis, count: usize) -> Vec<FailingSubscription> {
+    pub fn failing(&self, now: Timestamp, count: usize) -> Vec<FailingSubscription> {
         let entries = self.0.lock();
         let served = entries.iter();
         let served = served.filter(|(_, entry)| entry.is_served && !entry.unsubscribed);
@@ -209,13 +209,13 @@ mod test {
         Subscription {
             topic: "news".to_owned(),
             name: "web".to_owned(),
-            created: Millis(created),
+            created: Timestamp(created),
             ..Subscription::default()
         }
     }
 
     fn failing_seconds(all: &PushStats, now: u64) -> Option<u64> {
-        let failing = all.failing(Millis(now), 1);
+        let failing = all.failing(Timestamp(now), 1);
         failing.first().map(|one| one.duration.as_secs())
     }
 
@@ -223,21 +223,21 @@ mod test {
     fn subscription_is_failing_until_an_attempt_succeeds_or_retries_end() {
         let all = PushStats::default();
         let stats = all.serve("/", &subscription(1));
-        stats.lock().record_failure("500", Millis(1_000));
+        stats.lock().record_failure("500", Timestamp(1_000));
         assert_eq!(failing_seconds(&all, 900_000), Some(0), "a single failure");
-        stats.lock().record_failure("500", Millis(61_000));
+        stats.lock().record_failure("500", Timestamp(61_000));
         assert_eq!(failing_seconds(&all, 62_000), Some(60));
         assert_eq!(failing_seconds(&all, 61_001 + RETRY_DELAY_MS_MAX), None);
-        stats.lock().record_success(Millis(63_000));
+        stats.lock().record_success(Timestamp(63_000));
         assert_eq!(failing_seconds(&all, 64_000), None);
     }
 
     #[test]
     fn counters_outlast_a_move_but_not_the_subscription() {
         let all = PushStats::default();
-        let failed = |created| Some(all.get("/", "news/web", Millis(created))?.failed);
+        let failed = |created| Some(all.get("/", "news/web", Timestamp(created))?.failed);
         let stats = all.serve("/", &subscription(1));
-        stats.lock().record_failure("500", Millis(1_000));
+        stats.lock().record_failure("500", Timestamp(1_000));
         all.serve("/", &subscription(1));
         assert_eq!(failing_seconds(&all, 2_000), Some(0), "after an update");
         all.prune(|_| true, |_| false);
@@ -253,8 +253,8 @@ mod test {
     #[test]
     fn latest_attempt_on_any_node_decides_whether_the_endpoint_is_failing() {
         let (mut failed, mut delivered) = (DeliveryStats::default(), DeliveryStats::default());
-        failed.record_failure("500", Millis(1));
-        delivered.record_success(Millis(2));
+        failed.record_failure("500", Timestamp(1));
+        delivered.record_success(Timestamp(2));
         let merged = |first: &DeliveryStats, second: &DeliveryStats| {
             let (mut one, mut other) = (first.clone(), second.clone());
             one.merge(second.clone());
@@ -263,7 +263,7 @@ mod test {
             (one.failed, one.delivered, one.failing_since)
         };
         assert_eq!(merged(&failed, &delivered), (1, 1, None));
-        failed.record_failure("503", Millis(3));
+        failed.record_failure("503", Timestamp(3));
         assert_eq!(merged(&failed, &delivered), (2, 1, Some(1)));
     }
 }

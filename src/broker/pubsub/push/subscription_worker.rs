@@ -16,7 +16,7 @@ use super::stats::DeliveryStats;
 use super::{PushService, RecordValues, record_values};
 use crate::topics::{Subscription, SubscriptionProtocol};
 use leveret_amqp::AMQPValue;
-use leveret_base::{Clock, Millis, WallClock};
+use leveret_base::{Clock, Millis, Timestamp, WallClock};
 use leveret_core::{
     DirectClient, LONG_CONFIRM_TIMEOUT, MessageOrigin, ReceiveRequest, ReceivedMessage,
 };
@@ -125,7 +125,7 @@ impl SubscriptionWorker {
     }
 
     /// Records an attempt in the node's metrics and in the subscription's statistics.
-    fn record_attempt(&self, item: &PushItem, result: &DeliveryResult, now: Millis) {
+    fn record_attempt(&self, item: &PushItem, result: &DeliveryResult, now: Timestamp) {
         let mut stats = self.stats.lock();
         stats.retries += u64::from(item.receive_count > 1 && *result != DeliveryResult::Filtered);
         match result {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::table::{TableReader, TableWriter};
 use leveret_amqp::AMQPValue;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_topology::{QueueRecord, subscription_queue_name};
 
 /// The parameter component for topics. Each parameter is named after its topic.
@@ -126,9 +126,9 @@ pub struct Topic {
     /// The user who created it.
     pub owner: String,
     /// Its creation time.
-    pub created: Millis,
+    pub created: Timestamp,
     /// The time of its last update.
-    pub modified: Millis,
+    pub modified: Timestamp,
     /// The maximum message size in bytes, if one is set.
     pub size_max: Option<u64>,
     /// API-specific attributes, under that API's names and as its clients set them.
@@ -167,7 +167,7 @@ pub struct Subscription {
     /// Whether the endpoint has yet to confirm the subscription. It gets no messages until then.
     pub pending: bool,
     /// The time at which confirmation was last requested again; see [`Self::confirmation_requested_at`].
-    pub confirmation_requested: Millis,
+    pub confirmation_requested: Timestamp,
     /// Whether the endpoint has unsubscribed. The record stays pending so that the endpoint can restore it, and is hidden otherwise.
     pub unsubscribed: bool,
     /// Whether it has its own queue. Once set, this stays set, so that an update loses no messages.
@@ -177,9 +177,9 @@ pub struct Subscription {
     /// The user who created it.
     pub owner: String,
     /// Its creation time.
-    pub created: Millis,
+    pub created: Timestamp,
     /// The time of its last update.
-    pub modified: Millis,
+    pub modified: Timestamp,
     /// API-specific attributes, under that API's names and as its clients set them.
     pub attributes: BTreeMap<String, String>,
 }
@@ -199,7 +199,7 @@ impl Subscription {
 
     /// Returns the time of the last confirmation request, which is at least the creation time.
     #[must_use]
-    pub fn confirmation_requested_at(&self) -> Millis {
+    pub fn confirmation_requested_at(&self) -> Timestamp {
         self.confirmation_requested.max(self.created)
     }
 
@@ -302,13 +302,13 @@ impl Subscription {
             filters_body: table.flag("filters-body")?,
             dead_letter_queue: non_empty(table.text("dead-letter-queue")?),
             pending: table.flag("pending")?,
-            confirmation_requested: Millis(table.number("asked")?),
+            confirmation_requested: Timestamp(table.number("asked")?),
             unsubscribed: table.flag("left")?,
             has_queue: table.flag("piped")?,
             base_url: table.text("base-url")?,
             owner: table.text("owner")?,
-            created: Millis(table.number("created")?),
-            modified: Millis(table.number("modified")?),
+            created: Timestamp(table.number("created")?),
+            modified: Timestamp(table.number("modified")?),
             attributes: table.map("texts")?,
         })
     }
@@ -350,8 +350,8 @@ impl Topic {
             routing: table.word("routing", TopicRouting::read)?,
             region: non_empty(table.text("region")?),
             owner: table.text("owner")?,
-            created: Millis(table.number("created")?),
-            modified: Millis(table.number("modified")?),
+            created: Timestamp(table.number("created")?),
+            modified: Timestamp(table.number("modified")?),
             size_max: Some(table.number("max-message-size")?).filter(|size| *size > 0),
             attributes: table.map("texts")?,
             tags: table.map("tags")?,
@@ -380,8 +380,8 @@ mod test {
             routing: TopicRouting::Keys,
             region: Some("eu-central-1".to_owned()),
             owner: "guest".to_owned(),
-            created: Millis(5),
-            modified: Millis(6),
+            created: Timestamp(5),
+            modified: Timestamp(6),
             size_max: Some(1024),
             attributes: string_map(&[("DisplayName", "Näws"), ("Policy", "")]),
             tags: string_map(&[("k", "")]),
@@ -414,13 +414,13 @@ mod test {
             filters_body: true,
             dead_letter_queue: Some("dead".to_owned()),
             pending: true,
-            confirmation_requested: Millis(7),
+            confirmation_requested: Timestamp(7),
             unsubscribed: true,
             has_queue: true,
             base_url: "http://x".to_owned(),
             owner: "guest".to_owned(),
-            created: Millis(5),
-            modified: Millis(6),
+            created: Timestamp(5),
+            modified: Timestamp(6),
             attributes: string_map(&[("DeliveryPolicy", "{}")]),
             ..bare
         };

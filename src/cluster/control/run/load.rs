@@ -20,7 +20,7 @@ use self::history::{LoadHistory, REPORT_VALID};
 use crate::run::options::ClusterOptions;
 use crate::run::options::{BalanceMode, BalanceOptions};
 use leveret_base::limits::disk_check_interval;
-use leveret_base::{Clock, ClusterLevel, Feature, Millis, NodeId, QueueId, SetId, WallClock};
+use leveret_base::{Clock, ClusterLevel, Feature, NodeId, QueueId, SetId, Timestamp, WallClock};
 use leveret_raft::Group;
 use leveret_replication::load_report::{ClusterLoad, Decision, LoadReport, NodeResources};
 use leveret_replication::peer::PeerLinks;
@@ -100,11 +100,11 @@ impl LoadMonitor {
         self.alarms_changed.notified().await;
     }
 
-    pub(crate) fn last_decision(&self) -> Millis {
+    pub(crate) fn last_decision(&self) -> Timestamp {
         self.decisions
             .lock()
             .back()
-            .map_or(Millis(0), |last| last.at)
+            .map_or(Timestamp(0), |last| last.at)
     }
 
     fn remember(&self, decision: Decision) {
@@ -153,7 +153,7 @@ impl LoadMonitor {
 
     /// Remembers a decision of this node's controller for `leveret cluster status` and the API. The caller logs it.
     pub(super) fn record_decision(&self, text: String) {
-        let at = WallClock.now().max(Millis(self.last_decision().0 + 1));
+        let at = WallClock.now().max(Timestamp(self.last_decision().0 + 1));
         self.remember(Decision { at, text });
         self.decisions_made.fetch_add(1, Ordering::Relaxed);
     }

@@ -12,7 +12,7 @@ use super::timing::SendTiming;
 use super::withdraw::Withdrawals;
 use crate::latency::Latency;
 use crate::mailbox::Mailbox;
-use leveret_base::{Millis, PipeId, SetId};
+use leveret_base::{PipeId, SetId, Timestamp};
 use leveret_queue::batch::{BatchBuilder, is_deferrable, mark_deferrable, restamp};
 
 #[derive(Debug)]
@@ -107,7 +107,12 @@ impl<R> Batches<R> {
     }
 
     /// Puts the oldest closed batch in flight and returns its payload.
-    pub fn send(&mut self, set: SetId, stamp: Millis, sent_at: Option<Instant>) -> Option<Bytes> {
+    pub fn send(
+        &mut self,
+        set: SetId,
+        stamp: Timestamp,
+        sent_at: Option<Instant>,
+    ) -> Option<Bytes> {
         let mut batch = self.closed.pop_front()?;
         self.closed_bytes -= batch.payload.len();
         self.sent_bytes += batch.payload.len() as u64;

@@ -7,7 +7,7 @@ use parking_lot::MutexGuard;
 use super::Outbox;
 use super::batches::{Batches, SentBatch};
 use crate::mailbox::Event;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_queue::set::Command;
 
 impl<R> Outbox<R> {
@@ -52,7 +52,7 @@ impl<R> Outbox<R> {
 
     fn reopen_locked(&self, mut inner: MutexGuard<'_, Batches<R>>, answered: u64) {
         let last = self.close_batch_locked(&mut inner);
-        while inner.send(self.set, Millis(0), None).is_some() {
+        while inner.send(self.set, Timestamp(0), None).is_some() {
             self.in_flight.fetch_add(1, Ordering::AcqRel);
         }
         inner.builder.command(&Command::OpenPipe);

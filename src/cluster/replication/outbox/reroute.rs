@@ -294,12 +294,12 @@ impl Outbox<Reply> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use leveret_base::{Millis, PipeId};
+    use leveret_base::{PipeId, Timestamp};
     use leveret_queue::batch::MessageFlags;
 
     /// Returns the sequence number, the queues and the body of each publish in the next batch.
     fn next_batch(outbox: &Outbox<Reply>) -> Vec<(u64, Vec<u64>, Bytes)> {
-        let (payload, mut found) = (outbox.seal(Millis(0)).unwrap(), Vec::new());
+        let (payload, mut found) = (outbox.seal(Timestamp(0)).unwrap(), Vec::new());
         let visit = |seq, publish: &PublishItem<'_>| {
             let body = batch::message(&payload, publish.slot).unwrap().body;
             found.push((seq, publish.queues().map(|queue| queue.0).collect(), body));
@@ -327,7 +327,7 @@ mod test {
         };
         publish(&[1], "sent");
         publish(&[2], "sent, stays");
-        old.seal(Millis(0));
+        old.seal(Timestamp(0));
         publish(&[1], "moves");
         publish(&[2, 1], "both");
         publish(&[2], "stays");

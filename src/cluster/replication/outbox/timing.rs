@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_base::limits::ENTRIES_IN_FLIGHT_MAX;
 use leveret_queue::set::Command;
 use leveret_runtime::inline::{has_queued_tasks, yield_to_others};
@@ -115,7 +115,7 @@ impl<R> Outbox<R> {
     }
 
     /// Seals the pending commands, including deferred ones, for an entry that is written anyway.
-    pub(crate) fn seal_early(&self, stamp: Millis) -> Option<Bytes> {
+    pub(crate) fn seal_early(&self, stamp: Timestamp) -> Option<Bytes> {
         self.inner.lock().timing.end_deferral();
         (self.in_flight() < ENTRIES_IN_FLIGHT_MAX).then(|| self.seal(stamp))?
     }

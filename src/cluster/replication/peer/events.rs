@@ -203,6 +203,7 @@ fields!(WatchField for TimedOut { consumer, close, timeout as WatchField });
 mod test {
     use super::*;
     use leveret_base::Position;
+    use leveret_base::Timestamp;
     use leveret_base::{ConsumerId, QueueId};
     use leveret_queue::set::{Delivery, EndedLease, OriginalPublish, ReceivedRun, Reply, Rewound};
 
@@ -231,7 +232,7 @@ mod test {
             Reply::Rewound(Rewound {
                 messages: 300,
                 bytes: 7,
-                first: Some(Millis(0)),
+                first: Some(Timestamp(0)),
                 last: None,
             }),
             Reply::InUse,
@@ -254,11 +255,11 @@ mod test {
                     ReceivedRun {
                         delivery,
                         receives: 2,
-                        first: Millis(1 << 40),
+                        first: Timestamp(1 << 40),
                     };
                     2
                 ],
-                at: Millis(1 << 41),
+                at: Timestamp(1 << 41),
                 ready: 3,
             },
             Reply::Picked(vec![delivery; 2]),
@@ -281,7 +282,7 @@ mod test {
             })),
             Reply::Keys(Box::new(leveret_queue::set::ExportedKeys {
                 keys: vec![1],
-                next: (leveret_base::Millis(2), 3),
+                next: (leveret_base::Timestamp(2), 3),
                 has_more: true,
             })),
             Reply::Part(leveret_queue::set::PartStatus {

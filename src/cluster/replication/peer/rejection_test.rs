@@ -18,7 +18,7 @@ use super::{HostedSet, Messages, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, 
 use crate::outbox::Outbox;
 use crate::proposer::Proposer;
 use crate::ring::EventRing;
-use leveret_base::{Millis, NodeId, PipeId, SetId};
+use leveret_base::{NodeId, PipeId, SetId, Timestamp};
 use leveret_log::OsDisk;
 use leveret_queue::batch::{restamped, resumption, stamp};
 use leveret_queue::set::Command;
@@ -81,7 +81,7 @@ async fn leader_retries_its_proposal_and_ends_the_pipes_of_peers_after_a_rejecti
         links,
         node: NodeId(1),
     };
-    let running = tokio::spawn(proposer.run(|| Millis(1), Supervisor::default()));
+    let running = tokio::spawn(proposer.run(|| Timestamp(1), Supervisor::default()));
     outbox.push(&Command::Tick);
     outbox.kick();
     // The state machine does not report to the outbox, so the batch stays in flight as if it had been rejected.
@@ -111,8 +111,8 @@ async fn leader_retries_its_proposal_and_ends_the_pipes_of_peers_after_a_rejecti
         .map(|all| batches(&all))
         .unwrap();
     // The same batch is proposed again with a later timestamp.
-    let times: Vec<Millis> = all.iter().filter_map(|payload| stamp(payload)).collect();
-    assert!(Millis(1) < times[0] && times[0] <= times[1], "{times:?}");
+    let times: Vec<Timestamp> = all.iter().filter_map(|payload| stamp(payload)).collect();
+    assert!(Timestamp(1) < times[0] && times[0] <= times[1], "{times:?}");
     assert_eq!(restamped(&all[0], times[1]), all[1]);
     running.abort();
     group.shutdown().await.unwrap();

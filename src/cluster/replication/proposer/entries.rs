@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::outbox::DEFERRAL_MAX;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_queue::batch::{is_deferrable, merge, restamp};
 
 /// Batches of this size do not wait, because their entry costs little compared to its contents.
@@ -75,7 +75,7 @@ impl WaitingBatches {
         &mut self,
         mut own: Option<Bytes>,
         may_merge: bool,
-        stamp: Millis,
+        stamp: Timestamp,
     ) -> impl Iterator<Item = Option<Bytes>> + use<> {
         let Self {
             mut batches,
@@ -132,7 +132,7 @@ mod test {
             let mut waiting = WaitingBatches::default();
             (1..3).for_each(|node| waiting.push(batch(node), Instant::now()));
             let senders = waiting
-                .take_entries(Some(batch(3).into()), may_merge, Millis(7))
+                .take_entries(Some(batch(3).into()), may_merge, Timestamp(7))
                 .map(|entry| {
                     let mut batch = Batch::new(entry.as_ref().unwrap()).unwrap();
                     Vec::from_iter(std::iter::from_fn(|| {
@@ -148,7 +148,7 @@ mod test {
         for (pause, waits) in [(Duration::ZERO, true), (SHARED_FOR, false)] {
             let (mut waiting, now) = (WaitingBatches::default(), Instant::now());
             waiting.push(batch(1), now);
-            assert_eq!(waiting.take_entries(None, true, Millis(0)).count(), 1);
+            assert_eq!(waiting.take_entries(None, true, Timestamp(0)).count(), 1);
             waiting.mark_urgent(now + pause);
             assert_eq!(waiting.is_due(true, 1, now + pause), !waits);
         }

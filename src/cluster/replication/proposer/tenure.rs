@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::entries::WaitingBatches;
 use crate::outbox::Outbox;
 use crate::peer::ForwardedBatches;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_raft::{Group, ProposalReceipt};
 
 /// With this many entries in flight, further batches stay in their pipes. Raft accepts more, so a proposal is not refused for that.
@@ -54,7 +54,7 @@ impl TenureProposals {
         group: &Group,
         outbox: &Outbox<R>,
         may_merge: bool,
-        (stamp, now): (Millis, Instant),
+        (stamp, now): (Timestamp, Instant),
     ) -> Option<()> {
         while self
             .in_flight

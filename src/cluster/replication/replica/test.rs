@@ -65,7 +65,7 @@ impl TestSet {
     /// Applies the pending commands of a pipe, and returns their batch.
     fn commit(&mut self, pipe: PipeId) -> Bytes {
         let outbox = if pipe == OWN { &self.own } else { &self.other };
-        let payload = outbox.seal(Millis(1)).unwrap();
+        let payload = outbox.seal(Timestamp(1)).unwrap();
         self.apply(&payload);
         payload
     }
@@ -93,7 +93,7 @@ impl TestSet {
                     exclusive: false,
                     priority: 0,
                     credit: Credit::Window(limits::WINDOW_MESSAGES),
-                    visibility: Some(Millis(60_000)),
+                    visibility: Some(leveret_base::Millis(60_000)),
                     timeout_action: None,
                     start: StreamStart::Next,
                 },

@@ -26,7 +26,7 @@ fn late_event_for_a_node_with_a_new_replica_is_dropped() {
     ring.push(NodeId(9), 11, PipeEvent::Refused(1, Refusal::ByQueue));
     ring.set_remote_nodes(HashSet::default(), 11);
     ring.push(NodeId(9), 12, PipeEvent::Refused(2, Refusal::ByQueue));
-    ring.applied(12, Millis(0), ClusterLevel::NEWEST);
+    ring.applied(12, Timestamp(0), ClusterLevel::NEWEST);
     assert_eq!(ring.read(PIPE, 10, 9), Some((vec![], 10)));
 }
 
@@ -37,10 +37,10 @@ fn events_are_read_per_entry_after_it_is_applied() {
         ring.push(NodeId(9), 11, PipeEvent::Refused(seq, Refusal::ByQueue));
     }
     assert_eq!(ring.read(PIPE, 10, 2), Some((vec![], 10)));
-    ring.applied(11, Millis(0), ClusterLevel::NEWEST);
+    ring.applied(11, Timestamp(0), ClusterLevel::NEWEST);
     ring.push(NodeId(9), 12, PipeEvent::Applied(4));
     ring.push(NodeId(9), 12, PipeEvent::Applied(5));
-    ring.applied(12, Millis(0), ClusterLevel::NEWEST);
+    ring.applied(12, Timestamp(0), ClusterLevel::NEWEST);
     let (events, end) = ring.read(PIPE, 10, 2).unwrap();
     assert_eq!((events.len(), end), (3, 11));
     assert_eq!(
@@ -60,7 +60,7 @@ fn incarnation_receives_only_its_own_command_results() {
     ring.push_for(before, 11, PipeEvent::Applied(5000));
     ring.push_for(PIPE, 11, PipeEvent::Applied(1));
     ring.push(NodeId(9), 11, PipeEvent::Cancelled(ConsumerId(1)));
-    ring.applied(11, Millis(0), ClusterLevel::NEWEST);
+    ring.applied(11, Timestamp(0), ClusterLevel::NEWEST);
     let expected = vec![PipeEvent::Applied(1), PipeEvent::Cancelled(ConsumerId(1))];
     assert_eq!(ring.read(PIPE, 10, 9), Some((expected, 11)));
 }
@@ -68,7 +68,7 @@ fn incarnation_receives_only_its_own_command_results() {
 #[test]
 fn a_watch_without_events_advances_when_progress_is_announced() {
     let ring = ring();
-    ring.applied(15, Millis(0), ClusterLevel::NEWEST);
+    ring.applied(15, Timestamp(0), ClusterLevel::NEWEST);
     assert_eq!(ring.read(PIPE, 10, 9), Some((vec![], 10)));
     ring.push(NodeId(9), 16, PipeEvent::Refused(1, Refusal::ByQueue));
     ring.announce_progress();
@@ -78,7 +78,7 @@ fn a_watch_without_events_advances_when_progress_is_announced() {
 }
 
 /// Applies an entry with this many events for the node.
-fn apply(ring: &EventRing, index: u64, events: usize, now: Millis, level: ClusterLevel) {
+fn apply(ring: &EventRing, index: u64, events: usize, now: Timestamp, level: ClusterLevel) {
     for _ in 0..events {
         ring.push(
             PIPE.node,
@@ -99,7 +99,7 @@ fn reading_dropped_events_fails() {
     let ring = ring();
     assert_eq!(ring.read(PIPE, 9, 1), None, "before keeping began");
     for index in 11..=(11 + RECENT_EVENTS as u64) {
-        apply(&ring, index, 1, Millis(0), ClusterLevel::SEVENTH);
+        apply(&ring, index, 1, Timestamp(0), ClusterLevel::SEVENTH);
     }
     assert_eq!(ring.read(PIPE, 10, 1), None);
     assert_eq!(
@@ -112,17 +112,17 @@ fn reading_dropped_events_fails() {
 fn events_are_kept_until_they_are_acknowledged_and_then_free_their_memory() {
     let (ring, level) = (ring(), ClusterLevel::NEWEST);
     for index in 11..=15 {
-        apply(&ring, index, RECENT_EVENTS, Millis(0), level);
+        apply(&ring, index, RECENT_EVENTS, Timestamp(0), level);
     }
     assert_eq!(count_after(&ring, 10), Some(5 * RECENT_EVENTS));
 
     ring.acknowledge(PIPE.node, 12);
-    apply(&ring, 16, 0, Millis(0), level);
+    apply(&ring, 16, 0, Timestamp(0), level);
     assert_eq!(count_after(&ring, 11), None);
     assert_eq!(count_after(&ring, 12), Some(3 * RECENT_EVENTS));
 
     ring.acknowledge(PIPE.node, 15);
-    apply(&ring, 17, 0, Millis(0), level);
+    apply(&ring, 17, 0, Timestamp(0), level);
     assert_eq!(count_after(&ring, 14), Some(RECENT_EVENTS));
     assert!(ring.nodes.lock()[&PIPE.node].events.capacity() <= 2 * RECENT_EVENTS);
 }
@@ -139,7 +139,7 @@ fn node_that_stays_behind_loses_its_events_but_one_that_follows_slowly_does_not(
                 &ring,
                 index,
                 RECENT_EVENTS,
-                Millis(index * step),
+                Timestamp(index * step),
                 ClusterLevel::NEWEST,
             );
             assert!(!follows || count_after(&ring, index.max(12) - 2).is_some());
@@ -169,7 +169,7 @@ fn large_messages_of_replies_end_a_read() {
             index,
             PipeEvent::Reply(index, Reply::Got { delivery, ready: 0 }),
         );
-        apply(&ring, index, 0, Millis(0), ClusterLevel::NEWEST);
+        apply(&ring, index, 0, Timestamp(0), ClusterLevel::NEWEST);
     }
     assert_eq!(ring.read(PIPE, 10, 20).unwrap().1, 12);
 }

@@ -1,7 +1,7 @@
 //! The selectors of RabbitMQ's JMS client, which parses the SQL itself and sends the syntax tree as an Erlang term.
 
 use leveret_amqp::{AMQPValue, headers_in};
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_base::erlang::{self, ErlangTerm};
 
 use super::MessageField;
@@ -62,7 +62,7 @@ impl JmsSelector {
     /// Returns whether the selector is true for a message, and the steps of routing that this has cost.
     #[must_use]
     pub fn selects(&self, headers: &JmsHeaders) -> (bool, usize) {
-        let (is_selected, characters) = self.expression.evaluate(&headers.0, &Millis::default);
+        let (is_selected, characters) = self.expression.evaluate(&headers.0, &Timestamp::default);
         let names = self.nodes * headers.0.application.entries().len();
         (
             is_selected,

@@ -10,7 +10,7 @@ use std::cmp::Ordering;
 use crate::fields::HeaderField;
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::long_string;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 
 pub use self::jms::{JmsHeaders, JmsSelector};
 pub use self::sql::SqlFilter;
@@ -257,7 +257,7 @@ impl LinkFilters {
     }
 
     /// Returns whether a message passes all filters.
-    pub fn accepts(&self, message: &MessageHead, now: &dyn Fn() -> Millis) -> bool {
+    pub fn accepts(&self, message: &MessageHead, now: &dyn Fn() -> Timestamp) -> bool {
         self.properties
             .iter()
             .all(|(field, test)| field.of(message).is_some_and(|value| test.accepts(value)))

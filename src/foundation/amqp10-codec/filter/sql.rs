@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::cell::Cell;
 use std::cmp::Ordering;
 
-use leveret_base::{Clock, Millis, WallClock};
+use leveret_base::{Clock, Timestamp, WallClock};
 
 use super::{MessageField, PROPERTY_NAMES, compare, float, integer, is_equal};
 use crate::message::{MessageHead, bare_sections};
@@ -380,7 +380,7 @@ fn binary(operator: &str, left: &Value, right: &Value) -> Option<Value> {
 /// The evaluation of a filter for one message.
 struct SqlEvaluation<'a> {
     message: &'a MessageHead,
-    now: &'a dyn Fn() -> Millis,
+    now: &'a dyn Fn() -> Timestamp,
     comparisons_left: Cell<usize>,
 }
 
@@ -443,7 +443,7 @@ impl SqlFilter {
         self.accepts(&bare_sections(properties), &|| WallClock.now())
     }
 
-    pub(super) fn accepts(&self, message: &MessageHead, now: &dyn Fn() -> Millis) -> bool {
+    pub(super) fn accepts(&self, message: &MessageHead, now: &dyn Fn() -> Timestamp) -> bool {
         self.0.evaluate(message, now).0
     }
 }
@@ -453,7 +453,7 @@ impl SqlExpression {
     pub(super) fn evaluate(
         &self,
         message: &MessageHead,
-        now: &dyn Fn() -> Millis,
+        now: &dyn Fn() -> Timestamp,
     ) -> (bool, usize) {
         let comparisons = message
             .stored_bytes

@@ -22,7 +22,7 @@ fn message() -> MessageHead {
 }
 
 fn verdict(sql: &str) -> Option<bool> {
-    SqlFilter::parse(sql).map(|filter| filter.accepts(&message(), &|| Millis(1000)))
+    SqlFilter::parse(sql).map(|filter| filter.accepts(&message(), &|| Timestamp(1000)))
 }
 
 #[test]
@@ -78,11 +78,11 @@ fn only_valid_filters_take_effect() {
     assert_eq!(
         (
             filters.accepted.len(),
-            filters.accepts(&message(), &|| Millis(0))
+            filters.accepts(&message(), &|| Timestamp(0))
         ),
         (1, true)
     );
-    assert!(!filters.accepts(&MessageHead::default(), &|| Millis(0)));
+    assert!(!filters.accepts(&MessageHead::default(), &|| Timestamp(0)));
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn like_is_unknown_if_it_needs_too_many_comparisons_for_the_size_of_the_message(
     let selects = |sql: String| {
         SqlFilter::parse(&sql)
             .unwrap()
-            .accepts(&message, &|| Millis(0))
+            .accepts(&message, &|| Timestamp(0))
     };
     let (short, long) = ("a".repeat(20), "a".repeat(4000));
     assert!(selects(format!("text LIKE '%{short}b'")));

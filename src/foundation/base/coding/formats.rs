@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::marker::PhantomData;
 
 use super::{CodecError, Reader, Stored, Writer};
-use crate::{Millis, NodeId, PipeId, Position, SetId, fields};
+use crate::{Millis, NodeId, PipeId, Position, SetId, Timestamp, fields};
 
 /// An encoding of `T`. A field names it with `as`.
 pub trait Format<T> {
@@ -139,7 +139,8 @@ plus_one! {
     u64: u64::from, u64::from;
     u32: u64::from, |number| u32::try_from(number).unwrap_or(u32::MAX);
     u8: u64::from, |number| u8::try_from(number).unwrap_or(u8::MAX);
-    Millis: |time| time.0, Millis;
+    Millis: |span| span.0, Millis;
+    Timestamp: |time| time.0, Timestamp;
 }
 
 /// The value in a `Box`.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::{CodecError, Format, List, Map, Maybe, Plain, Reader, Writer};
 use crate::{
     ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, PositionRun, QueueId, SessionId,
-    SetId, fields, newtypes, stored_as,
+    SetId, Timestamp, fields, newtypes, stored_as,
 };
 
 /// A value that is stored, or sent to another node. [`fields!`] and [`variants!`](crate::variants) implement it.
@@ -47,7 +47,9 @@ pub trait Stored: Sized {
 /// Converts the times and positions that another broker set has written.
 pub trait Translation: Any + Sync + std::fmt::Debug {
     /// Returns the value under the reader's clock.
-    fn time(&self, old: Millis) -> Millis;
+    fn time(&self, old: Timestamp) -> Timestamp;
+    /// Returns a duration, which only the rules of an earlier release change.
+    fn duration(&self, old: Millis) -> Millis;
     /// Returns the position in the reader's log.
     fn position(&self, old: Position) -> Position;
 }
@@ -91,7 +93,7 @@ impl Stored for ClusterLevel {
     }
 }
 
-impl Stored for Millis {
+impl Stored for Timestamp {
     #[inline]
     fn put(&self, out: &mut Vec<u8>) {
         self.0.put(out);
@@ -100,6 +102,18 @@ impl Stored for Millis {
     fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
         let value = Self(from.varint()?);
         Ok(from.translation.map_or(value, |to| to.time(value)))
+    }
+}
+
+impl Stored for Millis {
+    #[inline]
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+    }
+    #[inline]
+    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
+        let value = Self(from.varint()?);
+        Ok(from.translation.map_or(value, |to| to.duration(value)))
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::FINDINGS_PER_KIND_MAX;
 use super::findings::{Finding, FindingKind, Severity, format_duration};
-use leveret_base::{HashMap, Millis, QueueId, SetId};
+use leveret_base::{HashMap, QueueId, SetId, Timestamp};
 use leveret_cluster::Cluster;
 use leveret_queue::set::{QueueStats, ReachedLimit};
 use leveret_topology::QueueKind;
@@ -35,7 +35,7 @@ impl FilledLimits {
         self.0.lock().retain(|_, seen| *seen == now);
     }
 
-    pub fn findings(&self, cluster: &Cluster, threshold: Duration, now: Millis) -> Vec<Finding> {
+    pub fn findings(&self, cluster: &Cluster, threshold: Duration, now: Timestamp) -> Vec<Finding> {
         let mut partitions: Vec<_> = self.0.lock().keys().copied().collect();
         partitions.sort_unstable();
         let findings = partitions.into_iter().filter_map(|(set, queue)| {
@@ -60,7 +60,7 @@ fn describe(
     stats: &QueueStats,
     kind: QueueKind,
     threshold: Duration,
-    now: Millis,
+    now: Timestamp,
 ) -> Option<String> {
     let duration = Duration::from_millis(now.since(stats.limit_filled_at?).0);
     let holds_several = stats.consumers > 0 && stats.unsettled > stats.consumers.into();
@@ -93,14 +93,14 @@ mod test {
                 unsettled: 5,
                 consumers,
                 reached_limit: Some(ReachedLimit::InFlight),
-                limit_filled_at: Some(Millis(1_000)),
+                limit_filled_at: Some(Timestamp(1_000)),
                 ..QueueStats::default()
             };
             describe(
                 &stats,
                 kind,
                 super::super::DEFAULT_STALL_THRESHOLD,
-                Millis(now),
+                Timestamp(now),
             )
         };
         let at = |consumers, now| of_kind(QueueKind::Classic, consumers, now);

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::expiries::LeaseExpiries;
 use super::filled_limits::FilledLimits;
-use leveret_base::{HashMap, Millis, QueueId, SessionId, SetId};
+use leveret_base::{HashMap, QueueId, SessionId, SetId, Timestamp};
 use leveret_cluster::SetHandle;
 use leveret_queue::set::{QueueCounters, QueueStats};
 
@@ -90,10 +90,10 @@ impl StalledChannel {
 
 /// Samples of when a broker set's entries were applied: log index and leader's clock, both ascending.
 #[derive(Debug, Default)]
-struct ApplyTimes(Vec<(u64, Millis)>);
+struct ApplyTimes(Vec<(u64, Timestamp)>);
 
 impl ApplyTimes {
-    fn record(&mut self, index: u64, at: Millis) {
+    fn record(&mut self, index: u64, at: Timestamp) {
         if self.0.last().is_some_and(|(last, _)| *last >= index) {
             return;
         }
@@ -101,7 +101,7 @@ impl ApplyTimes {
         if self.0.len() <= APPLY_TIMES_MAX {
             return;
         }
-        let mut last: Option<Millis> = None;
+        let mut last: Option<Timestamp> = None;
         self.0.retain(|(_, time)| {
             let min_gap = at.since(*time).0 / MERGE_AGE_DIVISOR;
             let near = last.is_some_and(|last| time.since(last).0 < min_gap);
@@ -111,7 +111,7 @@ impl ApplyTimes {
     }
 
     /// Returns the time by which the entry had been applied. For an entry older than all samples, this is the first sample's time.
-    fn applied_at(&self, index: u64) -> Option<Millis> {
+    fn applied_at(&self, index: u64) -> Option<Timestamp> {
         let at = self.0.partition_point(|(known, _)| *known < index);
         self.0.get(at).map(|(_, at)| *at)
     }
@@ -122,7 +122,7 @@ struct TrendState {
     queues: HashMap<(SetId, QueueId), QueueGrowth>,
     channels: HashMap<(SessionId, u16), StalledChannel>,
     times: HashMap<SetId, ApplyTimes>,
-    oldest: Option<Millis>,
+    oldest: Option<Timestamp>,
 }
 
 /// Queue growth, stalled channels and entry apply times on this node.
@@ -180,13 +180,13 @@ impl Trends {
     }
 
     /// Records that a broker set has applied entry `index` at time `at` on its leader's clock.
-    fn record_applied(&self, set: SetId, index: u64, at: Millis) {
+    fn record_applied(&self, set: SetId, index: u64, at: Timestamp) {
         let mut state = self.state.lock();
         state.times.entry(set).or_default().record(index, at);
     }
 
     /// Completes a scan, and drops the queues and channels that it did not visit.
-    fn finish_scan(&self, now: Instant, oldest: Option<Millis>) {
+    fn finish_scan(&self, now: Instant, oldest: Option<Timestamp>) {
         let mut state = self.state.lock();
         state.queues.retain(|_, growth| growth.last_seen == now);
         state.channels.retain(|_, quiet| quiet.last_seen == now);
@@ -201,7 +201,7 @@ impl Trends {
         set: SetId,
         handle: &SetHandle,
         queues: &[(QueueId, QueueStats, QueueCounters)],
-    ) -> Vec<Option<Millis>> {
+    ) -> Vec<Option<Timestamp>> {
         if queues.iter().all(|(_, stats, _)| stats.ready == 0) {
             return vec![None; queues.len()];
         }
@@ -214,11 +214,11 @@ impl Trends {
     }
 
     /// Estimates when a broker set applied this entry.
-    pub fn entry_time(&self, set: SetId, entry: u64) -> Option<Millis> {
+    pub fn entry_time(&self, set: SetId, entry: u64) -> Option<Timestamp> {
         self.entry_times(set, &[Some(entry)]).pop().flatten()
     }
 
-    fn entry_times(&self, set: SetId, entries: &[Option<u64>]) -> Vec<Option<Millis>> {
+    fn entry_times(&self, set: SetId, entries: &[Option<u64>]) -> Vec<Option<Timestamp>> {
         let state = self.state.lock();
         let times = state.times.get(&set);
         let entry_times = entries.iter().map(|entry| times?.applied_at((*entry)?));
@@ -226,7 +226,7 @@ impl Trends {
     }
 
     /// Returns the arrival time of the oldest ready message in the queues that this node leads.
-    pub fn oldest(&self) -> Option<Millis> {
+    pub fn oldest(&self) -> Option<Timestamp> {
         self.state.lock().oldest
     }
 
@@ -259,7 +259,7 @@ impl Trends {
 pub struct TrendScan<'a> {
     trends: &'a Trends,
     now: Instant,
-    oldest: Option<Millis>,
+    oldest: Option<Timestamp>,
 }
 
 impl TrendScan<'_> {
@@ -366,7 +366,7 @@ mod test {
         // About 42 hours, with an entry every half second.
         let end = 30_000;
         for n in 1..=end {
-            trends.record_applied(SET, n * 10, Millis(n * 5_000));
+            trends.record_applied(SET, n * 10, Timestamp(n * 5_000));
         }
         let since = |entry: u64| trends.entry_times(SET, &[Some(entry)])[0].map(|at| at.0);
         assert_eq!(since(end * 10 - 5), Some(end * 5_000));

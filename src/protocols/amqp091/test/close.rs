@@ -115,7 +115,7 @@ fn close_ok_is_awaited_for_a_heartbeat_and_no_longer() {
     let mut peer = Peer::running();
     peer.session.shutdown("x");
     peer.session.answer(ConnectionAnswer::Done);
-    assert_eq!(peer.session.io().timers.next(), Some(Millis(10_000)));
+    assert_eq!(peer.session.io().timers.next(), Some(Timestamp(10_000)));
     peer.advance_to(10_000);
     assert!(peer.session.is_closed());
 }
@@ -125,7 +125,7 @@ fn stopping_broker_waits_only_briefly_for_close_ok() {
     let mut peer = Peer::running();
     peer.session.stop();
     peer.session.answer(ConnectionAnswer::Done);
-    assert_eq!(peer.session.io().timers.next(), Some(Millis(3_000)));
+    assert_eq!(peer.session.io().timers.next(), Some(Timestamp(3_000)));
     peer.advance_to(3_000);
     assert!(peer.session.is_closed());
 }
@@ -263,7 +263,7 @@ fn non_reading_client_is_dropped_after_30_s_or_sooner_on_shutdown() {
     let mut peer = Peer::running();
     peer.session.io().timers.set_unsent(true);
     peer.session.shutdown("Closed via management plugin");
-    assert_eq!(peer.session.io().timers.next(), Some(Millis(3_000)));
+    assert_eq!(peer.session.io().timers.next(), Some(Timestamp(3_000)));
     peer.advance_to(3_000);
     assert!(peer.is_abandoned());
 }

@@ -90,7 +90,7 @@ fn login_failure_close_requires_the_client_capability() {
         peer.requests();
         peer.session.answer(ConnectionAnswer::LoginRefused);
         peer.expect(&[], sent);
-        assert_eq!(peer.session.io().timers.next(), Some(Millis(3_000)));
+        assert_eq!(peer.session.io().timers.next(), Some(Timestamp(3_000)));
         peer.advance_to(2_999);
         assert!(!peer.session.is_closed());
         peer.advance_to(3_000);
@@ -182,9 +182,9 @@ fn slow_handshake_times_out() {
     peer.session
         .io()
         .timers
-        .start(Millis(0), std::time::Duration::from_secs(10), None);
+        .start(Timestamp(0), std::time::Duration::from_secs(10), None);
     peer.bytes(b"AMQP");
-    assert_eq!(peer.session.io().timers.next(), Some(Millis(10_000)));
+    assert_eq!(peer.session.io().timers.next(), Some(Timestamp(10_000)));
     peer.advance_to(10_000);
     assert!(peer.session.is_closed());
     assert_eq!(peer.session.io().timers.next(), None);

@@ -16,7 +16,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::core::IntoClass;
 use super::*;
 use leveret_amqp::{AMQPClass, AMQPValue, FieldTable, LongString, ProtocolError, ReplyCode};
-use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Millis};
+use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Millis, Timestamp};
 use leveret_transport::{ProtocolSession, SocketEnd};
 
 const HEADER: &[u8] = b"AMQP\0\0\x09\x01";
@@ -195,7 +195,7 @@ impl Peer {
     }
 
     fn advance_to(&mut self, now: u64) {
-        self.session.io().timers.set_now(Millis(now));
+        self.session.io().timers.set_now(Timestamp(now));
         self.session.handle_timers();
     }
 

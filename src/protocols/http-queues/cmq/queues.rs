@@ -8,7 +8,7 @@ use super::error::{self, CmqError};
 use super::{ActionResult, CmqCall, empty_response, respond_with};
 use crate::visibility::may_see;
 use leveret_amqp::FieldTable;
-use leveret_base::{BrokerError, Clock, ErrorCode, Millis, WallClock};
+use leveret_base::{BrokerError, Clock, ErrorCode, Timestamp, WallClock};
 use leveret_queue::set::Rewind;
 use leveret_topology::QueueRecord;
 
@@ -108,7 +108,7 @@ impl CmqCall {
             let text = "your queue cannot be rewinded: it has no rewindSeconds";
             return Err(CmqError::new(error::NO_REWIND, text));
         }
-        let to = Rewind::Time(Millis(to * 1000));
+        let to = Rewind::Time(Timestamp(to * 1000));
         self.direct().rewind(&queue.name, to, false).await?;
         empty_response()
     }

@@ -2,7 +2,7 @@
 //!
 //! It first handles what its client has already sent. That may end with a DISCONNECT, which discards the will.
 
-use leveret_base::Millis;
+use leveret_base::{Millis, Timestamp};
 use leveret_client::Frontend;
 
 use super::{MqttSession, TAKEN_OVER};
@@ -14,7 +14,7 @@ pub(crate) const LEAVE_TIME_MAX: Millis = Millis(3_000);
 const QUIET_TIME: Millis = Millis(3);
 
 pub(super) struct Departure {
-    deadline: Millis,
+    deadline: Timestamp,
     /// Whether the connection was idle at the last check, and has had no packet since.
     is_quiet: bool,
 }

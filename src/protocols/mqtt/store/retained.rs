@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
-use leveret_base::{BrokerError, Millis, QueueId};
+use leveret_base::{BrokerError, QueueId, Timestamp};
 use leveret_core::mqtt::{
     MqttMessage, MqttQuery, MqttRetain, MqttTotals, RetainedLimits, RetainedTopics, RetainedWriter,
 };
@@ -26,7 +26,7 @@ const LATER_PAGE_FACTOR: usize = 8;
 #[derive(Default)]
 pub struct RetainedPage {
     /// Each message has the time of its expiry.
-    pub messages: Vec<(MqttMessage, Option<Millis>)>,
+    pub messages: Vec<(MqttMessage, Option<Timestamp>)>,
     /// The topic at which the next page starts.
     pub next: Option<String>,
 }

@@ -7,7 +7,7 @@ use bytes::{BufMut, BytesMut};
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp10_codec::message::MessageEncoder;
-use leveret_base::{ConsumerId, Millis};
+use leveret_base::{ConsumerId, Timestamp};
 use leveret_client::{
     ChannelRequest, ConsumeRequest, Lease, OutgoingMessage, SettleOutcome, Settlement,
     StreamRunOrigin,
@@ -35,7 +35,7 @@ struct OpenChunk {
     first_offset: u64,
     /// A chunk has the messages of one log entry, so that every chunk ID in a stream's statistics is delivered.
     entry: u64,
-    stored_at: Millis,
+    stored_at: Timestamp,
 }
 
 pub(super) struct StreamSubscription {

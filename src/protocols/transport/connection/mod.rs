@@ -19,7 +19,7 @@ use bytes::BytesMut;
 use tokio::io::Interest;
 use tokio::time::{Instant, sleep, timeout};
 
-use leveret_base::{Clock, Millis, SystemClock};
+use leveret_base::{Clock, Millis, SystemClock, Timestamp};
 use leveret_client::FailedOperation;
 use leveret_core::{ClientHandle, Principal};
 use leveret_net::wire::{TlsView, Wire};
@@ -78,7 +78,7 @@ struct SessionConnection<S: ProtocolSession, C> {
     start_task: StartTask<S, C>,
     tasks: Vec<BoxedTask<Completion<S::TaskResult>>>,
     /// The end of the time for closing.
-    ends_at: Option<Millis>,
+    ends_at: Option<Timestamp>,
     /// Whether nothing more will be read.
     is_lost: bool,
     /// Whether nothing more will be written. The client's last packets may still wait in the socket.

@@ -4,7 +4,7 @@ use std::io;
 
 use bytes::{Buf, BytesMut};
 
-use leveret_base::Millis;
+use leveret_base::{Millis, Timestamp};
 use leveret_net::wire::{UNREAD_COUNT_MAX, Wire};
 
 use super::spare_buffers::{BUFFER_BYTES, INPUT, OUTPUT, SPARE_BYTES_MAX, lend, take_back};
@@ -29,7 +29,7 @@ pub(super) struct SocketTraffic {
     read_since_yield: usize,
     /// The number of unread bytes in the socket at the last check.
     unread: usize,
-    last_event: Millis,
+    last_event: Timestamp,
     /// The number of recent events in quick succession.
     busy_events: u8,
 }
@@ -40,14 +40,14 @@ impl SocketTraffic {
             read_bytes: READ_BYTES_MIN,
             read_since_yield: 0,
             unread: 0,
-            last_event: Millis(0),
+            last_event: Timestamp(0),
             busy_events: 0,
         }
     }
 
     /// Counts an event, and makes sure that the session has an output buffer.
     #[inline]
-    pub fn begin_event(&mut self, now: Millis, output: &mut SessionOutput) {
+    pub fn begin_event(&mut self, now: Timestamp, output: &mut SessionOutput) {
         let is_soon = now.since(std::mem::replace(&mut self.last_event, now)) < BUSY_INTERVAL;
         self.busy_events = if is_soon {
             self.busy_events.saturating_add(1)
@@ -119,11 +119,11 @@ impl SocketTraffic {
 
     /// Returns when a connection that is not quiet must call [`Self::check_idle`], so that it frees its buffers when its traffic ends.
     #[inline]
-    pub fn check_at(&self) -> Option<Millis> {
+    pub fn check_at(&self) -> Option<Timestamp> {
         (!self.is_quiet()).then(|| self.last_event.plus(BUFFER_CHECK_AFTER))
     }
 
-    pub fn check_idle(&mut self, now: Millis) {
+    pub fn check_idle(&mut self, now: Timestamp) {
         if self.check_at().is_some_and(|at| at <= now) {
             self.read_bytes = READ_BYTES_MIN;
         }
@@ -175,11 +175,11 @@ mod test {
     fn connection_becomes_quiet_a_second_after_its_traffic() {
         let (mut traffic, mut output) = (SocketTraffic::new(), SessionOutput::default());
         for now in 1000..1100 {
-            traffic.begin_event(Millis(now), &mut output);
+            traffic.begin_event(Timestamp(now), &mut output);
             traffic.record_read(READ_BYTES_MAX);
         }
         let check_at = traffic.check_at().unwrap();
-        traffic.check_idle(Millis(check_at.0 - 1));
+        traffic.check_idle(Timestamp(check_at.0 - 1));
         assert_eq!(traffic.read_bytes, READ_BYTES_MAX);
         traffic.check_idle(check_at);
         traffic.begin_event(check_at, &mut output);

@@ -9,7 +9,7 @@ use leveret_base::coding::{
     Bits, Boxed, CodecError, DefaultIsNone, Fixed, Format, List, Maybe, Nested, Plain, PlusOne,
     Raw, Reader, Stored, Writer,
 };
-use leveret_base::{ConsumerId, Millis};
+use leveret_base::{ConsumerId, Timestamp};
 use leveret_base::{fields, variants};
 
 /// The opcode of a publish, which the builder writes together with its message.
@@ -165,7 +165,7 @@ impl Stored for Rewind {
     }
 
     fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let time: Option<Millis> = PlusOne::get(from)?;
+        let time: Option<Timestamp> = PlusOne::get(from)?;
         Ok(time.map_or(Self::Undo, Self::Time))
     }
 }

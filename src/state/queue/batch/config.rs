@@ -4,11 +4,11 @@ use crate::set::{
     ConsumerConfig, Credit, DelayedRetry, PauseState, QueueConfig, RetainConfig, StreamRules,
     StreamStart, TimeoutAction,
 };
-use leveret_base::Millis;
 use leveret_base::coding::{
     Bits, CodecError, Fixed, Format, Maybe, Nested, PlusOne, Reader, Stored,
 };
 use leveret_base::fields;
+use leveret_base::{Millis, Timestamp};
 
 /// Base version of an encoded queue configuration. A later version is written only for settings that need a higher feature level.
 const VERSION: u8 = 2;
@@ -207,7 +207,7 @@ impl Format<StreamStart> for ConsumerField {
             (1, _) => StreamStart::First,
             (2, _) => StreamStart::Last,
             (3, offset) => StreamStart::Offset(offset),
-            (4, time) => StreamStart::Time(Millis(time)),
+            (4, time) => StreamStart::Time(Timestamp(time)),
             (5, span) => StreamStart::Ago(Millis(span)),
             (other, _) => return Err(CodecError::UnknownTag(other)),
         })

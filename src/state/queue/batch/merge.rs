@@ -93,7 +93,7 @@ mod test {
     };
     use super::*;
     use crate::set::Command;
-    use leveret_base::{Millis, NodeId, PipeId, QueueId};
+    use leveret_base::{NodeId, PipeId, QueueId, Timestamp};
 
     /// Returns a batch from `node` with a tick and `count` messages.
     fn batch(node: u64, count: u32) -> Bytes {
@@ -111,7 +111,7 @@ mod test {
             builder.publish(&[QueueId(1)], PublishOptions::default(), &parts);
         }
         let (node, incarnation) = (NodeId(node), 1);
-        builder.seal(PipeId { node, incarnation }, 10, Millis(0))
+        builder.seal(PipeId { node, incarnation }, 10, Timestamp(0))
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_base::coding::{Reader, Truncated};
 
 use super::transfer::{FIRST_PLACE_SIZE, HAS_MOVED};
@@ -172,9 +172,9 @@ fn put_short(out: &mut BytesMut, bytes: &[u8]) {
 /// Returns the leader's timestamp in an entry's payload.
 #[must_use]
 #[inline]
-pub fn stamp(payload: &[u8]) -> Option<Millis> {
+pub fn stamp(payload: &[u8]) -> Option<Timestamp> {
     let stamp = payload.get(8..)?.first_chunk()?;
-    Some(Millis(u64::from_le_bytes(*stamp)))
+    Some(Timestamp(u64::from_le_bytes(*stamp)))
 }
 
 /// The message in `slot` of an entry's payload.

@@ -4,7 +4,7 @@ use crate::set::{Command, DeduplicationKey, OriginalPublish, PublishIdentity};
 use leveret_base::coding::Stored;
 use leveret_base::coding::{CodecError, Reader, Truncated};
 use leveret_base::coding::{Format, Nested};
-use leveret_base::{Millis, NodeId, PipeId, QueueId, SourceSequence};
+use leveret_base::{Millis, NodeId, PipeId, QueueId, SourceSequence, Timestamp};
 
 use super::{HEADER_SIZE, MAGIC_BATCH, VERSION, command};
 
@@ -38,7 +38,7 @@ impl From<CodecError> for BatchError {
 #[derive(Clone, Copy, Debug)]
 pub struct Batch<'a> {
     /// The leader's clock when the batch was sealed.
-    pub stamp: Millis,
+    pub stamp: Timestamp,
     /// The epoch of the sender's pipe when it sent the batch.
     pub epoch: u64,
     /// The offset of the directory, where the chunks end.
@@ -131,7 +131,7 @@ impl<'a> Batch<'a> {
         }
         reader.u16()?;
         let chunks = reader.u32()?;
-        let stamp = Millis(reader.u64()?);
+        let stamp = Timestamp(reader.u64()?);
         let _slots = reader.u32()?;
         let directory = reader.u32()? as usize;
         let epoch = reader.u64()?;

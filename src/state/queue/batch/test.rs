@@ -6,7 +6,7 @@ use crate::set::{
     StreamStart, TimeoutAction, TrackingAction, WindowEntry,
 };
 use leveret_base::{
-    ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId,
+    ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId, Timestamp,
 };
 
 use super::*;
@@ -56,7 +56,7 @@ fn sealed() -> Bytes {
     builder.publish(&[QueueId(1), QueueId(300)], options, &parts(b"a.b", &body));
     builder.command(&Command::Tick);
     builder.publish(&[QueueId(2)], PublishOptions::default(), &parts(b"", &[]));
-    builder.seal(PIPE, 41, Millis(1_000))
+    builder.seal(PIPE, 41, Timestamp(1_000))
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn identity_keeps_the_released_flags_unless_it_has_both_parts() {
             ..PublishOptions::default()
         };
         builder.publish(&[QueueId(1)], options, &parts(b"", &[]));
-        let payload = builder.seal(PIPE, 1, Millis(0));
+        let payload = builder.seal(PIPE, 1, Timestamp(0));
         assert_eq!(payload[HEADER_SIZE + CHUNK_HEADER_SIZE + 1], flags);
         let mut batch = Batch::new(&payload).unwrap();
         let (_, mut items) = batch.next_chunk().unwrap().unwrap();
@@ -100,7 +100,7 @@ fn identity_keeps_the_released_flags_unless_it_has_both_parts() {
 fn commands_and_messages_round_trip_in_order() {
     let payload = sealed();
     let mut batch = Batch::new(&payload).unwrap();
-    assert_eq!(batch.stamp, Millis(1_000));
+    assert_eq!(batch.stamp, Timestamp(1_000));
     let (chunk, mut items) = batch.next_chunk().unwrap().unwrap();
     assert_eq!(
         chunk,
@@ -156,7 +156,7 @@ fn bcc_keys_round_trip() {
     builder.publish(&[QueueId(1)], PublishOptions::default(), &parts);
     parts.bcc_keys = &keys;
     builder.publish(&[QueueId(1)], PublishOptions::default(), &parts);
-    let payload = builder.seal(PIPE, 1, Millis(0));
+    let payload = builder.seal(PIPE, 1, Timestamp(0));
     for (slot, keys) in [(0, &[][..]), (1, &keys)] {
         let read = message(&payload, slot).unwrap();
         assert!(read.flags.dead_lettered && read.flags.rekeyed);
@@ -323,7 +323,7 @@ fn every_command_round_trips() {
         },
         Command::Rewind {
             queue: QueueId(1),
-            to: Rewind::Time(Millis(0)),
+            to: Rewind::Time(Timestamp(0)),
             dry_run: true,
         },
         Command::Rewind {
@@ -400,7 +400,7 @@ fn every_command_round_trips() {
             outcome: Outcome::Delete,
             claim: Some(ReceiptClaim {
                 position: Position::new(1 << 40, 9),
-                at: Millis(1 << 41),
+                at: Timestamp(1 << 41),
             }),
         },
         Command::Pick {
@@ -507,7 +507,7 @@ fn every_command_round_trips() {
             active: Some((SessionId(4), 8)),
         }),
         change_part(PartChange::Seal),
-        change_part(PartChange::ExportKeys((Millis(1), 2))),
+        change_part(PartChange::ExportKeys((Timestamp(1), 2))),
         change_part(PartChange::ImportKeys {
             keys: vec![3],
             is_partial: true,
@@ -541,7 +541,7 @@ fn every_command_round_trips() {
     let mut builder = BatchBuilder::default();
     commands.iter().for_each(|command| builder.command(command));
     builder.opaque(b"topology");
-    let payload = builder.seal(PIPE, 1, Millis(0));
+    let payload = builder.seal(PIPE, 1, Timestamp(0));
     let mut batch = Batch::new(&payload).unwrap();
     let (_, mut items) = batch.next_chunk().unwrap().unwrap();
     for command in &commands {
@@ -566,7 +566,7 @@ fn payloads_share_a_slab_unless_small_huge_or_detached() {
             PublishOptions::default(),
             &parts(b"k", &body),
         );
-        let payload = builder.seal(PIPE, 1, Millis(0));
+        let payload = builder.seal(PIPE, 1, Timestamp(0));
         assert_eq!(message(&payload, 0).unwrap().body, body[0]);
         payload
     };

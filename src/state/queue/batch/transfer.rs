@@ -6,7 +6,7 @@
 use bytes::{BufMut, Bytes};
 
 use leveret_base::coding::{CodecError, Reader, Stored, Truncated};
-use leveret_base::{Millis, Position, PositionRun, SetId};
+use leveret_base::{Position, PositionRun, SetId, Timestamp};
 
 use super::extract::CompactedEntry;
 use super::message::{checksum, find_record, stamp, verified_record};
@@ -21,7 +21,7 @@ pub(super) const FIRST_PLACE_SIZE: usize = 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FirstPlace {
     /// The stamp of its entry.
-    pub stamp: Millis,
+    pub stamp: Timestamp,
     /// Its broker set.
     pub set: SetId,
     /// Its position in that set.
@@ -34,7 +34,7 @@ pub fn first_place(payload: &[u8], slot: u32) -> Option<FirstPlace> {
     let mut record = Reader::new(payload.get(find_record(payload, slot)? + 8..)?);
     record.u8().ok().filter(|flags| flags & HAS_MOVED != 0)?;
     Some(FirstPlace {
-        stamp: Millis(record.u64().ok()?),
+        stamp: Timestamp(record.u64().ok()?),
         set: SetId(record.u32().ok()?),
         position: Position(record.u64().ok()?),
     })
@@ -42,7 +42,7 @@ pub fn first_place(payload: &[u8], slot: u32) -> Option<FirstPlace> {
 
 /// Returns the time at which the message in this slot entered its queue. All messages of a run have the same.
 #[must_use]
-pub fn published_at(payload: &[u8], slot: u32) -> Option<Millis> {
+pub fn published_at(payload: &[u8], slot: u32) -> Option<Timestamp> {
     first_place(payload, slot)
         .map(|place| place.stamp)
         .or_else(|| stamp(payload))

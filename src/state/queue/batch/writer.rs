@@ -10,7 +10,7 @@ use crate::set::{Command, PublishIdentity, Source};
 #[cfg(doc)]
 use leveret_base::ClusterLevel;
 use leveret_base::coding::{Reader, Stored, Writer};
-use leveret_base::{Millis, PipeId, QueueId};
+use leveret_base::{Millis, PipeId, QueueId, Timestamp};
 
 use super::message::{self, MessageParts};
 use super::reader::{Batch, BatchError, BatchItem};
@@ -201,18 +201,18 @@ impl BatchBuilder {
 
     /// Returns the payload with all appended commands, and resets the builder. `first_seq` is the sequence number of the first command in
     /// `pipe`, and `stamp` is the leader's clock.
-    pub fn seal(&mut self, pipe: PipeId, first_seq: u64, stamp: Millis) -> Bytes {
+    pub fn seal(&mut self, pipe: PipeId, first_seq: u64, stamp: Timestamp) -> Bytes {
         self.finish(pipe, first_seq, stamp);
         self.take_payload().freeze()
     }
 
     /// Like [`Self::seal`], but without a timestamp. [`restamp`] sets it when the batch is proposed.
     pub fn close(&mut self, pipe: PipeId, first_seq: u64) -> BytesMut {
-        self.finish(pipe, first_seq, Millis(0));
+        self.finish(pipe, first_seq, Timestamp(0));
         self.take_payload()
     }
 
-    fn finish(&mut self, pipe: PipeId, first_seq: u64, stamp: Millis) {
+    fn finish(&mut self, pipe: PipeId, first_seq: u64, stamp: Timestamp) {
         let bytes = self.buffer.len() - HEADER_SIZE - CHUNK_HEADER_SIZE;
         let directory_offset = self.buffer.len() as u32;
         for offset in &self.directory {
@@ -244,7 +244,7 @@ impl BatchBuilder {
 /// Returns the entry with which a leader reports that its Raft group serves clients again after an outage. Below feature level 7, it only
 /// advances the clock.
 #[must_use]
-pub fn resumption(stamp: Millis) -> Bytes {
+pub fn resumption(stamp: Timestamp) -> Bytes {
     let mut entry = BytesMut::with_capacity(HEADER_SIZE);
     put_header(&mut entry, 0, stamp, (0, HEADER_SIZE as u32));
     entry.freeze()
@@ -252,7 +252,7 @@ pub fn resumption(stamp: Millis) -> Bytes {
 
 /// Returns an entry with commands that must precede those of all pipes. They get no reply, and are never resent.
 #[must_use]
-pub fn leader_entry(commands: &[Command], stamp: Millis) -> Bytes {
+pub fn leader_entry(commands: &[Command], stamp: Timestamp) -> Bytes {
     let mut builder = BatchBuilder::default();
     commands.iter().for_each(|command| builder.command(command));
     let Source { pipe, seq } = Source::LEADER;
@@ -260,7 +260,7 @@ pub fn leader_entry(commands: &[Command], stamp: Millis) -> Bytes {
 }
 
 /// Writes an entry's header, with the number of slots and the offset of their directory.
-fn put_header(out: &mut impl BufMut, chunks: u32, stamp: Millis, (slots, offset): (u32, u32)) {
+fn put_header(out: &mut impl BufMut, chunks: u32, stamp: Timestamp, (slots, offset): (u32, u32)) {
     out.put_u8(MAGIC_BATCH);
     out.put_u8(VERSION);
     out.put_u16_le(0);
@@ -282,7 +282,7 @@ pub fn detach_payload(payload: Bytes) -> Bytes {
 
 /// Copies a payload for resending, with a new leader timestamp.
 #[must_use]
-pub fn restamped(payload: &[u8], stamp: Millis) -> Bytes {
+pub fn restamped(payload: &[u8], stamp: Timestamp) -> Bytes {
     let mut copy = payload.to_vec();
     let is_batch = restamp(&mut copy, stamp);
     debug_assert!(is_batch, "a batch was sealed");
@@ -291,7 +291,7 @@ pub fn restamped(payload: &[u8], stamp: Millis) -> Bytes {
 
 /// Writes the leader's timestamp into a payload that another node sealed, or that was queued. Returns false if it is not a batch.
 #[must_use]
-pub fn restamp(payload: &mut [u8], stamp: Millis) -> bool {
+pub fn restamp(payload: &mut [u8], stamp: Timestamp) -> bool {
     let is_batch = matches!(
         payload,
         [MAGIC_BATCH | super::MAGIC_TRANSFER | super::MAGIC_TIER, ..]

@@ -6,7 +6,7 @@
 //!
 //! Secrets are sealed and opened in `leveret_cluster`.
 
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_base::coding::Raw;
 use leveret_base::{fields, variants};
 
@@ -22,7 +22,7 @@ pub struct AccessKey {
     /// Its secret, sealed.
     pub sealed: Vec<u8>,
     /// When it was created or last imported.
-    pub created: Millis,
+    pub created: Timestamp,
     /// A free-form description.
     pub note: String,
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 
 use crate::Topology;
 use crate::access::{OPERATOR, Permission, Resource};
@@ -91,7 +91,7 @@ struct PrincipalData {
     is_internal: bool,
     client_id: Box<str>,
     /// Set if the user logged in with a token: its expiry, if it has one.
-    token: Option<Option<Millis>>,
+    token: Option<Option<Timestamp>>,
     unverified: Option<Arc<UnverifiedLogin>>,
 }
 
@@ -175,7 +175,7 @@ impl Principal {
 
     /// Records that the user logged in with a token, which expires at this time of the wall clock.
     #[must_use]
-    pub fn with_token(mut self, expires_at: Option<Millis>) -> Self {
+    pub fn with_token(mut self, expires_at: Option<Timestamp>) -> Self {
         Arc::make_mut(&mut self.0).token = Some(expires_at);
         self
     }
@@ -262,7 +262,7 @@ impl Principal {
 
     /// Returns the expiry of the user's token, by the wall clock.
     #[must_use]
-    pub fn expires_at(&self) -> Option<Millis> {
+    pub fn expires_at(&self) -> Option<Timestamp> {
         self.0.token.flatten()
     }
 

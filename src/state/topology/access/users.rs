@@ -8,7 +8,7 @@ use crate::version::Version;
 use crate::{AccessKey, Hashing, KeyCommand, OPERATOR, User, no_vhost, precondition};
 use leveret_base::coding::{CodecError, Reader, Stored, put_all};
 use leveret_base::limits::KEYS_PER_USER_MAX;
-use leveret_base::{BrokerError, ErrorCode, Millis};
+use leveret_base::{BrokerError, ErrorCode, Timestamp};
 
 /// The internal users and their access keys.
 #[derive(Debug, Default)]
@@ -93,7 +93,7 @@ impl UserTable {
 
     pub(crate) fn change_keys(
         &mut self,
-        now: Millis,
+        now: Timestamp,
         command: KeyCommand,
         has_vhost: impl Fn(&str) -> bool,
     ) -> Result<(), BrokerError> {
@@ -206,7 +206,7 @@ mod test {
                 sealed: Vec::new(),
                 note: String::new(),
             };
-            table.change_keys(Millis(0), put, |_| true).unwrap();
+            table.change_keys(Timestamp(0), put, |_| true).unwrap();
         }
         assert!(table.delete_user("ann") && !table.delete_user("ann"));
         table.forget_vhost("b");

@@ -76,7 +76,7 @@ fn redeclaration(exchange: &Exchange) -> TopologyCommand {
 mod test {
     use leveret_amqp::FieldTable;
     use leveret_base::ClusterLevel;
-    use leveret_base::Millis;
+    use leveret_base::Timestamp;
     use leveret_queue::Meta;
 
     use super::*;
@@ -89,7 +89,7 @@ mod test {
             topology.level = level;
             let meta = Meta {
                 index: 1,
-                now: Millis(0),
+                now: Timestamp(0),
             };
             let declarations = [
                 TopologyCommand::DeclareQueue(queue("audit", FieldTable::default())),

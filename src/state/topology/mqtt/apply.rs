@@ -5,7 +5,7 @@ use super::{
     MqttState, mqtt_queue_names,
 };
 use crate::{Vhost, VhostTable};
-use leveret_base::{BrokerError, ErrorCode, Millis, NodeId, QueueId, SessionId};
+use leveret_base::{BrokerError, ErrorCode, NodeId, QueueId, SessionId, Timestamp};
 use leveret_queue::set::mqtt::OwnerNode;
 
 /// The vhosts and names of queues that are no longer needed.
@@ -14,7 +14,7 @@ type EndedQueues = Vec<(String, String)>;
 impl MqttState {
     /// Restarts the expiry and the will delay of each session without an owner, because no client could connect during an outage.
     /// O(sessions).
-    pub(crate) fn resume(&mut self, now: Millis) {
+    pub(crate) fn resume(&mut self, now: Timestamp) {
         for (_, key) in std::mem::take(&mut self.deadlines) {
             if let Some(mut record) = self.sessions.remove(&key) {
                 record.offline_since = now;

@@ -28,7 +28,7 @@ use self::shared::SharedSubscriptions;
 use crate::QueueRecord;
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{as_text, long_string};
-use leveret_base::{Millis, PipeId, QueueId, SessionId, SetId};
+use leveret_base::{Millis, PipeId, QueueId, SessionId, SetId, Timestamp};
 use leveret_queue::set::mqtt::{MqttMessage, MqttSessionRecord, MqttWill, RetainedLimits};
 
 /// The number of displaced owners that nodes can look up. A node that falls further behind checks all its connections.
@@ -40,7 +40,7 @@ const QUEUE_NAME_BYTES_MAX: usize = 255;
 /// A vhost and a client ID.
 pub type MqttSessionKey = (String, String);
 /// The numbers of displaced owners and of wills so far, the next deadline, and the number of vhosts with shards.
-pub type MqttProgress = (u64, u64, Option<Millis>, usize);
+pub type MqttProgress = (u64, u64, Option<Timestamp>, usize);
 
 /// A change that an owner makes to its session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -171,14 +171,14 @@ pub struct MqttState {
     /// Wills to publish, with their vhosts, by a rising number.
     due_wills: BTreeMap<u64, (String, MqttWill)>,
     next_will: u64,
-    deadlines: BTreeSet<(Millis, MqttSessionKey)>,
+    deadlines: BTreeSet<(Timestamp, MqttSessionKey)>,
     shared: SharedSubscriptions,
     shards: BTreeMap<String, MqttShards>,
     /// The most recent owners that lost their session, and the number of all.
     displaced: VecDeque<SessionId>,
     displaced_count: u64,
     /// The time of the command that is being applied.
-    pub(crate) now: Millis,
+    pub(crate) now: Timestamp,
 }
 
 impl MqttState {
@@ -217,7 +217,7 @@ impl MqttState {
         &'a self,
         vhost: &str,
         first: &str,
-    ) -> impl Iterator<Item = (&'a MqttMessage, Option<Millis>)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a MqttMessage, Option<Timestamp>)> + use<'a> {
         self.retained.from(vhost, first)
     }
 
@@ -230,7 +230,7 @@ impl MqttState {
 
     /// Returns the time from which [`MqttCommand::Expire`] has something to do.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<Millis> {
+    pub fn next_deadline(&self) -> Option<Timestamp> {
         self.deadlines
             .first()
             .map(|(at, _)| *at)

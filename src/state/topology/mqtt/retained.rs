@@ -3,20 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use leveret_base::{BrokerError, ErrorCode, Millis};
+use leveret_base::{BrokerError, ErrorCode, Timestamp};
 use leveret_queue::set::mqtt::{MqttMessage, RetainedLimits};
 
 #[derive(Debug, Default)]
 struct VhostRetained {
     /// Each message has the time of its expiry.
-    topics: BTreeMap<String, (MqttMessage, Option<Millis>)>,
+    topics: BTreeMap<String, (MqttMessage, Option<Timestamp>)>,
     bytes: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct RetainedMessages {
     vhosts: BTreeMap<String, VhostRetained>,
-    expiries: BTreeSet<(Millis, String, String)>,
+    expiries: BTreeSet<(Timestamp, String, String)>,
 }
 
 fn size(message: &MqttMessage) -> u64 {
@@ -32,7 +32,7 @@ impl RetainedMessages {
             })
     }
 
-    pub fn all(&self) -> impl Iterator<Item = (&str, &MqttMessage, Option<Millis>)> {
+    pub fn all(&self) -> impl Iterator<Item = (&str, &MqttMessage, Option<Timestamp>)> {
         self.vhosts.iter().flat_map(|(name, vhost)| {
             vhost
                 .topics
@@ -45,7 +45,7 @@ impl RetainedMessages {
         &'a self,
         vhost: &str,
         first: &str,
-    ) -> impl Iterator<Item = (&'a MqttMessage, Option<Millis>)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a MqttMessage, Option<Timestamp>)> + use<'a> {
         let range = self.vhosts.get(vhost).map(|vhost| {
             vhost
                 .topics
@@ -61,7 +61,7 @@ impl RetainedMessages {
         self.vhosts.keys()
     }
 
-    pub fn next_expiry(&self) -> Option<Millis> {
+    pub fn next_expiry(&self) -> Option<Timestamp> {
         self.expiries.first().map(|(at, ..)| *at)
     }
 
@@ -70,7 +70,7 @@ impl RetainedMessages {
         vhost: String,
         message: MqttMessage,
         limits: RetainedLimits,
-        now: Millis,
+        now: Timestamp,
     ) -> Result<(), BrokerError> {
         self.remove(&vhost, &message.topic);
         if message.body.is_empty() {
@@ -85,12 +85,14 @@ impl RetainedMessages {
                 format!("vhost '{vhost}' already retains {messages} messages with {bytes} bytes");
             return Err(BrokerError::new(ErrorCode::ResourceError, text));
         }
-        let expires_at = message.ttl.map(|ttl| Millis(now.0.saturating_add(ttl.0)));
+        let expires_at = message
+            .ttl
+            .map(|ttl| Timestamp(now.0.saturating_add(ttl.0)));
         self.insert(vhost, message, expires_at);
         Ok(())
     }
 
-    pub fn insert(&mut self, vhost: String, message: MqttMessage, expires_at: Option<Millis>) {
+    pub fn insert(&mut self, vhost: String, message: MqttMessage, expires_at: Option<Timestamp>) {
         self.expiries
             .extend(expires_at.map(|at| (at, vhost.clone(), message.topic.clone())));
         let stored = self.vhosts.entry(vhost).or_default();
@@ -111,7 +113,7 @@ impl RetainedMessages {
         }
     }
 
-    pub fn expire(&mut self, now: Millis, count_max: usize) {
+    pub fn expire(&mut self, now: Timestamp, count_max: usize) {
         for (_, vhost, topic) in self
             .expiries
             .iter()

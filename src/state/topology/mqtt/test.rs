@@ -34,7 +34,7 @@ impl Replica {
         match self.0.apply(
             Meta {
                 index: 1,
-                now: Millis(now),
+                now: Timestamp(now),
             },
             command,
         ) {
@@ -225,7 +225,7 @@ fn sessions_of_a_lost_node_publish_their_wills_and_expire_with_their_queues() {
         (replica.mqtt(40, MqttCommand::Expire), replica.wills()),
         (Ok(vec![]), 1)
     );
-    assert_eq!(replica.0.mqtt.next_deadline(), Some(Millis(110)));
+    assert_eq!(replica.0.mqtt.next_deadline(), Some(Timestamp(110)));
     assert_eq!(
         replica.mqtt(110, MqttCommand::Expire),
         Ok(vec!["mqtt-subscription-cqos1".into()])
@@ -342,9 +342,9 @@ fn outage_does_not_count_towards_the_expiry_of_a_session() {
             replica.change(10, "c", 1, change).unwrap();
         }
         replica.0.level = level;
-        replica.0.resume(Millis(5_000));
+        replica.0.resume(Timestamp(5_000));
         replica.0.level = ClusterLevel::SIXTH;
-        assert_eq!(replica.0.mqtt.next_deadline(), Some(Millis(ends_at)));
+        assert_eq!(replica.0.mqtt.next_deadline(), Some(Timestamp(ends_at)));
         replica.mqtt(ends_at - 1, MqttCommand::Expire).unwrap();
         assert_eq!(queue_names(&replica), ["mqtt-subscription-cqos1"]);
         replica.mqtt(ends_at, MqttCommand::Expire).unwrap();
@@ -361,9 +361,9 @@ fn restored_session_of_a_connected_client_expires_from_the_time_of_the_backup() 
     let mut restored = Topology::new();
     restored.restore(&replica.0.snapshot()).unwrap();
     restored
-        .found_from_backup(Millis(8_000), 1, ("new", "", 9))
+        .found_from_backup(Timestamp(8_000), 1, ("new", "", 9))
         .unwrap();
-    assert_eq!(restored.mqtt.next_deadline(), Some(Millis(8_100)));
+    assert_eq!(restored.mqtt.next_deadline(), Some(Timestamp(8_100)));
     assert_eq!(restored.level(), ClusterLevel::NEWEST);
 }
 

@@ -10,7 +10,7 @@ use crate::table::{Value, erlang_binary, format_value, integer, lookup, text, vi
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::TIME_SECONDS_FROM;
-use leveret_base::{BrokerError, Millis};
+use leveret_base::{BrokerError, Millis, Timestamp};
 use leveret_queue::set::{StreamStart, TimeoutAction};
 
 /// Arguments of streams only.
@@ -171,14 +171,14 @@ impl ConsumerArguments {
 /// Parses `x-rewind-to`: a timestamp, Unix seconds or milliseconds, seconds ago (a smaller number), or a duration (`1h`).
 fn parse_rewind_target(value: &AMQPValue) -> Option<StreamStart> {
     if let AMQPValue::Timestamp(seconds) = value {
-        return Some(StreamStart::Time(Millis(seconds.saturating_mul(1_000))));
+        return Some(StreamStart::Time(Timestamp(seconds.saturating_mul(1_000))));
     }
     if text(value).is_some() {
         return max_age(value).ok().map(StreamStart::Ago);
     }
     let number = u64::try_from(integer(value)?).ok()?;
     Some(match number >= TIME_SECONDS_FROM {
-        true => StreamStart::Time(Millis::from_timestamp(number)),
+        true => StreamStart::Time(Timestamp::from_unix(number)),
         false => StreamStart::Ago(Millis(number * 1_000)),
     })
 }
@@ -196,7 +196,7 @@ fn parse_stream_offset(value: &AMQPValue) -> Result<StreamStart, String> {
         )
     };
     if let AMQPValue::Timestamp(seconds) = value {
-        return Ok(StreamStart::Time(Millis(seconds.saturating_mul(1_000))));
+        return Ok(StreamStart::Time(Timestamp(seconds.saturating_mul(1_000))));
     }
     if let Some(word) = text(value) {
         return match word {

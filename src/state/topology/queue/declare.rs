@@ -19,7 +19,7 @@ use crate::table::{format_value, lookup, text};
 use crate::{Topology, Vhost, locked, precondition, refused};
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Feature, Millis, QueueId, SetId};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Feature, QueueId, SetId, Timestamp};
 
 pub(crate) const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
 
@@ -49,7 +49,7 @@ impl Topology {
 
     pub(crate) fn declare_queue(
         &mut self,
-        now: Millis,
+        now: Timestamp,
         mut declare: DeclareQueue,
     ) -> Result<TopologyReply, BrokerError> {
         let vhost = self.vhosts.require(&declare.vhost)?;

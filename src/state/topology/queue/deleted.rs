@@ -12,21 +12,21 @@ use crate::snapshot::get_queue;
 use crate::table::Table;
 use crate::{QueueSettings, QueueTable, Scheduling, Topology};
 use leveret_base::coding::{CodecError, Format, Reader, Stored, Writer};
-use leveret_base::{Millis, QueueId, SetId};
+use leveret_base::{QueueId, SetId, Timestamp};
 
 /// The end of a partition that was deleted before its record, so that all its dead letters count.
-const DELETED_FIRST: Millis = Millis(u64::MAX);
+const DELETED_FIRST: Timestamp = Timestamp(u64::MAX);
 
 /// The kept records. Their `parts` are those in the broker sets that have not reported yet.
 #[derive(Debug, Default)]
 pub struct DeletedQueues {
     records: BTreeMap<QueueId, QueueRecord>,
     /// The same partitions by broker set, each with the time after which an expiry no longer counts.
-    by_set: BTreeMap<(SetId, QueueId), Millis>,
+    by_set: BTreeMap<(SetId, QueueId), Timestamp>,
 }
 
 impl DeletedQueues {
-    fn insert(&mut self, record: QueueRecord, ends: Vec<Millis>) {
+    fn insert(&mut self, record: QueueRecord, ends: Vec<Timestamp>) {
         let parts = record.sets().map(|set| (set, record.id));
         self.by_set.extend(parts.zip(ends));
         self.records.insert(record.id, record);
@@ -74,7 +74,7 @@ impl DeletedQueues {
         for _ in 0..reader.varint()? {
             let mut record = get_queue(reader, topology)?;
             record.settings.values = Table::get(reader)?;
-            let ends = record.sets().map(|_| reader.varint().map(Millis));
+            let ends = record.sets().map(|_| reader.varint().map(Timestamp));
             let ends = ends.collect::<Result<_, _>>()?;
             deleted.insert(record, ends);
         }
@@ -94,7 +94,7 @@ impl DeletedQueues {
         &self,
         queue: QueueId,
         set: SetId,
-        expired_at: Millis,
+        expired_at: Timestamp,
     ) -> Option<&QueueRecord> {
         let end = self.by_set.get(&(set, queue))?;
         self.get(queue).filter(|_| expired_at <= *end)
@@ -107,7 +107,7 @@ impl DeletedQueues {
         id: QueueId,
         queues: &QueueTable,
         scheduling: &Scheduling,
-        now: Millis,
+        now: Timestamp,
     ) {
         let (Some(queue), Some(governing)) = (queues.get(id), queues.governing_queue(id)) else {
             return;
@@ -238,7 +238,7 @@ mod test {
             topology.restore(&topology.snapshot()).unwrap();
             let counts = |at| topology.deleted_queues().source_of(id, set, at).is_some();
             assert!(counts(deleted_at));
-            assert_eq!(counts(Millis(deleted_at.0 + 1)), !is_unavailable);
+            assert_eq!(counts(Timestamp(deleted_at.0 + 1)), !is_unavailable);
         }
     }
 

@@ -89,6 +89,7 @@ mod test {
     use super::*;
     use crate::TopologyCommand;
     use crate::test::{args, long, open, queue};
+    use leveret_base::Timestamp;
 
     type Arguments<'a> = &'a [(&'a str, AMQPValue)];
 
@@ -100,7 +101,7 @@ mod test {
     ) -> (u64, TimeoutAction) {
         let mut topology = open();
         let declare = TopologyCommand::DeclareQueue(queue("q", args(of_queue)));
-        let now = Millis(0);
+        let now = Timestamp(0);
         topology.apply(Meta { index: 1, now }, declare);
         let record = topology.queue("/", "q").unwrap();
         let mut consumer = ConsumerArguments::parse(record, &args(of_consumer)).unwrap();

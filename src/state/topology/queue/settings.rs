@@ -21,7 +21,7 @@ use leveret_base::limits::{
     BODY_SIZE_CEILING_BYTES, DELAY_MS_MAX, PARTS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX,
     RETENTION_MS_MIN, VISIBILITY_TIMEOUT_MS_MAX,
 };
-use leveret_base::{BrokerError, ErrorCode, Millis, QueueId};
+use leveret_base::{BrokerError, ErrorCode, Millis, QueueId, Timestamp};
 use leveret_queue::set::DeathReason;
 
 /// Maximum number of tags on a queue. The name and value limits are in bytes, where Amazon counts characters.
@@ -86,9 +86,9 @@ pub struct QueueSettings {
     /// Tags, which have no effect on the broker.
     pub tags: BTreeMap<String, String>,
     /// When the queue was declared; 0 if that was below [`ClusterLevel::FOURTH`](leveret_base::ClusterLevel::FOURTH).
-    pub created: Millis,
+    pub created: Timestamp,
     /// When a setting or tag last changed, or else when the queue was declared.
-    pub modified: Millis,
+    pub modified: Timestamp,
 }
 
 /// A change to a queue's settings and tags, from [`ClusterLevel::FOURTH`](leveret_base::ClusterLevel::FOURTH) on. The reply is `Queue`, or
@@ -271,7 +271,7 @@ impl QueueTable {
     pub(crate) fn update(
         &mut self,
         version: &mut Version,
-        now: Millis,
+        now: Timestamp,
         change: UpdateQueue,
     ) -> Result<TopologyReply, BrokerError> {
         let id = change.queue;

@@ -1,12 +1,12 @@
 //! Tests of the rules for cluster members.
 
 use crate::{Formation, MembersCommand, NodeRecord, NodeState, Topology, TopologyCommand};
-use leveret_base::{ClusterLevel, Millis, NodeId};
+use leveret_base::{ClusterLevel, NodeId, Timestamp};
 use leveret_queue::Meta;
 
 const META: Meta = Meta {
     index: 1,
-    now: Millis(1),
+    now: Timestamp(1),
 };
 
 /// Returns a topology at `level` in which node 2 has joined, was removed, and has then announced its start.

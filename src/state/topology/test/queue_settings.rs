@@ -3,15 +3,15 @@ use std::collections::BTreeMap;
 use crate::test::{META, args, declare, long, none, open, queue, run};
 use crate::*;
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::Millis;
 use leveret_base::coding::Reader;
 use leveret_base::limits::KEYS_PER_USER_MAX;
+use leveret_base::{Millis, Timestamp};
 use leveret_queue::Meta;
 use leveret_queue::set::{DeathReason, Overflow, QueueConfig};
 
 const NOON: Meta = Meta {
     index: 2,
-    now: Millis(1_800_000_000_000),
+    now: Timestamp(1_800_000_000_000),
 };
 
 fn int(value: i64) -> AMQPValue {

@@ -3,7 +3,7 @@
 use crate::test::{args, declare, long, open, queue, run};
 use crate::*;
 use leveret_amqp::{AMQPValue, FieldArray, FieldTable};
-use leveret_base::Millis;
+use leveret_base::{Millis, Timestamp};
 use leveret_queue::set::{StreamRules, StreamStart};
 
 fn stream(more: &[(&str, AMQPValue)]) -> FieldTable {
@@ -156,7 +156,7 @@ fn consumer_offset_and_filter_are_parsed_from_arguments() {
             AMQPValue::LongLongInt(1 << 40),
             StreamStart::Offset(1 << 40),
         ),
-        (AMQPValue::Timestamp(7), StreamStart::Time(Millis(7000))),
+        (AMQPValue::Timestamp(7), StreamStart::Time(Timestamp(7000))),
         (long("90s"), StreamStart::Ago(Millis(90_000))),
         (long("1h"), StreamStart::Ago(Millis(3_600_000))),
         (long("7D"), StreamStart::Ago(Millis(604_800_000))),

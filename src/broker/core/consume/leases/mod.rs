@@ -9,7 +9,7 @@ use leveret_amqp::FieldTable;
 use leveret_amqp::value::{table, table_to_bytes};
 use leveret_base::{
     BrokerError, ChannelId, Clock, ConsumerId, ErrorCode, Feature, Millis, QueueId, SetId,
-    WallClock,
+    Timestamp, WallClock,
 };
 use leveret_client::{FailedOperation, Lease, SettleOutcome, Settlement};
 use leveret_cluster::QueueUse;
@@ -180,7 +180,7 @@ impl HeldLeases {
                 &Command::DelayRequeue {
                     consumer: self.id,
                     no,
-                    delay: Millis(due).since(WallClock.now()),
+                    delay: Timestamp(due).since(WallClock.now()),
                 },
             );
         }

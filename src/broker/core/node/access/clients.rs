@@ -14,7 +14,9 @@ use tokio::sync::oneshot;
 
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::{table_from_bytes, table_to_bytes};
-use leveret_base::{ChannelId, Clock, ConsumerId, HashMap, Millis, QueueId, SessionId, WallClock};
+use leveret_base::{
+    ChannelId, Clock, ConsumerId, HashMap, Millis, QueueId, SessionId, Timestamp, WallClock,
+};
 use leveret_client::ChannelState;
 use leveret_net::wire::TlsView;
 use leveret_topology::{Principal, Topology, UnverifiedLogin};
@@ -103,7 +105,7 @@ pub struct Client {
     /// The client properties in wire format, which is several times smaller than a table.
     properties: Box<[u8]>,
     /// Since the epoch.
-    pub connected_at: Millis,
+    pub connected_at: Timestamp,
     /// Negotiated; 0 = none.
     pub channel_max: u16,
     /// Negotiated, bytes; 0 = no limit.

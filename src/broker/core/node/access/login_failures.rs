@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use parking_lot::Mutex;
 
-use leveret_base::{HashMap, Millis};
+use leveret_base::{HashMap, Millis, Timestamp};
 
 /// One failure expires per interval.
 const DECAY_INTERVAL: Millis = Millis(1_000);
@@ -16,9 +16,9 @@ const SOURCES_MAX: usize = 4_096;
 
 /// The number of recent failed logins, and the time of the last one, for each source address.
 #[derive(Debug, Default)]
-pub struct LoginFailures(Mutex<HashMap<IpAddr, (u32, Millis)>>);
+pub struct LoginFailures(Mutex<HashMap<IpAddr, (u32, Timestamp)>>);
 
-fn remaining_failures((count, since): (u32, Millis), now: Millis) -> u32 {
+fn remaining_failures((count, since): (u32, Timestamp), now: Timestamp) -> u32 {
     let expired = now.since(since).0 / DECAY_INTERVAL.0;
     count.saturating_sub(u32::try_from(expired).unwrap_or(u32::MAX))
 }
@@ -26,7 +26,7 @@ fn remaining_failures((count, since): (u32, Millis), now: Millis) -> u32 {
 impl LoginFailures {
     /// Returns the number of unexpired failures of a source.
     #[must_use]
-    pub fn count(&self, source: IpAddr, now: Millis) -> u32 {
+    pub fn count(&self, source: IpAddr, now: Timestamp) -> u32 {
         let mut sources = self.0.lock();
         let count = sources
             .get(&source)
@@ -38,7 +38,7 @@ impl LoginFailures {
     }
 
     /// Records a failed login.
-    pub fn record_failure(&self, source: IpAddr, now: Millis) {
+    pub fn record_failure(&self, source: IpAddr, now: Timestamp) {
         let mut sources = self.0.lock();
         if sources.len() >= SOURCES_MAX && !sources.contains_key(&source) {
             let oldest = sources.iter().min_by_key(|(_, (_, since))| *since);
@@ -60,7 +60,7 @@ mod test {
         let failures = LoginFailures::default();
         let source: IpAddr = "203.0.113.7".parse().unwrap();
         for _ in 0..5 {
-            failures.record_failure(source, Millis(10_000));
+            failures.record_failure(source, Timestamp(10_000));
         }
         for (at, expected) in [
             (10_000, 5),
@@ -69,9 +69,9 @@ mod test {
             (14_500, 1),
             (15_000, 0),
         ] {
-            assert_eq!(failures.count(source, Millis(at)), expected, "at {at}");
+            assert_eq!(failures.count(source, Timestamp(at)), expected, "at {at}");
         }
-        assert_eq!(failures.count("::1".parse().unwrap(), Millis(10_000)), 0);
+        assert_eq!(failures.count("::1".parse().unwrap(), Timestamp(10_000)), 0);
     }
 
     #[test]
@@ -79,10 +79,10 @@ mod test {
         let failures = LoginFailures::default();
         let source = |n: u32| IpAddr::from(std::net::Ipv4Addr::from(n));
         for n in 0..=u32::try_from(SOURCES_MAX).unwrap() {
-            failures.record_failure(source(n), Millis(u64::from(n) / 100));
+            failures.record_failure(source(n), Timestamp(u64::from(n) / 100));
         }
         assert_eq!(failures.0.lock().len(), SOURCES_MAX);
         let last = source(u32::try_from(SOURCES_MAX).unwrap());
-        assert_eq!(failures.count(last, Millis(41)), 1);
+        assert_eq!(failures.count(last, Timestamp(41)), 1);
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use leveret_amqp::{Properties, RawProperties};
 use leveret_base::coding::Writer as _;
-use leveret_base::{ChannelId, Millis};
+use leveret_base::{ChannelId, Timestamp};
 use leveret_trace::{EventRun, Field, MessageSequence, Uid, fields};
 
 use crate::publish::message::MessageRef;
@@ -74,7 +74,7 @@ impl PublishOrigin {
 #[derive(Debug)]
 pub(crate) struct TracedPublishes {
     pub row: MessageSequence,
-    pub at: Millis,
+    pub at: Timestamp,
     pub exchange: Bytes,
     pub routing_key: Bytes,
     /// The properties of the first message.
@@ -93,7 +93,7 @@ impl TracedPublishes {
         &mut self,
         publish: &MessageRef<'_, Part>,
         unroutable: Option<bool>,
-        now: Millis,
+        now: Timestamp,
         uid: &Uid,
     ) -> bool {
         let properties = publish.properties;
@@ -228,6 +228,7 @@ mod test {
 
     use super::*;
     use leveret_amqp::{AMQPValue, FieldTable};
+    use leveret_base::Millis;
     use leveret_client::{Body, PublishRequest};
     use leveret_log::OsDisk;
     use leveret_trace::{Kind, Trace, TraceOptions, TraceQuery};
@@ -272,7 +273,7 @@ mod test {
         all.extend((0..4).map(|nth| make_properties(["a", "b"][nth % 2], format!("other-{nth}"))));
         all.push(make_properties("b", "x".repeat(255)));
         all.extend((0..3).map(|nth| make_properties("b", "y".repeat(nth))));
-        let (mut uid, mut run, now) = (Uid::new(), EventRun::default(), Millis(1_000));
+        let (mut uid, mut run, now) = (Uid::new(), EventRun::default(), Timestamp(1_000));
         let (mut last, mut events): (Option<TracedPublishes>, usize) = (None, 0);
         for properties in &all {
             let publish = publish(properties);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use leveret_base::{Feature, Millis, NodeId, SetId};
+use leveret_base::{Feature, NodeId, SetId, Timestamp};
 use leveret_log::PageFiles;
 use leveret_queue::set::{Reply, SetMachine};
 use leveret_raft::{Group, StateChecksum};
@@ -145,7 +145,7 @@ async fn start_set(
         links: options.links.clone(),
         node: cluster.pipe.node,
     };
-    let last_stamp = move || -> Millis { clock.lock().machine().clock() };
+    let last_stamp = move || -> Timestamp { clock.lock().machine().clock() };
     let run = proposer.into_task(Box::new(last_stamp), cluster.supervisor.clone());
     Ok(AttachedReplica {
         handle: Arc::new(handle),

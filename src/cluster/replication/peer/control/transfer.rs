@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use leveret_base::coding::{Fixed, PlusOne};
-use leveret_base::{Millis, QueueId, SetId};
+use leveret_base::{QueueId, SetId, Timestamp};
 use leveret_base::{fields, variants};
 use leveret_queue::set::CopyProgress;
 
@@ -37,7 +37,7 @@ pub struct SourceReport {
     /// The last entry that this member has applied.
     pub applied: u64,
     /// The time in the source, if this member leads it.
-    pub clock: Option<Millis>,
+    pub clock: Option<Timestamp>,
     /// The estimated size of the queue's messages.
     pub queue_bytes: u64,
     /// The number of its ready messages.
@@ -70,7 +70,7 @@ mod test {
         let report = SourceReport {
             epoch: 1,
             applied: 2,
-            clock: Some(Millis(3)),
+            clock: Some(Timestamp(3)),
             queue_bytes: 4,
             ready: 9,
             is_last: true,

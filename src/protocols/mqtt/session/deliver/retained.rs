@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use leveret_base::{Clock, Millis, WallClock};
+use leveret_base::{Clock, Timestamp, WallClock};
 use leveret_client::SourceSequence;
 use leveret_core::mqtt::MqttMessage;
 use leveret_transport::SessionRequest;
@@ -38,7 +38,7 @@ struct RetainedScan {
     /// The subscription's number.
     number: u64,
     /// Its messages that have been read and not sent.
-    page: VecDeque<(MqttMessage, Option<Millis>)>,
+    page: VecDeque<(MqttMessage, Option<Timestamp>)>,
     /// The topic at which its next page starts.
     next: Option<String>,
     /// The number of its next messages that an earlier connection has sent.

@@ -2,7 +2,7 @@
 
 use crate::set::index::{PageContext, TimedEntry, TimedTable};
 use crate::set::model::{DeliveryRate, TokenBucket};
-use leveret_base::{Millis, fields, limits};
+use leveret_base::{Timestamp, fields, limits};
 
 impl From<TimedEntry> for TokenBucket {
     fn from(
@@ -44,7 +44,7 @@ impl GroupBuckets {
         self.empty > 0
     }
 
-    pub fn next_event(&self) -> Option<Millis> {
+    pub fn next_event(&self) -> Option<Timestamp> {
         self.table.first().map(|entry| entry.due)
     }
 
@@ -53,7 +53,7 @@ impl GroupBuckets {
         name: u128,
         bucket: TokenBucket,
         rate: DeliveryRate,
-        now: Millis,
+        now: Timestamp,
         store: &mut PageContext,
     ) {
         if let Some(due) = [1, rate.burst]
@@ -87,7 +87,7 @@ impl GroupBuckets {
         group: u32,
         tokens: u32,
         rate: DeliveryRate,
-        now: Millis,
+        now: Timestamp,
         store: &mut PageContext,
     ) {
         let entry = self.table.find(group.into(), store);
@@ -103,7 +103,7 @@ impl GroupBuckets {
         &mut self,
         entry: TimedEntry,
         rate: DeliveryRate,
-        now: Millis,
+        now: Timestamp,
         store: &mut PageContext,
     ) -> u32 {
         let bucket = self.remove(entry, rate, store);
@@ -115,7 +115,7 @@ impl GroupBuckets {
         &mut self,
         old: Option<DeliveryRate>,
         new: Option<DeliveryRate>,
-        now: Millis,
+        now: Timestamp,
         store: &mut PageContext,
     ) {
         let mut table = std::mem::take(self).table;

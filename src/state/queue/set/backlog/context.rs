@@ -2,12 +2,12 @@
 
 use crate::set::index::{Deadlines, Garbage, LiveMap, PageAccess, RetainedSize};
 use crate::set::model::{OldRule, Rules, SetTotals};
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 
 /// What a backlog borrows from its broker set. It has no access to consumers, leases or the bucket.
 pub(crate) struct BacklogContext<'a> {
     pub rules: Rules,
-    pub now: Millis,
+    pub now: Timestamp,
     pub live: &'a mut LiveMap,
     pub totals: &'a mut SetTotals,
     pub retained: &'a mut RetainedSize,

@@ -15,7 +15,7 @@ use super::buckets::GroupBuckets;
 use super::skipped::SkippedRuns;
 use crate::set::index::{PageContext, Piece};
 use crate::set::model::{DeliveryLimit, DeliveryRate, QueueConfig};
-use leveret_base::{Millis, Position, fields};
+use leveret_base::{Millis, Position, Timestamp, fields};
 
 /// The state of a backlog that is sorted by position.
 #[derive(Default)]
@@ -37,14 +37,14 @@ pub(crate) struct MessageGroups {
     /// Set while the queue delivers to its movers, for which no group is locked.
     pub ignores_locks: bool,
     /// The last millisecond in which runs were skipped, and their number.
-    pub skips: (Millis, u64),
+    pub skips: (Timestamp, u64),
 }
 
 fields!(MessageGroups { is_fifo, is_ending, limit, leased, buckets, last, skips } + { awaited, receiving, ignores_locks });
 
 impl MessageGroups {
     /// Returns the number of a group's messages that its limits let through now.
-    pub fn allowance(&self, group: u32, now: Millis, store: &mut PageContext) -> u64 {
+    pub fn allowance(&self, group: u32, now: Timestamp, store: &mut PageContext) -> u64 {
         if group == 0 || !self.limit.is_set() || self.ignores_locks {
             return u64::MAX;
         }
@@ -55,7 +55,7 @@ impl MessageGroups {
         )
     }
 
-    pub fn is_locked(&self, group: u32, now: Millis, store: &mut PageContext) -> bool {
+    pub fn is_locked(&self, group: u32, now: Timestamp, store: &mut PageContext) -> bool {
         (self.is_fifo && !self.ignores_locks && self.leased.contains_key(&group))
             || self.awaited.contains(&group)
             || self.allowance(group, now, store) == 0
@@ -119,7 +119,12 @@ impl Backlog {
 
     /// Returns the number of a group's messages that may be delivered now, unless a lease locks the group first.
     #[inline]
-    pub(crate) fn group_allowance(&self, group: u32, now: Millis, store: &mut PageContext) -> u64 {
+    pub(crate) fn group_allowance(
+        &self,
+        group: u32,
+        now: Timestamp,
+        store: &mut PageContext,
+    ) -> u64 {
         self.groups.as_ref().map_or(u64::MAX, |groups| {
             if groups.is_locked(group, now, store) {
                 0
@@ -204,7 +209,7 @@ impl Backlog {
     }
 
     /// Returns the next time at which another group may become deliverable by itself.
-    pub(crate) fn next_group_event(&self, context: &mut BacklogContext<'_>) -> Option<Millis> {
+    pub(crate) fn next_group_event(&self, context: &mut BacklogContext<'_>) -> Option<Timestamp> {
         if self.is_skipping(context) {
             return Some(context.now.plus(Millis(1)));
         }

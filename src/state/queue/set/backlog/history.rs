@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use crate::set::index::{NEVER, PageContext, Piece, Run, StreamIndex};
 use crate::set::model::{Rewind, StreamStart};
-use leveret_base::{Millis, fields};
+use leveret_base::{Timestamp, fields};
 
 /// The retained messages of one priority level, and the state of their replay.
 #[derive(Default)]
@@ -183,7 +183,7 @@ impl History {
     pub fn plan_rewind(
         &self,
         to: Rewind,
-        now: Millis,
+        now: Timestamp,
         mut outstanding: BTreeMap<u64, (u32, u32)>,
         store: &mut PageContext,
     ) -> Option<Replay> {

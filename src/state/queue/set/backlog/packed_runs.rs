@@ -115,7 +115,7 @@ mod test {
     use proptest::prelude::*;
 
     use super::*;
-    use leveret_base::{Millis, Position};
+    use leveret_base::{Position, Timestamp};
 
     proptest! {
         #[test]
@@ -128,7 +128,7 @@ mod test {
                     3 => packed.back_mut().into_iter().chain(deque.back_mut()).for_each(|run| run.count += 1),
                     _ => {
                         let first = Position::new(index, 1);
-                        let run = Run { key: 0, first, count: 1, size, expires_at: Millis(expiry), group: size % 2 };
+                        let run = Run { key: 0, first, count: 1, size, expires_at: Timestamp(expiry), group: size % 2 };
                         packed.push_back(run);
                         deque.push_back(run);
                     }

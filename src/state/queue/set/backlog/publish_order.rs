@@ -14,7 +14,7 @@ use super::groups::MessageGroups;
 use super::level::PriorityLevel;
 use crate::set::index::{AT_ONCE, PageContext, Piece, SortedRuns};
 use crate::set::model::{OldRule, QueueConfig};
-use leveret_base::{Millis, Position, limits};
+use leveret_base::{Position, Timestamp, limits};
 
 /// The number of runs that leave a ready index for each one that cannot bypass it.
 const MOVED_RUNS_MAX: usize = 256;
@@ -32,7 +32,7 @@ impl MessageGroups {
         self.skips.0 == context.now && self.skips.1 >= context.step_runs() as u64
     }
 
-    pub(super) fn count_skip(&mut self, now: Millis) {
+    pub(super) fn count_skip(&mut self, now: Timestamp) {
         self.skips = (
             now,
             if self.skips.0 == now {

@@ -7,7 +7,7 @@ use super::BacklogContext;
 use super::history::{History, Replay};
 use crate::set::index::{PageContext, Piece, Run};
 use crate::set::model::{Reply, RetainConfig, Rewind, Rewound};
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 
 impl Backlog {
     /// Adds a run that becomes visible for the first time to the history of its priority level.
@@ -29,7 +29,7 @@ impl Backlog {
     }
 
     /// The time at which the oldest retained message became visible.
-    pub(crate) fn retained_since(&self) -> Option<Millis> {
+    pub(crate) fn retained_since(&self) -> Option<Timestamp> {
         let histories = self
             .levels
             .iter()

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::set::index::{LostPages, PageContext, Piece, SortedRuns};
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, Position};
+use leveret_base::{Position, Timestamp};
 
 /// The skipped runs. The group takes the place of the due time.
 #[derive(Default)]
@@ -81,7 +81,7 @@ impl SkippedRuns {
 
     pub fn insert(&mut self, piece: Piece, store: &mut PageContext) {
         self.runs
-            .insert(Millis(piece.run.group.into()), piece, store);
+            .insert(Timestamp(piece.run.group.into()), piece, store);
         self.offer_head(piece);
     }
 
@@ -95,7 +95,7 @@ impl SkippedRuns {
     ) -> Option<Piece> {
         let (head, due) = (
             self.head_of(group).filter(|head| head.run.first <= at)?.run,
-            Millis(group.into()),
+            Timestamp(group.into()),
         );
         let piece = self.runs.remove_run((due, at), count, store)?;
         if at < head.first.plus(head.count) {

@@ -5,7 +5,7 @@ use super::leases::{InFlightRuns, Leases};
 use crate::set::index::NEVER;
 use crate::set::model::{Credit, Delivery, TimeoutAction};
 use leveret_base::coding::{CodecError, DefaultIsNone, Reader, Stored};
-use leveret_base::{ConsumerId, Millis, PipeId, QueueId, SessionId, fields, limits};
+use leveret_base::{ConsumerId, Millis, PipeId, QueueId, SessionId, Timestamp, fields, limits};
 
 /// Whether a consumer gets deliveries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub(crate) struct Consumer {
     pub leases: Leases,
     /// Messages delivered without a lease, kept in order until they have been sent.
     pub in_flight: InFlightRuns,
-    pub armed: Option<Millis>,
+    pub armed: Option<Timestamp>,
     /// Offset of the next message it gets, in a stream.
     pub cursor: Option<u64>,
     /// It only reads its queue's retained messages (`queue::readers`).
@@ -185,13 +185,13 @@ impl Consumer {
     }
 
     /// See [`STUCK_AFTER`]. Leases that were extended are not counted as old, because their consumer is still working on them.
-    pub fn is_stuck(&self, queue_visibility: Millis, now: Millis) -> bool {
+    pub fn is_stuck(&self, queue_visibility: Millis, now: Timestamp) -> bool {
         let Some((first_no, oldest)) = self.leases.plain.first() else {
             return false;
         };
         let delivered_at = oldest
             .deadline
-            .since(self.visibility.unwrap_or(queue_visibility));
+            .minus(self.visibility.unwrap_or(queue_visibility));
         oldest.deadline != NEVER
             && now.since(delivered_at) >= STUCK_AFTER
             && self.unsettled >= self.next_no - first_no

@@ -11,14 +11,14 @@ use smallvec::SmallVec;
 use super::lease_map::{LeaseMap, NumberedLease};
 use crate::set::index::{NEVER, Piece, Run};
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, Position, QueueId, fields};
+use leveret_base::{Position, QueueId, Timestamp, fields};
 
 /// A run of leased messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeasedRun {
     pub queue: QueueId,
     pub piece: Piece,
-    pub deadline: Millis,
+    pub deadline: Timestamp,
 }
 
 /// A consumer's leases, by delivery number.
@@ -26,8 +26,8 @@ pub(crate) struct LeasedRun {
 pub(crate) struct Leases {
     pub plain: LeaseMap,
     pub extended: LeaseMap,
-    pub by_deadline: BTreeSet<(Millis, u64)>,
-    pub last_deadline: Millis,
+    pub by_deadline: BTreeSet<(Timestamp, u64)>,
+    pub last_deadline: Timestamp,
 }
 
 impl Leases {
@@ -60,7 +60,7 @@ impl Leases {
     }
 
     /// The earliest deadline.
-    pub fn earliest(&self) -> Option<Millis> {
+    pub fn earliest(&self) -> Option<Timestamp> {
         let plain = self.plain.first().map(|(_, l)| l.deadline);
         let extended = self.by_deadline.first().map(|(at, _)| *at);
         match (plain, extended) {
@@ -151,7 +151,7 @@ impl Leases {
     }
 
     /// Takes one lease that ends at or before `at`.
-    pub fn take_due(&mut self, at: Millis) -> Option<NumberedLease> {
+    pub fn take_due(&mut self, at: Timestamp) -> Option<NumberedLease> {
         if let Some(&(deadline, no)) = self.by_deadline.first()
             && deadline <= at
         {

@@ -11,7 +11,7 @@ use super::EXPIRED_KEYS_MAX;
 use crate::set::index::{PageContext, TimedEntry, TimedTable};
 use crate::set::model::Rules;
 use crate::set::model::{CachedKey, OldRule};
-use leveret_base::{Millis, fields, limits};
+use leveret_base::{Millis, Timestamp, fields, limits};
 
 /// The most keys in all caches of a broker set.
 pub(crate) const SET_KEYS_MAX: u64 = 1_000_000 + CACHE_WEIGHT;
@@ -25,9 +25,9 @@ pub(crate) struct ExchangeCaches {
 
 fields!(ExchangeCaches { by_id });
 
-fn expiry(entry: &TimedEntry) -> Millis {
+fn expiry(entry: &TimedEntry) -> Timestamp {
     match entry.value.1 {
-        Millis(0) => entry.due,
+        Timestamp(0) => entry.due,
         at => at,
     }
 }
@@ -36,7 +36,7 @@ fn expiry(entry: &TimedEntry) -> Millis {
 pub(crate) fn expire(
     cache: &mut TimedTable,
     max: usize,
-    now: Millis,
+    now: Timestamp,
     store: &mut PageContext,
 ) -> usize {
     (0..max)
@@ -50,7 +50,7 @@ pub(crate) fn expire(
 }
 
 impl ExchangeCaches {
-    pub fn contains(&mut self, key: CachedKey, now: Millis, store: &mut PageContext) -> bool {
+    pub fn contains(&mut self, key: CachedKey, now: Timestamp, store: &mut PageContext) -> bool {
         let Some(cache) = self.by_id.get_mut(&key.cache.id) else {
             return false;
         };
@@ -65,12 +65,18 @@ impl ExchangeCaches {
     }
 
     /// Adds a key that [`Self::contains`] has not found.
-    pub fn insert(&mut self, key: CachedKey, now: Millis, rules: Rules, store: &mut PageContext) {
+    pub fn insert(
+        &mut self,
+        key: CachedKey,
+        now: Timestamp,
+        rules: Rules,
+        store: &mut PageContext,
+    ) {
         let cache = self.by_id.entry(key.cache.id).or_default();
         let expiry = now.plus(key.cache.ttl);
         // A policy may have lowered the size, so several keys may have to go.
         let (due, value, dropped_max) = match rules.include(OldRule::FullCacheDropsFirstToExpire) {
-            true => (expiry, Millis(0), 1),
+            true => (expiry, Timestamp(0), 1),
             false => (
                 now.plus(Millis(limits::TTL_MS_MAX)),
                 expiry,

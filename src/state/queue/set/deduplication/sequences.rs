@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::set::model::WindowEntry;
-use leveret_base::{Millis, QueueId, SourceSequence};
+use leveret_base::{Millis, QueueId, SourceSequence, Timestamp};
 
 /// The most numbers that are remembered for one source.
 const NUMBERS_PER_SOURCE_MAX: usize = 1 << 16;
@@ -22,11 +22,11 @@ const EXPORTED_MAX: usize = 1 << 14;
 const IDLE_MAX: Millis = Millis(24 * 3_600_000);
 
 /// A source's ID, the time of its last message, and its remembered numbers, oldest first.
-pub(crate) type StoredSource = (u128, Millis, VecDeque<(u64, QueueId)>);
+pub(crate) type StoredSource = (u128, Timestamp, VecDeque<(u64, QueueId)>);
 
 #[derive(Default)]
 struct SourceHistory {
-    last_used: Millis,
+    last_used: Timestamp,
     /// The numbers with their queues, oldest first.
     order: VecDeque<(u64, QueueId)>,
     stored: BTreeSet<(u64, QueueId)>,
@@ -52,7 +52,7 @@ impl ForwardedMessages {
         source.is_some_and(|source| source.stored.contains(&(sequence.number, queue)))
     }
 
-    pub fn insert(&mut self, sequence: SourceSequence, queue: QueueId, now: Millis) {
+    pub fn insert(&mut self, sequence: SourceSequence, queue: QueueId, now: Timestamp) {
         if !self.0.contains_key(&sequence.source) {
             self.make_room_for_source(now);
         }
@@ -64,7 +64,7 @@ impl ForwardedMessages {
         source.truncate(limit);
     }
 
-    fn make_room_for_source(&mut self, now: Millis) {
+    fn make_room_for_source(&mut self, now: Timestamp) {
         self.0
             .retain(|_, source| now.since(source.last_used) < IDLE_MAX);
         if self.0.len() >= SOURCES_MAX {
@@ -107,7 +107,7 @@ impl ForwardedMessages {
         entries
     }
 
-    pub fn import(&mut self, queue: QueueId, entries: &[WindowEntry], now: Millis) {
+    pub fn import(&mut self, queue: QueueId, entries: &[WindowEntry], now: Timestamp) {
         for entry in entries {
             let sequence = SourceSequence {
                 source: entry.name,
@@ -160,7 +160,7 @@ mod test {
     #[test]
     fn a_lower_number_or_another_queue_is_not_a_duplicate() {
         let mut messages = ForwardedMessages::default();
-        messages.insert(key(1, 9), QueueId(1), Millis(0));
+        messages.insert(key(1, 9), QueueId(1), Timestamp(0));
         let messages = ForwardedMessages::from_stored(messages.to_stored());
         assert!(messages.contains(key(1, 9), QueueId(1)));
         assert!(!messages.contains(key(1, 8), QueueId(1)));
@@ -175,12 +175,12 @@ mod test {
             ForwardedMessages::default(),
             QueueId(1),
         );
-        old.insert(key(0, 7), queue, Millis(0));
-        old.insert(key(2, 7), QueueId(2), Millis(0));
+        old.insert(key(0, 7), queue, Timestamp(0));
+        old.insert(key(2, 7), QueueId(2), Timestamp(0));
         (0..EXPORTED_MAX)
             .rev()
-            .for_each(|number| old.insert(key(1, number), queue, Millis(0)));
-        new.import(queue, &old.export(queue), Millis(0));
+            .for_each(|number| old.insert(key(1, number), queue, Timestamp(0)));
+        new.import(queue, &old.export(queue), Timestamp(0));
         let keys = [key(0, 7), key(1, 0), key(1, EXPORTED_MAX / 2), key(2, 7)];
         assert_eq!(
             keys.map(|key| new.contains(key, queue)),
@@ -192,14 +192,14 @@ mod test {
     #[test]
     fn a_busy_source_does_not_displace_another_and_memory_is_bounded() {
         let (mut messages, queue) = (ForwardedMessages::default(), QueueId(1));
-        messages.insert(key(0, 0), queue, Millis(0));
+        messages.insert(key(0, 0), queue, Timestamp(0));
         (0..=NUMBERS_PER_SOURCE_MAX)
-            .for_each(|number| messages.insert(key(1, number), queue, Millis(1)));
+            .for_each(|number| messages.insert(key(1, number), queue, Timestamp(1)));
         assert!(messages.contains(key(0, 0), queue) && messages.contains(key(1, 1), queue));
         assert!(!messages.contains(key(1, 0), queue));
-        (2..100).for_each(|name| messages.insert(key(name, 0), queue, Millis(1)));
+        (2..100).for_each(|name| messages.insert(key(name, 0), queue, Timestamp(1)));
         assert_eq!(messages.0[&1].stored.len(), NUMBERS_MAX / 100);
-        messages.insert(key(100, 0), queue, IDLE_MAX);
+        messages.insert(key(100, 0), queue, Timestamp(IDLE_MAX.0));
         assert!(!messages.contains(key(0, 0), queue) && messages.contains(key(2, 0), queue));
     }
 }

@@ -16,7 +16,7 @@ use crate::set::model::{
     DeduplicationKey, ExportedKeys, Gaps, KeyCursor, OriginalPublish, WindowEntry,
 };
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, limits};
+use leveret_base::{Millis, Timestamp, limits};
 
 /// Gaps remembered per publisher. Beyond this the two lowest are merged.
 const GAPS_MAX: usize = 64;
@@ -42,7 +42,7 @@ impl<T: Stored> Keyed for (u128, T) {
     }
 }
 
-impl Keyed for (Millis, u128) {
+impl Keyed for (Timestamp, u128) {
     type Key = Self;
 
     fn key(&self) -> Self {
@@ -54,9 +54,9 @@ impl Keyed for (Millis, u128) {
 #[derive(Default)]
 pub(crate) struct DeduplicationWindow {
     /// For each key, the time of its last use and its highest number.
-    keys: PackedMap<(u128, (Millis, u64))>,
+    keys: PackedMap<(u128, (Timestamp, u64))>,
     /// The same keys, ordered by age.
-    ages: PackedMap<(Millis, u128)>,
+    ages: PackedMap<(Timestamp, u128)>,
     /// The id and sequence number of the first publish, which SQS and SNS report for a duplicate.
     originals: PackedMap<(u128, OriginalPublish)>,
     /// Gaps of the publishers that have any.
@@ -100,8 +100,8 @@ impl DeduplicationWindow {
     }
 
     /// Drops up to `max` keys that are older than `window`, and also the key `name` if it is.
-    pub fn expire(&mut self, name: u128, max: usize, window: Millis, now: Millis) {
-        let has_expired = |since: Millis| since.plus(window) <= now;
+    pub fn expire(&mut self, name: u128, max: usize, window: Millis, now: Timestamp) {
+        let has_expired = |since: Timestamp| since.plus(window) <= now;
         for _ in 0..max {
             match self.oldest() {
                 Some((since, old)) if has_expired(since) => self.forget(old),
@@ -125,7 +125,7 @@ impl DeduplicationWindow {
     }
 
     /// Records a publish that was not a duplicate.
-    pub fn record(&mut self, key: DeduplicationKey, outcome: PublishOutcome, now: Millis) {
+    pub fn record(&mut self, key: DeduplicationKey, outcome: PublishOutcome, now: Timestamp) {
         let DeduplicationKey { name, number, .. } = key;
         let last = self.last(name);
         match (outcome, last) {
@@ -151,7 +151,7 @@ impl DeduplicationWindow {
     }
 
     /// Returns up to `max` keys whose names follow `after`.
-    pub fn export(&self, after: Option<u128>, max: usize, now: Millis) -> Vec<WindowEntry> {
+    pub fn export(&self, after: Option<u128>, max: usize, now: Timestamp) -> Vec<WindowEntry> {
         let keys = self
             .keys
             .iter_from(after.unwrap_or(0))
@@ -160,7 +160,11 @@ impl DeduplicationWindow {
         keys.map(|key| self.entry(key, now)).collect()
     }
 
-    fn entry(&self, (name, (since, last)): (u128, (Millis, u64)), now: Millis) -> WindowEntry {
+    fn entry(
+        &self,
+        (name, (since, last)): (u128, (Timestamp, u64)),
+        now: Timestamp,
+    ) -> WindowEntry {
         WindowEntry {
             name,
             age: now.since(since),
@@ -169,7 +173,7 @@ impl DeduplicationWindow {
         }
     }
 
-    pub fn export_from(&self, from: KeyCursor, now: Millis) -> ExportedKeys {
+    pub fn export_from(&self, from: KeyCursor, now: Timestamp) -> ExportedKeys {
         let (mut by_age, mut keys) = (self.ages.iter_from(from), Vec::new());
         for key in by_age
             .by_ref()
@@ -192,7 +196,7 @@ impl DeduplicationWindow {
     }
 
     /// Adds [exported keys](ExportedKeys::keys). A message ID that is already in the `window` keeps its time.
-    pub fn import_all(&mut self, keys: &[u8], is_partial: bool, window: Millis, now: Millis) {
+    pub fn import_all(&mut self, keys: &[u8], is_partial: bool, window: Millis, now: Timestamp) {
         let from = &mut Reader::new(keys);
         while let Ok((mut entry, first)) = <(WindowEntry, Option<OriginalPublish>)>::get(from) {
             self.expire(entry.name, 0, window, now);
@@ -219,11 +223,11 @@ impl DeduplicationWindow {
     }
 
     /// Adds a key from the queue's previous broker set, unless the publisher already has a higher number here.
-    pub fn import(&mut self, entry: &WindowEntry, now: Millis) {
+    pub fn import(&mut self, entry: &WindowEntry, now: Timestamp) {
         if self.last(entry.name).is_some_and(|last| last > entry.last) {
             return;
         }
-        let since = Millis(now.0.saturating_sub(entry.age.0));
+        let since = now.minus(entry.age);
         self.insert(entry.name, since, entry.last);
         self.gaps.remove(&entry.name);
         for (first, last) in &entry.gaps {
@@ -239,11 +243,11 @@ impl DeduplicationWindow {
         self.keys.find(name).map(|(_, (_, last))| last)
     }
 
-    fn oldest(&self) -> Option<(Millis, u128)> {
+    fn oldest(&self) -> Option<(Timestamp, u128)> {
         self.ages.iter().next()
     }
 
-    fn insert(&mut self, name: u128, since: Millis, last: u64) {
+    fn insert(&mut self, name: u128, since: Timestamp, last: u64) {
         if let Some((_, (before, _))) = self.keys.find(name) {
             self.ages.remove((before, name));
         } else if self.len() >= limits::DEDUPLICATION_KEYS_MAX {
@@ -325,10 +329,10 @@ mod test {
             number,
             first,
         };
-        window.expire(name, 2, Millis(10), Millis(at));
+        window.expire(name, 2, Millis(10), Timestamp(at));
         let duplicate = window.is_duplicate(key);
         if !duplicate {
-            window.record(key, outcome, Millis(at));
+            window.record(key, outcome, Timestamp(at));
         }
         duplicate
     }
@@ -423,10 +427,10 @@ mod test {
             DeduplicationWindow::default(),
         );
         publish(&mut old, 7, 1, 100, PublishOutcome::Stored);
-        for entry in old.export(None, 10, Millis(104)) {
-            new.import(&entry, Millis(5_000));
+        for entry in old.export(None, 10, Timestamp(104)) {
+            new.import(&entry, Timestamp(5_000));
         }
-        assert_eq!(new.keys.find(7), Some((7, (Millis(4_996), 1))));
+        assert_eq!(new.keys.find(7), Some((7, (Timestamp(4_996), 1))));
         let mut is_duplicate = |name, number| {
             publish(
                 &mut new,

@@ -2,9 +2,10 @@
 
 use std::ops::{Range, RangeInclusive};
 
-use leveret_base::{Millis, stored_as};
+use leveret_base::{Timestamp, stored_as};
 
-/// The values of [`Millis`] that are points in time, from the year 2001 on. Lower ones are durations or IDs, and higher ones mean "never".
+/// The times that a running clock shows, from the year 2001 on. Lower values are unset times or the keys of dead letters, and higher ones
+/// mean "never".
 const TIMES: Range<u64> = 1_000_000_000_000..1 << 62;
 /// Clocks that differ by no more than this count as equal, so that the timestamps of a stream normally stay exact.
 const TOLERANCE_MS: i64 = 20;
@@ -17,8 +18,8 @@ impl ClockShift {
     /// Returns the smallest shift that fits a reading of the source's clock between two of the target's. Returns `None` if the clocks
     /// differ, and one has never been set.
     #[must_use]
-    pub fn between(source: Millis, target: RangeInclusive<Millis>) -> Option<Self> {
-        let lead = |time: &Millis| time.0.wrapping_sub(source.0).cast_signed();
+    pub fn between(source: Timestamp, target: RangeInclusive<Timestamp>) -> Option<Self> {
+        let lead = |time: &Timestamp| time.0.wrapping_sub(source.0).cast_signed();
         let shift = lead(target.start())
             .saturating_sub(TOLERANCE_MS)
             .max(0)
@@ -27,9 +28,9 @@ impl ClockShift {
             .then_some(Self(shift))
     }
 
-    pub(crate) fn apply(self, value: Millis) -> Millis {
+    pub(crate) fn apply(self, value: Timestamp) -> Timestamp {
         match TIMES.contains(&value.0) {
-            true => Millis(value.0.saturating_add_signed(self.0)),
+            true => Timestamp(value.0.saturating_add_signed(self.0)),
             false => value,
         }
     }
@@ -49,7 +50,7 @@ mod test {
     fn only_a_proven_difference_is_a_shift() {
         let now = 2 * TIMES.start;
         let shift = |source| {
-            ClockShift::between(Millis(source), Millis(now)..=Millis(now + 100))
+            ClockShift::between(Timestamp(source), Timestamp(now)..=Timestamp(now + 100))
                 .map(|shift| shift.0)
         };
         assert_eq!(

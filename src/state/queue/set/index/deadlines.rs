@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::NEVER;
-use leveret_base::{ConsumerId, Millis, QueueId};
+use leveret_base::{ConsumerId, QueueId, Timestamp};
 
 /// The subject of a deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,11 +21,11 @@ pub(crate) enum Timer {
 
 /// All deadlines of a broker set, in the order in which they are due. The subjects store their own times, so snapshots omit this list.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Deadlines(BTreeSet<(Millis, Timer)>);
+pub(crate) struct Deadlines(BTreeSet<(Timestamp, Timer)>);
 
 impl Deadlines {
     /// Makes sure that `timer` fires at `at` or before. `armed` is the time that its subject stores.
-    pub fn arm(&mut self, armed: &mut Option<Millis>, at: Millis, timer: Timer) {
+    pub fn arm(&mut self, armed: &mut Option<Timestamp>, at: Timestamp, timer: Timer) {
         if at == NEVER || armed.is_some_and(|old| old <= at) {
             return;
         }
@@ -35,28 +35,28 @@ impl Deadlines {
         self.insert(at, timer);
     }
 
-    pub fn insert(&mut self, at: Millis, timer: Timer) {
+    pub fn insert(&mut self, at: Timestamp, timer: Timer) {
         self.0.insert((at, timer));
     }
 
     /// Returns whether the list had this deadline.
-    pub fn remove(&mut self, at: Millis, timer: Timer) -> bool {
+    pub fn remove(&mut self, at: Timestamp, timer: Timer) -> bool {
         self.0.remove(&(at, timer))
     }
 
-    pub fn earliest(&self) -> Option<Millis> {
+    pub fn earliest(&self) -> Option<Timestamp> {
         self.0.first().map(|(at, _)| *at)
     }
 
     /// Removes and returns the earliest deadline, if it is due.
-    pub fn take_due(&mut self, now: Millis) -> Option<(Millis, Timer)> {
+    pub fn take_due(&mut self, now: Timestamp) -> Option<(Timestamp, Timer)> {
         self.earliest().filter(|at| *at <= now)?;
         self.0.pop_first()
     }
 }
 
-impl Extend<(Millis, Timer)> for Deadlines {
-    fn extend<I: IntoIterator<Item = (Millis, Timer)>>(&mut self, deadlines: I) {
+impl Extend<(Timestamp, Timer)> for Deadlines {
+    fn extend<I: IntoIterator<Item = (Timestamp, Timer)>>(&mut self, deadlines: I) {
         self.0.extend(deadlines);
     }
 }
@@ -68,14 +68,14 @@ mod test {
     #[test]
     fn timer_fires_once_at_the_earliest_of_its_times() {
         let (mut deadlines, mut armed) = (Deadlines::default(), None);
-        for at in [NEVER, Millis(20), Millis(10), Millis(30)] {
+        for at in [NEVER, Timestamp(20), Timestamp(10), Timestamp(30)] {
             deadlines.arm(&mut armed, at, Timer::Garbage);
         }
-        assert_eq!(armed, Some(Millis(10)));
-        assert_eq!(deadlines.take_due(Millis(9)), None);
+        assert_eq!(armed, Some(Timestamp(10)));
+        assert_eq!(deadlines.take_due(Timestamp(9)), None);
         assert_eq!(
-            deadlines.take_due(Millis(10)),
-            Some((Millis(10), Timer::Garbage))
+            deadlines.take_due(Timestamp(10)),
+            Some((Timestamp(10), Timer::Garbage))
         );
         assert_eq!(deadlines.earliest(), None);
     }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::{Deadlines, LiveMap, PageContext, PageRef, Run, StreamIndex, Timer};
-use leveret_base::Millis;
 use leveret_base::coding::{CodecError, Reader, Stored};
+use leveret_base::{Millis, Timestamp};
 
 /// The most purged pages that one entry releases.
 const PAGES_PER_ENTRY_MAX: usize = 4;
@@ -38,7 +38,7 @@ pub(crate) struct Garbage {
     /// The pages of purged messages.
     pages: VecDeque<PageRef>,
     /// The time of [`Timer::Garbage`]. That timer also continues unfinished settlements and the paging of indexes.
-    armed: Option<Millis>,
+    armed: Option<Timestamp>,
 }
 
 impl Garbage {
@@ -50,7 +50,7 @@ impl Garbage {
         &self.pages
     }
 
-    pub fn deadline(&self) -> Option<(Millis, Timer)> {
+    pub fn deadline(&self) -> Option<(Timestamp, Timer)> {
         self.armed.map(|at| (at, Timer::Garbage))
     }
 
@@ -62,11 +62,16 @@ impl Garbage {
     }
 
     /// Schedules the next step.
-    pub fn arm(&mut self, now: Millis, deadlines: &mut Deadlines) {
+    pub fn arm(&mut self, now: Timestamp, deadlines: &mut Deadlines) {
         deadlines.arm(&mut self.armed, now.plus(Millis(1)), Timer::Garbage);
     }
 
-    pub fn add_history(&mut self, retained: StreamIndex, now: Millis, deadlines: &mut Deadlines) {
+    pub fn add_history(
+        &mut self,
+        retained: StreamIndex,
+        now: Timestamp,
+        deadlines: &mut Deadlines,
+    ) {
         if retained.since().is_some() {
             self.histories.push(retained);
             self.arm(now, deadlines);

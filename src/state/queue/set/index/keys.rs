@@ -10,7 +10,7 @@ use super::pages::NEVER;
 use super::piece::Piece;
 use crate::set::model::MessageKey;
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, Position, limits};
+use leveret_base::{Position, Timestamp, limits};
 
 /// The place of one message with a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,12 +21,12 @@ pub(crate) struct KeyRecord {
     pub level: u8,
     pub group: u32,
     /// The end of its last delay, or 0. If that is in the future, the message is delayed.
-    pub due: Millis,
-    pub expires_at: Option<Millis>,
+    pub due: Timestamp,
+    pub expires_at: Option<Timestamp>,
 }
 
 impl KeyRecord {
-    fn new(rest: u64, piece: &Piece, due: Millis) -> Self {
+    fn new(rest: u64, piece: &Piece, due: Timestamp) -> Self {
         let run = piece.run;
         Self {
             start: run.key,
@@ -52,7 +52,7 @@ impl TableRecord for KeyRecord {
         start
     }
 
-    fn due(&self) -> Millis {
+    fn due(&self) -> Timestamp {
         self.due
     }
 
@@ -104,11 +104,11 @@ impl KeyTable {
     }
 
     pub fn insert(&mut self, key: MessageKey, piece: &Piece, store: &mut PageContext) {
-        self.add(KeyRecord::new(key.rest, piece, Millis(0)), store);
+        self.add(KeyRecord::new(key.rest, piece, Timestamp(0)), store);
     }
 
     /// Records a message's new level, expiry or due time.
-    pub fn update(&mut self, piece: &Piece, due: Millis, store: &mut PageContext) {
+    pub fn update(&mut self, piece: &Piece, due: Timestamp, store: &mut PageContext) {
         self.replace(
             (piece.run.key, piece.run.first),
             |old| KeyRecord::new(old.rest, piece, due),
@@ -117,7 +117,7 @@ impl KeyTable {
     }
 
     /// Removes the records of all messages that are neither `leased` nor due after `now`.
-    pub fn purge(&mut self, leased: Vec<Piece>, now: Millis, store: &mut PageContext) {
+    pub fn purge(&mut self, leased: Vec<Piece>, now: Timestamp, store: &mut PageContext) {
         let kept = leased
             .into_iter()
             .map(|piece| (piece.run.key, piece.run.first));

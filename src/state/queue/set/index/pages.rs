@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use super::budget::IndexBudget;
 use super::relocation::{Relocation, relocated};
 use leveret_base::coding::{CodecError, Reader, Stored, Truncated, Writer};
-use leveret_base::{Millis, Position};
+use leveret_base::{Position, Timestamp};
 
 /// Number of runs in a page. A page that claims more is corrupt.
 pub(crate) const RUNS_MAX: usize = 4096;
@@ -38,7 +38,7 @@ const GROUPED: u64 = 1 << 24;
 /// Flag in a run's count, set if a key follows.
 const KEYED: u64 = 1 << 25;
 /// The expiry of a message that has none.
-pub(crate) const NEVER: Millis = Millis(u64::MAX);
+pub(crate) const NEVER: Timestamp = Timestamp(u64::MAX);
 
 /// Messages of one entry, one size, one expiry and one group, in consecutive slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(crate) struct Run {
     /// Body size of each message, in bytes.
     pub size: u32,
     /// Expiry time, or [`NEVER`]. In a stream, this is the arrival time instead.
-    pub expires_at: Millis,
+    pub expires_at: Timestamp,
     /// Their message group ([`crate::set::backlog::groups`]), 0 for none.
     pub group: u32,
     /// The start of its message's [key](crate::set::model::keys), 0 for none. A run with a key has one message.
@@ -209,7 +209,7 @@ pub(crate) fn get_run(reader: &mut Reader<'_>, last: &mut u64) -> Result<Run, Co
     let (grouped, keyed) = (count & GROUPED != 0, count & KEYED != 0);
     let count = u32::try_from(count & !(GROUPED | KEYED)).map_err(|_| CodecError::Inconsistent)?;
     let size = u32::try_from(reader.varint()?).map_err(|_| CodecError::Inconsistent)?;
-    let expires_at = Millis(reader.varint()?.wrapping_sub(1));
+    let expires_at = Timestamp(reader.varint()?.wrapping_sub(1));
     let group = match grouped {
         true => u32::try_from(reader.varint()?).map_err(|_| CodecError::Inconsistent)?,
         false => 0,
@@ -315,7 +315,7 @@ mod test {
                 expires_at: if i % 3 == 0 {
                     NEVER
                 } else {
-                    Millis(u64::from(i))
+                    Timestamp(u64::from(i))
                 },
                 group: if i % 5 == 0 { u32::MAX - i } else { 0 },
             })

@@ -3,7 +3,7 @@
 use super::pages::Run;
 use crate::set::model::{Delivery, SendState};
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{ConsumerId, Millis};
+use leveret_base::{ConsumerId, Timestamp};
 
 /// A run of messages with its priority and delivery counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(crate) struct Piece {
     pub history_offset: u64,
     /// Number of HTTP receives. `received` is the time of the first.
     pub receives: u32,
-    pub received: Millis,
+    pub received: Timestamp,
 }
 
 /// Returns the history offset `count` messages later. An offset of 0 (not retained) stays 0.
@@ -48,7 +48,7 @@ impl Piece {
             send_state: SendState::Sent,
             history_offset: 0,
             receives: 0,
-            received: Millis(0),
+            received: Timestamp(0),
         }
     }
 
@@ -163,8 +163,8 @@ impl Piece {
             _ => u64::get(from)?,
         };
         let (receives, received) = match level & HAS_RECEIVES {
-            0 => (0, Millis(0)),
-            _ => (u32::get(from)?, Millis::get(from)?),
+            0 => (0, Timestamp(0)),
+            _ => (u32::get(from)?, Timestamp::get(from)?),
         };
         Ok(Self {
             run,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::clock::ClockShift;
 use super::pages::{PageRef, Run};
 use leveret_base::coding::{CodecError, Reader, Translation};
-use leveret_base::{Millis, Position, fields};
+use leveret_base::{Millis, Position, Timestamp, fields};
 
 /// The slots that the source's entries `first..=last` have in one entry of the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,17 +67,28 @@ pub(crate) struct Relocation {
     /// The copy of each of the source's pages.
     pub(crate) pages: BTreeMap<u64, PageRef>,
     pub clock_shift: ClockShift,
+    /// See [`OldRule::LongDurationsAreShifted`](crate::set::model::OldRule::LongDurationsAreShifted). Set before each use.
+    pub shifts_long_durations: bool,
 }
 
-fields!(Relocation {
-    entries,
-    pages,
-    clock_shift
-});
+fields!(
+    Relocation {
+        entries,
+        pages,
+        clock_shift
+    } + { shifts_long_durations }
+);
 
 impl Translation for Relocation {
-    fn time(&self, old: Millis) -> Millis {
+    fn time(&self, old: Timestamp) -> Timestamp {
         self.clock_shift.apply(old)
+    }
+
+    fn duration(&self, old: Millis) -> Millis {
+        match self.shifts_long_durations {
+            true => Millis(self.time(Timestamp(old.0)).0),
+            false => old,
+        }
     }
 
     /// Translates any position. That of a message which was not copied becomes one at which no message is.

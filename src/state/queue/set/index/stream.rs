@@ -18,7 +18,7 @@ use super::pages::{LostPages, PageRef, RUNS_MAX, Run};
 use super::relocation::relocated;
 use crate::set::model::StreamStart;
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{ConsumerId, Millis, fields, limits};
+use leveret_base::{ConsumerId, Timestamp, fields, limits};
 
 /// A run and the offset of its first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl OffsetRun {
     }
 
     /// Its arrival time.
-    pub fn since(&self) -> Millis {
+    pub fn since(&self) -> Timestamp {
         self.run.expires_at
     }
 }
@@ -48,14 +48,14 @@ pub(crate) struct StreamPage {
     pub messages: u64,
     pub bytes: u64,
     /// Arrival time of its first run. `until` is that of its last.
-    pub since: Millis,
-    pub until: Millis,
+    pub since: Timestamp,
+    pub until: Timestamp,
     pub index_min: u64,
     pub index_max: u64,
 }
 
 impl StreamPage {
-    pub fn new(page: PageRef, offset: u64, (since, until): (Millis, Millis)) -> Self {
+    pub fn new(page: PageRef, offset: u64, (since, until): (Timestamp, Timestamp)) -> Self {
         Self {
             id: page.id,
             offset,
@@ -185,7 +185,7 @@ impl StreamIndex {
     }
 
     /// Arrival time of the oldest message.
-    pub fn since(&self) -> Option<Millis> {
+    pub fn since(&self) -> Option<Timestamp> {
         let head = self.head.front().map(OffsetRun::since);
         let middle = || self.middle.front().map(|page| page.since);
         let tail = || self.tail.front().map(OffsetRun::since);
@@ -310,7 +310,7 @@ impl StreamIndex {
     }
 
     /// The offset a reader begins at.
-    pub fn seek(&self, start: StreamStart, now: Millis, store: &mut PageContext) -> u64 {
+    pub fn seek(&self, start: StreamStart, now: Timestamp, store: &mut PageContext) -> u64 {
         match start {
             StreamStart::First => self.first(),
             StreamStart::Last => {
@@ -320,12 +320,12 @@ impl StreamIndex {
             StreamStart::Next => self.next,
             StreamStart::Offset(offset) => offset,
             StreamStart::Time(time) => self.at_time(time, store),
-            StreamStart::Ago(span) => self.at_time(now.since(span), store),
+            StreamStart::Ago(span) => self.at_time(now.minus(span), store),
         }
     }
 
     /// Offset of the first message that arrived at or after `time`.
-    fn at_time(&self, time: Millis, store: &mut PageContext) -> u64 {
+    fn at_time(&self, time: Timestamp, store: &mut PageContext) -> u64 {
         let before = |span: &OffsetRun| span.since() < time;
         let in_tail = || self.tail.get(self.tail.partition_point(before));
         let found = if self.head.back().is_some_and(|span| span.since() >= time) {

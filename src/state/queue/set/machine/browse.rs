@@ -10,7 +10,7 @@ use crate::set::backlog::{PriorityLevel, ReadyIndex, for_each_live_run};
 use crate::set::index::{NEVER, PageContext, PageError, Piece, Run, SortedRuns, StreamIndex};
 use crate::set::model::{DeathReason, Rewind, StreamStart};
 use crate::set::queue::{Queue, reason_of};
-use leveret_base::{ConsumerId, Millis, Position, PositionRun, QueueId};
+use leveret_base::{ConsumerId, Millis, Position, PositionRun, QueueId, Timestamp};
 
 /// Delayed messages that are due within this time are fetched from the bucket.
 const DUE_SOON: Millis = Millis(60_000);
@@ -27,9 +27,9 @@ pub enum MessageState {
     /// Pending dead letters.
     Dead,
     /// The messages that a rewind to this time would restore.
-    Rewindable(Millis),
+    Rewindable(Timestamp),
     /// All retained messages that became visible at or after this time, whatever their current state.
-    Retained(Millis),
+    Retained(Timestamp),
 }
 
 /// A run of messages and its current state.
@@ -46,9 +46,9 @@ pub struct BrowsedRun {
     /// Number of failed deliveries.
     pub failed: u32,
     /// When the state ends by itself: the lease deadline, the due time or the expiry.
-    pub until: Option<Millis>,
+    pub until: Option<Timestamp>,
     /// When the messages became visible, if that is recorded.
-    pub since: Option<Millis>,
+    pub since: Option<Timestamp>,
     /// The consumer that holds the messages, and the delivery number of the first.
     pub holder: Option<(ConsumerId, u64)>,
     /// The reason for dead-lettering.
@@ -56,7 +56,7 @@ pub struct BrowsedRun {
 }
 
 impl BrowsedRun {
-    fn from_piece(piece: &Piece, until: Millis) -> Self {
+    fn from_piece(piece: &Piece, until: Timestamp) -> Self {
         Self {
             first: piece.run.first,
             count: piece.run.count,
@@ -109,7 +109,7 @@ impl BrowsePage {
         &mut self,
         runs: &SortedRuns,
         store: &mut PageContext,
-        describe: impl Fn(Millis, &Piece) -> BrowsedRun,
+        describe: impl Fn(Timestamp, &Piece) -> BrowsedRun,
     ) {
         for region in runs.regions() {
             if self.is_full() || (region.page().is_some() && self.passes(region.messages())) {

@@ -4,7 +4,7 @@
 
 use super::SetMachine;
 use crate::set::consumers::Consumer;
-use leveret_base::{Millis, QueueId};
+use leveret_base::{QueueId, Timestamp};
 
 /// How many of a queue's consumers can take a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl SetMachine {
 
     /// Returns the capacity of a queue's consumers in this broker set at time `now`. O(consumers).
     #[must_use]
-    pub fn consumer_capacity(&self, queue: QueueId, now: Millis) -> ConsumerCapacity {
+    pub fn consumer_capacity(&self, queue: QueueId, now: Timestamp) -> ConsumerCapacity {
         let mut capacity = ConsumerCapacity::default();
         let Some(queue) = self.queues.get(&queue) else {
             return capacity;

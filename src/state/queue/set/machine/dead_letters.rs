@@ -6,7 +6,7 @@ use crate::set::index::{DuePiece, PageError};
 use crate::set::model::{DeadLetter, OldRule};
 use crate::set::queue::{DeadLetters, reason_of};
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, QueueId};
+use leveret_base::{QueueId, Timestamp};
 
 impl SetMachine {
     /// Returns each queue's dead letters, including those of deleted queues.
@@ -50,7 +50,7 @@ impl SetMachine {
         let runs = self.context.store.query(|store| {
             letters
                 .runs()
-                .starting_at(Millis(id.saturating_add(1)), max, store)
+                .starting_at(Timestamp(id.saturating_add(1)), max, store)
         })?;
         Ok(runs.into_iter().map(letter).collect())
     }
@@ -116,7 +116,7 @@ impl SetMachine {
             .values_mut()
             .filter_map(|queue| queue.dead_letters_mut())
         {
-            letters.set_expiry_times(std::iter::repeat(Millis(0)));
+            letters.set_expiry_times(std::iter::repeat(Timestamp(0)));
         }
     }
 

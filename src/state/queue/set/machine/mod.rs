@@ -66,7 +66,7 @@ use crate::set::model::{
     QueueStats, ReachedLimit, SetTotals, Source,
 };
 use crate::set::queue::{Abandonment, DeadLetters, Queue, QueueContext, QueueTimer, WorkQueue};
-use leveret_base::{ConsumerId, Digest, Millis, PipeId, QueueId, limits};
+use leveret_base::{ConsumerId, Digest, PipeId, QueueId, Timestamp, limits};
 
 /// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -170,7 +170,7 @@ impl SetMachine {
 
     /// Restarts the expiry of queues and MQTT sessions, which no client could use during an outage. Call it before [`Self::begin`] for a
     /// [`resumption`](crate::batch::resumption). O(queues).
-    pub fn resume(&mut self, now: Millis) {
+    pub fn resume(&mut self, now: Timestamp) {
         if self.context.rules.include(OldRule::OutageCountsAsDisuse) {
             return;
         }
@@ -209,7 +209,7 @@ impl SetMachine {
         }
     }
 
-    fn fire(&mut self, at: Millis, timer: Timer, budget: &mut usize, effects: &mut Effects) {
+    fn fire(&mut self, at: Timestamp, timer: Timer, budget: &mut usize, effects: &mut Effects) {
         match timer {
             Timer::Leases(id) => self.expire_leases(id, at, budget, effects),
             Timer::MessageExpiry(id) => {
@@ -232,7 +232,7 @@ impl SetMachine {
         &mut self,
         id: QueueId,
         timer: QueueTimer,
-        at: Millis,
+        at: Timestamp,
         budget: &mut usize,
         effects: &mut Effects,
     ) {
@@ -241,7 +241,7 @@ impl SetMachine {
         }
     }
 
-    fn on_expiry_timer(&mut self, id: QueueId, at: Millis, effects: &mut Effects) {
+    fn on_expiry_timer(&mut self, id: QueueId, at: Timestamp, effects: &mut Effects) {
         let context = &mut self.context;
         if !self.queues.get_mut(&id).is_some_and(|queue| {
             queue.header_mut().on_expiry_timer(at, context) && queue.may_expire(context)
@@ -310,7 +310,7 @@ impl SetMachine {
 
     /// The time at which the state machine next needs a tick. It is in the past if due timers remain.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<Millis> {
+    pub fn next_deadline(&self) -> Option<Timestamp> {
         self.context.deadlines.earliest()
     }
 
@@ -448,7 +448,7 @@ impl SetMachine {
 
     /// The state machine's clock.
     #[must_use]
-    pub fn clock(&self) -> Millis {
+    pub fn clock(&self) -> Timestamp {
         self.context.now
     }
 

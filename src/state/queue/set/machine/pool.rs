@@ -4,7 +4,7 @@ use super::SetMachine;
 use super::{work_queue, work_queue_mut};
 use crate::set::model::{Command, Effect, Effects, OldRule};
 use crate::set::queue::{Pool, WorkQueue};
-use leveret_base::{ConsumerId, Millis, PipeId, QueueId};
+use leveret_base::{ConsumerId, PipeId, QueueId, Timestamp};
 
 impl SetMachine {
     /// Returns whether `pipe` could open a pool, and the queue has at least as many ready messages as `backlog_for` its number of active
@@ -101,7 +101,7 @@ impl SetMachine {
         queue.claim(pipe, claim, no_ack, &mut self.context, effects);
     }
 
-    pub(super) fn end_pool_recall(&mut self, queue: QueueId, at: Millis, effects: &mut Effects) {
+    pub(super) fn end_pool_recall(&mut self, queue: QueueId, at: Timestamp, effects: &mut Effects) {
         if let Some(queue) = work_queue_mut(&mut self.queues, queue) {
             queue.end_pool_recall(at, &mut self.context, effects);
         }

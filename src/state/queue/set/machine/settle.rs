@@ -13,7 +13,7 @@ use crate::set::model::{
     Effect, Effects, OldRule, Outcome, ReceiptClaim, Reply, SendState, TimedOut, TimeoutAction,
 };
 use crate::set::queue::{Queue, QueueContext};
-use leveret_base::{ConsumerId, Millis, QueueId, SessionId, limits};
+use leveret_base::{ConsumerId, Millis, QueueId, SessionId, Timestamp, limits};
 
 impl SetMachine {
     /// Ends or extends the leases `first ..= last` of a consumer.
@@ -60,7 +60,7 @@ impl SetMachine {
             if piece.mark(state) && is_receiver {
                 piece.receives = piece.receives.saturating_sub(1);
                 if piece.receives == 0 {
-                    piece.received = Millis(0);
+                    piece.received = Timestamp(0);
                 }
             }
         });
@@ -148,7 +148,7 @@ impl SetMachine {
     pub(super) fn expire_leases(
         &mut self,
         id: ConsumerId,
-        at: Millis,
+        at: Timestamp,
         budget: &mut usize,
         effects: &mut Effects,
     ) {

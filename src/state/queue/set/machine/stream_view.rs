@@ -6,7 +6,7 @@ use super::SetMachine;
 use crate::set::index::{PageContext, PageError};
 use crate::set::model::{Reply, StreamStart, TrackingAction};
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{ConsumerId, Millis, Position, QueueId, fields};
+use leveret_base::{ConsumerId, Millis, Position, QueueId, Timestamp, fields};
 
 /// The bounds of one read. A run is never split.
 const RUNS_MAX: usize = 256;
@@ -222,7 +222,7 @@ impl Stored for ReadFrom {
             (1, offset) => Self::Offset(offset),
             (2, offset) => Self::Start(StreamStart::Offset(offset)),
             (3, _) => Self::Start(StreamStart::Last),
-            (4, at) => Self::Start(StreamStart::Time(Millis(at))),
+            (4, at) => Self::Start(StreamStart::Time(Timestamp(at))),
             (5, span) => Self::Start(StreamStart::Ago(Millis(span))),
             _ => return Err(CodecError::Inconsistent),
         })

@@ -16,7 +16,7 @@ use leveret_base::coding::{Map, Plain, Raw};
 #[cfg(doc)]
 use leveret_base::limits;
 use leveret_base::{
-    ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId,
+    ClusterLevel, ConsumerId, Millis, NodeId, PipeId, Position, QueueId, SessionId, Timestamp,
 };
 
 /// A command, sent through a pipe. Its sequence number is [`Source::seq`].
@@ -381,14 +381,14 @@ pub struct ReceiptClaim {
     /// The message's position.
     pub position: Position,
     /// Time of the receive. The lease can be extended to at most [`limits::VISIBILITY_TIMEOUT_MS_MAX`] after it.
-    pub at: Millis,
+    pub at: Timestamp,
 }
 
 /// The target of a rewind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rewind {
     /// Redelivers every message that became visible at or after this time, except those currently leased.
-    Time(Millis),
+    Time(Timestamp),
     /// Removes the messages that the last rewind restored and that have not been delivered since.
     Undo,
 }

@@ -10,7 +10,7 @@ use super::keys::KeyMode;
 use super::pause::PauseState;
 #[cfg(doc)]
 use leveret_base::ClusterLevel;
-use leveret_base::{Millis, SessionId, fields, limits, variants};
+use leveret_base::{Millis, SessionId, Timestamp, fields, limits, variants};
 
 /// A queue's rules, already merged from arguments and policies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -102,7 +102,7 @@ pub enum StreamStart {
     /// This offset, or the oldest stored message if the offset has been dropped.
     Offset(u64),
     /// The first message at or after this moment, ms.
-    Time(Millis),
+    Time(Timestamp),
     /// The first message within this many ms before now.
     Ago(Millis),
 }

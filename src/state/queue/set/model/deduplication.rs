@@ -4,7 +4,7 @@ use super::keys::MessageKey;
 #[cfg(doc)]
 use leveret_base::ClusterLevel;
 use leveret_base::coding::Raw;
-use leveret_base::{Millis, SourceSequence, fields};
+use leveret_base::{Millis, SourceSequence, Timestamp, fields};
 
 /// The settings of an exchange's cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +54,7 @@ fields!(WindowEntry {
 });
 
 /// A place among a window's keys, which are ordered by their last use and then by name.
-pub type KeyCursor = (Millis, u128);
+pub type KeyCursor = (Timestamp, u128);
 
 /// A part of a window, for another partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

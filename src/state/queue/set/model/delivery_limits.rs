@@ -2,7 +2,7 @@
 //!
 //! A rate is a token bucket on the state machine's clock. In any time `t`, it allows at most `burst + count * t / period` deliveries.
 
-use leveret_base::{Millis, fields};
+use leveret_base::{Millis, Timestamp, fields};
 
 /// A number of deliveries for each period. No field is 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl DeliveryLimit {
     }
 
     /// Returns the number of further deliveries that it allows now.
-    pub(crate) fn allowance(&self, leased: u64, bucket: TokenBucket, now: Millis) -> u64 {
+    pub(crate) fn allowance(&self, leased: u64, bucket: TokenBucket, now: Timestamp) -> u64 {
         let by_leases = self
             .in_flight
             .map_or(u64::MAX, |max| u64::from(max).saturating_sub(leased));
@@ -96,21 +96,21 @@ impl DeliveryLimits {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TokenBucket {
     pub(crate) debt: u64,
-    pub(crate) at: Millis,
+    pub(crate) at: Timestamp,
 }
 
 impl TokenBucket {
-    fn debt_at(self, rate: DeliveryRate, now: Millis) -> u64 {
+    fn debt_at(self, rate: DeliveryRate, now: Timestamp) -> u64 {
         self.debt
             .saturating_sub(now.since(self.at).0.saturating_mul(rate.count.into()))
     }
 
-    fn tokens(self, rate: DeliveryRate, now: Millis) -> u64 {
+    fn tokens(self, rate: DeliveryRate, now: Timestamp) -> u64 {
         u64::from(rate.burst).saturating_sub(self.debt_at(rate, now).div_ceil(rate.period.0.max(1)))
     }
 
     /// Returns the time from which it has this many tokens.
-    pub fn time_of(self, tokens: u32, rate: DeliveryRate) -> Millis {
+    pub fn time_of(self, tokens: u32, rate: DeliveryRate) -> Timestamp {
         let allowed = rate
             .period
             .0
@@ -122,7 +122,7 @@ impl TokenBucket {
         ))
     }
 
-    pub fn take(&mut self, tokens: u32, rate: DeliveryRate, now: Millis) {
+    pub fn take(&mut self, tokens: u32, rate: DeliveryRate, now: Timestamp) {
         *self = Self {
             debt: self
                 .debt_at(rate, now)
@@ -136,7 +136,7 @@ impl TokenBucket {
         self,
         old: Option<DeliveryRate>,
         new: Option<DeliveryRate>,
-        now: Millis,
+        now: Timestamp,
     ) -> Self {
         let Some((old, new)) = old.zip(new) else {
             return Self::default();

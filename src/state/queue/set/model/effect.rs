@@ -8,7 +8,9 @@ use super::deduplication::{ExportedKeys, OriginalPublish, WindowEntry};
 use super::part::{PartStatus, PartSurvey};
 use leveret_base::coding::{Bits, DefaultIsNone, Fixed, PlusOne};
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{ConsumerId, Millis, PipeId, Position, PositionRun, QueueId, fields, variants};
+use leveret_base::{
+    ConsumerId, Millis, PipeId, Position, PositionRun, QueueId, Timestamp, fields, variants,
+};
 
 /// The reason why a broker set has refused a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +142,7 @@ pub struct DeadLetter {
     /// The reason for dead-lettering.
     pub reason: DeathReason,
     /// When the message's TTL ended. It is 0 for any other reason, and may be 0 if that was below feature level 7.
-    pub expired_at: Millis,
+    pub expired_at: Timestamp,
 }
 
 /// x-death's `reason`.
@@ -200,7 +202,7 @@ pub enum Reply {
         /// The messages, as runs.
         runs: Vec<ReceivedRun>,
         /// Time of the receive, by the broker set's clock.
-        at: Millis,
+        at: Timestamp,
         /// Number of messages that are still ready.
         ready: u64,
     },
@@ -228,7 +230,7 @@ pub struct ReceivedRun {
     /// Receive count of each message, including this receive.
     pub receives: u32,
     /// Time of the first receive.
-    pub first: Millis,
+    pub first: Timestamp,
 }
 
 /// The state of a received message whose lease has ended.
@@ -250,9 +252,9 @@ pub struct Rewound {
     /// Their body bytes.
     pub bytes: u64,
     /// Publish time of the oldest message that will be replayed.
-    pub first: Option<Millis>,
+    pub first: Option<Timestamp>,
     /// Publish time of the newest message that will be replayed.
-    pub last: Option<Millis>,
+    pub last: Option<Timestamp>,
 }
 
 /// Effects in order, reused from batch to batch.

@@ -117,7 +117,7 @@ pub struct QueueStats {
     pub reached_limit: Option<ReachedLimit>,
     /// If a limit on leases holds them back: the time since which the same deliveries have filled it. It is later on a replica that has
     /// loaded a snapshot meanwhile.
-    pub limit_filled_at: Option<leveret_base::Millis>,
+    pub limit_filled_at: Option<leveret_base::Timestamp>,
 }
 
 /// Message counters of one queue since this replica loaded it, for listings. They are not in snapshots, so they differ between replicas.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, RangeInclusive};
 
 use crate::set::model::{MqttDutyId, MqttDutyKind, MqttWill, OwnerNode};
-use leveret_base::{Millis, SessionId, fields, variants};
+use leveret_base::{SessionId, Timestamp, fields, variants};
 
 /// One task for the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl MqttDuties {
         self.pending.len()
     }
 
-    pub fn add(&mut self, client_id: &str, duty: MqttDuty, now: Millis) {
+    pub fn add(&mut self, client_id: &str, duty: MqttDuty, now: Timestamp) {
         // The time keeps the numbers unique after a recovery has lost entries.
         self.last_number = now.0.saturating_mul(1024).max(self.last_number + 1);
         self.insert(client_id, self.last_number, duty);

@@ -18,7 +18,7 @@ pub use crate::set::model::{
     MqttAction, MqttConnect, MqttDisconnect, MqttDutyId, MqttDutyKind, MqttMessage, MqttRetain,
     MqttSessionRecord, MqttWill, OwnerNode, RetainedLimits, RetainedWriter,
 };
-use leveret_base::{Millis, SessionId, fields};
+use leveret_base::{SessionId, Timestamp, fields};
 
 /// The most deadlines of sessions, and of retained messages, that one command handles.
 pub(crate) const DEADLINES_MAX: usize = 512;
@@ -141,7 +141,7 @@ impl MqttShard {
         self.retained.totals()
     }
 
-    pub(crate) fn resume(&mut self, now: Millis) {
+    pub(crate) fn resume(&mut self, now: Timestamp) {
         self.sessions.resume(now);
     }
 
@@ -151,7 +151,7 @@ impl MqttShard {
 
     /// Returns the time from which [`MqttAction::Expire`] has something to do.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<Millis> {
+    pub fn next_deadline(&self) -> Option<Timestamp> {
         self.sessions
             .next_deadline()
             .into_iter()

@@ -7,7 +7,7 @@ use crate::Meta;
 use crate::set::index::{Keyed, LiveMap, PackedMap};
 use crate::set::model::LateReason;
 use crate::set::model::{MqttRetain, Reply, RetainedWriter};
-use leveret_base::{Millis, Position, fields};
+use leveret_base::{Position, Timestamp, fields};
 
 /// A topic that has a retained message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct RetainedTopic {
     /// The QoS with which it was published.
     pub qos: u8,
     /// The end of its Message Expiry Interval.
-    pub expires_at: Option<Millis>,
+    pub expires_at: Option<Timestamp>,
     /// A number that changes whenever a client replaces the message. A topic without a message has version 0.
     pub version: u64,
 }
@@ -43,7 +43,7 @@ impl Keyed for RetainedTopic {
     }
 }
 
-impl Keyed for (Millis, Arc<str>) {
+impl Keyed for (Timestamp, Arc<str>) {
     type Key = Self;
     fn key(&self) -> Self {
         self.clone()
@@ -62,7 +62,7 @@ pub struct RetainedTopics {
 #[derive(Default)]
 pub(crate) struct RetainedIndex {
     topics: PackedMap<RetainedTopic>,
-    expiries: PackedMap<(Millis, Arc<str>)>,
+    expiries: PackedMap<(Timestamp, Arc<str>)>,
     bytes: u64,
     last_version: u64,
 }
@@ -126,7 +126,7 @@ impl RetainedIndex {
         self.topics.iter()
     }
 
-    pub fn next_deadline(&self) -> Option<Millis> {
+    pub fn next_deadline(&self) -> Option<Timestamp> {
         self.expiries.iter().next().map(|(at, _)| at)
     }
 
@@ -189,7 +189,7 @@ impl RetainedIndex {
         Some(old)
     }
 
-    pub fn expire(&mut self, now: Millis, live: &mut LiveMap) {
+    pub fn expire(&mut self, now: Timestamp, live: &mut LiveMap) {
         let due = self.expiries.iter().take_while(|(at, _)| *at <= now);
         for (_, topic) in due.take(DEADLINES_MAX).collect::<Vec<_>>() {
             self.remove(topic, live);

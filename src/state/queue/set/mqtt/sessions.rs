@@ -17,7 +17,7 @@ use crate::set::model::{
     MqttConnect, MqttDisconnect, MqttDutyKind, MqttSessionRecord, OwnerNode, Reply,
 };
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, SessionId};
+use leveret_base::{Millis, SessionId, Timestamp};
 
 /// A shard with this many duties accepts no further will, because due wills pile up while one of their queues is unavailable.
 const DUTIES_MAX: usize = 100_000;
@@ -25,7 +25,7 @@ const DUTIES_MAX: usize = 100_000;
 #[derive(Default)]
 pub(crate) struct ShardSessions {
     records: BTreeMap<String, MqttSessionRecord>,
-    deadlines: BTreeSet<(Millis, String)>,
+    deadlines: BTreeSet<(Timestamp, String)>,
     /// The client ID of each owner.
     owners: BTreeMap<(OwnerNode, SessionId), String>,
     pub duties: MqttDuties,
@@ -63,7 +63,7 @@ impl ShardSessions {
             .map(|((_, owner), _)| *owner)
     }
 
-    pub fn next_deadline(&self) -> Option<Millis> {
+    pub fn next_deadline(&self) -> Option<Timestamp> {
         self.deadlines.first().map(|(at, _)| *at)
     }
 
@@ -94,7 +94,7 @@ impl ShardSessions {
     fn change(
         &mut self,
         client_id: &str,
-        now: Millis,
+        now: Timestamp,
         change: impl FnOnce(&mut MqttSessionRecord),
     ) {
         let Some(mut record) = self.take(client_id) else {
@@ -120,7 +120,7 @@ impl ShardSessions {
         client_id: String,
         session: SessionId,
         connect: MqttConnect,
-        now: Millis,
+        now: Timestamp,
     ) -> Result<(), Reply> {
         if let Some((owner, node)) = self.records.get(&client_id).and_then(|record| record.owner) {
             if owner == session {
@@ -193,7 +193,7 @@ impl ShardSessions {
         client_id: &str,
         session: SessionId,
         last: MqttDisconnect,
-        now: Millis,
+        now: Timestamp,
     ) -> Result<(), Reply> {
         let record = self.owned_by(client_id, session)?;
         record.expiry = last.expiry;
@@ -206,7 +206,7 @@ impl ShardSessions {
         Ok(())
     }
 
-    pub fn adopt(&mut self, mut client_ids: Vec<String>, expiry: Option<Millis>, now: Millis) {
+    pub fn adopt(&mut self, mut client_ids: Vec<String>, expiry: Option<Millis>, now: Timestamp) {
         client_ids.retain(|client_id| !self.records.contains_key(client_id));
         for client_id in client_ids {
             // The lost entries may have finished that duty, and the queues may belong to a later session.
@@ -223,7 +223,7 @@ impl ShardSessions {
         }
     }
 
-    pub fn expire(&mut self, now: Millis) {
+    pub fn expire(&mut self, now: Timestamp) {
         let due = self.deadlines.iter().take_while(|(at, _)| *at <= now);
         for (_, client_id) in due.take(DEADLINES_MAX).cloned().collect::<Vec<_>>() {
             self.change(&client_id, now, |_| {});
@@ -231,8 +231,8 @@ impl ShardSessions {
     }
 
     /// O(sessions).
-    pub fn resume(&mut self, now: Millis) {
-        let restart = |(_, client_id): (Millis, String)| {
+    pub fn resume(&mut self, now: Timestamp) {
+        let restart = |(_, client_id): (Timestamp, String)| {
             let record = self.records.get_mut(&client_id)?;
             record.offline_since = now;
             Some((record.deadline()?, client_id))
@@ -243,13 +243,13 @@ impl ShardSessions {
             .collect();
     }
 
-    pub fn release_node(&mut self, failed: OwnerNode, now: Millis) {
+    pub fn release_node(&mut self, failed: OwnerNode, now: Timestamp) {
         for owner in Vec::from_iter(self.owners_on(failed)) {
             self.release_owner(failed, owner, now);
         }
     }
 
-    pub fn release_owner(&mut self, node: OwnerNode, owner: SessionId, now: Millis) {
+    pub fn release_owner(&mut self, node: OwnerNode, owner: SessionId, now: Timestamp) {
         if let Some(client_id) = self.owners.get(&(node, owner)).cloned() {
             self.change(&client_id, now, |record| _ = record.release(now));
         }

@@ -10,12 +10,12 @@ use crate::set::index::{
 
 use crate::set::model::{Rules, SetTotals};
 use crate::set::tier::TierState;
-use leveret_base::{Millis, QueueId};
+use leveret_base::{QueueId, Timestamp};
 
 /// The state shared by all queues of a broker set.
 pub(crate) struct QueueContext {
     pub rules: Rules,
-    pub now: Millis,
+    pub now: Timestamp,
     pub consumers: ConsumerTable,
     pub live: LiveMap,
     pub tier: TierState,
@@ -35,7 +35,7 @@ impl QueueContext {
     pub fn new(pages: Box<dyn Pages>) -> Self {
         Self {
             rules: Rules::INITIAL,
-            now: Millis(0),
+            now: Timestamp(0),
             consumers: ConsumerTable::default(),
             live: LiveMap::default(),
             tier: TierState::default(),

@@ -1,7 +1,7 @@
 //! A queue's delayed messages, with their number and size.
 
 use crate::set::index::{LostPages, PageContext, Piece, SortedRuns};
-use leveret_base::{Millis, Position, fields};
+use leveret_base::{Position, Timestamp, fields};
 
 /// The messages that wait for their due time.
 #[derive(Default)]
@@ -32,20 +32,20 @@ impl Delays {
         self.bytes
     }
 
-    pub fn insert(&mut self, due: Millis, piece: Piece, store: &mut PageContext) {
+    pub fn insert(&mut self, due: Timestamp, piece: Piece, store: &mut PageContext) {
         self.count += u64::from(piece.run.count);
         self.bytes += piece.run.bytes();
         self.runs.insert(due, piece, store);
     }
 
-    pub fn next_due(&self) -> Option<Millis> {
+    pub fn next_due(&self) -> Option<Timestamp> {
         self.runs.first().map(|(due, _)| due)
     }
 
     /// Removes the run that is due first, if it was due at `at` and `budget` allows.
     pub fn take_due(
         &mut self,
-        at: Millis,
+        at: Timestamp,
         budget: &mut usize,
         store: &mut PageContext,
     ) -> Option<Piece> {
@@ -65,7 +65,7 @@ impl Delays {
     /// Removes one message.
     pub fn remove(
         &mut self,
-        due: Millis,
+        due: Timestamp,
         position: Position,
         store: &mut PageContext,
     ) -> Option<Piece> {
@@ -107,12 +107,12 @@ mod test {
         let mut access = PageAccess::new(Box::new(MemoryPages::default()));
         let store = access.get_mut();
         let mut delays = Delays::default();
-        delays.insert(Millis(5), Piece::new(run, 0), store);
-        assert!(delays.remove(Millis(5), first, store).is_some());
+        delays.insert(Timestamp(5), Piece::new(run, 0), store);
+        assert!(delays.remove(Timestamp(5), first, store).is_some());
         assert_eq!((delays.count(), delays.bytes()), (2, 20));
-        assert!(delays.take_due(Millis(4), &mut 1, store).is_none());
-        assert!(delays.take_due(Millis(5), &mut 0, store).is_none());
-        assert!(delays.take_due(Millis(5), &mut 1, store).is_some());
+        assert!(delays.take_due(Timestamp(4), &mut 1, store).is_none());
+        assert!(delays.take_due(Timestamp(5), &mut 0, store).is_none());
+        assert!(delays.take_due(Timestamp(5), &mut 1, store).is_some());
         assert_eq!((delays.count(), delays.bytes()), (0, 0));
     }
 }

@@ -41,7 +41,7 @@ use crate::set::backlog::PriorityLevel;
 use crate::set::index::Timer;
 use crate::set::model::{Effect, Effects, OldRule, QueueConfig, QueueStats};
 use crate::set::mqtt::{MqttShard, RetainedTopic};
-use leveret_base::{Millis, QueueId};
+use leveret_base::{QueueId, Timestamp};
 
 /// The replicated state of one queue.
 #[allow(
@@ -56,7 +56,7 @@ pub(crate) enum Queue {
 
 impl Queue {
     /// Creates a work queue or a stream.
-    pub fn new(id: QueueId, config: Arc<QueueConfig>, now: Millis) -> Self {
+    pub fn new(id: QueueId, config: Arc<QueueConfig>, now: Timestamp) -> Self {
         let header = QueueHeader::new(id, config, now);
         match header.config.stream {
             Some(_) => Self::Stream(StreamQueue::new(header)),
@@ -70,7 +70,7 @@ impl Queue {
             && queue.stored_count() + queue.pooled() == 0
             && queue.header.holders.is_empty()
         {
-            let unused = QueueHeader::new(queue.header.id, Arc::default(), Millis(0));
+            let unused = QueueHeader::new(queue.header.id, Arc::default(), Timestamp(0));
             let header = std::mem::replace(&mut queue.header, unused);
             *self = Self::Shard(ShardQueue {
                 header,
@@ -202,7 +202,7 @@ impl Queue {
     }
 
     /// Returns the armed timers.
-    pub fn deadlines(&self) -> impl Iterator<Item = (Millis, Timer)> {
+    pub fn deadlines(&self) -> impl Iterator<Item = (Timestamp, Timer)> {
         let recalls = self
             .as_work()
             .into_iter()
@@ -214,7 +214,7 @@ impl Queue {
     pub fn on_timer(
         &mut self,
         timer: QueueTimer,
-        at: Millis,
+        at: Timestamp,
         budget: &mut usize,
         context: &mut QueueContext,
         effects: &mut Effects,

@@ -5,7 +5,7 @@ use super::context::QueueContext;
 use super::stream::tracking::is_stream_publisher;
 use crate::set::deduplication::{ForwardedMessages, PublishOutcome};
 use crate::set::model::{DeduplicationKey, Effects, Enqueue, MessageKey, OldRule, Source};
-use leveret_base::{Millis, SourceSequence};
+use leveret_base::{SourceSequence, Timestamp};
 
 impl Queue {
     /// Whether the queue is a partition that publishers may use.
@@ -41,7 +41,7 @@ impl Queue {
         &mut self,
         sequence: SourceSequence,
         forwarded: &ForwardedMessages,
-        now: Millis,
+        now: Timestamp,
     ) -> bool {
         let is_duplicate = match self {
             Self::Stream(stream) if is_stream_publisher(sequence) => {
@@ -57,7 +57,7 @@ impl Queue {
         &mut self,
         sequence: SourceSequence,
         forwarded: &mut ForwardedMessages,
-        now: Millis,
+        now: Timestamp,
     ) {
         match self {
             Self::Stream(stream) if is_stream_publisher(sequence) => {

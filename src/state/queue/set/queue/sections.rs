@@ -18,7 +18,7 @@ use crate::set::backlog::{Backlog, PriorityLevel};
 use crate::set::deduplication::DeduplicationWindow;
 use crate::set::index::StreamIndex;
 use crate::set::mqtt::MqttShard;
-use leveret_base::Millis;
+use leveret_base::Timestamp;
 use leveret_base::coding::{CodecError, Reader, Stored};
 
 /// The other fields are stored in later sections.
@@ -61,7 +61,7 @@ impl Stored for Queue {
             holders: Stored::get(from)?,
             last_used: Stored::get(from)?,
             timers: Stored::get(from)?,
-            ..QueueHeader::new(id, config, Millis(0))
+            ..QueueHeader::new(id, config, Timestamp(0))
         };
         match (index, header.config.stream) {
             (None, None) => {
@@ -158,6 +158,6 @@ impl Queue {
     }
 
     fn empty_work_queue(&self) -> WorkQueue {
-        WorkQueue::new(QueueHeader::new(self.id(), Arc::default(), Millis(0)))
+        WorkQueue::new(QueueHeader::new(self.id(), Arc::default(), Timestamp(0)))
     }
 }

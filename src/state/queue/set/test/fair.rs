@@ -55,7 +55,7 @@ fn publish_many(set: &mut TestSet, groups: impl Iterator<Item = u32>) {
         set.machine.begin(
             Meta {
                 index: set.index,
-                now: Millis(set.now),
+                now: Timestamp(set.now),
             },
             &mut Vec::new(),
         );
@@ -194,7 +194,7 @@ fn rewound_messages_take_turns_again() {
     set.settle(1, 1, 4, Outcome::Ack);
     let replayed = set.run(Command::Rewind {
         queue: Q,
-        to: Rewind::Time(Millis(0)),
+        to: Rewind::Time(Timestamp(0)),
         dry_run: false,
     });
     assert_eq!(delivered_entries(&replayed), [at + 3, at, at + 1, at + 2]);

@@ -316,7 +316,7 @@ fn an_idle_queue_with_a_rate_needs_no_entry() {
     assert_eq!(set.machine.next_deadline(), None);
     set.consume_as(1, 10, |consumer| consumer.no_ack = true);
     for _ in 0..2 {
-        assert_eq!(set.machine.next_deadline(), Some(Millis(set.now + 30)));
+        assert_eq!(set.machine.next_deadline(), Some(Timestamp(set.now + 30)));
         set.tick(30);
     }
     assert_eq!(set.machine.next_deadline(), None);

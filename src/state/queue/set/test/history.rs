@@ -53,7 +53,7 @@ impl TestSet {
     }
 
     fn rewind_to(&mut self, time: u64) -> u64 {
-        self.rewind(Rewind::Time(Millis(time)), false).0
+        self.rewind(Rewind::Time(Timestamp(time)), false).0
     }
 
     fn browse(&self, state: MessageState, skip: u64, max: u64) -> Vec<(u64, u32, u32)> {
@@ -104,10 +104,11 @@ fn rewind_supports_dry_run_and_undo() {
         });
     }
     let consumed = 3;
-    assert_eq!(set.rewind(Rewind::Time(Millis(0)), true).0, consumed);
+    assert_eq!(set.rewind(Rewind::Time(Timestamp(0)), true).0, consumed);
     assert_eq!(set.machine.queue_stats(Q).unwrap().replayed, 0);
     assert_eq!(
-        set.browse(MessageState::Rewindable(Millis(0)), 0, 99).len() as u64,
+        set.browse(MessageState::Rewindable(Timestamp(0)), 0, 99)
+            .len() as u64,
         1
     );
     assert_eq!(set.rewind_to(0), consumed);
@@ -139,7 +140,7 @@ fn second_rewind_does_not_restore_messages_before_its_target() {
     });
     (set.now, set.index) = (1040, 39);
     set.publish(10);
-    assert_eq!(set.rewind(Rewind::Time(Millis(1040)), true).0, 10);
+    assert_eq!(set.rewind(Rewind::Time(Timestamp(1040)), true).0, 10);
     assert_eq!(set.rewind_to(1041), 0);
     assert_eq!(delivered_runs(&set.consume(1, 100)), [(30, 0, 10)]);
 }
@@ -207,7 +208,7 @@ fn long_history_is_paged_out_and_rewinds_in_one_step() {
         let mut effects = Vec::new();
         let meta = crate::Meta {
             index: set.index,
-            now: Millis(set.now),
+            now: Timestamp(set.now),
         };
         set.machine.begin(meta, &mut effects);
         set.seq += 1;
@@ -267,7 +268,7 @@ fn browsing_any_state_changes_nothing() {
         .sum();
     assert_eq!(u64::from(ready), set.machine.queue_stats(Q).unwrap().ready);
     assert_eq!(
-        set.browse(MessageState::Rewindable(Millis(0)), 0, 100),
+        set.browse(MessageState::Rewindable(Timestamp(0)), 0, 100),
         [(10, 1, 1)]
     );
     assert_eq!(set.browse(MessageState::Delayed, 0, 100), []);

@@ -182,12 +182,12 @@ fn statistics_say_since_when_the_same_deliveries_have_filled_a_limit() {
         set.consume(1, 9);
         publish_to_group(&mut set, 2);
         assert_eq!(stats(&set).limit_filled_at, None, "no message waits");
-        let filled_at = Millis(set.now);
+        let filled_at = Timestamp(set.now);
         set.tick(500);
         publish_to_group(&mut set, 2);
         assert_eq!(stats(&set).limit_filled_at, Some(filled_at));
         set.settle(1, 1, 1, Outcome::Ack);
-        assert_eq!(stats(&set).limit_filled_at, Some(Millis(set.now)));
+        assert_eq!(stats(&set).limit_filled_at, Some(Timestamp(set.now)));
     }
 }
 

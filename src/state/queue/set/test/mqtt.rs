@@ -247,7 +247,7 @@ fn session_of_a_failed_node_publishes_its_will_and_expires_but_not_in_an_outage(
     assert_eq!(shard.expire_after(1000), []);
     shard.apply(MqttAction::ReleaseNode(NODE));
     shard.0.now += 1000;
-    shard.0.machine.resume(Millis(shard.0.now));
+    shard.0.machine.resume(Timestamp(shard.0.now));
     assert_eq!(
         [29, 1, 69, 1].map(|wait| shard.expire_after(wait)),
         [vec![], vec![PublishWill], vec![], vec![EndSession]]

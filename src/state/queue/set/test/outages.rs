@@ -52,7 +52,7 @@ fn expiry_starts_again_after_an_outage() {
         let expires = Some(Millis(500));
         let mut set = at_level(level, QueueConfig { expires, ..plain() });
         set.now += 10_000;
-        set.machine.resume(Millis(set.now));
+        set.machine.resume(Timestamp(set.now));
         set.tick(499);
         set.run(Command::Expire { queue: Q });
         assert_eq!(set.machine.has_queue(Q), survives);

@@ -280,7 +280,7 @@ fn earlier_feature_level_has_no_budget_until_it_is_raised() {
     });
     set.tick(0);
     assert_eq!(set.machine.page_ids().count(), 4);
-    while set.machine.next_deadline() == Some(Millis(set.now + 1)) {
+    while set.machine.next_deadline() == Some(Timestamp(set.now + 1)) {
         set.tick(1);
     }
     assert!(set.machine.page_ids().count() > 20);
@@ -333,7 +333,7 @@ fn snapshot_stays_small_however_long_the_backlog_of_many_queues_is() {
         set.machine.begin(
             Meta {
                 index,
-                now: Millis(set.now),
+                now: Timestamp(set.now),
             },
             &mut Vec::new(),
         );

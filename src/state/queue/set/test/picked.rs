@@ -47,7 +47,7 @@ fn publish_many(set: &mut TestSet, count: u64) -> Vec<Position> {
     let mut effects = Vec::new();
     let publish = |_| {
         (set.index, set.seq) = (set.index + 1, set.seq + 1);
-        let (index, now) = (set.index, Millis(set.now));
+        let (index, now) = (set.index, Timestamp(set.now));
         set.machine.begin(Meta { index, now }, &mut effects);
         let pipe = PipeId {
             node: NodeId(1),

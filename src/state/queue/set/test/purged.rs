@@ -40,7 +40,7 @@ fn purged_messages_never_return_and_their_entries_are_released() {
     set.settle(1, 1, 1, Outcome::Requeue { failed: false });
     set.run(Command::Rewind {
         queue: Q,
-        to: Rewind::Time(Millis(0)),
+        to: Rewind::Time(Timestamp(0)),
         dry_run: false,
     });
     assert_eq!(set.tick(1000), []);
@@ -51,7 +51,7 @@ fn purged_messages_never_return_and_their_entries_are_released() {
         outcome: Outcome::Delete,
         claim: Some(ReceiptClaim {
             position: received.first,
-            at: Millis(1000),
+            at: Timestamp(1000),
         }),
     });
     assert!(matches!(

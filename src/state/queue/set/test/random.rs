@@ -188,7 +188,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         Just(StreamStart::Last),
         Just(StreamStart::Next),
         (0..60u64).prop_map(StreamStart::Offset),
-        (990..1400u64).prop_map(|at| StreamStart::Time(Millis(at))),
+        (990..1400u64).prop_map(|at| StreamStart::Time(Timestamp(at))),
         (0..100u64).prop_map(|span| StreamStart::Ago(Millis(span))),
     ];
     let how = (
@@ -272,7 +272,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
                 Command::Pick { queue, holder, session, take: take > 0, positions: positions.collect() }
             }),
         6 => (queue(), 1..12u64, 2..70u64, 0..4u32, received_outcome()).prop_map(|(queue, no, index, slot, outcome)| {
-            let claim = ReceiptClaim { position: Position::new(index, slot), at: Millis(1200) };
+            let claim = ReceiptClaim { position: Position::new(index, slot), at: Timestamp(1200) };
             Command::SettleByReceipt { consumer: receiver_of(queue), no, outcome, claim: Some(claim) }
         }),
         2 => (queue(), config()).prop_map(|(queue, config)| Command::Create { queue, config: Box::new(config) }),
@@ -358,7 +358,7 @@ impl Driver {
         self.machine.begin(
             Meta {
                 index,
-                now: Millis(now),
+                now: Timestamp(now),
             },
             &mut self.effects,
         );

@@ -47,7 +47,7 @@ fn reader_gets_retained_then_new_messages_and_removes_none() {
     set.settle(1, 1, 4, Outcome::Ack);
     let before = set.machine.queue_stats(Q);
     let read = set.consume_as(2, 7, |c| {
-        (c.read_only, c.start) = (true, StreamStart::Time(Millis(1020)));
+        (c.read_only, c.start) = (true, StreamStart::Time(Timestamp(1020)));
     });
     assert_eq!(delivered_runs(&read), [(20, 0, 4), (30, 0, 3)]);
     assert_eq!(

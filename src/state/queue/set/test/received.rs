@@ -47,7 +47,7 @@ fn receive(set: &mut TestSet, options: ReceiveOptions) -> Vec<ReceivedRun> {
 fn settle_by_receipt(set: &mut TestSet, run: &ReceivedRun, at: u64, outcome: Outcome) -> Reply {
     let claim = ReceiptClaim {
         position: run.delivery.first,
-        at: Millis(at),
+        at: Timestamp(at),
     };
     reply(&set.run(Command::SettleByReceipt {
         consumer: run.delivery.consumer,
@@ -103,9 +103,9 @@ fn received_messages_stay_leased_when_a_connection_or_node_is_lost() {
     let again = receive(&mut set, options(9));
     let counts: u32 = again.iter().map(|run| run.delivery.count).sum();
     assert_eq!(counts, 5, "the unsettled and the undelivered messages");
-    assert_eq!((again[0].receives, again[0].first), (2, Millis(1000)));
+    assert_eq!((again[0].receives, again[0].first), (2, Timestamp(1000)));
     let last = again.last().unwrap();
-    assert_eq!((last.receives, last.first), (1, Millis(1100)));
+    assert_eq!((last.receives, last.first), (1, Timestamp(1100)));
 }
 
 #[test]
@@ -314,7 +314,7 @@ fn receipts_and_a_paged_backlog_with_a_removed_message_survive_transfers() {
             foreign.delivery.first_no,
             ReceiptClaim {
                 position: foreign.delivery.first,
-                at: Millis(1000),
+                at: Timestamp(1000),
             },
         );
         assert_eq!(

@@ -45,7 +45,7 @@ impl TestSet {
         self.machine.begin(
             Meta {
                 index: self.index,
-                now: Millis(self.now),
+                now: Timestamp(self.now),
             },
             &mut effects,
         );

@@ -58,12 +58,12 @@ fn consumer_starts_at_the_requested_position() {
         (StreamStart::Offset(4), Some(4)),
         (StreamStart::Offset(8), Some(8)),
         (StreamStart::Offset(9), None),
-        (StreamStart::Time(Millis(0)), Some(0)),
-        (StreamStart::Time(Millis(1000)), Some(0)),
-        (StreamStart::Time(Millis(1001)), Some(3)),
-        (StreamStart::Time(Millis(1010)), Some(3)),
-        (StreamStart::Time(Millis(1020)), Some(6)),
-        (StreamStart::Time(Millis(1021)), None),
+        (StreamStart::Time(Timestamp(0)), Some(0)),
+        (StreamStart::Time(Timestamp(1000)), Some(0)),
+        (StreamStart::Time(Timestamp(1001)), Some(3)),
+        (StreamStart::Time(Timestamp(1010)), Some(3)),
+        (StreamStart::Time(Timestamp(1020)), Some(6)),
+        (StreamStart::Time(Timestamp(1021)), None),
         (StreamStart::Ago(Millis(10)), Some(3)),
         (StreamStart::Ago(Millis(9)), Some(6)),
         (StreamStart::Ago(Millis(1 << 60)), Some(0)),
@@ -217,7 +217,7 @@ fn max_age_drops_old_messages_and_a_policy_applies_immediately() {
     set.publish(2);
     set.tick(500);
     set.publish(2);
-    assert_eq!(set.machine.next_deadline(), Some(Millis(2050)));
+    assert_eq!(set.machine.next_deadline(), Some(Timestamp(2050)));
     set.tick(549);
     assert_eq!(set.stored().0, 4);
     set.tick(1);
@@ -298,7 +298,7 @@ fn long_stream_is_paged_out_and_a_seek_reads_one_page() {
     let mut effects = Vec::new();
     // One message per entry and per ms, the worst case of an index. The first is entry 3 at 2000.
     for at in 0..RUNS {
-        let (index, now) = (at + 3, Millis(2000 + at));
+        let (index, now) = (at + 3, Timestamp(2000 + at));
         set.machine.begin(Meta { index, now }, &mut effects);
         let enqueue = Command::Enqueue(Enqueue {
             queue: Q,
@@ -322,7 +322,7 @@ fn long_stream_is_paged_out_and_a_seek_reads_one_page() {
     let middle = RUNS / 2;
     for (id, start) in [
         (1, StreamStart::Offset(middle)),
-        (2, StreamStart::Time(Millis(2000 + middle))),
+        (2, StreamStart::Time(Timestamp(2000 + middle))),
         (3, StreamStart::Ago(Millis(RUNS - middle))),
     ] {
         let before = reads.load(Ordering::Relaxed);

@@ -26,7 +26,7 @@ pub use self::object::{
 };
 pub use self::windows::FetchWindows;
 pub(crate) use self::windows::{Admission, MESSAGE_OVERHEAD_BYTES};
-use leveret_base::{Millis, Position, PositionRun, fields};
+use leveret_base::{Position, PositionRun, Timestamp, fields};
 
 /// An object, and the entries between which its ranges lie.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +54,7 @@ pub struct TierState {
     /// The tokens that this set's leaders may have written to the bucket, newest first.
     tokens: VecDeque<u64>,
     /// The time of the newest token.
-    pub renewed_at: Millis,
+    pub renewed_at: Timestamp,
     pub(crate) fingerprints: FingerprintRecord,
     /// The subdirectory of the set's uploads. The objects in the others are [inherited].
     pub(crate) owner: OwnerId,

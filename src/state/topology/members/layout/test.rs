@@ -4,7 +4,7 @@ use super::*;
 use crate::Topology;
 use crate::{Formation, MembersCommand, NodeState, TopologyCommand};
 use leveret_base::coding::Reader;
-use leveret_base::{ClusterLevel, Millis};
+use leveret_base::{ClusterLevel, Timestamp};
 use leveret_queue::Meta;
 
 /// Applies a command after encoding and decoding it, and replaces the topology with its own snapshot.
@@ -13,7 +13,7 @@ fn run(topology: &mut Topology, command: TopologyCommand) {
     command.encode(&mut bytes);
     let decoded = TopologyCommand::decode(&mut Reader::new(&bytes)).unwrap();
     assert_eq!(decoded, command);
-    let (index, now) = (1, Millis(1));
+    let (index, now) = (1, Timestamp(1));
     topology.apply(Meta { index, now }, decoded);
     let layout = topology.members().layout().clone();
     topology.restore(&topology.snapshot()).unwrap();

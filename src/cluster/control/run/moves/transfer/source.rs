@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::run::moves::Mover;
 use crate::run::rules::{MoveError, STEP_TIMEOUT};
-use leveret_base::{Millis, NodeId, PositionRun, QueueId, SetId};
+use leveret_base::{NodeId, PositionRun, QueueId, SetId, Timestamp};
 use leveret_queue::batch::TransferEntry;
 use leveret_queue::set::{ClockShift, CopyProgress, TransferPlan};
 use leveret_replication::peer::control::{
@@ -87,7 +87,7 @@ impl Mover {
     }
 
     /// Returns the time in a set that this node leads.
-    pub(super) fn clock_of(&self, set: SetId) -> Option<Millis> {
+    pub(super) fn clock_of(&self, set: SetId) -> Option<Timestamp> {
         self.cluster.options().hub.hosted(set)?.clock.now()
     }
 

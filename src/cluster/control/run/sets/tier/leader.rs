@@ -11,7 +11,7 @@ use super::note_problem;
 use crate::run::options::TierOptions;
 use crate::run::sets::Cluster;
 use leveret_api_types::tier::{RECALL_PARAMETER, SetTierStatus};
-use leveret_base::{Feature, Millis, NodeId, SetId};
+use leveret_base::{Feature, NodeId, SetId, Timestamp};
 use leveret_bucket::Bucket;
 use leveret_queue::batch;
 use leveret_queue::set::SetMachine;
@@ -179,7 +179,7 @@ impl TierLeader {
         Ok((home, bucket))
     }
 
-    pub fn now(&self) -> Result<Millis, TierError> {
+    pub fn now(&self) -> Result<Timestamp, TierError> {
         self.cluster
             .options()
             .hub

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::leader::{TierJob, TierLeader};
 use super::{CHECK_INTERVAL, TierService};
-use leveret_base::{Millis, Position, SetId};
+use leveret_base::{Millis, Position, SetId, Timestamp};
 use leveret_log::{BlockFileInfo, BlockIndex, Log, LogError};
 use leveret_queue::batch;
 use leveret_queue::set::tier::{ObjectId, ObjectPlace, ObjectReference, TierAction, TierObject};
@@ -19,7 +19,7 @@ use leveret_replication::tier::{TierError, on_blocking_thread};
 const CLEANER_DELAY: Duration = Duration::from_secs(60);
 
 /// Returns the time of a file's first message. Blocks.
-fn first_stamp(log: &Log, file: BlockFileInfo) -> Option<Millis> {
+fn first_stamp(log: &Log, file: BlockFileInfo) -> Option<Timestamp> {
     let mut reader = log.block_reader(file.first).ok()?;
     let first = reader.seek(Position(0)).ok()??.run.first;
     batch::stamp(&reader.run_at(first).ok()?.payload)
@@ -55,7 +55,7 @@ impl TierLeader {
         }
         let before = self
             .now()?
-            .since(Millis(self.options().after.as_millis() as u64));
+            .minus(Millis(self.options().after.as_millis() as u64));
         on_blocking_thread(move || {
             files.truncate(files.partition_point(|file| first_stamp(&log, *file) <= Some(before)));
             Ok(files)

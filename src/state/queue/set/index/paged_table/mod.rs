@@ -17,8 +17,8 @@ use super::keys::KeyRecord;
 use super::packed_map::{Keyed, PackedMap};
 use super::page_access::PageContext;
 use super::pages::PageRef;
-use leveret_base::Millis;
 use leveret_base::coding::{CodecError, Reader, Stored};
+use leveret_base::{Millis, Timestamp};
 
 /// Only this many pages of a table have a filter, which takes up to 5 KiB.
 const FILTERS_MAX: usize = 8192;
@@ -32,7 +32,7 @@ pub(crate) trait TableRecord: Stored + Copy {
     fn id(&self) -> Self::Id;
     /// Returns the part of an ID that a page's filter holds.
     fn filter_key(id: Self::Id) -> u32;
-    fn due(&self) -> Millis;
+    fn due(&self) -> Timestamp;
     /// Returns the index of the log entry to which it refers, or 0.
     fn log_index(&self) -> u64;
 }
@@ -88,7 +88,7 @@ struct TablePage<Id> {
     first: Id,
     page: PageRef,
     /// The records that are due before this have been removed.
-    purged_before: Millis,
+    purged_before: Timestamp,
     /// This is not replicated state.
     filter: OnceLock<KeyFilter>,
 }
@@ -352,7 +352,7 @@ impl<R: TableRecord> PagedTable<R> {
     }
 
     /// Removes all records that are neither `kept` nor due after `now`. It reads only the pages of the kept ones.
-    pub fn remove_due(&mut self, mut kept: Vec<R::Id>, now: Millis, store: &mut PageContext) {
+    pub fn remove_due(&mut self, mut kept: Vec<R::Id>, now: Timestamp, store: &mut PageContext) {
         kept.sort_unstable();
         let kept: Vec<_> = kept
             .into_iter()
@@ -426,7 +426,7 @@ impl<R: TableRecord> PagedTable<R> {
         let mut pages = Vec::from_iter(records.chunks(size).map(|records| TablePage {
             first: records[0].id(),
             page: write_page(records, store),
-            purged_before: Millis(0),
+            purged_before: Timestamp(0),
             filter: filter_of(records).into(),
         }));
         pages

@@ -4,15 +4,15 @@ use super::{PagedTable, TableRecord};
 use crate::set::index::page_access::PageContext;
 use crate::set::index::pages::PageRef;
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, fields};
+use leveret_base::{Timestamp, fields};
 
 /// An entry of a [`TimedTable`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TimedEntry {
-    pub due: Millis,
+    pub due: Timestamp,
     pub name: u128,
     /// A number and a time for the owner of the table.
-    pub value: (u64, Millis),
+    pub value: (u64, Timestamp),
 }
 
 /// An entry in one of the two orders. Both hold all of it, so removing the first entry needs no search by name.
@@ -32,12 +32,16 @@ impl<const BY_DUE_TIME: bool> Stored for OrderedEntry<BY_DUE_TIME> {
 }
 
 impl<const BY_DUE_TIME: bool> TableRecord for OrderedEntry<BY_DUE_TIME> {
-    type Id = (Millis, u128);
+    type Id = (Timestamp, u128);
     const KIND: u8 = if BY_DUE_TIME { 2 } else { 1 };
 
     fn id(&self) -> Self::Id {
         (
-            if BY_DUE_TIME { self.0.due } else { Millis(0) },
+            if BY_DUE_TIME {
+                self.0.due
+            } else {
+                Timestamp(0)
+            },
             self.0.name,
         )
     }
@@ -46,7 +50,7 @@ impl<const BY_DUE_TIME: bool> TableRecord for OrderedEntry<BY_DUE_TIME> {
         name as u32
     }
 
-    fn due(&self) -> Millis {
+    fn due(&self) -> Timestamp {
         self.0.due
     }
 
@@ -83,7 +87,7 @@ impl TimedTable {
     }
 
     pub fn find(&self, name: u128, store: &mut PageContext) -> Option<TimedEntry> {
-        Some(self.by_name.record((Millis(0), name), store)?.0)
+        Some(self.by_name.record((Timestamp(0), name), store)?.0)
     }
 
     /// Adds an entry whose name is not in the table.
@@ -100,7 +104,7 @@ impl TimedTable {
             return self.clear(store);
         }
         self.len -= 1;
-        self.by_name.remove((Millis(0), entry.name), store);
+        self.by_name.remove((Timestamp(0), entry.name), store);
         self.by_due_time.remove((entry.due, entry.name), store);
         if self.first == Some(entry) {
             self.first = self
@@ -181,7 +185,7 @@ mod test {
                         table = Stored::get(&mut Reader::new(&snapshot)).unwrap();
                     }
                     _ => {
-                        let entry = TimedEntry { name, due: Millis(due), value: (step, Millis(0)) };
+                        let entry = TimedEntry { name, due: Timestamp(due), value: (step, Timestamp(0)) };
                         if let Some(old) = map.insert(name, entry) {
                             table.remove(old, store);
                         }

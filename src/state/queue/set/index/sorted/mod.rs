@@ -19,16 +19,16 @@ use super::page_access::PageContext;
 use super::pages::{LostPages, PageRef, Run};
 use super::piece::Piece;
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, Position, fields};
+use leveret_base::{Position, Timestamp, fields};
 
 /// The due time of a returned message.
-pub(crate) const AT_ONCE: Millis = Millis(0);
+pub(crate) const AT_ONCE: Timestamp = Timestamp(0);
 
 /// A taken run needs the memory of this many encoded ones.
 const TAKEN_RUN_WEIGHT: usize = 3;
 
-pub(crate) type DueKey = (Millis, Position);
-pub(crate) type DuePiece = (Millis, Piece);
+pub(crate) type DueKey = (Timestamp, Position);
+pub(crate) type DuePiece = (Timestamp, Piece);
 
 impl Keyed for DuePiece {
     type Key = DueKey;
@@ -137,7 +137,7 @@ fn put_details((due, piece): &DuePiece, out: &mut Vec<u8>) {
 }
 
 pub(crate) fn get_details(run: Run, from: &mut Reader<'_>) -> Result<DuePiece, CodecError> {
-    Ok((Millis::get(from)?, Piece::get_state(run, from)?))
+    Ok((Timestamp::get(from)?, Piece::get_state(run, from)?))
 }
 
 /// Decodes what follows the runs of any page, and encodes it again.
@@ -208,7 +208,12 @@ impl SortedRuns {
     }
 
     /// Returns up to `max` runs that are due at or after `due`. No two runs may have the same due time.
-    pub fn starting_at(&self, due: Millis, max: usize, store: &mut PageContext) -> Vec<DuePiece> {
+    pub fn starting_at(
+        &self,
+        due: Timestamp,
+        max: usize,
+        store: &mut PageContext,
+    ) -> Vec<DuePiece> {
         let key = (due, Position(u64::MAX));
         let covering = self
             .later
@@ -266,14 +271,14 @@ impl SortedRuns {
             .in_memory
     }
 
-    pub fn insert(&mut self, due: Millis, piece: Piece, store: &mut PageContext) {
+    pub fn insert(&mut self, due: Timestamp, piece: Piece, store: &mut PageContext) {
         store.growth += 1;
         self.messages += u64::from(piece.run.count);
         self.memory_at((due, piece.run.first)).insert((due, piece));
     }
 
     /// Like [`Self::insert`], but joins the run with its neighbours in memory if they continue each other.
-    pub fn insert_joined(&mut self, due: Millis, mut piece: Piece, store: &mut PageContext) {
+    pub fn insert_joined(&mut self, due: Timestamp, mut piece: Piece, store: &mut PageContext) {
         store.growth += 1;
         self.messages += u64::from(piece.run.count);
         let runs = self.memory_at((due, piece.run.first));
@@ -310,7 +315,12 @@ impl SortedRuns {
     }
 
     /// Removes the message at position `at` that is due at `due`.
-    pub fn remove(&mut self, due: Millis, at: Position, store: &mut PageContext) -> Option<Piece> {
+    pub fn remove(
+        &mut self,
+        due: Timestamp,
+        at: Position,
+        store: &mut PageContext,
+    ) -> Option<Piece> {
         self.remove_run((due, at), 1, store)
     }
 
@@ -361,7 +371,7 @@ impl SortedRuns {
     }
 
     /// Removes the message that is due at `due`. No other may have that due time.
-    pub fn remove_due(&mut self, due: Millis, store: &mut PageContext) -> Option<Piece> {
+    pub fn remove_due(&mut self, due: Timestamp, store: &mut PageContext) -> Option<Piece> {
         let key = (due, Position(u64::MAX));
         let find = |all: &mut Self| {
             all.memory_at(key)

@@ -40,7 +40,7 @@ fn a_million_runs_take_less_than_30_mb_whatever_their_delays() {
         let mut map = PackedMap::default();
         map.extend((0..1_000_000).map(|at| {
             (
-                Millis(1_800_000_000_000 + at / 100 + delay(at)),
+                Timestamp(1_800_000_000_000 + at / 100 + delay(at)),
                 piece(at, 0, 1),
             )
         }));
@@ -71,7 +71,7 @@ proptest! {
     fn packed_map_behaves_like_a_map(steps in prop::collection::vec((0..4u64, 0..200u64, any::<u32>(), 0..4u8), 0..1500)) {
         let (mut packed, mut map) = (PackedMap::default(), BTreeMap::new());
         for (due, index, failed, action) in steps {
-            let run = (Millis(due), Piece { failed, ..piece(index, 0, 1) });
+            let run = (Timestamp(due), Piece { failed, ..piece(index, 0, 1) });
             let key = run.key();
             prop_assert_eq!(packed.at_or_before(key), map.range(..=key).next_back().map(|(_, run)| *run));
             if index % 50 == 0 {
@@ -97,7 +97,7 @@ proptest! {
         let mut access = PageAccess::new(Box::new(pages.clone()));
         let (store, mut runs, mut map) = (access.get_mut(), SortedRuns::default(), BTreeMap::new());
         for (action, due, index, slot, count) in steps {
-            let (due, mut new) = (Millis(due), piece(index, slot, count));
+            let (due, mut new) = (Timestamp(due), piece(index, slot, count));
             (new.acquired, new.history_offset) = (index as u32, index % 2 * u64::from(slot + 1));
             match action {
                 0 => {

@@ -10,6 +10,7 @@ use crate::set::index::{
     decode_page,
 };
 use crate::set::machine::SetMachine;
+use crate::set::model::OldRule;
 use crate::set::queue::QueueContext;
 use crate::set::tier::ObjectReference;
 use leveret_base::coding::{CodecError, Reader, Stored};
@@ -132,6 +133,8 @@ impl Arrival {
         context: &mut QueueContext,
     ) -> Result<(), CodecError> {
         self.progress.next_index = step.next_index;
+        self.relocation.shifts_long_durations =
+            context.rules.include(OldRule::LongDurationsAreShifted);
         self.relocation
             .entries
             .extend(step.layout.map(|layout| (layout, index)));

@@ -64,6 +64,8 @@ pub(crate) enum OldRule {
     FreeSlotGoesToNextInTurn,
     /// An exchange's full cache drops the key that expires first.
     FullCacheDropsFirstToExpire,
+    /// A transfer takes a duration of over 31 years for a time, and shifts it to the clock of the target.
+    LongDurationsAreShifted,
 }
 
 impl OldRule {
@@ -94,9 +96,9 @@ impl OldRule {
             | Self::NoDeliveryLimits
             | Self::StreamsCountOnlyBodies
             | Self::DeclarationRevivesDeletedQueue => ClusterLevel::SEVENTH,
-            Self::FreeSlotGoesToNextInTurn | Self::FullCacheDropsFirstToExpire => {
-                ClusterLevel::EIGHTH
-            }
+            Self::FreeSlotGoesToNextInTurn
+            | Self::FullCacheDropsFirstToExpire
+            | Self::LongDurationsAreShifted => ClusterLevel::EIGHTH,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use leveret_base::{Millis, PipeId, SessionId, fields};
+use leveret_base::{Millis, PipeId, SessionId, Timestamp, fields};
 
 /// The number of earlier owners whose leases a new owner ends.
 const EARLIER_OWNERS_MAX: usize = 3;
@@ -56,7 +56,7 @@ pub struct MqttSessionRecord {
     /// How long the session outlives its connection. `None` is for ever.
     pub expiry: Option<Millis>,
     /// The time at which the last owner left.
-    pub offline_since: Millis,
+    pub offline_since: Timestamp,
     /// The will that is neither due nor discarded.
     pub will: Option<Box<MqttWill>>,
     /// The packet identifiers in flight at QoS 2, as the owner encodes them.
@@ -67,7 +67,7 @@ pub struct MqttSessionRecord {
 
 impl MqttSessionRecord {
     /// Takes the session from its owner, and returns that owner.
-    pub fn release(&mut self, now: Millis) -> Option<SessionId> {
+    pub fn release(&mut self, now: Timestamp) -> Option<SessionId> {
         let (owner, _) = self.owner.take()?;
         self.offline_since = now;
         self.earlier_owners.truncate(EARLIER_OWNERS_MAX - 1);
@@ -83,18 +83,17 @@ impl MqttSessionRecord {
 
     /// Returns the time at which a session without an owner ends, if it ever does.
     #[must_use]
-    pub fn ends_at(&self) -> Option<Millis> {
-        self.expiry
-            .map(|expiry| Millis(self.offline_since.0.saturating_add(expiry.0)))
+    pub fn ends_at(&self) -> Option<Timestamp> {
+        self.expiry.map(|expiry| self.offline_since.plus(expiry))
     }
 
     /// Returns the next time at which the will is due or the session ends.
     #[must_use]
-    pub fn deadline(&self) -> Option<Millis> {
+    pub fn deadline(&self) -> Option<Timestamp> {
         let will = self
             .will
             .as_ref()
-            .map(|will| Millis(self.offline_since.0.saturating_add(will.delay.0)));
+            .map(|will| self.offline_since.plus(will.delay));
         will.into_iter()
             .chain(self.ends_at())
             .min()

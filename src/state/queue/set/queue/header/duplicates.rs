@@ -10,7 +10,7 @@ use crate::set::model::{
     WindowEntry,
 };
 use crate::set::queue::context::QueueContext;
-use leveret_base::Millis;
+use leveret_base::{Millis, Timestamp};
 
 impl QueueHeader {
     pub fn deduplication(&self) -> Option<&DeduplicationWindow> {
@@ -50,14 +50,14 @@ impl QueueHeader {
         );
     }
 
-    pub fn export_keys(&self, from: KeyCursor, now: Millis) -> ExportedKeys {
+    pub fn export_keys(&self, from: KeyCursor, now: Timestamp) -> ExportedKeys {
         let window = self.deduplication().zip(self.config.deduplication);
         window.map_or_else(ExportedKeys::default, |(keys, span)| {
-            keys.export_from(from.max((now.since(span), 0)), now)
+            keys.export_from(from.max((now.minus(span), 0)), now)
         })
     }
 
-    pub fn import_keys(&mut self, keys: &[u8], is_partial: bool, now: Millis) {
+    pub fn import_keys(&mut self, keys: &[u8], is_partial: bool, now: Timestamp) {
         if let Some(span) = self.config.deduplication {
             let window = self.deduplication.get_or_insert_default();
             window.import_all(keys, is_partial, span, now);
@@ -67,7 +67,7 @@ impl QueueHeader {
         }
     }
 
-    pub fn import_window(&mut self, entries: &[WindowEntry], now: Millis) {
+    pub fn import_window(&mut self, entries: &[WindowEntry], now: Timestamp) {
         if self.config.deduplication.is_some() {
             let window = self.deduplication.get_or_insert_default();
             entries.iter().for_each(|entry| window.import(entry, now));

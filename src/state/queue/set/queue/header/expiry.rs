@@ -4,7 +4,7 @@ use super::QueueHeader;
 use super::timers::QueueTimer;
 use crate::set::queue::context::QueueContext;
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, PipeId};
+use leveret_base::{Millis, PipeId, Timestamp};
 
 /// A queue that stays after its `x-expires` has passed is checked again at this interval.
 const EXPIRY_RETRY: Millis = Millis(1_000);
@@ -54,7 +54,7 @@ impl QueueHeader {
         }
     }
 
-    fn expires_at(&self) -> Option<Millis> {
+    fn expires_at(&self) -> Option<Timestamp> {
         let expires = self.config.expires?;
         self.subscribers
             .attached()
@@ -71,7 +71,7 @@ impl QueueHeader {
     }
 
     /// Arms the `x-expires` timer again after it has fired for the time `at`. Returns whether the queue was unused until then.
-    pub fn on_expiry_timer(&mut self, at: Millis, context: &mut QueueContext) -> bool {
+    pub fn on_expiry_timer(&mut self, at: Timestamp, context: &mut QueueContext) -> bool {
         self.timers.fired(QueueTimer::QueueExpiry);
         let Some(due) = self.expires_at() else {
             return false;
@@ -85,7 +85,7 @@ impl QueueHeader {
         due <= at
     }
 
-    pub fn has_expired(&self, now: Millis) -> bool {
+    pub fn has_expired(&self, now: Timestamp) -> bool {
         self.expires_at().is_some_and(|at| at <= now)
     }
 }

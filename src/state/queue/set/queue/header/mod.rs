@@ -24,7 +24,7 @@ use super::message_count::MessageCount;
 use crate::set::deduplication::{DeduplicationWindow, ExchangeCaches};
 use crate::set::index::{LostPages, Piece};
 use crate::set::model::{Enqueue, OldRule, QueueConfig, QueueCounters, QueueStats, Rules};
-use leveret_base::{ConsumerId, Millis, QueueId};
+use leveret_base::{ConsumerId, QueueId, Timestamp};
 
 /// The part of a queue's replicated state that does not depend on its kind.
 pub(crate) struct QueueHeader {
@@ -39,7 +39,7 @@ pub(crate) struct QueueHeader {
     /// The leased messages. The leases themselves belong to their consumers.
     pub(super) unsettled: MessageCount,
     pub(super) overhead: RecentOverhead,
-    pub(super) last_used: Millis,
+    pub(super) last_used: Timestamp,
     /// Set if its last use was the departure of its last consumer.
     pub(super) abandonment: Option<Abandonment>,
     /// Whether it has lost messages in a [rescue](crate::set::machine::rescue) whose replay is not over.
@@ -51,7 +51,7 @@ pub(crate) struct QueueHeader {
 }
 
 impl QueueHeader {
-    pub fn new(id: QueueId, config: Arc<QueueConfig>, now: Millis) -> Self {
+    pub fn new(id: QueueId, config: Arc<QueueConfig>, now: Timestamp) -> Self {
         Self {
             id,
             config,
@@ -129,7 +129,7 @@ impl QueueHeader {
     }
 
     /// Makes sure that the timer fires at `at` or before.
-    pub fn arm(&mut self, timer: QueueTimer, at: Millis, context: &mut QueueContext) {
+    pub fn arm(&mut self, timer: QueueTimer, at: Timestamp, context: &mut QueueContext) {
         self.timers.arm(&mut context.deadlines, self.id, timer, at);
     }
 

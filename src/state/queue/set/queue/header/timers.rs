@@ -3,7 +3,7 @@
 //! Invariant: that list has an entry for a queue's timer exactly while the timer is armed here.
 
 use crate::set::index::{Deadlines, Timer};
-use leveret_base::{Millis, QueueId, fields};
+use leveret_base::{Millis, QueueId, Timestamp, fields};
 
 /// How long a message may outlive its maximum age, so that retention on a busy queue does not run for every message.
 pub(crate) fn retention_slack(age: Millis) -> Millis {
@@ -48,11 +48,11 @@ impl QueueTimer {
 /// The time of each armed timer. A snapshot stores the last two in later sections.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct QueueTimers {
-    message_expiry: Option<Millis>,
-    delayed: Option<Millis>,
-    queue_expiry: Option<Millis>,
-    retention: Option<Millis>,
-    limits: Option<Millis>,
+    message_expiry: Option<Timestamp>,
+    delayed: Option<Timestamp>,
+    queue_expiry: Option<Timestamp>,
+    retention: Option<Timestamp>,
+    limits: Option<Timestamp>,
 }
 
 fields!(
@@ -64,7 +64,7 @@ fields!(
 );
 
 impl QueueTimers {
-    fn slot(&mut self, timer: QueueTimer) -> &mut Option<Millis> {
+    fn slot(&mut self, timer: QueueTimer) -> &mut Option<Timestamp> {
         match timer {
             QueueTimer::MessageExpiry => &mut self.message_expiry,
             QueueTimer::Limits => &mut self.limits,
@@ -74,7 +74,7 @@ impl QueueTimers {
         }
     }
 
-    pub fn due(mut self, timer: QueueTimer) -> Option<Millis> {
+    pub fn due(mut self, timer: QueueTimer) -> Option<Timestamp> {
         *self.slot(timer)
     }
 
@@ -84,7 +84,7 @@ impl QueueTimers {
         deadlines: &mut Deadlines,
         queue: QueueId,
         timer: QueueTimer,
-        at: Millis,
+        at: Timestamp,
     ) {
         deadlines.arm(self.slot(timer), at, timer.of(queue));
     }
@@ -100,12 +100,12 @@ impl QueueTimers {
         *self.slot(timer) = None;
     }
 
-    pub fn restore(&mut self, timer: QueueTimer, at: Option<Millis>) {
+    pub fn restore(&mut self, timer: QueueTimer, at: Option<Timestamp>) {
         *self.slot(timer) = at;
     }
 
     /// Returns the queue's entries in the list of deadlines.
-    pub fn deadlines(self, queue: QueueId) -> impl Iterator<Item = (Millis, Timer)> {
+    pub fn deadlines(self, queue: QueueId) -> impl Iterator<Item = (Timestamp, Timer)> {
         QueueTimer::ALL
             .into_iter()
             .filter_map(move |timer| Some((self.due(timer)?, timer.of(queue))))
@@ -121,16 +121,16 @@ mod test {
         let (mut timers, mut deadlines, queue) =
             (QueueTimers::default(), Deadlines::default(), QueueId(1));
         for at in [20, 10, 30] {
-            timers.arm(&mut deadlines, queue, QueueTimer::Delayed, Millis(at));
+            timers.arm(&mut deadlines, queue, QueueTimer::Delayed, Timestamp(at));
         }
-        timers.arm(&mut deadlines, queue, QueueTimer::Retention, Millis(5));
+        timers.arm(&mut deadlines, queue, QueueTimer::Retention, Timestamp(5));
         let mut restored = Deadlines::default();
         restored.extend(timers.deadlines(queue));
         assert_eq!(restored, deadlines);
         timers.disarm(&mut deadlines, queue, QueueTimer::Retention);
         assert_eq!(
-            deadlines.take_due(Millis(30)),
-            Some((Millis(10), Timer::Delayed(queue)))
+            deadlines.take_due(Timestamp(30)),
+            Some((Timestamp(10), Timer::Delayed(queue)))
         );
         assert_eq!(deadlines.earliest(), None);
     }

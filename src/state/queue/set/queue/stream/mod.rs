@@ -17,7 +17,7 @@ use super::header::timers::{QueueTimer, retention_slack};
 use super::message_count::MessageCount;
 use crate::set::index::{LostPages, NEVER, PageRef, Piece, Run, StreamIndex};
 use crate::set::model::{Delivery, Effects, Enqueue, QueueStats, StreamRules};
-use leveret_base::{ConsumerId, Millis, limits};
+use leveret_base::{ConsumerId, Millis, Timestamp, limits};
 
 /// A queue whose messages stay until its retention removes them.
 pub(crate) struct StreamQueue {
@@ -111,7 +111,7 @@ impl StreamQueue {
     }
 
     /// Appends up to `budget` delayed runs that were due at or before `at`.
-    pub fn release_due(&mut self, at: Millis, budget: &mut usize, context: &mut QueueContext) {
+    pub fn release_due(&mut self, at: Timestamp, budget: &mut usize, context: &mut QueueContext) {
         while let Some(piece) = self.delayed.take_due(at, budget, context.store.get_mut()) {
             self.append(&piece, context);
         }
@@ -219,11 +219,11 @@ impl StreamQueue {
     }
 
     /// Drops the messages older than `x-max-age`, once the oldest exceeds it by more than the slack.
-    pub fn drop_aged(&mut self, at: Millis, budget: &mut usize, context: &mut QueueContext) {
+    pub fn drop_aged(&mut self, at: Timestamp, budget: &mut usize, context: &mut QueueContext) {
         let Some(age) = self.rules().max_age else {
             return;
         };
-        let has_aged = |index: &StreamIndex, extra: Millis, by: Millis| {
+        let has_aged = |index: &StreamIndex, extra: Millis, by: Timestamp| {
             index
                 .since()
                 .is_some_and(|since| since.plus(age).plus(extra) <= by)

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use crate::set::model::{Reply, TrackingAction};
 use crate::set::queue::context::QueueContext;
-use leveret_base::{ConsumerId, Millis, SourceSequence, fields};
+use leveret_base::{ConsumerId, SourceSequence, Timestamp, fields};
 
 /// The most offsets, publishers and groups of one stream. Beyond it, the least recently used offset or publisher is forgotten.
 pub(crate) const NAMES_MAX: usize = 10_000;
@@ -38,7 +38,7 @@ pub(crate) struct PublisherSequence {
     pub last: Option<(u64, u16)>,
     /// The highest ID whose messages are all stored.
     pub complete: Option<u64>,
-    pub used_at: Millis,
+    pub used_at: Timestamp,
 }
 
 #[derive(Default)]
@@ -84,12 +84,16 @@ impl ConsumerGroup {
 #[derive(Default)]
 pub(crate) struct StreamTracking {
     /// Each offset, and the time at which it was stored.
-    pub offsets: BTreeMap<String, (u64, Millis)>,
+    pub offsets: BTreeMap<String, (u64, Timestamp)>,
     pub publishers: BTreeMap<u64, PublisherSequence>,
     pub groups: BTreeMap<String, ConsumerGroup>,
 }
 
-fn make_room<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, key: &K, used_at: impl Fn(&V) -> Millis) {
+fn make_room<K: Ord + Clone, V>(
+    map: &mut BTreeMap<K, V>,
+    key: &K,
+    used_at: impl Fn(&V) -> Timestamp,
+) {
     if map.len() >= NAMES_MAX && !map.contains_key(key) {
         let oldest = map
             .iter()
@@ -100,7 +104,7 @@ fn make_room<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, key: &K, used_at: impl
 }
 
 impl StreamTracking {
-    fn publisher(&mut self, hash: u64, now: Millis) -> &mut PublisherSequence {
+    fn publisher(&mut self, hash: u64, now: Timestamp) -> &mut PublisherSequence {
         make_room(&mut self.publishers, &hash, |publisher| publisher.used_at);
         let publisher = self.publishers.entry(hash).or_default();
         publisher.used_at = now;
@@ -184,7 +188,7 @@ fn publisher_of(sequence: SourceSequence) -> (u64, u16) {
 
 impl StreamTracking {
     /// Returns whether the stream has stored this message of a named publisher.
-    pub fn has_stored(&mut self, sequence: SourceSequence, now: Millis) -> bool {
+    pub fn has_stored(&mut self, sequence: SourceSequence, now: Timestamp) -> bool {
         let (hash, remaining) = publisher_of(sequence);
         let last = self.publisher(hash, now).last;
         last.is_some_and(|(id, to_come)| {
@@ -192,7 +196,7 @@ impl StreamTracking {
         })
     }
 
-    pub fn record_stored(&mut self, sequence: SourceSequence, now: Millis) {
+    pub fn record_stored(&mut self, sequence: SourceSequence, now: Timestamp) {
         let (hash, remaining) = publisher_of(sequence);
         let publisher = self.publisher(hash, now);
         publisher.last = Some((sequence.number, remaining));

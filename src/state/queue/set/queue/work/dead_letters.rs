@@ -10,7 +10,7 @@ use crate::set::model::DeadLetter;
 use crate::set::model::DeathReason;
 use crate::set::queue::context::QueueContext;
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, Position, QueueId};
+use leveret_base::{Position, QueueId, Timestamp};
 
 /// The most acceptances that one queue remembers. Beyond this, a new leader sends a dead letter to all its targets again.
 const ACCEPTANCES_MAX: usize = 65_536;
@@ -38,7 +38,12 @@ impl Default for DeadLetters {
     }
 }
 
-fn piece_of(first: Position, reason: DeathReason, size: u32, expires_at: Millis) -> Piece {
+/// Dead letters are sorted by their IDs, which take the place of due times. No ID is so high that a transfer would shift it.
+fn key_of(id: u64) -> Timestamp {
+    Timestamp(id)
+}
+
+fn piece_of(first: Position, reason: DeathReason, size: u32, expires_at: Timestamp) -> Piece {
     let run = Run {
         first,
         count: 1,
@@ -76,7 +81,7 @@ impl Stored for DeadLetters {
         let (mut runs, count) = (Vec::new(), from.varint()?);
         for _ in 0..count {
             let (id, (position, reason, size)) = Stored::get(from)?;
-            runs.push((Millis(id), piece_of(position, reason, size, Millis(0))));
+            runs.push((key_of(id), piece_of(position, reason, size, Timestamp(0))));
         }
         let (bytes, next_id) = Stored::get(from)?;
         Ok(Self {
@@ -118,12 +123,12 @@ impl DeadLetters {
         position: Position,
         reason: DeathReason,
         size: u32,
-        expired_at: Millis,
+        expired_at: Timestamp,
         store: &mut PageContext,
     ) -> u64 {
         let id = self.next_id;
         self.runs.insert(
-            Millis(id),
+            key_of(id),
             piece_of(position, reason, size, expired_at),
             store,
         );
@@ -149,7 +154,7 @@ impl DeadLetters {
     }
 
     pub(crate) fn remove(&mut self, id: u64, context: &mut QueueContext) {
-        if let Some(piece) = self.runs.remove_due(Millis(id), context.store.get_mut()) {
+        if let Some(piece) = self.runs.remove_due(key_of(id), context.store.get_mut()) {
             self.count -= 1;
             self.bytes -= piece.run.bytes();
             context.release_entries(&piece);
@@ -165,7 +170,7 @@ impl DeadLetters {
 
     /// Notes that a target has stored a pending dead letter.
     pub fn accept(&mut self, id: u64, target: QueueId, store: &mut PageContext) {
-        let next = self.runs.starting_at(Millis(id), 1, store);
+        let next = self.runs.starting_at(key_of(id), 1, store);
         if next.first().is_some_and(|(pending, _)| pending.0 == id)
             && self.accepted.len() < ACCEPTANCES_MAX
         {
@@ -192,8 +197,8 @@ impl DeadLetters {
     }
 
     pub(crate) fn get_seventh(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        let times = self.runs.front().iter().map(|_| Millis::get(from));
-        let times: Vec<Millis> = times.collect::<Result<_, _>>()?;
+        let times = self.runs.front().iter().map(|_| Timestamp::get(from));
+        let times: Vec<Timestamp> = times.collect::<Result<_, _>>()?;
         self.set_expiry_times(times);
         self.count = Stored::get(from)?;
         self.accepted = Stored::get(from)?;
@@ -201,7 +206,7 @@ impl DeadLetters {
     }
 
     /// Replaces the expiry times of dead letters that have not been paged.
-    pub(crate) fn set_expiry_times(&mut self, times: impl IntoIterator<Item = Millis>) {
+    pub(crate) fn set_expiry_times(&mut self, times: impl IntoIterator<Item = Timestamp>) {
         let runs = self
             .runs
             .front()

@@ -8,7 +8,7 @@ use crate::set::model::{
     DeathReason, Effect, Effects, Enqueue, MessageKey, OldRule, Overflow, Refusal, Source,
 };
 use crate::set::queue::context::QueueContext;
-use leveret_base::Millis;
+use leveret_base::{Millis, Timestamp};
 
 impl WorkQueue {
     /// Adds a run, without its first `skip` messages.
@@ -105,7 +105,7 @@ impl WorkQueue {
 fn admit_drop_head(
     queue: &mut WorkQueue,
     mut piece: Piece,
-    due: Option<Millis>,
+    due: Option<Timestamp>,
     ttl: Option<Millis>,
     context: &mut QueueContext,
     effects: &mut Effects,
@@ -127,7 +127,7 @@ fn admit_drop_head(
 fn admit(
     queue: &mut WorkQueue,
     mut piece: Piece,
-    due: Option<Millis>,
+    due: Option<Timestamp>,
     ttl: Option<Millis>,
     context: &mut QueueContext,
     effects: &mut Effects,

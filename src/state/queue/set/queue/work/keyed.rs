@@ -7,7 +7,7 @@ use crate::set::model::{
     Source,
 };
 use crate::set::queue::context::QueueContext;
-use leveret_base::{Millis, Position, limits};
+use leveret_base::{Millis, Position, Timestamp, limits};
 
 impl WorkQueue {
     /// Adds one message with a key, unless the queue keeps an earlier one instead.
@@ -69,7 +69,7 @@ impl WorkQueue {
 
     fn restore_waiting(
         &mut self,
-        waiting: Vec<(Piece, Option<Millis>)>,
+        waiting: Vec<(Piece, Option<Timestamp>)>,
         context: &mut QueueContext,
     ) {
         for (piece, due) in waiting {
@@ -153,7 +153,7 @@ impl WorkQueue {
         &mut self,
         records: &[KeyRecord],
         context: &mut QueueContext,
-    ) -> Vec<(Piece, Option<Millis>)> {
+    ) -> Vec<(Piece, Option<Timestamp>)> {
         let take =
             |record: &KeyRecord| match self.take_delayed(record.due, record.position, context) {
                 Some(piece) => Some((piece, Some(record.due))),
@@ -171,7 +171,7 @@ impl WorkQueue {
 
     /// Records the new place of a message that may have a key.
     #[inline]
-    pub(super) fn update_key(&mut self, piece: &Piece, due: Millis, store: &mut PageContext) {
+    pub(super) fn update_key(&mut self, piece: &Piece, due: Timestamp, store: &mut PageContext) {
         if let Some(keys) = self.keys.as_mut().filter(|_| piece.run.key != 0) {
             keys.update(piece, due, store);
         }

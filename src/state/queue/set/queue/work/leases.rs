@@ -5,7 +5,7 @@ use crate::set::index::Piece;
 use crate::set::model::{DeadLetter, DeathReason, Delivery, Effect, Effects, OldRule, SendState};
 use crate::set::queue::context::QueueContext;
 use crate::set::queue::header::holders::{Recipient, push_delivery};
-use leveret_base::{ConsumerId, Millis};
+use leveret_base::{ConsumerId, Millis, Timestamp};
 
 impl WorkQueue {
     /// Leases a run that has left the index, and sends it to the consumer.
@@ -100,7 +100,7 @@ impl WorkQueue {
         }
         let expired_at = match reason {
             DeathReason::Expired => piece.run.expires_at.min(context.now),
-            _ => Millis(0),
+            _ => Timestamp(0),
         };
         for slot in 0..piece.run.count {
             let position = piece.run.first.plus(slot);

@@ -7,7 +7,7 @@ use crate::set::index::Piece;
 use crate::set::model::{DeliveryLimits, ReachedLimit, TokenBucket};
 use crate::set::queue::context::QueueContext;
 use crate::set::queue::header::timers::QueueTimer;
-use leveret_base::{ConsumerId, Millis, fields};
+use leveret_base::{ConsumerId, Timestamp, fields};
 
 /// The state of a queue that has any limit.
 #[derive(Default)]
@@ -16,9 +16,9 @@ pub(crate) struct QueueLimiter {
     /// The number of messages that wait for a retry, if they count as leased.
     retries: u64,
     /// The time of the last lease, unless one has ended since. This and the next field are not replicated state.
-    leased_at: Option<Millis>,
+    leased_at: Option<Timestamp>,
     /// The same for each group, while groups have a limit on leases.
-    group_leased_at: BTreeMap<u32, Millis>,
+    group_leased_at: BTreeMap<u32, Timestamp>,
 }
 
 fields!(QueueLimiter { bucket, retries } + { leased_at, group_leased_at });
@@ -58,7 +58,7 @@ impl WorkQueue {
 
     /// Counts a new lease towards the limits.
     #[inline]
-    pub(super) fn occupy_slots(&mut self, id: ConsumerId, piece: &Piece, now: Millis) {
+    pub(super) fn occupy_slots(&mut self, id: ConsumerId, piece: &Piece, now: Timestamp) {
         if self.locks_groups(id) {
             self.backlog.lock_group(piece);
         }
@@ -207,7 +207,7 @@ impl WorkQueue {
 
     /// Returns the earliest time since which the same leases have filled a limit that holds messages back. A slot that waits for a
     /// retry has no time. O(groups with leases).
-    pub(super) fn limit_filled_at(&self) -> Option<Millis> {
+    pub(super) fn limit_filled_at(&self) -> Option<Timestamp> {
         let limiter = self.limiter.as_ref()?;
         match self.reached_limit()? {
             ReachedLimit::InFlight => limiter.leased_at,

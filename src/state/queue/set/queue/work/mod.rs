@@ -40,7 +40,7 @@ use super::header::timers::QueueTimer;
 use crate::set::backlog::Backlog;
 use crate::set::index::{KeyTable, Piece, Timer};
 use crate::set::model::{DeathReason, Effect, Effects, OldRule, QueueConfig, QueueStats, Rules};
-use leveret_base::{ConsumerId, Millis, Position};
+use leveret_base::{ConsumerId, Position, Timestamp};
 
 /// A classic or quorum queue, from which a message is removed when it has been consumed.
 pub(crate) struct WorkQueue {
@@ -144,7 +144,7 @@ impl WorkQueue {
     }
 
     /// Returns the armed timers that its header does not have.
-    pub fn recall_deadlines(&self) -> impl Iterator<Item = (Millis, Timer)> {
+    pub fn recall_deadlines(&self) -> impl Iterator<Item = (Timestamp, Timer)> {
         let recall = self
             .recalls
             .awaited()
@@ -260,18 +260,18 @@ impl WorkQueue {
         let level = piece.level;
         self.backlog.assign_lane(piece, context.rules);
         if piece.level != level {
-            self.update_key(piece, Millis(0), context.store.get_mut());
+            self.update_key(piece, Timestamp(0), context.store.get_mut());
         }
         self.retain_run(piece, context);
     }
 
     /// Puts a previously delivered run back at its original position.
     pub fn put_back(&mut self, piece: Piece, context: &mut QueueContext) {
-        self.tracked.mark_waiting(&piece, Millis(0));
+        self.tracked.mark_waiting(&piece, Timestamp(0));
         self.backlog.put_back(piece, &mut context.backlog());
     }
 
-    pub fn delay(&mut self, piece: Piece, due: Millis, context: &mut QueueContext) {
+    pub fn delay(&mut self, piece: Piece, due: Timestamp, context: &mut QueueContext) {
         self.tracked.mark_waiting(&piece, due);
         self.count_retry(&piece, true);
         self.update_key(&piece, due, context.store.get_mut());
@@ -282,7 +282,7 @@ impl WorkQueue {
     /// Takes one message from the delayed ones.
     fn take_delayed(
         &mut self,
-        due: Millis,
+        due: Timestamp,
         at: Position,
         context: &mut QueueContext,
     ) -> Option<Piece> {
@@ -292,7 +292,7 @@ impl WorkQueue {
     }
 
     /// Makes up to `budget` delayed runs visible that were due at or before `at`.
-    pub fn release_due(&mut self, at: Millis, budget: &mut usize, context: &mut QueueContext) {
+    pub fn release_due(&mut self, at: Timestamp, budget: &mut usize, context: &mut QueueContext) {
         while let Some(mut piece) = self.delayed.take_due(at, budget, context.store.get_mut()) {
             self.count_retry(&piece, false);
             // A rescheduled message may already be in the history.
@@ -311,7 +311,7 @@ impl WorkQueue {
     /// Drops heads of all levels that expired at or before `at`, at most `budget` runs.
     pub fn drop_expired(
         &mut self,
-        at: Millis,
+        at: Timestamp,
         budget: &mut usize,
         context: &mut QueueContext,
         effects: &mut Effects,

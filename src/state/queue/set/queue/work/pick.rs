@@ -6,7 +6,7 @@ use super::WorkQueue;
 use crate::set::backlog::{History, ReadyIndex};
 use crate::set::index::{NEVER, PageContext, Piece, Run, SortedRuns};
 use crate::set::queue::context::QueueContext;
-use leveret_base::{Millis, Position};
+use leveret_base::{Position, Timestamp};
 
 /// The most pages of undelivered and retained messages that one command reads.
 const PAGES_MAX: usize = 256;
@@ -21,7 +21,7 @@ pub(crate) enum Location {
     /// Among the messages that were never delivered.
     Undelivered,
     /// Among the delayed messages, with this due time.
-    Delayed(Millis),
+    Delayed(Timestamp),
 }
 
 /// A search for messages.
@@ -58,7 +58,7 @@ impl Search<'_> {
     }
 
     /// Searches delayed or returned messages. `location` gets their due time.
-    fn sorted(&mut self, runs: &SortedRuns, location: impl Fn(Millis) -> Location) {
+    fn sorted(&mut self, runs: &SortedRuns, location: impl Fn(Timestamp) -> Location) {
         for region in runs.regions() {
             let reads_page = region
                 .page()
@@ -162,7 +162,7 @@ impl Search<'_> {
 
 impl WorkQueue {
     /// Gives a leased message a due time, like one that was picked while it was delayed.
-    pub fn delay_requeue(&mut self, position: Position, due: leveret_base::Millis) {
+    pub fn delay_requeue(&mut self, position: Position, due: leveret_base::Timestamp) {
         self.tracked.mark_picked(position, due);
     }
 
@@ -210,7 +210,7 @@ impl WorkQueue {
         match location {
             Location::Delayed(due) => {
                 self.take_delayed(due, position, context);
-                self.update_key(piece, Millis(0), context.store.get_mut());
+                self.update_key(piece, Timestamp(0), context.store.get_mut());
                 self.tracked.mark_picked(position, due);
             }
             Location::Returned => {

@@ -13,7 +13,7 @@ use super::WorkQueue;
 use crate::set::index::{NEVER, OffsetRun, Piece, Run};
 use crate::set::model::{Credit, Effects, StreamStart};
 use crate::set::queue::context::QueueContext;
-use leveret_base::{ConsumerId, Millis, fields};
+use leveret_base::{ConsumerId, Timestamp, fields};
 
 /// The readers of one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -164,7 +164,7 @@ impl WorkQueue {
     /// Returns a reader's next run: the oldest of the next unread runs of all priority levels.
     fn next_unread(&self, id: ConsumerId, context: &mut QueueContext) -> Option<(u64, Piece)> {
         let offsets = self.readers.offsets.get(&id)?;
-        let mut first: Option<(Millis, u64, OffsetRun, u8)> = None;
+        let mut first: Option<(Timestamp, u64, OffsetRun, u8)> = None;
         for (at, level) in self.backlog.levels().iter().enumerate().rev() {
             let Some(history) = &level.history else {
                 continue;

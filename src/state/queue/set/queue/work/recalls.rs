@@ -1,22 +1,22 @@
 //! A queue's state for taking back the messages that were [leased ahead](crate::set::machine::legacy::read_ahead).
 
-use leveret_base::{ConsumerId, Millis};
+use leveret_base::{ConsumerId, Timestamp};
 
 /// The recall that the queue waits for, and the messages that earlier ones have returned.
 #[derive(Default)]
 pub(crate) struct Recalls {
     /// The consumer that had messages leased ahead when a competitor arrived, and the end of the wait for them.
-    awaited: Option<(ConsumerId, Millis)>,
+    awaited: Option<(ConsumerId, Timestamp)>,
     /// Number of messages that were counted as delivered, but were recalled before being sent.
     unsent: u64,
 }
 
 impl Recalls {
-    pub fn awaited(&self) -> Option<(ConsumerId, Millis)> {
+    pub fn awaited(&self) -> Option<(ConsumerId, Timestamp)> {
         self.awaited
     }
 
-    pub fn wait_for(&mut self, consumer: ConsumerId, until: Millis) {
+    pub fn wait_for(&mut self, consumer: ConsumerId, until: Timestamp) {
         self.awaited = Some((consumer, until));
     }
 

@@ -7,7 +7,7 @@ use crate::set::consumers::Consumer;
 use crate::set::index::Piece;
 use crate::set::model::{DeathReason, Effects, ReceiveOptions, ReceivedRun};
 use crate::set::queue::context::QueueContext;
-use leveret_base::{ConsumerId, Millis, Position, limits};
+use leveret_base::{ConsumerId, Position, Timestamp, limits};
 
 impl WorkQueue {
     /// Leases the next messages to `holder`. Also returns whether there were more messages to drop first than one step allows.
@@ -107,9 +107,14 @@ impl WorkQueue {
     }
 
     /// Deletes a returned message, whether it is ready or delayed.
-    pub fn delete_waiting(&mut self, position: Position, due: Millis, context: &mut QueueContext) {
+    pub fn delete_waiting(
+        &mut self,
+        position: Position,
+        due: Timestamp,
+        context: &mut QueueContext,
+    ) {
         let piece = match due {
-            Millis(0) => self
+            Timestamp(0) => self
                 .backlog
                 .remove_returned(position, &mut context.backlog()),
             due => self.take_delayed(due, position, context),

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use crate::set::index::{PageRef, Piece};
-use leveret_base::{Millis, Position, fields};
+use leveret_base::{Position, Timestamp, fields};
 
 /// The state of a message that was received and has returned to the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub(crate) struct ReturnedReceipt {
     /// The delivery number of the lease from which it returned, or 0 if it has been delivered since.
     pub no: u64,
     /// Its due time, if it is delayed.
-    pub due: Millis,
+    pub due: Timestamp,
 }
 
 fields!(ReturnedReceipt { no, due });
@@ -26,7 +26,7 @@ pub(crate) struct TrackedMessages {
     /// Messages that were received over HTTP and returned ([`crate::set::machine::receive`]).
     receipts: BTreeMap<Position, ReturnedReceipt>,
     /// Delayed messages that were picked ([`crate::set::machine::pick`]), with the due time that applies if they are requeued.
-    picked: BTreeMap<Position, Millis>,
+    picked: BTreeMap<Position, Timestamp>,
 }
 
 fields!(TrackedMessages { receipts, picked });
@@ -58,17 +58,17 @@ impl TrackedMessages {
         !self.picked.is_empty()
     }
 
-    pub fn mark_picked(&mut self, position: Position, due: Millis) {
+    pub fn mark_picked(&mut self, position: Position, due: Timestamp) {
         self.picked.insert(position, due);
     }
 
     /// Returns the due time of a picked message that is being requeued.
-    pub fn take_picked(&mut self, position: Position) -> Option<Millis> {
+    pub fn take_picked(&mut self, position: Position) -> Option<Timestamp> {
         self.picked.remove(&position)
     }
 
     /// Records that a previously received message is back in the queue, delayed until `due` unless that is 0.
-    pub fn mark_waiting(&mut self, piece: &Piece, due: Millis) {
+    pub fn mark_waiting(&mut self, piece: &Piece, due: Timestamp) {
         if piece.receives > 0 {
             for (_, position) in positions(piece) {
                 self.receipts.entry(position).or_default().due = due;
@@ -129,13 +129,13 @@ mod test {
         piece.receives = 1;
         let mut tracked = TrackedMessages::default();
         tracked.mark_returned(&piece, 7);
-        tracked.mark_waiting(&piece, Millis(9));
-        tracked.mark_picked(first, Millis(9));
+        tracked.mark_waiting(&piece, Timestamp(9));
+        tracked.mark_picked(first, Timestamp(9));
         assert_eq!(
             tracked.receipts()[&first.plus(1)],
             ReturnedReceipt {
                 no: 8,
-                due: Millis(9)
+                due: Timestamp(9)
             }
         );
         tracked.invalidate_receipts(&piece);

@@ -372,7 +372,7 @@ impl ReferenceModel {
                 message.received = now;
             }
             message.receives += 1;
-            let (receives, first) = (message.receives, Millis(message.received));
+            let (receives, first) = (message.receives, Timestamp(message.received));
             self.queues.get_mut(&queue).unwrap().receiving_group = Some(message.group);
             let delivery = self.lease(queue, holder, message);
             runs.push(ReceivedRun {
@@ -390,7 +390,7 @@ impl ReferenceModel {
         }
         Reply::Received {
             runs,
-            at: Millis(now),
+            at: Timestamp(now),
             ready: left,
         }
     }

@@ -76,7 +76,7 @@ pub fn split_runs(mut reply: Reply) -> Reply {
     if let Reply::Keys(page) = &mut reply {
         (page.keys, page.next) = (
             part::encode_keys(part::decode_keys(&page.keys)),
-            (Millis(0), 0),
+            (Timestamp(0), 0),
         );
     }
     if let Reply::Survey(survey) = &mut reply {

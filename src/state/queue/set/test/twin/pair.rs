@@ -84,12 +84,12 @@ impl Pair {
     fn advance(&mut self, wait: u64) {
         self.now += wait;
         if wait == OUTAGE_MS {
-            self.machine.resume(Millis(self.now));
+            self.machine.resume(Timestamp(self.now));
             self.model.resume(self.now);
         }
         let meta = Meta {
             index: self.index,
-            now: Millis(self.now),
+            now: Timestamp(self.now),
         };
         self.machine.begin(meta, &mut self.effects);
         self.model.index = self.index;

@@ -37,7 +37,7 @@ impl ReferenceModel {
         let Reply::Window(mut entries) = self.export_window(queue, None) else {
             return Reply::NoQueue;
         };
-        let cursor = |entry: &WindowEntry| (Millis(self.now - entry.age.0), entry.name);
+        let cursor = |entry: &WindowEntry| (Timestamp(self.now - entry.age.0), entry.name);
         entries.retain(|entry| {
             cursor(entry) >= from && Some(entry.age) <= self.queues[&queue].config.deduplication
         });

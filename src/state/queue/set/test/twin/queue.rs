@@ -154,8 +154,8 @@ impl ModelQueue {
                 let fresh =
                     |k: &&Message| own.iter().any(|o| !o.delivered && o.position == k.position);
                 let same = self.retained.iter().filter(|k| k.level == m.level);
-                let handed = same.filter(|k| !fresh(k)).map(|k| Millis(k.since));
-                rewound.first = rewound.first.into_iter().chain([Millis(m.since)]).min();
+                let handed = same.filter(|k| !fresh(k)).map(|k| Timestamp(k.since));
+                rewound.first = rewound.first.into_iter().chain([Timestamp(m.since)]).min();
                 rewound.last = rewound.last.into_iter().chain(handed).max();
             }
         }

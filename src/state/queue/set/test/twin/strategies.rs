@@ -9,7 +9,7 @@ use crate::set::KeyRole::{Delayed, Forwarded, Published, Returning};
 
 fn rewind() -> impl Strategy<Value = Rewind> {
     prop_oneof![
-        3 => (990..1400u64).prop_map(|at| Rewind::Time(Millis(at))),
+        3 => (990..1400u64).prop_map(|at| Rewind::Time(Timestamp(at))),
         1 => Just(Rewind::Undo),
     ]
 }
@@ -24,7 +24,8 @@ fn part_change() -> impl Strategy<Value = PartChange> {
     let channel = ((1..4u64).prop_map(SessionId), 1..3u16);
     prop_oneof![
         Just(PartChange::Hold),
-        (990..1400u64, 0..5u128).prop_map(|(at, name)| PartChange::ExportKeys((Millis(at), name))),
+        (990..1400u64, 0..5u128)
+            .prop_map(|(at, name)| PartChange::ExportKeys((Timestamp(at), name))),
         (prop::collection::vec(entry.clone(), 0..3), any::<bool>()).prop_map(
             |(entries, is_partial)| PartChange::ImportKeys {
                 keys: part::encode_keys(entries),

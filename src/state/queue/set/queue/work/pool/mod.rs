@@ -26,7 +26,7 @@ use crate::set::consumers::Consumer;
 use crate::set::index::Timer;
 use crate::set::model::{Credit, Effect, Effects, OldRule};
 use crate::set::queue::context::QueueContext;
-use leveret_base::{ConsumerId, Millis, PipeId, limits};
+use leveret_base::{ConsumerId, Millis, PipeId, Timestamp, limits};
 
 impl WorkQueue {
     pub fn open_pool(
@@ -278,7 +278,7 @@ impl WorkQueue {
     /// Stops waiting for the pools whose nodes had until `at` to close them.
     pub fn end_pool_recall(
         &mut self,
-        at: Millis,
+        at: Timestamp,
         context: &mut QueueContext,
         effects: &mut Effects,
     ) {

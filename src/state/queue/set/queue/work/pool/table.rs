@@ -6,7 +6,7 @@ use crate::set::index::Piece;
 use crate::set::model::{OldRule, QueueConfig, SetTotals};
 use crate::set::queue::context::QueueContext;
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{ConsumerId, Millis, NodeId, PipeId, fields, limits};
+use leveret_base::{ConsumerId, Millis, NodeId, PipeId, Timestamp, fields, limits};
 
 /// Pools are shared for this long after gets on two nodes have overlapped.
 const OVERLAP_VALIDITY: Millis = Millis(limits::SHARED_GETS_MS);
@@ -25,7 +25,7 @@ pub(crate) struct Pool {
     count: u64,
     bytes: u64,
     /// The time until which the queue waits for the node to close it.
-    pub(super) recalled: Option<Millis>,
+    pub(super) recalled: Option<Timestamp>,
     pub(super) conditions: PoolConditions,
 }
 
@@ -48,13 +48,13 @@ pub(crate) struct PoolConditions {
     /// Whether the clients of other nodes may receive later messages meanwhile.
     pub is_shared: bool,
     /// The time from which it is recalled.
-    pub until: Option<Millis>,
+    pub until: Option<Timestamp>,
     /// Whether the queue has stopped waiting for its node to close it.
     pub is_overtaken: bool,
     /// Whether a purge has removed those of its messages that the node has not sent.
     pub is_purged: bool,
     /// The time from which it is not filled, unless its node claims a message.
-    pub idle_at: Option<Millis>,
+    pub idle_at: Option<Timestamp>,
 }
 
 fields!(PoolConditions {
@@ -108,12 +108,12 @@ impl Pool {
         self.recalled.is_some() || self.conditions.is_overtaken
     }
 
-    pub(super) fn has_expired(&self, now: Millis) -> bool {
+    pub(super) fn has_expired(&self, now: Timestamp) -> bool {
         self.conditions.until.is_some_and(|until| until <= now)
     }
 
     /// The number of messages that may be added.
-    pub(super) fn room(&self, config: &QueueConfig, now: Millis) -> u64 {
+    pub(super) fn room(&self, config: &QueueConfig, now: Timestamp) -> u64 {
         if self.is_ending() || self.conditions.idle_at.is_some_and(|at| at <= now) {
             return 0;
         }
@@ -178,8 +178,8 @@ impl Pool {
 #[derive(Debug, Default)]
 struct GetOverlap {
     /// The holder and the node of the last get that had to wait, and the time from which it counts as abandoned.
-    waiting: Option<((ConsumerId, NodeId), Millis)>,
-    shared_until: Millis,
+    waiting: Option<((ConsumerId, NodeId), Timestamp)>,
+    shared_until: Timestamp,
 }
 
 fields!(GetOverlap {
@@ -248,7 +248,7 @@ impl QueuePools {
     }
 
     /// The ends of the waits for recalled pools.
-    pub fn deadlines(&self) -> impl Iterator<Item = Millis> {
+    pub fn deadlines(&self) -> impl Iterator<Item = Timestamp> {
         self.iter().filter_map(|pool| pool.recalled)
     }
 
@@ -256,15 +256,20 @@ impl QueuePools {
     pub fn expire(&mut self) {
         self.all
             .iter_mut()
-            .for_each(|pool| pool.conditions.until = Some(Millis(0)));
+            .for_each(|pool| pool.conditions.until = Some(Timestamp(0)));
     }
 
     /// The time until which gets justify shared pools, if they do now.
-    pub(super) fn overlap_until(&self, now: Millis) -> Option<Millis> {
+    pub(super) fn overlap_until(&self, now: Timestamp) -> Option<Timestamp> {
         Some(self.overlap.as_ref()?.shared_until).filter(|until| now < *until)
     }
 
-    pub(super) fn record_get(&mut self, get: (ConsumerId, NodeId), must_wait: bool, now: Millis) {
+    pub(super) fn record_get(
+        &mut self,
+        get: (ConsumerId, NodeId),
+        must_wait: bool,
+        now: Timestamp,
+    ) {
         if self.overlap.is_none() && !must_wait {
             return;
         }
