@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leveret::amqp::{AMQPValue, FieldTable};
-use leveret::base::{BrokerError, Clock, ClusterLevel, SetId, SystemClock, Timestamp};
+use leveret::base::{BrokerError, Clock, ClusterLevel, Millis, SetId, SystemClock};
 use leveret::broker::DirectClient;
 use leveret::cluster::Cluster;
 use leveret::cluster::peer::control::{PeerRequest, PeerResponse};

@@ -14,7 +14,7 @@ use leveret_queue::Meta;
 impl Topology {
     /// Applies one command. Only the time in `meta` is used, for creation and modification timestamps.
     pub fn apply(&mut self, meta: Meta, command: TopologyCommand) -> TopologyReply {
-        self.mqtt.now = meta.now;
+        self.now = meta.now;
         self.dispatch(meta.now, command)
             .unwrap_or_else(TopologyReply::Failed)
     }
@@ -270,7 +270,7 @@ impl Topology {
     /// Restarts the timers of the MQTT sessions without an owner. It is called for a [`resumption`](leveret_queue::batch::resumption).
     pub fn resume(&mut self, now: Timestamp) {
         if self.has(Feature::ExpiryIgnoresOutages) {
-            self.mqtt.resume(now);
+            self.mqtt.legacy.resume(now);
         }
     }
 

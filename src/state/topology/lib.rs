@@ -47,6 +47,7 @@ pub use command::{
     TopologyReply,
 };
 pub use delayed::{delayed_queue, delayed_queue_arguments};
+pub use legacy::mqtt::LegacyMqttState;
 pub use leveret_base::coding::CodecError;
 pub use members::layout::{
     Layout, NodeProfile, NodeRole, TOPOLOGY_VOTERS, ZONES_MIN, without_even_voter,
@@ -110,6 +111,8 @@ pub struct Topology {
     deleted: DeletedQueues,
     scheduling: Scheduling,
     mqtt: MqttState,
+    /// The time of the command that is being applied.
+    now: leveret_base::Timestamp,
 }
 
 impl Default for Topology {
@@ -133,6 +136,7 @@ impl Topology {
             deleted: DeletedQueues::default(),
             scheduling: Scheduling::default(),
             mqtt: MqttState::default(),
+            now: leveret_base::Timestamp(0),
         }
     }
 

@@ -102,7 +102,9 @@ impl Topology {
 
     /// Deletes the queues owned by the incarnations of `node` up to `incarnation`, and below feature level 7 their non-durable exchanges.
     pub(super) fn close_node(&mut self, node: NodeId, incarnation: u64) -> Removed {
-        self.mqtt.release_sessions(Some(node), incarnation);
+        self.mqtt
+            .legacy
+            .release_sessions(Some(node), incarnation, self.now);
         let mut removed = Removed::default();
         let is_owned = |queue: &QueueRecord| {
             queue.node == node && queue.incarnation <= incarnation && queue.is_local()

@@ -33,7 +33,7 @@ impl Topology {
         let level = ClusterLevel::NEWEST;
         let raise = TopologyCommand::Members(MembersCommand::EnableLevel { level });
         self.apply(Meta { index: 0, now }, raise);
-        self.mqtt.release_sessions(None, u64::MAX);
+        self.mqtt.legacy.release_sessions(None, u64::MAX, self.now);
         let others: Vec<NodeId> = self.members.nodes().map(|node| node.id).collect();
         self.members.add_node(
             &mut self.version,

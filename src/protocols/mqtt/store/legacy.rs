@@ -13,7 +13,7 @@ use leveret_core::Client;
 use leveret_core::mqtt::{
     MqttDutyId, MqttDutyKind, MqttMessage, MqttSessionRecord, MqttWill, mqtt_filter_matches,
 };
-use leveret_topology::{MqttCommand, MqttSessionChange, MqttState, Principal, Topology};
+use leveret_topology::{LegacyMqttState, MqttCommand, MqttSessionChange, Principal, Topology};
 
 use super::retained::{PAGE_BYTES_MAX, PAGE_TOPICS_MAX};
 use super::sessions::{LEAVE_TIMEOUT, NODE_WAS_UNREACHABLE, WILLS_TIMEOUT, back_off};
@@ -40,6 +40,7 @@ pub(super) fn read_retained(
     };
     let candidates = topology
         .mqtt()
+        .legacy()
         .retained_from(vhost, first)
         .take_while(|(message, _)| is_candidate(&message.topic));
     for (examined, (message, expires_at)) in candidates.enumerate() {
@@ -115,7 +116,10 @@ impl SessionOwner {
             broker.await_visible_changes().await;
         }
         // The will of this client's last connection must not follow, or overwrite, the messages of this one.
-        let end = server.read_state(|state| state.progress().1);
+        let end = server
+            .broker
+            .topology()
+            .read(|topology| topology.mqtt().progress().1);
         self.poll_until(WILLS_TIMEOUT, || {
             !has_will
                 || server.read_state(|state| {
@@ -144,10 +148,10 @@ impl MqttServer {
         Some(Box::pin(start()).await).filter(|result| result.is_ok() || !self.uses_shards())
     }
 
-    fn read_state<T>(&self, read: impl FnOnce(&MqttState) -> T) -> T {
+    fn read_state<T>(&self, read: impl FnOnce(&LegacyMqttState) -> T) -> T {
         self.broker
             .topology()
-            .read(|topology| read(topology.mqtt()))
+            .read(|topology| read(topology.mqtt().legacy()))
     }
 
     pub(super) async fn retain_in_topology(
@@ -240,7 +244,7 @@ impl MqttServer {
     async fn expire_and_publish_wills(&self) -> Result<bool, BrokerError> {
         let operator = Principal::operator();
         if self
-            .read_state(MqttState::next_deadline)
+            .read_state(LegacyMqttState::next_deadline)
             .is_some_and(|at| at <= SystemClock.now())
         {
             self.change_topology(&operator, MqttCommand::Expire).await?;

@@ -112,7 +112,7 @@ impl MqttServer {
         let [sessions, messages, bytes] = self
             .broker
             .topology()
-            .read(|topology| topology.mqtt().totals());
+            .read(|topology| topology.mqtt().legacy().totals());
         let sum: MqttTotals = self
             .all_open_shards()
             .into_iter()

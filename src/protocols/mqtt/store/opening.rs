@@ -117,21 +117,24 @@ impl MqttServer {
     async fn import_sessions(&self, vhost: &str, shards: MqttShards) -> Result<(), BrokerError> {
         let shared = self.broker.topology();
         let imports: Vec<_> = shared.read(|topology| {
-            let sessions = topology
-                .mqtt()
-                .sessions_of(vhost)
-                .map(|(client_id, record)| {
-                    let mut record = record.clone();
-                    if let Some((_, node)) = &mut record.owner {
-                        node.closings = shared.closings_of(node.pipe);
-                    }
-                    (
-                        shards.of(client_id),
-                        MqttAction::ImportSession(client_id.to_owned(), record),
-                    )
-                });
+            let sessions =
+                topology
+                    .mqtt()
+                    .legacy()
+                    .sessions_of(vhost)
+                    .map(|(client_id, record)| {
+                        let mut record = record.clone();
+                        if let Some((_, node)) = &mut record.owner {
+                            node.closings = shared.closings_of(node.pipe);
+                        }
+                        (
+                            shards.of(client_id),
+                            MqttAction::ImportSession(client_id.to_owned(), record),
+                        )
+                    });
             let wills = topology
                 .mqtt()
+                .legacy()
                 .due_wills()
                 .filter(|(_, of, _)| *of == vhost);
             sessions
@@ -160,6 +163,7 @@ impl MqttServer {
             let messages: Vec<_> = self.broker.topology().read(|topology| {
                 let page = topology
                     .mqtt()
+                    .legacy()
                     .retained_from(vhost, &first)
                     .take(IMPORTS_AT_A_TIME);
                 page.map(|(message, end)| MqttMessage {

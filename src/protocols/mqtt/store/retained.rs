@@ -255,6 +255,7 @@ impl MqttServer {
         let (shards, mut all): (_, Vec<_>) = self.broker.topology().read(|topology| {
             let messages = topology
                 .mqtt()
+                .legacy()
                 .retained_from(vhost, "")
                 .map(|(message, end)| RetainedView::of(message, end));
             (Self::shards_if_open(topology, vhost), messages.collect())

@@ -258,7 +258,7 @@ impl MqttServer {
         match self.broker.topology().read(|topology| {
             (
                 Self::shards_if_open(topology, &key.0),
-                topology.mqtt().session(key).cloned(),
+                topology.mqtt().legacy().session(key).cloned(),
             )
         }) {
             (Some(shards), _) => {
@@ -278,6 +278,7 @@ impl MqttServer {
         let (shards, mut all): (_, Vec<_>) = self.broker.topology().read(|topology| {
             let sessions = topology
                 .mqtt()
+                .legacy()
                 .sessions_of(vhost)
                 .map(|(client_id, record)| (client_id.to_owned(), record.clone()));
             (Self::shards_if_open(topology, vhost), sessions.collect())

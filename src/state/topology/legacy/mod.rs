@@ -4,6 +4,7 @@
 //! The other modules implement the newest level, and name no level. Where an earlier one differs, they ask for a
 //! [`Feature`]. Only the encodings of commands and snapshots compare levels themselves.
 
+pub(crate) mod mqtt;
 mod restart;
 
 use super::Topology;

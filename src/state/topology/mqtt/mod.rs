@@ -1,40 +1,29 @@
 //! The topology's part of MQTT: each vhost's [shards], and the members of [shared] subscriptions. Other subscriptions are bindings.
 //!
-//! At feature level 6, the topology also holds the sessions, wills and retained messages. Their commands do not change its version unless
-//! they delete a queue. From level 7 on, those commands fail, and the state stays only until its vhost's shards have imported it.
-//!
-//! Invariants:
-//! - A session has at most one owner, and only the owner's commands change it.
-//! - A session without an owner has an entry in `deadlines`, unless it never expires and has no will.
-//! - A will leaves its session and enters `due_wills` in one step, so it is never both cancelled and published.
+//! The sessions and retained messages of feature level 6 are in [`crate::legacy::mqtt`].
 
-mod apply;
 mod codec;
-mod retained;
 mod shards;
 mod shared;
 #[cfg(test)]
 mod test;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
-use self::retained::RetainedMessages;
 pub use self::shards::MqttShards;
 pub(crate) use self::shards::SHARD_PREFIX;
-use self::shared::SharedSubscriptions;
+pub(crate) use self::shared::SharedSubscriptions;
 use crate::QueueRecord;
+use crate::legacy::mqtt::LegacyMqttState;
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{as_text, long_string};
+use leveret_base::coding::{CodecError, Reader};
 use leveret_base::{Millis, PipeId, QueueId, SessionId, SetId, Timestamp};
-use leveret_queue::set::mqtt::{MqttMessage, MqttSessionRecord, MqttWill, RetainedLimits};
+use leveret_queue::set::mqtt::{MqttMessage, MqttWill, RetainedLimits};
 
-/// The number of displaced owners that nodes can look up. A node that falls further behind checks all its connections.
-const DISPLACED_MAX: usize = 4096;
-/// The most deadlines that one command handles.
-const DEADLINES_PER_COMMAND_MAX: usize = 512;
 const QUEUE_NAME_BYTES_MAX: usize = 255;
 
 /// A vhost and a client ID.
@@ -163,155 +152,46 @@ pub fn mqtt_shared_queue_name(group_and_filter: &str) -> String {
     queue_name(SHARED_QUEUE_PREFIX, group_and_filter, "")
 }
 
-/// The sessions, wills and retained messages of all vhosts.
+/// MQTT's state in the topology.
 #[derive(Debug, Default)]
 pub struct MqttState {
-    sessions: BTreeMap<MqttSessionKey, MqttSessionRecord>,
-    retained: RetainedMessages,
-    /// Wills to publish, with their vhosts, by a rising number.
-    due_wills: BTreeMap<u64, (String, MqttWill)>,
-    next_will: u64,
-    deadlines: BTreeSet<(Timestamp, MqttSessionKey)>,
     shared: SharedSubscriptions,
     shards: BTreeMap<String, MqttShards>,
-    /// The most recent owners that lost their session, and the number of all.
-    displaced: VecDeque<SessionId>,
-    displaced_count: u64,
-    /// The time of the command that is being applied.
-    pub(crate) now: Timestamp,
+    pub(crate) legacy: LegacyMqttState,
 }
 
 impl MqttState {
-    /// Returns a session.
+    /// Returns the sessions, wills and retained messages that no shard has imported.
     #[must_use]
-    pub fn session(&self, key: &MqttSessionKey) -> Option<&MqttSessionRecord> {
-        self.sessions.get(key)
-    }
-
-    /// Returns a vhost's sessions by client ID.
-    pub fn sessions_of<'a>(
-        &'a self,
-        vhost: &'a str,
-    ) -> impl Iterator<Item = (&'a str, &'a MqttSessionRecord)> {
-        let from_vhost = self.sessions.range((vhost.to_owned(), String::new())..);
-        from_vhost
-            .map_while(move |((of, id), record)| (of == vhost).then_some((id.as_str(), record)))
-    }
-
-    /// Returns whether a connection owns a session.
-    #[must_use]
-    pub fn is_owner(&self, key: &MqttSessionKey, session: SessionId) -> bool {
-        self.session(key)
-            .is_some_and(|record| record.is_owned_by(session))
-    }
-
-    /// Returns the numbers of sessions, of retained messages, and of their bytes.
-    #[must_use]
-    pub fn totals(&self) -> [u64; 3] {
-        let [messages, bytes] = self.retained.totals();
-        [self.sessions.len() as u64, messages, bytes]
-    }
-
-    /// Returns a vhost's retained messages from the topic `first` on, in order, each with the time of its expiry.
-    pub fn retained_from<'a>(
-        &'a self,
-        vhost: &str,
-        first: &str,
-    ) -> impl Iterator<Item = (&'a MqttMessage, Option<Timestamp>)> + use<'a> {
-        self.retained.from(vhost, first)
-    }
-
-    /// Returns the wills that are waiting to be published, with their numbers and vhosts.
-    pub fn due_wills(&self) -> impl Iterator<Item = (u64, &str, &MqttWill)> {
-        self.due_wills
-            .iter()
-            .map(|(number, (vhost, will))| (*number, vhost.as_str(), will))
-    }
-
-    /// Returns the time from which [`MqttCommand::Expire`] has something to do.
-    #[must_use]
-    pub fn next_deadline(&self) -> Option<Timestamp> {
-        self.deadlines
-            .first()
-            .map(|(at, _)| *at)
-            .into_iter()
-            .chain(self.retained.next_expiry())
-            .min()
-    }
-
-    /// Returns the number of owners that have been displaced so far, and those after the first `seen`, if all of them are still known.
-    #[must_use]
-    pub fn displaced_since(&self, seen: u64) -> (u64, Option<Vec<SessionId>>) {
-        let new = self
-            .displaced_count
-            .checked_sub(seen)
-            .and_then(|new| usize::try_from(new).ok());
-        let skipped = new.and_then(|new| self.displaced.len().checked_sub(new));
-        (
-            self.displaced_count,
-            skipped.map(|skipped| self.displaced.range(skipped..).copied().collect()),
-        )
+    pub fn legacy(&self) -> &LegacyMqttState {
+        &self.legacy
     }
 
     /// Returns a value that changes whenever the nodes may have new work.
     #[must_use]
     pub fn progress(&self) -> MqttProgress {
+        let (displaced, wills) = self.legacy.event_counts();
         (
-            self.displaced_count,
-            self.next_will,
-            self.next_deadline(),
+            displaced,
+            wills,
+            self.legacy.next_deadline(),
             self.shards.len(),
         )
-    }
-
-    fn take(&mut self, key: &MqttSessionKey) -> Option<MqttSessionRecord> {
-        let record = self.sessions.remove(key)?;
-        if let Some(at) = record.deadline() {
-            self.deadlines.remove(&(at, key.clone()));
-        }
-        Some(record)
-    }
-
-    fn put(&mut self, key: MqttSessionKey, record: MqttSessionRecord) {
-        self.deadlines
-            .extend(record.deadline().map(|at| (at, key.clone())));
-        self.sessions.insert(key, record);
-    }
-
-    fn make_will_due(&mut self, vhost: &str, record: &mut MqttSessionRecord) {
-        if let Some(will) = record.will.take() {
-            self.due_wills
-                .insert(self.next_will, (vhost.to_owned(), *will));
-            self.next_will += 1;
-        }
-    }
-
-    /// Takes a session from its owner, who is told unless it gave the session up itself.
-    fn release(&mut self, record: &mut MqttSessionRecord, is_displaced: bool) {
-        if let Some(owner) = record.release(self.now).filter(|_| is_displaced) {
-            self.displace(owner);
-        }
-    }
-
-    fn displace(&mut self, owner: SessionId) {
-        self.displaced_count += 1;
-        self.displaced.push_back(owner);
-        self.displaced
-            .drain(..self.displaced.len().saturating_sub(DISPLACED_MAX));
     }
 
     /// Forgets a deleted vhost. Its connections are closed elsewhere, and their wills have nowhere to go.
     pub(crate) fn remove_vhost(&mut self, name: &str) {
         self.shards.remove(name);
         self.shared.remove_vhost(name);
-        self.remove_level_6_state(name);
+        self.legacy.remove_vhost(name);
     }
 
-    fn remove_level_6_state(&mut self, name: &str) {
-        self.sessions.retain(|(vhost, _), _| vhost != name);
-        self.deadlines.retain(|(_, (vhost, _))| vhost != name);
+    /// Encodes the section of feature level 6.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        self.legacy.encode(&self.shared, out);
+    }
 
-        self.due_wills.retain(|_, (vhost, _)| vhost != name);
-        self.retained.remove_vhost(name);
+    pub(crate) fn decode(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+        self.legacy.decode(&mut self.shared, reader)
     }
 }

@@ -68,14 +68,8 @@ impl MqttState {
             .shards
             .iter()
             .filter_map(|(vhost, shards)| (!shards.is_open).then_some(vhost));
-        let used = self
-            .sessions
-            .keys()
-            .map(|(vhost, _)| vhost)
-            .chain(self.due_wills.values().map(|(vhost, _)| vhost));
         created
-            .chain(used)
-            .chain(self.retained.vhosts())
+            .chain(self.legacy.vhosts())
             .map(String::as_str)
             .collect()
     }
@@ -159,7 +153,9 @@ impl Topology {
         let ended = if self.has(Feature::MqttShards) {
             self.change_mqtt_definitions(command)?
         } else if self.has(Feature::Mqtt) {
-            self.mqtt.change(command, &self.vhosts)?
+            self.mqtt
+                .legacy
+                .change(command, &self.vhosts, &mut self.mqtt.shared, self.now)?
         } else {
             return Err(precondition("MQTT needs feature level 6".to_owned()));
         };
@@ -188,15 +184,13 @@ impl Topology {
                     .filter(|shards| shards.first == first)
                 {
                     shards.is_open = true;
-                    let sessions = self
-                        .mqtt
-                        .sessions
-                        .range((vhost.clone(), String::new())..)
-                        .map(|(key, _)| key);
-                    for key in Vec::from_iter(sessions.take_while(|key| key.0 == vhost).cloned()) {
+                    let sessions = self.mqtt.legacy.sessions_of(&vhost);
+                    for key in
+                        Vec::from_iter(sessions.map(|(id, _)| (vhost.clone(), id.to_owned())))
+                    {
                         self.add_client_id(&key);
                     }
-                    self.mqtt.remove_level_6_state(&vhost);
+                    self.mqtt.legacy.remove_vhost(&vhost);
                 }
             }
             MqttCommand::Share(key, queue, Some(subscription)) => {
@@ -274,7 +268,7 @@ impl Topology {
         for (number, set) in sets.iter().enumerate() {
             // Only a missing vhost makes this fail, and so before the first shard.
             self.declare_queue(
-                self.mqtt.now,
+                self.now,
                 DeclareQueue {
                     vhost: vhost.clone(),
                     name: format!("{SHARD_PREFIX}{number}"),

@@ -9,7 +9,7 @@ use leveret_base::QueueId;
 use leveret_base::coding::{CodecError, Reader, Stored};
 
 #[derive(Debug, Default)]
-pub(super) struct SharedSubscriptions {
+pub(crate) struct SharedSubscriptions {
     /// By session and queue: the subscription as its owner encodes it, and an unused queue ID that shows its age.
     all: BTreeMap<(MqttSessionKey, String), (Bytes, QueueId)>,
     /// The number of sessions in each subscription, by vhost and queue.
@@ -65,6 +65,14 @@ impl SharedSubscriptions {
             .collect()
     }
 
+    pub fn of_session<'a>(
+        &'a self,
+        key: &'a MqttSessionKey,
+    ) -> impl Iterator<Item = (&'a String, &'a Bytes)> {
+        self.of(key)
+            .map(|(queue, (subscription, _))| (queue, subscription))
+    }
+
     pub fn sessions(&self) -> impl Iterator<Item = &MqttSessionKey> {
         self.all.keys().map(|(key, _)| key)
     }
@@ -92,8 +100,6 @@ impl MqttState {
         &'a self,
         key: &'a MqttSessionKey,
     ) -> impl Iterator<Item = (&'a String, &'a Bytes)> {
-        self.shared
-            .of(key)
-            .map(|(queue, (subscription, _))| (queue, subscription))
+        self.shared.of_session(key)
     }
 }

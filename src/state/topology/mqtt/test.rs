@@ -84,7 +84,7 @@ impl Replica {
     }
 
     fn wills(&self) -> usize {
-        self.0.mqtt.due_wills().count()
+        self.0.mqtt().legacy().due_wills().count()
     }
 }
 
@@ -130,7 +130,7 @@ fn owner_that_is_asked_to_leave_can_still_discard_its_will() {
     replica
         .change(1, "c", 2, MqttSessionChange::AskOwnerToLeave)
         .unwrap();
-    assert_eq!(replica.0.mqtt.displaced_since(0).0, 1);
+    assert_eq!(replica.0.mqtt().legacy().displaced_since(0).0, 1);
     replica.change(2, "c", 1, disconnect(100, true)).unwrap();
     replica
         .change(3, "c", 2, connect(false, 100, None))
@@ -152,7 +152,7 @@ fn takeover_keeps_the_flows_and_fences_the_old_owner() {
         .change(5, "c", 2, connect(false, 100, None))
         .unwrap();
     assert_eq!(
-        replica.0.mqtt.displaced_since(0),
+        replica.0.mqtt().legacy().displaced_since(0),
         (1, Some(vec![SessionId(1)]))
     );
     assert_eq!(
@@ -160,11 +160,16 @@ fn takeover_keeps_the_flows_and_fences_the_old_owner() {
         Err(ErrorCode::ResourceLocked)
     );
     assert_eq!(
-        replica.0.mqtt.displaced_since(0),
+        replica.0.mqtt().legacy().displaced_since(0),
         (1, None),
         "a restored replica knows only the count"
     );
-    let record = replica.0.mqtt.session(&("/".into(), "c".into())).unwrap();
+    let record = replica
+        .0
+        .mqtt()
+        .legacy()
+        .session(&("/".into(), "c".into()))
+        .unwrap();
     assert_eq!(
         (
             &record.flows[..],
@@ -225,7 +230,10 @@ fn sessions_of_a_lost_node_publish_their_wills_and_expire_with_their_queues() {
         (replica.mqtt(40, MqttCommand::Expire), replica.wills()),
         (Ok(vec![]), 1)
     );
-    assert_eq!(replica.0.mqtt.next_deadline(), Some(Timestamp(110)));
+    assert_eq!(
+        replica.0.mqtt().legacy().next_deadline(),
+        Some(Timestamp(110))
+    );
     assert_eq!(
         replica.mqtt(110, MqttCommand::Expire),
         Ok(vec!["mqtt-subscription-cqos1".into()])
@@ -233,7 +241,10 @@ fn sessions_of_a_lost_node_publish_their_wills_and_expire_with_their_queues() {
     replica
         .mqtt(110, MqttCommand::WillsPublished(vec![0]))
         .unwrap();
-    assert_eq!((replica.wills(), replica.0.mqtt.totals()), (0, [0; 3]));
+    assert_eq!(
+        (replica.wills(), replica.0.mqtt().legacy().totals()),
+        (0, [0; 3])
+    );
 }
 
 #[test]
@@ -291,7 +302,8 @@ fn retained_messages_are_limited_replaced_and_expired() {
     let topics = |replica: &Replica| {
         replica
             .0
-            .mqtt
+            .mqtt()
+            .legacy()
             .retained_from("/", "")
             .map(|(message, _)| message.topic.clone())
             .collect::<String>()
@@ -299,7 +311,7 @@ fn retained_messages_are_limited_replaced_and_expired() {
     assert_eq!(topics(&replica), "bc", "an outdated value does not stay");
     replica.mqtt(5, MqttCommand::Expire).unwrap();
     assert_eq!(
-        (topics(&replica), replica.0.mqtt.totals()),
+        (topics(&replica), replica.0.mqtt().legacy().totals()),
         ("c".into(), [0, 1, 2])
     );
 }
@@ -344,7 +356,10 @@ fn outage_does_not_count_towards_the_expiry_of_a_session() {
         replica.0.level = level;
         replica.0.resume(Timestamp(5_000));
         replica.0.level = ClusterLevel::SIXTH;
-        assert_eq!(replica.0.mqtt.next_deadline(), Some(Timestamp(ends_at)));
+        assert_eq!(
+            replica.0.mqtt().legacy().next_deadline(),
+            Some(Timestamp(ends_at))
+        );
         replica.mqtt(ends_at - 1, MqttCommand::Expire).unwrap();
         assert_eq!(queue_names(&replica), ["mqtt-subscription-cqos1"]);
         replica.mqtt(ends_at, MqttCommand::Expire).unwrap();
@@ -363,7 +378,10 @@ fn restored_session_of_a_connected_client_expires_from_the_time_of_the_backup() 
     restored
         .found_from_backup(Timestamp(8_000), 1, ("new", "", 9))
         .unwrap();
-    assert_eq!(restored.mqtt.next_deadline(), Some(Timestamp(8_100)));
+    assert_eq!(
+        restored.mqtt().legacy().next_deadline(),
+        Some(Timestamp(8_100))
+    );
     assert_eq!(restored.level(), ClusterLevel::NEWEST);
 }
 

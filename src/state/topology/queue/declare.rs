@@ -169,7 +169,7 @@ impl Topology {
     pub(crate) fn remove_queue(&mut self, id: QueueId, removed: &mut Removed) {
         if self.has(Feature::DeadLettersOutliveTheirQueue) {
             self.deleted
-                .keep(id, &self.queues, &self.scheduling, self.mqtt.now);
+                .keep(id, &self.queues, &self.scheduling, self.now);
         }
         let Some(record) = self.queues.remove(id).map(Arc::unwrap_or_clone) else {
             return;

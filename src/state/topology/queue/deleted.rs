@@ -234,7 +234,7 @@ mod test {
             };
             run(&mut topology, TopologyCommand::Scheduling(mark)).unwrap();
             run(&mut topology, TopologyCommand::DeleteQueue { id }).unwrap();
-            let deleted_at = topology.mqtt.now;
+            let deleted_at = topology.now;
             topology.restore(&topology.snapshot()).unwrap();
             let counts = |at| topology.deleted_queues().source_of(id, set, at).is_some();
             assert!(counts(deleted_at));

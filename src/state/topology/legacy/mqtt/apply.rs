@@ -1,17 +1,22 @@
 //! Applies the commands that MQTT has at feature level 6, and the events that affect its sessions.
 
-use super::{
-    DEADLINES_PER_COMMAND_MAX, MqttCommand, MqttSessionChange, MqttSessionKey, MqttSessionRecord,
-    MqttState, mqtt_queue_names,
-};
-use crate::{Vhost, VhostTable};
+use super::{DEADLINES_PER_COMMAND_MAX, LegacyMqttState};
+use crate::mqtt::{SharedSubscriptions, mqtt_queue_names};
+use crate::{MqttCommand, MqttSessionChange, MqttSessionKey, Vhost, VhostTable};
 use leveret_base::{BrokerError, ErrorCode, NodeId, QueueId, SessionId, Timestamp};
-use leveret_queue::set::mqtt::OwnerNode;
+use leveret_queue::set::mqtt::{MqttSessionRecord, OwnerNode};
 
 /// The vhosts and names of queues that are no longer needed.
 type EndedQueues = Vec<(String, String)>;
 
-impl MqttState {
+/// The context of one command, and the queues that it has ended.
+struct Step<'a> {
+    now: Timestamp,
+    shared: &'a mut SharedSubscriptions,
+    ended: EndedQueues,
+}
+
+impl LegacyMqttState {
     /// Restarts the expiry and the will delay of each session without an owner, because no client could connect during an outage.
     /// O(sessions).
     pub(crate) fn resume(&mut self, now: Timestamp) {
@@ -28,8 +33,14 @@ impl MqttState {
         &mut self,
         command: MqttCommand,
         vhosts: &VhostTable,
+        shared: &mut SharedSubscriptions,
+        now: Timestamp,
     ) -> Result<EndedQueues, BrokerError> {
-        let mut ended = EndedQueues::new();
+        let mut step = Step {
+            now,
+            shared,
+            ended: EndedQueues::new(),
+        };
         match command {
             MqttCommand::Session(key, session, MqttSessionChange::AskOwnerToLeave) => {
                 vhosts.require(&key.0)?;
@@ -43,22 +54,22 @@ impl MqttState {
             }
             MqttCommand::Session(key, session, change) => {
                 let vhost = vhosts.require(&key.0)?;
-                self.change_session(key, session, change, vhost, &mut ended)?
+                self.change_session(key, session, change, vhost, &mut step)?
             }
             MqttCommand::Retain(vhost, message, limits) => {
                 vhosts.require(&vhost)?;
-                self.retained.put(vhost, message, limits, self.now)?
+                self.retained.put(vhost, message, limits, step.now)?
             }
             MqttCommand::Expire => {
-                self.retained.expire(self.now, DEADLINES_PER_COMMAND_MAX);
+                self.retained.expire(step.now, DEADLINES_PER_COMMAND_MAX);
                 let due = self
                     .deadlines
                     .iter()
-                    .take_while(|(at, _)| *at <= self.now)
+                    .take_while(|(at, _)| *at <= step.now)
                     .take(DEADLINES_PER_COMMAND_MAX);
                 for key in due.map(|(_, key)| key.clone()).collect::<Vec<_>>() {
                     if let Some(record) = self.take(&key) {
-                        self.keep_or_end_session(key, record, &mut ended);
+                        self.keep_or_end_session(key, record, &mut step);
                     }
                 }
             }
@@ -71,7 +82,7 @@ impl MqttState {
                 ));
             }
         }
-        Ok(ended)
+        Ok(step.ended)
     }
 
     fn change_session(
@@ -80,7 +91,7 @@ impl MqttState {
         session: SessionId,
         change: MqttSessionChange,
         vhost: &Vhost,
-        ended: &mut EndedQueues,
+        step: &mut Step<'_>,
     ) -> Result<(), BrokerError> {
         match (
             self.is_owner(&key, session),
@@ -105,13 +116,13 @@ impl MqttState {
                 expiry,
                 will,
             } => {
-                self.release(&mut record, true);
-                let has_ended = clean_start || record.ends_at().is_some_and(|end| end <= self.now);
-                if record.deadline().is_some_and(|at| at <= self.now) {
+                self.release(&mut record, true, step.now);
+                let has_ended = clean_start || record.ends_at().is_some_and(|end| end <= step.now);
+                if record.deadline().is_some_and(|at| at <= step.now) {
                     self.make_will_due(&key.0, &mut record);
                 }
                 if has_ended {
-                    self.end_session(&key, std::mem::take(&mut record), ended);
+                    self.end_session(&key, std::mem::take(&mut record), step);
                 }
                 // Queues without a record come from RabbitMQ's definitions.
                 let has_queue = mqtt_queue_names(&key.1)
@@ -134,7 +145,7 @@ impl MqttState {
                 discards_will,
                 flows,
             } => {
-                self.release(&mut record, false);
+                self.release(&mut record, false, step.now);
                 (record.expiry, record.flows) = (expiry, flows.unwrap_or(record.flows));
                 record.will.take_if(|_| discards_will);
             }
@@ -143,13 +154,13 @@ impl MqttState {
             MqttSessionChange::Share {
                 queue,
                 subscription: Some(subscription),
-            } => self.shared.join(&key, queue, subscription, QueueId(0)),
+            } => step.shared.join(&key, queue, subscription, QueueId(0)),
             MqttSessionChange::Share {
                 queue,
                 subscription: None,
-            } => ended.extend(self.shared.leave(&key, queue)),
+            } => step.ended.extend(step.shared.leave(&key, queue)),
         }
-        self.keep_or_end_session(key, record, ended);
+        self.keep_or_end_session(key, record, step);
         Ok(())
     }
 
@@ -158,13 +169,13 @@ impl MqttState {
         &mut self,
         key: MqttSessionKey,
         mut record: MqttSessionRecord,
-        ended: &mut EndedQueues,
+        step: &mut Step<'_>,
     ) {
-        if record.deadline().is_some_and(|at| at <= self.now) {
+        if record.deadline().is_some_and(|at| at <= step.now) {
             self.make_will_due(&key.0, &mut record);
         }
-        match record.deadline().is_some_and(|at| at <= self.now) {
-            true => self.end_session(&key, record, ended),
+        match record.deadline().is_some_and(|at| at <= step.now) {
+            true => self.end_session(&key, record, step),
             false => self.put(key, record),
         }
     }
@@ -173,17 +184,23 @@ impl MqttState {
         &mut self,
         key @ (vhost, client_id): &MqttSessionKey,
         mut record: MqttSessionRecord,
-        ended: &mut EndedQueues,
+        step: &mut Step<'_>,
     ) {
         self.make_will_due(vhost, &mut record);
         for name in mqtt_queue_names(client_id) {
-            ended.push((vhost.clone(), name));
+            step.ended.push((vhost.clone(), name));
         }
-        ended.extend(self.shared.leave_all(key, QueueId(u64::MAX)));
+        step.ended
+            .extend(step.shared.leave_all(key, QueueId(u64::MAX)));
     }
 
     /// Takes the sessions from the connections of a node's incarnations up to `incarnation`, or of every node.
-    pub(crate) fn release_sessions(&mut self, node: Option<NodeId>, incarnation: u64) {
+    pub(crate) fn release_sessions(
+        &mut self,
+        node: Option<NodeId>,
+        incarnation: u64,
+        now: Timestamp,
+    ) {
         let is_lost = |(_, OwnerNode { pipe: owner, .. }): (SessionId, OwnerNode)| {
             node.is_none_or(|node| owner.node == node) && owner.incarnation <= incarnation
         };
@@ -194,7 +211,7 @@ impl MqttState {
         for key in lost.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             if let Some(mut record) = self.take(&key) {
                 // The next `Expire` handles its deadlines, and its sender deletes the messages of the queues that go.
-                self.release(&mut record, true);
+                self.release(&mut record, true, now);
                 self.put(key, record);
             }
         }
