@@ -37,13 +37,7 @@ impl SetMachine {
             }
             // The order of groups is unknown, but each continues with later positions.
             let first = head.first.index();
-            let mut last = tier
-                .ranges
-                .range(first + 1..)
-                .next()
-                .map(|(_, next)| next)
-                .or(tier.range_of(first).map(|(own, _)| own))
-                .map_or(first, |range| range.last);
+            let mut last = tier.end_of_next_range(first).unwrap_or(first);
             let later = self
                 .first_runs(queue, first, &mut last, store)
                 .into_iter()

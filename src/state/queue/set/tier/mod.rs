@@ -10,6 +10,7 @@
 //! - A queue leases a tiered message only from its [window](windows), so an outage of the bucket leaves its messages untouched.
 
 mod action;
+mod apply;
 mod fingerprints;
 mod inherited;
 mod lost_node;
@@ -33,9 +34,9 @@ use leveret_base::{Position, PositionRun, Timestamp, fields};
 pub(crate) struct UsedObject {
     object: TierObject,
     first: u64,
-    pub(crate) last: u64,
+    last: u64,
     /// The live count of its ranges when all its messages were live.
-    pub(crate) full_count: u64,
+    full_count: u64,
 }
 
 fields!(UsedObject {
@@ -50,23 +51,23 @@ fields!(UsedObject {
 pub struct TierState {
     home: Option<TierHome>,
     /// The number of times that a leader has found the set's newest token in the bucket.
-    pub(crate) round: u64,
+    round: u64,
     /// The tokens that this set's leaders may have written to the bucket, newest first.
     tokens: VecDeque<u64>,
     /// The time of the newest token.
     pub renewed_at: Timestamp,
-    pub(crate) fingerprints: FingerprintRecord,
+    fingerprints: FingerprintRecord,
     /// The subdirectory of the set's uploads. The objects in the others are [inherited].
-    pub(crate) owner: OwnerId,
+    owner: OwnerId,
     /// The uploads that have begun, and whose objects are neither used nor released.
-    pub(crate) uploads: BTreeSet<ObjectId>,
-    pub(crate) objects: BTreeMap<ObjectId, UsedObject>,
+    uploads: BTreeSet<ObjectId>,
+    objects: BTreeMap<ObjectId, UsedObject>,
     /// By their first entries.
-    pub(crate) ranges: BTreeMap<u64, TieredRange>,
+    ranges: BTreeMap<u64, TieredRange>,
     /// The number of chunks of each object in the log, by its entry.
     in_log: BTreeMap<u64, u32>,
     /// The unused objects in the bucket, with the rounds of their release.
-    pub(crate) released: BTreeMap<ObjectId, u64>,
+    released: BTreeMap<ObjectId, u64>,
     /// The messages that the leader has fetched, and the queues that want more.
     pub windows: FetchWindows,
 }
