@@ -1,4 +1,4 @@
-//! What an operator sees: logs, events, metrics, traces, `doctor` and the web UI.
+//! Monitoring: logs, events, metrics, traces, `doctor` and the web UI.
 
 mod alarms;
 pub mod doctor;

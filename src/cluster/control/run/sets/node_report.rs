@@ -7,7 +7,7 @@ use leveret_base::{NodeId, SetId};
 #[derive(Clone, Debug)]
 pub(crate) struct NodeReport(pub String);
 
-/// What a [`NodeReport`] says about one replica.
+/// The state of one replica in a [`NodeReport`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReportedReplica {
     pub set: SetId,

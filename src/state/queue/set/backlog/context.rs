@@ -4,7 +4,7 @@ use crate::set::index::{Deadlines, Garbage, LiveMap, PageAccess, RetainedSize};
 use crate::set::model::{OldRule, Rules, SetTotals};
 use leveret_base::Timestamp;
 
-/// What a backlog borrows from its broker set. It has no access to consumers, leases or the bucket.
+/// The state that a backlog borrows from its broker set. It has no access to consumers, leases or the bucket.
 pub(crate) struct BacklogContext<'a> {
     pub rules: Rules,
     pub now: Timestamp,

@@ -26,7 +26,7 @@
 //! | CRC-32 | 4 | Covers everything before it |
 //!
 //! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
-//! Each type declares its own encoding. A queue's sections are in queue/sections.rs, and pages in index/pages.rs.
+//! Each type declares its own encoding. A queue's sections are in `queue::sections`, and pages in index/pages.rs.
 
 use super::{SetMachine, SnapshotError};
 use crate::set::consumers::ConsumerTable;

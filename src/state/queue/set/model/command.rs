@@ -472,7 +472,7 @@ pub enum NodeFailure {
     Dead,
 }
 
-/// What a declaration does if the broker set does not have the queue.
+/// The effect of a declaration if the broker set does not have the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IfMissing {
     /// Reply [`Reply::NoQueue`] if the set has deleted the queue, and otherwise create it.

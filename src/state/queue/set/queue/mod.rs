@@ -1,6 +1,7 @@
 //! One queue: a [work queue](work), a [stream] or an [MQTT shard](shard). Each begins with the same [header].
 //!
-//! [`Queue`] has the operations that all kinds share. A command for one kind asks for that kind first.
+//! [`Queue`] has the operations that all kinds share. A command for one kind asks for that kind first. `tidy.rs` checks the order
+//! of the modules, from the header up to the files that implement [`Queue`].
 
 mod consume;
 mod context;
