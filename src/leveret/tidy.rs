@@ -30,7 +30,7 @@ const MODULE_LAYERS: [(&str, &str, &str); 4] = [
     (
         "state/queue/set/queue/",
         "crate::set::queue",
-        "context message_count delays queue_index header work stream shard consume publish part pages sections",
+        "context message_count delays queue_index header work stream shard consume publish part pages sections test",
     ),
     (
         "cluster/control/run/",

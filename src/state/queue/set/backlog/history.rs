@@ -10,7 +10,7 @@
 //! are never reused within a queue.
 //!
 //! Cold runs are in external pages. A rewind costs O(leases), and reads at most two pages per priority level. The index is in index/,
-//! and delivery in queue/deliver.rs.
+//! and delivery in queue/work/deliver.rs.
 
 use std::collections::BTreeMap;
 

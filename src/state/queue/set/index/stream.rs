@@ -8,7 +8,7 @@
 //! Offsets and times increase through `head`, `middle` and `tail`. Offsets are contiguous, unless a [rescue](crate::set::machine::rescue)
 //! has removed a page. A run's `expires_at` holds its arrival time here, because only the stream's retention rules expire messages. `head`
 //! holds at most one page, `tail` less than two, and the cache [`limits::STREAM_PAGES_HOT_MAX`] per broker set. Consumers and retention are
-//! in queue/stream_rules.rs.
+//! in queue/stream/mod.rs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

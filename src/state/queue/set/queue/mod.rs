@@ -15,6 +15,8 @@ mod queue_index;
 mod sections;
 mod shard;
 pub(super) mod stream;
+#[cfg(test)]
+mod test;
 pub(super) mod work;
 
 use std::sync::Arc;

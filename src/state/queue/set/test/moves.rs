@@ -297,6 +297,62 @@ fn groups_are_assigned_evenly_and_as_in_earlier_releases() {
     assert_eq!(active.map(count), [1013, 985, 1002]);
 }
 
+/// Moves the queue to a broker set whose clock is `shift` ms ahead.
+fn transfer(old: &mut TestSet, new: &mut TestSet, shift: i64) {
+    new.run(Command::delete(Q));
+    let (source, freeze) = (
+        Source {
+            pipe: PipeId::default(),
+            seq: 0,
+        },
+        TransferAction::Freeze {
+            handover: 1,
+            absent: Vec::new(),
+        },
+    );
+    old.machine
+        .perform(source, 0, freeze.on(Q), &mut Vec::new());
+    while new
+        .machine
+        .pending_transfers()
+        .all(|pending| pending.handover.is_none())
+    {
+        let first = CopyProgress {
+            clock_shift: ClockShift(shift),
+            ..CopyProgress::default()
+        };
+        let plan = old
+            .machine
+            .plan_transfer(SetId(1), Q, new.machine.copy_progress(Q).unwrap_or(first))
+            .unwrap()
+            .unwrap();
+        new.index += 1;
+        new.machine.index = new.index;
+        new.machine.apply_transfer_step(&plan.step);
+    }
+    new.run(TransferAction::Adopt { handover: 1 }.on(Q));
+}
+
+#[test]
+fn a_transfer_shifts_a_duration_that_looks_like_a_time_only_below_level_eight() {
+    const CENTURY: u64 = 100 * 365 * 86_400_000;
+    for (level, expected) in [
+        (ClusterLevel::SEVENTH, CENTURY + 500),
+        (ClusterLevel::EIGHTH, CENTURY),
+    ] {
+        let config = QueueConfig {
+            message_ttl: Some(Millis(CENTURY)),
+            ..plain()
+        };
+        let [mut old, mut new] = [(); 2].map(|()| at_level(level, config.clone()));
+        transfer(&mut old, &mut new, 500);
+        assert_eq!(
+            new.machine.queue_config(Q).unwrap().message_ttl,
+            Some(Millis(expected))
+        );
+    }
+}
+
 #[test]
 fn a_transfer_keeps_the_remainder_of_delays_leases_and_ttls_under_another_clock() {
     const START: u64 = 2_000_000_000_000;
@@ -327,38 +383,7 @@ fn a_transfer_keeps_the_remainder_of_delays_leases_and_ttls_under_another_clock(
             ))
         });
         assert!(old.machine.page_ids().count() > 0);
-        new.run(Command::delete(Q));
-        let (source, freeze) = (
-            Source {
-                pipe: PipeId::default(),
-                seq: 0,
-            },
-            TransferAction::Freeze {
-                handover: 1,
-                absent: Vec::new(),
-            },
-        );
-        old.machine
-            .perform(source, 0, freeze.on(Q), &mut Vec::new());
-        while new
-            .machine
-            .pending_transfers()
-            .all(|pending| pending.handover.is_none())
-        {
-            let first = CopyProgress {
-                clock_shift: ClockShift(shift),
-                ..CopyProgress::default()
-            };
-            let plan = old
-                .machine
-                .plan_transfer(SetId(1), Q, new.machine.copy_progress(Q).unwrap_or(first))
-                .unwrap()
-                .unwrap();
-            new.index += 1;
-            new.machine.index = new.index;
-            new.machine.apply_transfer_step(&plan.step);
-        }
-        new.run(TransferAction::Adopt { handover: 1 }.on(Q));
+        transfer(&mut old, &mut new, shift);
         for expected in [
             (1, 1),
             (2, 0),
