@@ -77,10 +77,16 @@ fn run_in_browser(part: &str, test: &str) {
 
 #[test]
 fn first_half_of_the_browser_tests_passes() {
-    run_in_browser("1/2", "page::first_half_of_the_browser_tests_passes");
+    run_in_browser(
+        "1/2",
+        "monitoring::page::first_half_of_the_browser_tests_passes",
+    );
 }
 
 #[test]
 fn second_half_of_the_browser_tests_passes() {
-    run_in_browser("2/2", "page::second_half_of_the_browser_tests_passes");
+    run_in_browser(
+        "2/2",
+        "monitoring::page::second_half_of_the_browser_tests_passes",
+    );
 }
