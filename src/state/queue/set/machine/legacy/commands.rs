@@ -113,7 +113,7 @@ impl SetMachine {
     fn needs_level_3(&self, consumer: ConsumerId, queue: QueueId, config: &ConsumerConfig) -> bool {
         let is_new = !self.context.consumers.contains_key(&consumer);
         self.queues.get(&queue).is_some_and(|queue| {
-            is_new && (config.keep_leases || (config.read_only && !queue.as_stream().is_some()))
+            is_new && (config.keep_leases || (config.read_only && queue.as_stream().is_none()))
         })
     }
 }
