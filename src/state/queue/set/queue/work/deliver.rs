@@ -1,7 +1,7 @@
 //! Delivery from a work queue: choosing the next consumer and the next message.
 //!
-//! After [`WorkQueue::dispatch`], no consumer that is eligible for a ready message has spare capacity, unless more messages have expired at the
-//! head than one step may drop. The order of messages is kept in [`crate::set::backlog`].
+//! After [`WorkQueue::dispatch`], no consumer that is eligible for a ready message has spare capacity, unless more messages have expired
+//! at the head than one step may drop. The order of messages is kept in [`crate::set::backlog`].
 
 use super::WorkQueue;
 use super::movers::Recipients;
