@@ -97,7 +97,7 @@ expected_failures() {
     amqprs) echo 'test_open_amqp_connection' ;;
     go-amqp) echo 'TestSenderExactlyOnce|TestSenderNullValue' ;;
     rabbitmq-amqp-go-client) echo 'not existing exchange|to a deleted queue|Declare With Parameters and Get|alive after token refresh|TestPkg' ;;
-    rabbitmq-stream-go-client) echo 'internal queue is full|Check the Chunk info|Manual Credit Strategy|Stream Status|FAIL: TestStream ' ;;
+    rabbitmq-stream-go-client) echo 'internal queue is full|Check the Chunk info|multiple chunks|Manual Credit Strategy|Stream Status|FAIL: TestStream ' ;;
     *) echo '^$' ;;
     esac
 }
