@@ -40,7 +40,7 @@ use crate::node::access::clients::{ChannelView, ConnectionCommand, ConnectionDet
 use crate::node::caller::Caller;
 use crate::node::lost_queues::EXCLUSIVE_QUEUE_LOST;
 use crate::publish::context::ClientContext;
-use crate::work::{ClientIo, Posted, RequestTasks, Work, WorkQueue};
+use crate::work::{ClientIo, PendingWork, Posted, RequestTasks, Work};
 use authorization::{AuthorizationState, CREDENTIAL_EXPIRED};
 use gate::Gate;
 use publisher::ChannelPublisher;
@@ -94,7 +94,7 @@ impl<F> Connection<F> {
             io: ClientIo {
                 node: Arc::clone(node),
                 context,
-                work: WorkQueue::default(),
+                work: PendingWork::default(),
                 tasks: RequestTasks::new(waker),
                 is_client_gone: false,
                 frontend,

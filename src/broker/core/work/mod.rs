@@ -2,7 +2,7 @@
 //!
 //! | Type | Job |
 //! | --- | --- |
-//! | [`WorkQueue`] | Keeps deliveries and results in the order that the replicas produced them, and reads bodies from disk |
+//! | [`PendingWork`] | Keeps deliveries and results in the order that the replicas produced them, and reads bodies from disk |
 //! | [`RequestTasks`] | Runs the parts of requests that have to wait |
 //! | [`ClientIo`] | Both of these, with the front end and the pipes to the broker sets |
 
@@ -28,7 +28,7 @@ use crate::rules::answers::settle_command;
 
 #[cfg(test)]
 pub(crate) use queue::test;
-pub(crate) use queue::{FailedRead, WorkQueue};
+pub(crate) use queue::{FailedRead, PendingWork};
 pub(crate) use tasks::RequestTasks;
 
 /// A message to a connection from its own tasks, or from the sender of a direct reply.
@@ -126,7 +126,7 @@ impl Work {
 pub(crate) struct ClientIo<F: ?Sized = dyn Frontend> {
     pub node: Arc<Broker>,
     pub context: ClientContext,
-    pub work: WorkQueue,
+    pub work: PendingWork,
     pub tasks: RequestTasks,
     /// Whether the client can no longer receive anything. Its consumers then hold their deliveries until the close returns them.
     pub is_client_gone: bool,

@@ -51,7 +51,7 @@ struct KeptDeliveries {
 
 /// The ordered queue, and the disk reads for its deliveries.
 #[derive(Debug, Default)]
-pub(crate) struct WorkQueue {
+pub(crate) struct PendingWork {
     items: VecDeque<Work>,
     /// A consumer's parked work precedes its work in `items`.
     reads: ConsumerReads,
@@ -61,7 +61,7 @@ pub(crate) struct WorkQueue {
     checked_len: usize,
 }
 
-impl WorkQueue {
+impl PendingWork {
     /// Keeps the work of a consumer in a further partition in order with that of its `main` one.
     pub fn add_part(&mut self, part: ConsumerId, main: ConsumerId) {
         self.mains.insert(part, main);
@@ -459,7 +459,7 @@ pub(crate) mod test {
 
     #[test]
     fn removing_a_consumers_deliveries_leaves_the_others_in_order() {
-        let mut queue = WorkQueue::default();
+        let mut queue = PendingWork::default();
         for run in [
             delivery(1, 5, 2),
             delivery(2, 1, 1),
@@ -480,7 +480,7 @@ pub(crate) mod test {
     }
 
     /// Takes all work that does not wait, and returns its consumers and delivery numbers.
-    fn pop_all(queue: &mut WorkQueue) -> Vec<(u64, u64)> {
+    fn pop_all(queue: &mut PendingWork) -> Vec<(u64, u64)> {
         let describe = |work| match work {
             Work::Deliver(_, run, _) => (run.consumer.0, run.first_no),
             other => (other.consumer().map_or(0, |id| id.0), 0),
@@ -489,7 +489,7 @@ pub(crate) mod test {
     }
 
     /// Parks a consumer with one delivery. If it is its turn, its read ends when the result is dropped.
-    fn park(queue: &mut WorkQueue, consumer: u64) -> Option<oneshot::Sender<()>> {
+    fn park(queue: &mut PendingWork, consumer: u64) -> Option<oneshot::Sender<()>> {
         let (run, (end, ended)) = (delivery(consumer, 1, 1), oneshot::channel());
         let loader = queue.reads.park(run.consumer, 0);
         let is_reading =
@@ -500,7 +500,7 @@ pub(crate) mod test {
 
     #[tokio::test]
     async fn slow_read_delays_only_its_own_consumer_in_all_partitions() {
-        let mut queue = WorkQueue::default();
+        let mut queue = PendingWork::default();
         queue.add_part(ConsumerId(3), ConsumerId(1));
         for (consumer, no) in [(2, 1), (1, 2), (3, 1), (2, 2)] {
             queue.push(Work::Deliver(SetId(1), delivery(consumer, no, 1), None));
@@ -531,7 +531,7 @@ pub(crate) mod test {
 
     #[tokio::test]
     async fn consumers_take_turns_if_too_many_read() {
-        let mut queue = WorkQueue::default();
+        let mut queue = PendingWork::default();
         let mut reads: Vec<_> = (1..=9)
             .filter_map(|consumer| park(&mut queue, consumer))
             .collect();
@@ -556,7 +556,7 @@ pub(crate) mod test {
 
     #[test]
     fn held_payloads_count_as_reads() {
-        let mut queue = WorkQueue::default();
+        let mut queue = PendingWork::default();
         for id in [1, 2].map(ConsumerId) {
             queue.reads.park(id, 8 << 20);
             queue.set_reader_held(id, true);
@@ -570,7 +570,7 @@ pub(crate) mod test {
     #[test]
     fn only_a_consumer_with_a_limit_loses_its_oldest_deliveries() {
         let (mut queue, entry) = (
-            WorkQueue::default(),
+            PendingWork::default(),
             Bytes::from(vec![0; KEPT_BYTES_MIN / 4]),
         );
         for (no, consumer) in (1..=10).flat_map(|no| [(no, 1), (no, 2)]) {

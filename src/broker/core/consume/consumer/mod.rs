@@ -24,7 +24,7 @@ use leveret_queue::set::{Command, Delivery, StreamStart, StreamView};
 use crate::consume::leases::HeldLeases;
 use crate::observe::stats::QueueType;
 use crate::rules::answers::requeues;
-use crate::work::{ClientIo, ConsumerResult, CreditReply, Posted, Work, WorkQueue};
+use crate::work::{ClientIo, ConsumerResult, CreditReply, PendingWork, Posted, Work};
 use announcements::Announcements;
 use link_progress::LinkProgress;
 use prefetch::PrefetchFlow;
@@ -199,13 +199,13 @@ impl LocalConsumer {
     }
 
     /// Starts the deliveries after consume-ok.
-    pub fn open(&mut self, work: &mut WorkQueue) {
+    pub fn open(&mut self, work: &mut PendingWork) {
         self.stage = ConsumerStage::Open;
         self.resume(work);
     }
 
     /// Moves its held deliveries to the front of the work queue, and lets its cursor go on.
-    pub fn resume(&mut self, work: &mut WorkQueue) {
+    pub fn resume(&mut self, work: &mut PendingWork) {
         if let Flow::Cursor(cursor) = &mut self.flow {
             cursor.schedule(work);
         }
@@ -278,7 +278,7 @@ impl LocalConsumer {
     }
 
     /// Returns the first delivery number that this connection has not received.
-    pub fn first_unseen(&self, work: &WorkQueue) -> u64 {
+    pub fn first_unseen(&self, work: &PendingWork) -> u64 {
         let held = self.held.iter().map(|(run, _)| run.last_no()).max();
 
         self.leases.first_unseen(work).max(held.unwrap_or(0) + 1)
@@ -383,7 +383,7 @@ impl LocalConsumer {
     }
 
     /// Moves the held deliveries to the front of the work queue. Those after `until` are then held again.
-    pub fn on_announced(&mut self, work: &mut WorkQueue, until: u64) {
+    pub fn on_announced(&mut self, work: &mut PendingWork, until: u64) {
         work.set_reader_held(self.leases.id(), false);
         if let Some(reply) = self.announcements.end_wait(until) {
             let report = Posted::Consumer(self.main, ConsumerResult::CreditSet(reply));
@@ -420,7 +420,7 @@ impl LocalConsumer {
         }
     }
 
-    pub fn seek(&mut self, work: &mut WorkQueue, start: StreamStart, group: Option<String>) {
+    pub fn seek(&mut self, work: &mut PendingWork, start: StreamStart, group: Option<String>) {
         if let Flow::Cursor(cursor) = &mut self.flow {
             cursor.seek(start, group);
             self.restart_cursor(work);
@@ -428,7 +428,7 @@ impl LocalConsumer {
     }
 
     /// Drops the deliveries that a cursor queued before it moved.
-    fn restart_cursor(&mut self, work: &mut WorkQueue) {
+    fn restart_cursor(&mut self, work: &mut PendingWork) {
         self.held.clear();
         work.remove_deliveries(|consumer| consumer == self.leases.id());
         self.resume(work);
@@ -452,7 +452,7 @@ impl LocalConsumer {
 
     pub fn on_stream_read(
         &mut self,
-        work: &mut WorkQueue,
+        work: &mut PendingWork,
         generation: u32,
         view: Option<Box<StreamView>>,
     ) {

@@ -10,7 +10,7 @@ use leveret_base::{ConsumerId, QueueId, SetId};
 use leveret_client::CreditReport;
 use leveret_queue::set::{Delivery, ReadFrom, StreamQuery, StreamStart, StreamView};
 
-use crate::work::{ClientIo, ConsumerResult, Posted, Work, WorkQueue};
+use crate::work::{ClientIo, ConsumerResult, PendingWork, Posted, Work};
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -65,7 +65,7 @@ impl StreamCursor {
     }
 
     /// Queues the next read behind the deliveries that are waiting.
-    pub fn schedule(&mut self, work: &mut WorkQueue) {
+    pub fn schedule(&mut self, work: &mut PendingWork) {
         if !std::mem::replace(&mut self.is_queued, true) {
             work.push(Work::ReadStream(self.consumer));
         }
@@ -140,7 +140,7 @@ impl StreamCursor {
     /// Puts the messages of a read at the front of the work queue. Returns `false` if the cursor has moved since the read began.
     pub fn on_read(
         &mut self,
-        work: &mut WorkQueue,
+        work: &mut PendingWork,
         set: SetId,
         generation: u32,
         view: Option<Box<StreamView>>,
@@ -184,7 +184,7 @@ mod test {
 
     #[test]
     fn read_that_began_before_a_seek_is_ignored() {
-        let (mut cursor, mut work) = (StreamCursor::new(ConsumerId(1)), WorkQueue::default());
+        let (mut cursor, mut work) = (StreamCursor::new(ConsumerId(1)), PendingWork::default());
         let before = cursor.generation;
         cursor.seek(StreamStart::Next, None);
         assert!(!cursor.on_read(&mut work, SetId(1), before, None));

@@ -23,7 +23,7 @@ use crate::consume::ChannelScope;
 use crate::consume::consumer::{ConsumerStage, LocalConsumer};
 use crate::consume::leases::HeldLeases;
 use crate::node::access::clients::ConsumerView;
-use crate::work::{ClientIo, ConsumerResult, FailedRead, HandoverCount, Posted, Work, WorkQueue};
+use crate::work::{ClientIo, ConsumerResult, FailedRead, HandoverCount, PendingWork, Posted, Work};
 use channel_limits::ChannelLimits;
 use subscriber::Subscriber;
 
@@ -117,7 +117,7 @@ impl Consumers {
     #[inline]
     pub fn on_delivery(
         &mut self,
-        work: &mut WorkQueue,
+        work: &mut PendingWork,
         set: SetId,
         delivery: Delivery,
         body: Option<Bytes>,
@@ -255,7 +255,7 @@ impl Consumers {
         }
     }
 
-    pub(super) fn on_pool_available(&mut self, work: &mut WorkQueue, queue: QueueId) {
+    pub(super) fn on_pool_available(&mut self, work: &mut PendingWork, queue: QueueId) {
         for (_, id) in self.pool_waiters.extract_if(.., |(of, _)| *of == queue) {
             if let Some(consumer) = self.all.get_mut(&id) {
                 consumer.on_pool_available();
@@ -278,7 +278,7 @@ impl Consumers {
 
     pub fn seek(
         &mut self,
-        work: &mut WorkQueue,
+        work: &mut PendingWork,
         consumer: ConsumerId,
         start: StreamStart,
         group: Option<String>,

@@ -22,7 +22,7 @@ use crate::consume::leases::{DeliveryTrace, HeldLeases, TraceSubject, TracedDeli
 use crate::node::rejected::Rejections;
 use crate::rules::answers::{answer_or_failure, channel_error, settle_command};
 use crate::rules::stream::check_not_stream;
-use crate::work::{ClientIo, Posted, Work, WorkQueue};
+use crate::work::{ClientIo, PendingWork, Posted, Work};
 use holder::{GetHolder, PooledGet};
 use partitions::get_from_partitions;
 
@@ -340,7 +340,7 @@ impl Gets {
         }
     }
 
-    pub(super) fn on_pool_available(&mut self, work: &mut WorkQueue, queue: QueueId) {
+    pub(super) fn on_pool_available(&mut self, work: &mut PendingWork, queue: QueueId) {
         for (_, channel, queue) in self.waiting.extract_if(.., |(id, ..)| *id == queue) {
             work.push(Work::Get { channel, queue });
         }
@@ -405,7 +405,7 @@ mod test {
             waiting: vec![waiter(1, 1), waiter(2, 2), waiter(1, 3)],
             ..Gets::default()
         };
-        let mut work = WorkQueue::default();
+        let mut work = PendingWork::default();
         gets.on_pool_available(&mut work, QueueId(1));
         for expected in [1, 3] {
             assert!(matches!(work.pop(), Some(Work::Get { channel, .. }) if channel.0 == expected));

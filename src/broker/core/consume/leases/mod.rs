@@ -21,7 +21,7 @@ use crate::node::Broker;
 use crate::node::receipt::Receipt;
 use crate::observe::stats::QueueType;
 use crate::rules::answers::settle_command;
-use crate::work::{ClientIo, WorkQueue};
+use crate::work::{ClientIo, PendingWork};
 use receipt_tags::ReceiptTags;
 
 pub(super) use trace::{DeliveryTrace, TraceSubject, TracedDeliveries};
@@ -123,7 +123,7 @@ impl HeldLeases {
     }
 
     /// Returns the first delivery number that is neither sent nor in the work queue.
-    pub(super) fn first_unseen(&self, work: &WorkQueue) -> u64 {
+    pub(super) fn first_unseen(&self, work: &PendingWork) -> u64 {
         self.next_no.max(work.last_no(self.id) + 1)
     }
 
