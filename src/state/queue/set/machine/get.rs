@@ -25,12 +25,7 @@ impl SetMachine {
             return Reply::NoQueue;
         };
         queue.header_mut().touch(&mut self.context);
-        if queue
-            .as_stream()
-            .is_some_and(|stream| stream.awaits_release())
-        {
-            return Reply::Late(LateReason::Withheld);
-        }
+
         let Some(queue) = queue
             .as_work_mut()
             .filter(|queue| !queue.config().pause.is_paused())

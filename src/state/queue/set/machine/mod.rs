@@ -351,12 +351,13 @@ impl SetMachine {
     }
 
     fn stats_of(&self, queue: &Queue) -> QueueStats {
-        let (stats, awaits_fetch) = (queue.stats(), self.tier().windows.is_waiting(queue.id()));
+        let (work, awaits_fetch) = (queue.as_work(), self.tier().windows.is_waiting(queue.id()));
         QueueStats {
             reached_limit: awaits_fetch
                 .then_some(ReachedLimit::Bucket)
-                .or(stats.reached_limit),
-            ..stats
+                .or_else(|| work?.reached_limit()),
+            limit_filled_at: work.and_then(|work| work.limit_filled_at()),
+            ..queue.stats()
         }
     }
 

@@ -184,6 +184,7 @@ impl Queue {
         self.as_shard().into_iter().flat_map(MqttShard::retained)
     }
 
+    /// The counts of messages and consumers. The broker set adds the state of the delivery limits, which costs more.
     pub fn stats(&self) -> QueueStats {
         match self {
             Self::Work(queue) => queue.stats(),

@@ -146,7 +146,7 @@ impl LegacyMqttState {
         }
     }
 
-    /// Takes a session from its owner, who is told unless it gave the session up itself.
+    /// Takes a session from its owner. If the owner is displaced, its node closes the connection.
     fn release(&mut self, record: &mut MqttSessionRecord, is_displaced: bool, now: Timestamp) {
         if let Some(owner) = record.release(now).filter(|_| is_displaced) {
             self.displace(owner);

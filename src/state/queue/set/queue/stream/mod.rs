@@ -17,7 +17,6 @@ use super::header::timers::{QueueTimer, retention_slack};
 use super::message_count::MessageCount;
 use crate::set::index::{LostPages, NEVER, PageRef, Piece, Run, StreamIndex};
 use crate::set::model::{Delivery, Effects, Enqueue, QueueStats, StreamRules};
-use crate::set::queue::header::partition::NO_HOLD;
 use leveret_base::{ConsumerId, Millis, Timestamp, limits};
 
 /// A queue whose messages stay until its retention removes them.
@@ -65,13 +64,6 @@ impl StreamQueue {
             delayed: self.delayed.count(),
             ..self.header.stats()
         }
-    }
-
-    /// Whether the stream has messages in a held partition, and is not paused.
-    pub fn awaits_release(&self) -> bool {
-        self.header.part.withheld_from() != NO_HOLD
-            && self.stored.count() > 0
-            && !self.header.config.pause.is_paused()
     }
 
     /// The number and the size of the stored and the delayed messages.

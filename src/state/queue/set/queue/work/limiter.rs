@@ -207,7 +207,7 @@ impl WorkQueue {
 
     /// Returns the earliest time since which the same leases have filled a limit that holds messages back. A slot that waits for a
     /// retry has no time. O(groups with leases).
-    pub(super) fn limit_filled_at(&self) -> Option<Timestamp> {
+    pub fn limit_filled_at(&self) -> Option<Timestamp> {
         let limiter = self.limiter.as_ref()?;
         match self.reached_limit()? {
             ReachedLimit::InFlight => limiter.leased_at,
@@ -237,7 +237,7 @@ impl WorkQueue {
         }
     }
 
-    pub(super) fn reached_limit(&self) -> Option<ReachedLimit> {
+    pub fn reached_limit(&self) -> Option<ReachedLimit> {
         let (limiter, limits) = (
             self.limiter.as_ref().filter(|_| !self.backlog.is_empty())?,
             &self.header.config.limits,

@@ -105,8 +105,7 @@ impl WorkQueue {
             dead_letters: self.dead_letters.count(),
             retained: self.backlog.retained_count(),
             replayed: self.backlog.replay_len(),
-            reached_limit: self.reached_limit(),
-            limit_filled_at: self.limit_filled_at(),
+
             ..self.header.stats()
         }
     }

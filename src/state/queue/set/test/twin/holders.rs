@@ -296,7 +296,7 @@ impl ReferenceModel {
         self.opened.insert((source.pipe, session));
         let fresh = ModelConsumer::getter(queue, session, channel);
         self.consumers.entry(holder).or_insert(fresh).config.no_ack = no_ack;
-        if self.is_paused(queue) {
+        if self.is_paused(queue) || self.queues[&queue].is_stream() {
             return Reply::GotNothing;
         }
         self.start_contention(queue);
