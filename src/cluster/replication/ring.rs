@@ -4,7 +4,7 @@
 //! the same entries, so all buffer the same events, identified by entry index. [`super::peer`] adds the message bodies and sends them.
 //!
 //! A node [acknowledges](Acknowledger) its events through the log, so that every member learns of it. A member keeps the events that are
-//! not acknowledged, and always the last [`RECENT_EVENTS`]. The node's own flow control bounds the former, as it bounds a
+//! not acknowledged, or below feature level 8 the last [`RECENT_EVENTS`]. The node's own flow control bounds the former, as it bounds a
 //! [mailbox](super::mailbox): the node returns a consumer's credit only after it has received the deliveries, and it sends only a few
 //! batches before it has received their results. A slow node therefore slows only its own deliveries.
 //!
@@ -27,8 +27,10 @@ use leveret_base::{
 };
 use leveret_queue::set::{Command, Delivery, OriginalPublish, Refusal, Reply, TimedOut};
 
-/// The number of events that are kept for one node even if it has acknowledged them.
+/// The number of events that may wait for one node without a time limit.
 pub(crate) const RECENT_EVENTS: usize = 64 * 1024;
+/// A node acknowledges its events when it has received this many. They stay in every member's memory until then.
+const UNACKNOWLEDGED_MAX: usize = 1024;
 /// The size that an event has in a watch, without the bodies of its messages.
 pub(crate) const EVENT_BYTES: usize = 128;
 /// The longest time for which events wait for their acknowledgement after they have ceased to be recent.
@@ -113,7 +115,7 @@ impl Acknowledger {
     }
 
     /// Acknowledges the events of all entries up to `index`, if enough have been counted. Those that remain unacknowledged when a burst
-    /// ends are few enough to be among the recent ones.
+    /// ends are few enough to have no time limit.
     #[inline]
     pub fn acknowledge_if_due(
         &mut self,
@@ -121,7 +123,9 @@ impl Acknowledger {
         index: u64,
         level: impl FnOnce() -> ClusterLevel,
     ) {
-        if self.unacknowledged >= recent_events() / 4 && level().has(Feature::WatchFlowControl) {
+        if self.unacknowledged >= (recent_events() / 4).min(UNACKNOWLEDGED_MAX)
+            && level().has(Feature::WatchFlowControl)
+        {
             self.unacknowledged = 0;
             outbox.push(&Command::AcknowledgeResults { index });
             outbox.kick();
@@ -278,11 +282,10 @@ impl EventRing {
         self.applied.store(index, Ordering::Relaxed);
         self.level.store(level.0, Ordering::Relaxed);
         for buffer in nodes.values_mut() {
-            // Below this level, no node acknowledges.
-            if !level.has(Feature::WatchFlowControl) {
-                buffer.acknowledged = index;
+            match level.has(Feature::WatchFlowControl) {
+                true => buffer.drop_acknowledged(index, now),
+                false => buffer.drop_oldest(buffer.older_count()),
             }
-            buffer.trim(index, now);
             if buffer.events.back().is_some_and(|(at, ..)| *at == index) {
                 buffer.last.send_replace(index);
             }
@@ -344,7 +347,7 @@ impl EventRing {
         self.applied.store(index, Ordering::Relaxed);
         for buffer in nodes.values_mut() {
             (buffer.events, buffer.awaited) = (VecDeque::new(), None);
-            buffer.dropped_through = index;
+            (buffer.dropped_through, buffer.acknowledged) = (index, index);
             buffer.last.send_replace(index);
         }
     }
@@ -446,26 +449,40 @@ impl NodeBuffer {
         }
     }
 
-    /// Drops the events that are neither recent nor awaited, after the entry at `index`.
-    fn trim(&mut self, index: u64, now: Timestamp) {
-        let older = self.events.len().saturating_sub(recent_events());
-        if older == 0 {
+    /// Returns the number of events that are not recent.
+    fn older_count(&self) -> usize {
+        self.events.len().saturating_sub(recent_events())
+    }
+
+    /// Drops the events that the node has acknowledged, or has left unacknowledged for too long, after the entry at `index`.
+    fn drop_acknowledged(&mut self, index: u64, now: Timestamp) {
+        let count_through =
+            |events: &VecDeque<BufferedEvent>, last| events.partition_point(|(at, ..)| *at <= last);
+        if self
+            .events
+            .front()
+            .is_some_and(|(at, ..)| *at <= self.acknowledged)
+        {
+            self.drop_oldest(count_through(&self.events, self.acknowledged));
+        }
+        if self.older_count() == 0 {
             self.awaited = None;
             return;
         }
         let (awaited, since) = *self.awaited.get_or_insert((index, now));
         if self.acknowledged >= awaited || now.since(since) > BEHIND_MAX {
-            self.acknowledged = self.acknowledged.max(awaited);
             self.awaited = Some((index, now));
+            self.drop_oldest(self.older_count().min(count_through(&self.events, awaited)));
         }
-        let unneeded = self
-            .events
-            .partition_point(|(at, ..)| *at <= self.acknowledged);
-        if let Some((last, ..)) = self.events.drain(..older.min(unneeded)).next_back() {
+    }
+
+    fn drop_oldest(&mut self, count: usize) {
+        if let Some((last, ..)) = self.events.drain(..count).next_back() {
             self.dropped_through = self.dropped_through.max(last);
         }
-        if self.events.capacity() > 4 * self.events.len() {
-            self.events.shrink_to(2 * self.events.len());
+        if self.events.capacity() > 4 * self.events.len().max(UNACKNOWLEDGED_MAX) {
+            self.events
+                .shrink_to(2 * self.events.len().max(UNACKNOWLEDGED_MAX));
         }
     }
 }

@@ -123,8 +123,29 @@ fn events_are_kept_until_they_are_acknowledged_and_then_free_their_memory() {
 
     ring.acknowledge(PIPE.node, 15);
     apply(&ring, 17, 0, Timestamp(0), level);
-    assert_eq!(count_after(&ring, 14), Some(RECENT_EVENTS));
-    assert!(ring.nodes.lock()[&PIPE.node].events.capacity() <= 2 * RECENT_EVENTS);
+    assert_eq!(
+        (count_after(&ring, 14), count_after(&ring, 15)),
+        (None, Some(0))
+    );
+    assert!(ring.nodes.lock()[&PIPE.node].events.capacity() <= 4 * UNACKNOWLEDGED_MAX);
+}
+
+#[test]
+fn trickle_of_events_does_not_accumulate() {
+    let (ring, level) = (ring(), ClusterLevel::NEWEST);
+    let (outbox, mut acknowledger) = (
+        Outbox::new(leveret_base::SetId(1), PIPE),
+        Acknowledger::default(),
+    );
+    for index in 11..20_000 {
+        apply(&ring, index, 1, Timestamp(0), level);
+        acknowledger.count(1);
+        acknowledger.acknowledge_if_due(&outbox, index, || level);
+        if acknowledger.unacknowledged == 0 {
+            ring.acknowledge(PIPE.node, index);
+        }
+    }
+    assert!(ring.nodes.lock()[&PIPE.node].events.len() <= UNACKNOWLEDGED_MAX);
 }
 
 #[test]
