@@ -3,10 +3,10 @@
 //! Such a node reads its confirms, replies and deliveries from any member, and switches to another if that one fails. Every member applies
 //! the same entries, so all buffer the same events, identified by entry index. [`super::peer`] adds the message bodies and sends them.
 //!
-//! A node [acknowledges](Acknowledger) its events through the log, so that every member learns of it. A member keeps the events that are
-//! not acknowledged, or below feature level 8 the last [`RECENT_EVENTS`]. The node's own flow control bounds the former, as it bounds a
-//! [mailbox](super::mailbox): the node returns a consumer's credit only after it has received the deliveries, and it sends only a few
-//! batches before it has received their results. A slow node therefore slows only its own deliveries.
+//! A node [acknowledges](Acknowledger) its events through the log, so that every member learns of it. A member keeps each event until
+//! then. Below feature level 8, it keeps the last [`RECENT_EVENTS`] instead. The node's own flow control bounds the unacknowledged events,
+//! as it bounds a [mailbox](super::mailbox): the node returns a consumer's credit only after it has received the deliveries, and it sends
+//! only a few batches before it has received their results. A slow node therefore slows only its own deliveries.
 //!
 //! Credit also returns when a lease times out or is settled by its receipt, and the node controls neither. So a node that stays behind for
 //! [`BEHIND_MAX`] loses its events, and must restart its watch.
@@ -27,7 +27,7 @@ use leveret_base::{
 };
 use leveret_queue::set::{Command, Delivery, OriginalPublish, Refusal, Reply, TimedOut};
 
-/// The number of events that may wait for one node without a time limit.
+/// A node's newest events, up to this number, are recent and have no time limit. Below feature level 8, a member keeps only these.
 pub(crate) const RECENT_EVENTS: usize = 64 * 1024;
 /// A node acknowledges its events when it has received this many. They stay in every member's memory until then.
 const UNACKNOWLEDGED_MAX: usize = 1024;
@@ -143,6 +143,8 @@ struct NodeBuffer {
     dropped_through: u64,
     /// The node needs no event of the entries up to this index.
     acknowledged: u64,
+    /// The latest incarnation of the node that has read events here.
+    reader: u64,
     /// An entry that the node must acknowledge within [`BEHIND_MAX`] of this time.
     awaited: Option<(u64, Timestamp)>,
     /// The node's watch has passed the events of entries up to this index to the transport.
@@ -268,9 +270,12 @@ impl EventRing {
         buffer.events.push_back((index, event_incarnation, event));
     }
 
-    /// Records that `node` has received the events of all entries up to `index`.
-    pub fn acknowledge(&self, node: NodeId, index: u64) {
-        if let Some(buffer) = self.nodes.lock().get_mut(&node) {
+    /// Records that a pipe's node has received the events of all entries up to `index`. A replica that is catching up may apply this after
+    /// the node's next incarnation has begun to watch it from an earlier entry.
+    pub fn acknowledge(&self, pipe: PipeId, index: u64) {
+        if let Some(buffer) = self.nodes.lock().get_mut(&pipe.node)
+            && buffer.reader <= pipe.incarnation
+        {
             buffer.acknowledged = index;
         }
     }
@@ -361,6 +366,7 @@ impl EventRing {
         let Some(buffer) = nodes.get_mut(&pipe.node) else {
             return Some((Vec::new(), after));
         };
+        buffer.reader = buffer.reader.max(pipe.incarnation);
         buffer.sent_through = after;
         buffer.unwatched_since = None;
         if after < buffer.dropped_through {
@@ -442,6 +448,7 @@ impl NodeBuffer {
             events: VecDeque::new(),
             dropped_through,
             acknowledged: dropped_through,
+            reader: 0,
             awaited: None,
             sent_through: dropped_through,
             unwatched_since: None,

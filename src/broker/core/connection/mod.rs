@@ -130,7 +130,7 @@ impl Connection {
         self.io.context.flush_commands();
     }
 
-    /// Handles the events from replicas. Confirms are cheap and handled at once, and deliveries are added to the work queue.
+    /// Handles the events from replicas. Confirms are cheap and handled at once, and deliveries are added to the pending work.
     fn take_events(&mut self) {
         let (receivers, io) = (&mut self.receivers, &mut self.io);
         io.context.mailbox.take(&mut self.events);
@@ -160,8 +160,8 @@ impl Connection {
         }
     }
 
-    /// Processes the work queue until it is empty or has to wait: for room in the output buffer, for bodies from disk, or for a broker set
-    /// to confirm the leases of a node that was unreachable for so long that they may have been revoked.
+    /// Processes the pending work until it is done or has to wait: for room in the output buffer, for bodies from disk, or for a broker
+    /// set to confirm the leases of a node that was unreachable for so long that they may have been revoked.
     fn process_work_queue(&mut self) {
         while self.io.frontend.has_room() {
             let (consumers, io) = (&mut self.receivers.consumers, &mut self.io);

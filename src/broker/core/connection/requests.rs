@@ -337,7 +337,7 @@ impl Connection {
             // These must take no message for a client that has left.
             *abandonable_at = Instant::now();
         }
-        // A get that is repeated from the work queue can meet a paused request.
+        // A get that is repeated from the pending work can meet a paused request.
         if !self.gate.is_paused() {
             self.gate
                 .pause(PausedRequest::new(channel, Vec::new()), when);

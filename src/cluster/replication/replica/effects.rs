@@ -16,7 +16,7 @@ impl SetReplica {
         let applied = self.machine.apply(source, command, &mut self.effects);
         // After a recovery, a late acknowledgement may name an index that is about to be used again.
         if applied == Applied::Done && index < self.machine.applied_index() {
-            self.ring.acknowledge(source.pipe.node, index);
+            self.ring.acknowledge(source.pipe, index);
         }
         applied
     }

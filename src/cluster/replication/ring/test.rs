@@ -116,18 +116,34 @@ fn events_are_kept_until_they_are_acknowledged_and_then_free_their_memory() {
     }
     assert_eq!(count_after(&ring, 10), Some(5 * RECENT_EVENTS));
 
-    ring.acknowledge(PIPE.node, 12);
+    ring.acknowledge(PIPE, 12);
     apply(&ring, 16, 0, Timestamp(0), level);
     assert_eq!(count_after(&ring, 11), None);
     assert_eq!(count_after(&ring, 12), Some(3 * RECENT_EVENTS));
 
-    ring.acknowledge(PIPE.node, 15);
+    ring.acknowledge(PIPE, 15);
     apply(&ring, 17, 0, Timestamp(0), level);
     assert_eq!(
         (count_after(&ring, 14), count_after(&ring, 15)),
         (None, Some(0))
     );
     assert!(ring.nodes.lock()[&PIPE.node].events.capacity() <= 4 * UNACKNOWLEDGED_MAX);
+}
+
+#[test]
+fn acknowledgement_of_an_earlier_incarnation_does_not_end_the_watch_of_a_later_one() {
+    let (ring, restarted) = (
+        ring(),
+        PipeId {
+            incarnation: 2,
+            ..PIPE
+        },
+    );
+    assert!(ring.read(restarted, 10, 0).is_some());
+    apply(&ring, 11, 1, Timestamp(0), ClusterLevel::NEWEST);
+    ring.acknowledge(PIPE, 11);
+    apply(&ring, 12, 0, Timestamp(0), ClusterLevel::NEWEST);
+    assert!(ring.read(restarted, 10, 0).is_some());
 }
 
 #[test]
@@ -142,7 +158,7 @@ fn trickle_of_events_does_not_accumulate() {
         acknowledger.count(1);
         acknowledger.acknowledge_if_due(&outbox, index, || level);
         if acknowledger.unacknowledged == 0 {
-            ring.acknowledge(PIPE.node, index);
+            ring.acknowledge(PIPE, index);
         }
     }
     assert!(ring.nodes.lock()[&PIPE.node].events.len() <= UNACKNOWLEDGED_MAX);
@@ -154,7 +170,7 @@ fn node_that_stays_behind_loses_its_events_but_one_that_follows_slowly_does_not(
         let (ring, step) = (ring(), BEHIND_MAX.0 / 3);
         for index in 11..=20 {
             if follows {
-                ring.acknowledge(PIPE.node, index - 2);
+                ring.acknowledge(PIPE, index - 2);
             }
             apply(
                 &ring,

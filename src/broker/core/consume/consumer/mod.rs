@@ -204,7 +204,7 @@ impl LocalConsumer {
         self.resume(work);
     }
 
-    /// Moves its held deliveries to the front of the work queue, and lets its cursor go on.
+    /// Moves its held deliveries to the front of the pending work, and lets its cursor go on.
     pub fn resume(&mut self, work: &mut PendingWork) {
         if let Flow::Cursor(cursor) = &mut self.flow {
             cursor.schedule(work);
@@ -382,7 +382,7 @@ impl LocalConsumer {
         self.announcements.announce(io, &self.leases, &self.held);
     }
 
-    /// Moves the held deliveries to the front of the work queue. Those after `until` are then held again.
+    /// Moves the held deliveries to the front of the pending work. Those after `until` are then held again.
     pub fn on_announced(&mut self, work: &mut PendingWork, until: u64) {
         work.set_reader_held(self.leases.id(), false);
         if let Some(reply) = self.announcements.end_wait(until) {

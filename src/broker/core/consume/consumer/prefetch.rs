@@ -119,7 +119,7 @@ impl PrefetchFlow {
         Some(self.pool.known()?.end())
     }
 
-    /// Moves up to `room` messages before `end` from the pool to the front of the work queue. Returns whether the consumer has begun to
+    /// Moves up to `room` messages before `end` from the pool to the front of the pending work. Returns whether the consumer has begun to
     /// wait for the pool.
     pub fn claim(&mut self, io: &mut ClientIo, leases: &HeldLeases, room: u64, end: u64) -> bool {
         let mut runs = 0;

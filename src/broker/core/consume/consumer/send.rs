@@ -73,7 +73,7 @@ impl LocalConsumer {
         {
             self.held.push((delivery, body.cloned()));
             if !must_wait && self.announcements.begin_wait() {
-                // The consumer's other deliveries in the work queue are held first, so that one command covers them too.
+                // The consumer's other deliveries in the pending work are held first, so that one command covers them too.
                 io.work.push(Work::Announce(delivery.consumer));
             }
             return SentRun::default();

@@ -32,7 +32,7 @@ pub(super) struct StreamCursor {
     attempt: usize,
     is_at_end: bool,
     is_reading: bool,
-    /// Whether the work queue has its [`Work::ReadStream`].
+    /// Whether the pending work has its [`Work::ReadStream`].
     is_queued: bool,
     delay: Duration,
     /// The report that is due once the credit is used up or the end is reached.
@@ -137,7 +137,7 @@ impl StreamCursor {
         });
     }
 
-    /// Puts the messages of a read at the front of the work queue. Returns `false` if the cursor has moved since the read began.
+    /// Puts the messages of a read at the front of the pending work. Returns `false` if the cursor has moved since the read began.
     pub fn on_read(
         &mut self,
         work: &mut PendingWork,

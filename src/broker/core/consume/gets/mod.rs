@@ -42,7 +42,7 @@ pub(crate) struct Gets {
 }
 
 impl Gets {
-    /// Starts a get. Its answer passes through the work queue to [`Self::answer`].
+    /// Starts a get. Its answer passes through the pending work to [`Self::answer`].
     ///
     /// # Errors
     /// The queue is missing, the user may not read it, or it does not support gets.

@@ -34,7 +34,7 @@ pub(crate) struct HeldLeases {
     set: SetId,
     queue: QueueId,
     queue_type: QueueType,
-    /// The next delivery number to send, not counting deliveries in the work queue.
+    /// The next delivery number to send, not counting deliveries in the pending work.
     next_no: u64,
     /// Set if the deliveries carry receipts.
     receipts: Option<Box<ReceiptTags>>,
@@ -122,7 +122,7 @@ impl HeldLeases {
         self.next_no = no;
     }
 
-    /// Returns the first delivery number that is neither sent nor in the work queue.
+    /// Returns the first delivery number that is neither sent nor in the pending work.
     pub(super) fn first_unseen(&self, work: &PendingWork) -> u64 {
         self.next_no.max(work.last_no(self.id) + 1)
     }

@@ -25,7 +25,6 @@ impl SetMachine {
             return Reply::NoQueue;
         };
         queue.header_mut().touch(&mut self.context);
-
         let Some(queue) = queue
             .as_work_mut()
             .filter(|queue| !queue.config().pause.is_paused())

@@ -105,7 +105,6 @@ impl WorkQueue {
             dead_letters: self.dead_letters.count(),
             retained: self.backlog.retained_count(),
             replayed: self.backlog.replay_len(),
-
             ..self.header.stats()
         }
     }
