@@ -33,7 +33,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use super::codec;
 use super::receiving::stage_snapshot;
 use super::rescue::single_member;
-use super::shipping::{BackupState, ShippingProgress, SnapshotPin, frames_with_state};
+use super::shipping::{self, BackupState, ShippingProgress, SnapshotPin, SnapshotRecipient};
 use super::snapshot::{DurableSnapshot, blocking, decode, encode};
 use super::store::encode_vote;
 use super::types::{LogId, SnapshotMeta, StoredMembers, Vote};
@@ -278,9 +278,18 @@ impl LeaderBackup {
         let Some(captured) = self.captured else {
             return single(Err("the set's state was not captured".to_owned()));
         };
-        let (shared, state) = (Arc::clone(self.group.shared()), Some(captured.state));
+        let (shared, recipient) = (
+            Arc::clone(self.group.shared()),
+            SnapshotRecipient::Backup(captured.state),
+        );
         let progress = Arc::new(ShippingProgress::pinned(self.pin));
-        let frames = frames_with_state(&shared, captured.snapshot, state, captured.vote, &progress);
+        let frames = shipping::frames(
+            &shared,
+            captured.snapshot,
+            recipient,
+            captured.vote,
+            &progress,
+        );
         let installs = captured.installs;
         let failure = stream::once(async move {
             // A pin does not keep a former leader from installing its successor's snapshot, which removes entries.

@@ -169,7 +169,8 @@ impl<'a> BlockJob<'a> {
         }
     }
 
-    fn read(&mut self, run: PositionRun) -> Result<Bytes, LogError> {
+    /// Returns a payload with only these messages.
+    pub(super) fn read(&mut self, run: PositionRun) -> Result<Bytes, LogError> {
         let (extract, index, slots) = (self.extract, run.first.index(), [run.slots()]);
         let extract = |parts: &[Bytes]| extract(parts, &slots).ok_or(LogError::Gone { index });
         let read = self.own_payloads(run).and_then(|parts| extract(&parts));

@@ -19,10 +19,10 @@ use tokio::time::{Instant, sleep_until};
 use super::block_job::{CleanerError, SuppliedEntries};
 use super::liveness::{LiveSlots, OpenSnapshot, uncovered_ranges};
 use super::machine::MachineError;
-pub(super) use host::{CleanerHost, NewestSnapshot, if_unpinned};
+pub(super) use host::{CleanerHost, NewestSnapshot, if_unpinned, last_cleanable};
 use leveret_log::{BlockFileInfo, Log, LogError};
 use plan::{CleanerPlan, CleanerStep, Conditions, FileKind, OldFile};
-pub(super) use steps::{FILE_COUNT_MAX, file_bytes_max};
+pub(super) use steps::{FILE_COUNT_MAX, file_bytes_max, measure_block_file};
 use steps::{Steps, delete_file};
 
 /// The delay before a file on which a step has failed is tried again.
@@ -128,8 +128,19 @@ impl Cleaner {
         dead.try_for_each(|file| delete_file(&*self.host, file))
     }
 
-    /// Takes one step. Blocks.
-    pub(super) fn step(&mut self, mut turn: CleanerTurn) -> NextStep {
+    /// Takes steps without waiting for turns while the disk is short of space. Returns whether more steps could follow. Blocks.
+    pub(super) fn free_space(&mut self) -> bool {
+        self.hurry();
+        while self.host.log().is_disk_short() {
+            if self.step(&mut None).at.is_none_or(|at| at > Instant::now()) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Takes one step, and sets the time of the next `turn`. Blocks.
+    pub(super) fn step(&mut self, turn: &mut Option<Instant>) -> NextStep {
         let begin = Instant::now();
         let at = |at| NextStep {
             at,
@@ -315,20 +326,6 @@ impl Cleaner {
         });
         files.iter().for_each(|file| self.plan.set_aside(*file));
     }
-}
-
-/// Deletes the oldest block file or purged segment, even if it has live messages. Returns whether it has done so. Blocks.
-pub(super) fn delete_oldest_file(host: &dyn CleanerHost) -> bool {
-    let oldest = || {
-        sealed_files(host.log())
-            .into_iter()
-            .map(|(file, _)| file)
-            .min()
-    };
-    let purged = host.log().purged().map(|(index, _)| index);
-    oldest().is_some_and(|file| {
-        Some(file.last) <= purged && delete_file(host, file).is_ok() && oldest() != Some(file)
-    })
 }
 
 /// Returns the sealed segments and the block files, with their sizes.

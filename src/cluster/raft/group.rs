@@ -277,6 +277,38 @@ impl Group {
                 .is_some_and(|silence| silence < shared.quiet.timing.lease / 2)
     }
 
+    /// Returns the time since this replica was last up to date. It is zero for a leader.
+    #[must_use]
+    pub fn lag(&self) -> Duration {
+        match self.is_leader() {
+            true => Duration::ZERO,
+            false => self.inner.shared.lag(),
+        }
+    }
+
+    /// Returns whether this replica leads, or has applied what was committed when it first heard from a leader.
+    #[must_use]
+    pub fn has_caught_up_once(&self) -> bool {
+        let shared = &self.inner.shared;
+        self.is_leader()
+            || shared
+                .commit_lag
+                .lock()
+                .has_caught_up_once(shared.applied_index().map_or(0, |index| index + 1))
+    }
+
+    /// Completes when the disk has stored a write that began with this call, or has failed to.
+    pub async fn probe_disk(&self) {
+        let ((done, stored), shared) = (oneshot::channel(), Arc::clone(&self.inner.shared));
+        self.log().probe_disk(Box::new(move |result| {
+            if let Some(error) = result.err().filter(|_| shared.log.poisoned()) {
+                shared.fail(&error.to_string());
+            }
+            _ = done.send(());
+        }));
+        _ = stored.await;
+    }
+
     /// Returns the leader, if known.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {

@@ -11,9 +11,9 @@
 //! | --- | --- |
 //! | No quorum contact for `election_timeout_max` | Not `leading` until contact resumes |
 //! | The core rejected a proposal before this was detected | Not `leading` until the next check; starts a new tenure |
-//! | A disk write takes over `stall_limit`, and a voter is reachable | Not `leading` in this term; transfer to the best voter |
+//! | A disk write takes over `stall_limit` and twice as long as the last, and a voter has stored more | Resign; transfer to that voter |
 //! | No quorum contact for `stuck_limit` | Transfer to the best voter, which stops heartbeats so that the others can elect a leader |
-//! | Proposals are pending, but nothing is applied for `stuck_limit` | The same |
+//! | Proposals are pending, the disk is not slow, and nothing is applied for `stuck_limit` | The same |
 //! | No voter accepted the transfer, and no election has ended the term | Retry it |
 //! | A follower has no contact with the leader for `stuck_limit` | Report no leader until contact resumes |
 //!
@@ -73,6 +73,8 @@ struct LeaderTermState {
     /// When an entry was last applied, or the replica last woke.
     last_activity: Instant,
     last_check: Instant,
+    /// The time since which another member has had entries on its disk that this one has not.
+    behind_follower_since: Option<Instant>,
 }
 
 impl LeaderTermState {
@@ -85,6 +87,7 @@ impl LeaderTermState {
             applied: None,
             last_progress: now,
             last_activity: now,
+            behind_follower_since: None,
             last_check: now,
         }
     }
@@ -200,6 +203,11 @@ impl LeadershipMonitor {
             let quorum_lost = self.time_without_quorum(term_state.since) > self.quorum_timeout;
             term_state.update(&self.shared, quorum_lost);
             self.shared.quorum_lost(quorum_lost);
+            let behind_follower_since = term_state
+                .behind_follower_since
+                .unwrap_or_else(Instant::now);
+            term_state.behind_follower_since =
+                self.is_behind_follower().then_some(behind_follower_since);
             if !self.transfer_if_needed(term_state).await {
                 return;
             }
@@ -217,6 +225,16 @@ impl LeadershipMonitor {
         last_ack.map_or_else(|| since.elapsed(), |last_ack| last_ack.min(since.elapsed()))
     }
 
+    /// Returns whether this replica is writing, and another member has stored more.
+    fn is_behind_follower(&self) -> bool {
+        self.shared.log.busy_for().is_some() && {
+            let metrics = self.raft.data_metrics();
+            let current = metrics.borrow_watched();
+            let matched = current.replication.as_ref();
+            matched.is_some_and(|matched| matched.values().max() > matched.get(&self.shared.node.0))
+        }
+    }
+
     /// Transfers the leadership if there is a reason to. Returns whether the core is still running.
     async fn transfer_if_needed(&self, term_state: &LeaderTermState) -> bool {
         let transfer = *self.shared.pending_transfer.lock();
@@ -226,12 +244,20 @@ impl LeadershipMonitor {
         if waited.is_some_and(|waited| waited < self.quorum_timeout * 2) {
             return true;
         }
-        let busy = self.shared.log.busy_for();
-        let stalled = busy.is_some_and(|busy| busy > self.stall_limit);
+        // If all disks are slow, another leader would be no better.
+        let (busy, usual) = (
+            self.shared.log.busy_for().unwrap_or_default(),
+            self.shared.log.last_write_time(),
+        );
+        let is_behind_follower = term_state
+            .behind_follower_since
+            .is_some_and(|since| since.elapsed() > self.stall_limit / 2);
+        let stalled = is_behind_follower && busy > self.stall_limit.max(usual * 2);
         let isolated = term_state
             .quorum_lost
             .is_some_and(|at| at.elapsed() > self.stuck_limit);
-        let stuck = term_state.last_progress.elapsed() > self.stuck_limit;
+        let stuck = term_state.last_progress.elapsed() > self.stuck_limit
+            && busy.max(usual) <= self.stall_limit;
         let why = match (stalled, isolated, stuck) {
             (true, _, _) => "a disk write is stalled",
             _ if waited.is_some() => "the last transfer was not accepted",

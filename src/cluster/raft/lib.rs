@@ -18,9 +18,12 @@ mod checksums;
 mod cleaner;
 mod codec;
 mod direct_write;
+mod divergence;
 mod error;
 mod gate;
 mod group;
+mod holdings;
+mod lag;
 mod leadership_monitor;
 mod liveness;
 mod machine;
@@ -72,6 +75,7 @@ pub use rescue::{
     accept_damage, epoch_of, recorded_members, request_rescue, rescue, rewrite_snapshot,
 };
 pub use room::accept_deleted_messages;
+pub use shipping::TransferProgress;
 pub use spill::{Spill, SpillSnapshot, SpillTurn};
 pub use transport::{
     BoxFuture, BoxStream, Lane, NoPeersTransport, Peer, PeerFrame, Transport, TransportError,

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::machine::{Machine, MachineError};
 use super::shared::GroupShared;
 use super::snapshot::decode;
-use leveret_base::LiveRun;
+use leveret_base::{LiveRun, Position, PositionRun};
 use leveret_log::Log;
 
 /// One query covers entries up to this live count. The limit bounds the memory of its result.
@@ -145,6 +145,30 @@ impl OpenSnapshot {
         let end = self.reach(first, self.last, QUERY_COUNT_MAX);
         // An unreadable page holds up only the files that it refers to.
         query(end).or_else(|error| if end > last { query(last) } else { Err(error) })
+    }
+
+    /// Returns the last live message of the entries before `end`, if it can be determined.
+    pub(super) fn last_live_before(&mut self, end: u64) -> Option<PositionRun> {
+        let (mut first, mut end) = (0, end.min(self.last + 1));
+        while first + 1 < end {
+            let middle = first.midpoint(end);
+            match self.live_count(middle, end - 1) {
+                0 => end = middle,
+                _ => first = middle,
+            }
+        }
+        // A live count can be too high, so the message may be in an earlier entry.
+        let (mut found, mut width) = (None, 1);
+        while found.is_none() && end > 0 {
+            first = end.saturating_sub(width);
+            self.visit(first, end - 1, |runs| {
+                found = runs.last().map(|live| live.run).or(found);
+                true
+            })
+            .ok()?;
+            (end, width) = (first, width * 2);
+        }
+        found.map(|run| PositionRun::single(Position(run.end().0 - 1)))
     }
 
     /// Returns the live slots of entries `first..=last`.

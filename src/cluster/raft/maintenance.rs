@@ -57,6 +57,8 @@ pub(super) struct MaintenancePolicy {
     pub(super) every: Duration,
     pub(super) keep_log_bytes: u64,
     pub(super) cleaner_turns: CleanerTurns,
+    /// Reaches the peers, with which the replica compares its checksums.
+    pub(super) transport: Arc<dyn super::Transport>,
 }
 
 /// The maintenance task of one replica.
@@ -81,6 +83,7 @@ impl LogMaintenance {
         let mut next_step: Option<Instant> = None;
         // After a failure, the next attempt waits for the next check.
         let mut has_failed = false;
+        let (mut next_comparison, mut compared) = (next_check, None);
         loop {
             let (mut request, mut purge_all) = (None, false);
             tokio::select! {
@@ -104,6 +107,10 @@ impl LogMaintenance {
                     }
                     if next_repair <= Instant::now() && !self.repair_next().await {
                         next_repair = Instant::now() + REPAIR_RETRY_INTERVAL;
+                    }
+                    if next_comparison <= Instant::now() {
+                        next_comparison = Instant::now() + check_interval;
+                        self.shared.compare_checksum(&self.policy.transport, &mut compared).await;
                     }
                     if Instant::now() < next_check {
                         if self.is_idle() {
@@ -163,8 +170,8 @@ impl LogMaintenance {
     }
 
     /// Lets the cleaner take a step, and fetches the messages that it could not read. Returns the time for its next step.
-    async fn clean(&self, cleaner: &Arc<Mutex<Cleaner>>, turn: CleanerTurn) -> Option<Instant> {
-        let stepped = self.with_cleaner(cleaner, move |cleaner| Ok(cleaner.step(turn)));
+    async fn clean(&self, cleaner: &Arc<Mutex<Cleaner>>, mut turn: CleanerTurn) -> Option<Instant> {
+        let stepped = self.with_cleaner(cleaner, move |cleaner| Ok(cleaner.step(&mut turn)));
         let next = stepped.await.unwrap_or_default();
         if !next.wanted.is_empty() {
             let entries = fetch_slots(&self.shared, next.wanted).await;
@@ -214,12 +221,14 @@ impl LogMaintenance {
         }
         let index = self.wait_for_snapshot(applied).await?;
         self.purge(index, purge_all).await?;
-        let log = self.shared.log.clone();
+        let shared = Arc::clone(&self.shared);
         let cleaned = self.with_cleaner(cleaner, move |cleaner| {
-            let mut freed = cleaner.delete_dead_files();
+            let mut freed = cleaner
+                .delete_dead_files()
+                .and(shared.discard_obsolete_transfer());
             if purge_all {
                 cleaner.hurry();
-                freed = freed.and(log.free_spares());
+                freed = freed.and(shared.log.free_spares());
             }
             freed.map_err(std::io::Error::other)
         });

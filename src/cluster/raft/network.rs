@@ -30,10 +30,11 @@ use openraft::raft::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::holdings::Holdings;
 use super::room::NO_ROOM;
 use super::shared::GroupShared;
-use super::shipping::{self, ShippingProgress};
-use super::snapshot::{SnapshotHandle, SnapshotSource};
+use super::shipping::{self, ShippingProgress, SnapshotRecipient};
+use super::snapshot::{DurableSnapshot, SnapshotHandle, SnapshotSource};
 use super::types::{LogId, RaftTypes, Snapshot, Vote};
 use super::wire::{self, RaftResponseError};
 use super::{Lane, Peer, PeerFrame, Transport, TransportError};
@@ -144,6 +145,33 @@ impl MemberClient {
             Err(_) => Err(unreachable("timed out")),
         }
     }
+
+    /// Returns what the member has of a snapshot, or `None` if it must get all of it.
+    async fn ask_for_holdings(&self, snapshot: &DurableSnapshot) -> Rpc<Option<Holdings>> {
+        let last = snapshot
+            .meta
+            .last_log_id
+            .ok_or_else(|| unreachable("the snapshot is empty"))?;
+        let request = wire::put_holdings_request(last.leader_id.term);
+        let response = self
+            .send_request(Lane::Snapshot, request, &RPCOption::new(SNAPSHOT_STUCK_MAX))
+            .await?;
+        let holdings = match wire::decode_response::<Holdings>(&response) {
+            Ok(holdings) => holdings,
+            Err(RaftResponseError::Peer(_)) => return Ok(None),
+            Err(error) => return Err(invalid_response(&error)),
+        };
+        if holdings.oldest_usable_snapshot <= last.index {
+            return Ok(Some(holdings));
+        }
+        // A leader has every committed entry, so the member's files come from a history that a recovery has ended.
+        if self.shared.log.last_index().unwrap_or(last.index) < holdings.oldest_usable_snapshot {
+            return Ok(Some(Holdings::default()));
+        }
+        self.shared.snapshot_due.notify_one();
+        tokio::time::sleep(RECONNECT_DELAY).await;
+        Err(unreachable("the member needs a newer snapshot"))
+    }
 }
 
 impl NetBackoff<RaftTypes> for MemberClient {
@@ -201,8 +229,19 @@ impl NetSnapshot<RaftTypes> for MemberClient {
             let error = NetworkError::from_string("a received snapshot cannot be forwarded");
             return Err(StreamingError::Network(error));
         };
+        let holdings = self.ask_for_holdings(&durable).await?;
         let progress = Arc::new(ShippingProgress::default());
-        let frames = shipping::frames(&self.shared, *durable, vote, &progress);
+        self.shared
+            .transfers
+            .lock()
+            .insert(self.node, Arc::downgrade(&progress));
+        let frames = shipping::frames(
+            &self.shared,
+            *durable,
+            SnapshotRecipient::Replica(holdings),
+            vote,
+            &progress,
+        );
         let sent = self.transport.snapshot(&self.peer(), frames);
         let (begin, mut cancel) = (Instant::now(), std::pin::pin!(cancel));
         let response = tokio::select! {

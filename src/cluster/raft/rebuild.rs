@@ -157,7 +157,7 @@ pub(super) async fn resume(options: &GroupOptions) -> Result<Option<ReplicaRebui
     if bytes.is_empty() {
         let no_peers = options.peers.iter().all(|(node, _)| *node == options.node);
         let reason = RaftError::Log(
-            "its index could not be read, or its data directory is an older copy".into(),
+            "its index could not be read, it differs from a quorum, or its data directory is an older copy".into(),
         );
         return match no_peers {
             // The mark must not take effect later, when the set has members that cannot do without this one.

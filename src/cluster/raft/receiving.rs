@@ -1,7 +1,7 @@
 //! Receives a snapshot from a peer, and stages all of it on disk before passing it to openraft.
 //!
 //! A blocking thread unpacks the frames and stages the records and pages. The result is one handle, which openraft installs if it still
-//! needs the snapshot. Dropping the handle at any point removes the staged files.
+//! needs the snapshot. A transfer that is interrupted keeps its staged messages for the next one: see [`super::holdings`].
 //!
 //! The replica's state does not change until the last frame has arrived and been verified, although it may delete old messages to
 //! [make room](super::room). Only one transfer runs at a time. Memory holds one frame, one item and the state.
@@ -14,15 +14,16 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use tokio::sync::mpsc;
 
+use super::holdings::{KeptSamples, TransferStart};
 use super::machine::PageStore;
-use super::room::NO_ROOM;
+use super::room::{NO_ROOM, SnapshotRoom};
 use super::shared::GroupShared;
 use super::snapshot::{SnapshotHandle, decode};
 use super::transfer::{SnapshotPart, SnapshotUnpacker, TransferError};
 use super::types::{LogId, Snapshot, SnapshotMeta, Vote};
 use super::wire;
 use super::{BoxFuture, BoxStream, Group};
-use leveret_log::{Log, LogError, StagedLog};
+use leveret_log::{Checkpoint, Log, LogError, StagedLog};
 
 /// Longest wait for the next frame.
 const FRAME_WAIT_MAX: Duration = Duration::from_secs(15);
@@ -50,6 +51,32 @@ impl ReceivedSnapshot {
     pub(super) fn pages(&self) -> Option<&Arc<dyn PageStore>> {
         self.pages.as_ref().map(|staged| &staged.0)
     }
+
+    fn add(
+        &mut self,
+        item: SnapshotPart,
+        room: Option<&mut SnapshotRoom>,
+    ) -> Result<(), ReceiveError> {
+        let keeps_messages = self.records.kept_end() > 0;
+        // The pages come before the messages, and tell which of the kept messages are live.
+        let has_needed_pages = !(keeps_messages && matches!(item, SnapshotPart::Page(..)));
+        if let Some(room) = room.filter(|room| has_needed_pages && room.is_wanted()) {
+            if let Some(pages) = self.pages().filter(|_| keeps_messages) {
+                pages.commit_staged()?;
+            }
+            room.free_space();
+        }
+        match item {
+            SnapshotPart::Page(id, bytes) => self
+                .pages()
+                .ok_or(ReceiveError::NoPages)?
+                .stage(id, &bytes)?,
+            SnapshotPart::Record(record) => self.records.push(&record)?,
+            SnapshotPart::BlockFile(bytes) => self.records.push_block_file(&bytes)?,
+            _ => return Err(TransferError::UnexpectedItem.into()),
+        }
+        Ok(())
+    }
 }
 
 /// The outcome of a snapshot transfer.
@@ -68,6 +95,8 @@ enum ReceiveError {
     Log(#[from] LogError),
     #[error("{NO_ROOM}")]
     NoRoom,
+    #[error("this replica's messages differ from the leader's, so it will fetch all of them")]
+    OtherHistory,
     #[error("page: {0}")]
     Page(#[from] std::io::Error),
     #[error("received index pages for a state machine that has none")]
@@ -79,8 +108,7 @@ enum ReceiveError {
 }
 
 impl Group {
-    /// Handles a peer's snapshot: see [`super::Transport::snapshot`]. An interrupted stream changes nothing and leaves no files. The
-    /// response is sent once the snapshot is durable and installed.
+    /// Handles a peer's snapshot: see [`super::Transport::snapshot`]. The response is sent once the snapshot is durable and installed.
     #[must_use]
     pub fn handle_snapshot(&self, frames: BoxStream<Bytes>) -> BoxFuture<Bytes> {
         let group = self.clone();
@@ -93,7 +121,19 @@ impl Group {
                         // Staging also syncs, and a replica must stop after a failed sync.
                         shared.fail(&reason);
                     }
-                    tracing::warn!(set = %shared.set, reason, "failed to receive a snapshot from the leader");
+                    // A restart of either node, or a change of leader, causes these.
+                    let routine = [
+                        TransferError::Interrupted.to_string(),
+                        LogError::Installing.to_string(),
+                    ];
+                    match routine.contains(&reason) {
+                        true => {
+                            tracing::info!(set = %shared.set, reason, "the leader must send its snapshot again")
+                        }
+                        false => {
+                            tracing::warn!(set = %shared.set, reason, "failed to receive a snapshot from the leader")
+                        }
+                    }
                     wire::put_failure(&reason)
                 }
             }
@@ -187,12 +227,16 @@ async fn collect_buffered(
 }
 
 fn receive_frames(
-    shared: &GroupShared,
+    shared: &Arc<GroupShared>,
     frame: impl FnMut() -> Option<Bytes>,
 ) -> Result<Outcome, ReceiveError> {
-    let store = || shared.machine.lock().page_store();
-    match SnapshotReceiver::run(&shared.log, store, Some(shared), frame) {
-        Err(ReceiveError::Log(LogError::DiskFull { .. })) => Err(ReceiveError::NoRoom),
+    let store = shared.machine.lock().page_store();
+    match stage(&shared.log, store, Some(shared), frame) {
+        Err(ReceiveError::Log(LogError::DiskFull { .. })) => {
+            // Consumers may release the staged messages, so the next transfer must begin afresh.
+            shared.log.discard_staged_unless(|_| false)?;
+            Err(ReceiveError::NoRoom)
+        }
         outcome => outcome,
     }
 }
@@ -203,96 +247,108 @@ pub(super) fn stage_snapshot(
     pages: Option<Arc<dyn PageStore>>,
     frame: impl FnMut() -> Option<Bytes>,
 ) -> Result<(Vote, SnapshotMeta, ReceivedSnapshot), String> {
-    match SnapshotReceiver::run(log, || pages, None, frame).map_err(error_text)? {
+    match stage(log, pages, None, frame).map_err(error_text)? {
         Outcome::Complete(vote, meta, received) => Ok((vote, meta, *received)),
         Outcome::StaleSender(_) => Err("the sender is no longer the leader".to_owned()),
     }
 }
 
-struct SnapshotReceiver {
-    head: Option<(Vote, SnapshotMeta)>,
-    state: Option<Bytes>,
-    pages: Option<StagedPages>,
-    records: StagedLog,
+/// The items of a stream of frames.
+struct Items<F> {
+    unpacker: SnapshotUnpacker,
+    frame: F,
 }
 
-impl SnapshotReceiver {
-    /// Receives and stages all frames. Stops early if the vote of the running `replica` is newer than the sender's.
-    fn run(
-        log: &Log,
-        store: impl FnOnce() -> Option<Arc<dyn PageStore>>,
-        replica: Option<&GroupShared>,
-        mut frame: impl FnMut() -> Option<Bytes>,
-    ) -> Result<Outcome, ReceiveError> {
-        // Claim the log first, so that the pages of a concurrent transfer are not touched.
-        let records = log.begin_install()?;
-        let mut receiver = SnapshotReceiver {
-            head: None,
-            state: None,
-            pages: store().map(StagedPages),
-            records,
+impl<F: FnMut() -> Option<Bytes>> Items<F> {
+    /// Returns `None` after the last item of a complete stream.
+    fn next(&mut self) -> Result<Option<SnapshotPart>, TransferError> {
+        loop {
+            let item = self.unpacker.next()?;
+            if item.is_some() || self.unpacker.is_complete() {
+                return Ok(item);
+            }
+            self.unpacker
+                .take(&(self.frame)().ok_or(TransferError::Interrupted)?)?;
+        }
+    }
+}
+
+/// Receives and stages all frames. Stops early if the vote of the running `replica` is newer than the sender's.
+fn stage(
+    log: &Log,
+    store: Option<Arc<dyn PageStore>>,
+    replica: Option<&Arc<GroupShared>>,
+    frame: impl FnMut() -> Option<Bytes>,
+) -> Result<Outcome, ReceiveError> {
+    let unpacker = SnapshotUnpacker::default();
+    let mut items = Items { unpacker, frame };
+    let Some(SnapshotPart::Head { vote, meta }) = items.next()? else {
+        return Err(TransferError::UnexpectedItem.into());
+    };
+    let newer_vote = || {
+        replica
+            .and_then(|replica| *replica.vote.lock())
+            .filter(|own| own.leader_id.term > vote.leader_id.term)
+    };
+    if let Some(vote) = newer_vote() {
+        return Ok(Outcome::StaleSender(vote));
+    }
+    let (start, samples, state) = match items.next()? {
+        Some(SnapshotPart::Start(start, samples)) => (Some(start), samples, items.next()?),
+        state => (None, KeptSamples::default(), state),
+    };
+    let Some(SnapshotPart::State(bytes)) = state else {
+        return Err(TransferError::UnexpectedItem.into());
+    };
+    let last = meta
+        .last_log_id
+        .map_or((0, 0), |id| (id.leader_id.term, id.index));
+    if decode(&bytes)?.0 != meta {
+        return Err(ReceiveError::Meta);
+    }
+    if let Some(replica) = replica.filter(|replica| !samples.are_held_by(replica)) {
+        replica.room.keep_nothing_before(last.1);
+        return Err(ReceiveError::OtherHistory);
+    }
+    // Claim the log first, so that the pages of a concurrent transfer are not touched.
+    let records = open_staged_log(log, start.unwrap_or_default(), last.1)?;
+    let kept = (records.kept_end() > 0).then(|| bytes.clone());
+    let mut room = replica.map(|replica| SnapshotRoom::new(replica, last.1, kept));
+    let pages = store.map(StagedPages);
+    let mut received = ReceivedSnapshot {
+        bytes,
+        pages,
+        records,
+    };
+    let ended = loop {
+        let item = match items.next() {
+            Ok(Some(item)) => item,
+            Ok(None) => return Ok(Outcome::Complete(vote, meta, Box::new(received))),
+            Err(error @ TransferError::Interrupted) => break Err(error.into()),
+            Err(error) => return Err(error.into()),
         };
-        let mut unpacker = SnapshotUnpacker::default();
-        while !unpacker.is_complete() {
-            let frame = frame().ok_or(TransferError::Interrupted)?;
-            unpacker.take(&frame)?;
-            while let Some(item) = unpacker.next()? {
-                receiver.add_part(item)?;
-                if let Some(vote) =
-                    replica.and_then(|replica| receiver.newer_vote(*replica.vote.lock()))
-                {
-                    return Ok(Outcome::StaleSender(vote));
-                }
-                if let Some((replica, (_, meta))) = replica.zip(receiver.head.as_ref()) {
-                    replica.make_room_for_snapshot(meta.last_log_id.map_or(0, |id| id.index));
-                }
-            }
+        received.add(item, room.as_mut())?;
+        if let Some(vote) = newer_vote() {
+            break Ok(Outcome::StaleSender(vote));
         }
-        receiver.finish()
-    }
-
-    fn add_part(&mut self, item: SnapshotPart) -> Result<(), ReceiveError> {
-        match item {
-            SnapshotPart::Head { vote, meta } if self.head.is_none() => {
-                self.head = Some((vote, meta))
-            }
-            SnapshotPart::State(bytes) if self.head.is_some() && self.state.is_none() => {
-                self.state = Some(bytes);
-            }
-            SnapshotPart::Page(id, bytes) if self.state.is_some() => {
-                let pages = self.pages.as_ref().ok_or(ReceiveError::NoPages)?;
-                pages.0.stage(id, &bytes)?;
-            }
-            SnapshotPart::Record(record) if self.state.is_some() => self.records.push(&record)?,
-            SnapshotPart::BlockFile(bytes) if self.state.is_some() => {
-                self.records.push_block_file(&bytes)?
-            }
-            _ => return Err(TransferError::UnexpectedItem.into()),
+        if start.is_some() && received.records.bytes_since_checkpoint() >= log.segment_size() {
+            received.records.save_checkpoint(last)?;
         }
-        Ok(())
+    };
+    if start.is_some() {
+        received.records.save_checkpoint(last)?;
     }
+    ended
+}
 
-    /// Returns this replica's vote if it is newer than the sender's.
-    fn newer_vote(&self, own_vote: Option<Vote>) -> Option<Vote> {
-        let (vote, _) = self.head.as_ref()?;
-        let own_vote = own_vote?;
-        (own_vote.leader_id.term > vote.leader_id.term).then_some(own_vote)
+/// Begins or continues the staging of a snapshot that ends with entry `last`.
+fn open_staged_log(log: &Log, start: TransferStart, last: u64) -> Result<StagedLog, ReceiveError> {
+    if start.next == start.kept_end {
+        return Ok(log.begin_install(start.kept_end)?);
     }
-
-    fn finish(self) -> Result<Outcome, ReceiveError> {
-        let ((vote, meta), bytes) = self
-            .head
-            .zip(self.state)
-            .ok_or(TransferError::UnexpectedItem)?;
-        let (found, _) = decode(&bytes)?;
-        if found != meta {
-            return Err(ReceiveError::Meta);
-        }
-        let received = ReceivedSnapshot {
-            bytes,
-            pages: self.pages,
-            records: self.records,
-        };
-        Ok(Outcome::Complete(vote, meta, Box::new(received)))
-    }
+    let fits = |staged: &Checkpoint| {
+        (staged.kept_end, staged.next) == (start.kept_end, start.next) && staged.snapshot.1 <= last
+    };
+    let checkpoint = log.checkpoint().filter(fits);
+    Ok(log.resume_install(checkpoint.ok_or(TransferError::Interrupted)?)?)
 }

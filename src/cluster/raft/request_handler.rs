@@ -31,7 +31,7 @@ impl Group {
     async fn try_handle_request(&self, frame: Bytes) -> Result<Bytes, String> {
         let raft = self.raft();
         let request = wire::request(&frame).map_err(error_text)?;
-        let needs_vote = !matches!(request, RaftRequest::Records(..));
+        let needs_vote = matches!(request, RaftRequest::Vote { .. } | RaftRequest::Transfer(_));
         if needs_vote && self.shared().rebuilding.load(Ordering::Acquire) {
             return Err("this replica is being rebuilt and cannot vote yet".into());
         }
@@ -71,6 +71,13 @@ impl Group {
                 let records = self.read_for_peer(first, end).await?;
                 Ok(wire::put_records_response(&records))
             }
+            RaftRequest::Holdings(term) => {
+                let holdings = self.shared().holdings(term).await.map_err(error_text)?;
+                Ok(wire::put_response(&holdings))
+            }
+            RaftRequest::Comparison(index) => {
+                Ok(wire::put_response(&self.shared().comparison(index).await))
+            }
         }
     }
 
@@ -82,9 +89,11 @@ impl Group {
         let refusal = std::iter::once_with(move || refusing.refusal().map(wire::put_failure));
         let has_notices = Arc::new(AtomicBool::new(false));
         let (noticing, mut previous) = (Arc::clone(&has_notices), Bytes::new());
+        let follower = Arc::clone(self.shared());
         let requests = frames
             .map(move |frame| {
                 wire::decode_append(&frame).inspect(|request| {
+                    follower.observe_commit(request.vote.leader_id.term, request.leader_commit);
                     noticing.fetch_or(
                         request.entries.is_empty() && wire::is_commit_notice(&frame),
                         Ordering::Relaxed,

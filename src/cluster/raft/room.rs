@@ -4,22 +4,26 @@
 //! that do not fit, and frees the space of those that it has applied. The leader sends the others again. If that does not help, it
 //! sends a snapshot, which leaves out the messages that have been consumed since.
 //!
-//! A snapshot is staged beside the old log. If the disk cannot hold both, the follower deletes its old messages. That is safe if its log
-//! ends before the snapshot: a quorum without this replica has committed the snapshot's entries, so this replica cannot be elected. If it
-//! later catches up without a snapshot, its cleaner fetches the missing messages from the other members.
+//! A snapshot is staged beside the old log. If the disk cannot hold both, the follower cleans its files of the messages that the snapshot
+//! has released, or that the leader sends again. That is safe if its log ends before the snapshot: a quorum without this replica has
+//! committed the snapshot's entries, so this replica cannot be elected. If it later catches up without that snapshot, its cleaner fetches
+//! any missing messages from the other members.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::cleaner::delete_oldest_file;
+use super::cleaner::{Cleaner, CleanerHost, NewestSnapshot, last_cleanable};
+use super::liveness::{ExtractSlots, NothingLive, OpenSnapshot};
 use super::shared::GroupShared;
-use super::{GroupOptions, RaftError};
-use leveret_base::NodeId;
+use super::shipping::PinnedSnapshot;
+use super::{GroupOptions, MachineError, RaftError};
+use leveret_base::{NodeId, SetId};
 use leveret_log::{self as log, Log, LogError};
 
 /// The reason that a follower gives when it refuses a snapshot, or has refused entries [`REFUSALS_MAX`] times in a row.
@@ -27,7 +31,7 @@ pub(super) const NO_ROOM: &str = "the follower has too little disk space";
 const FREEING_SPACE: &str = "the follower is freeing disk space";
 const REFUSALS_MAX: u32 = 10;
 
-/// The note that holds [`FollowerRoom::given_up_for`].
+/// The note that holds [`FollowerRoom::given_up_for`] and, from 0.5.0, [`FollowerRoom::keeps_nothing_before`].
 const MARKER_FILE: &str = "given-up";
 /// The entries that one stream has admitted and not yet written take at most the usable space divided by this.
 const UNWRITTEN_SHARE: u64 = 32;
@@ -45,15 +49,23 @@ pub(super) struct FollowerRoom {
     pub wanted: Notify,
     /// The last entry of the newest snapshot for which old files were deleted.
     given_up_for: AtomicU64,
+    /// Until the replica has applied this entry, it lacks live messages or has those of another history.
+    keeps_nothing_before: AtomicU64,
     /// The number of appends in a row that were refused.
     pub refusals: AtomicU32,
     /// On a leader, the members that have answered [`NO_ROOM`] since the last purge. It keeps no entries for them.
     pub stuck_members: Mutex<BTreeSet<NodeId>>,
 }
 
-fn read_marker(disk: &dyn log::Disk, dir: &std::path::Path) -> Result<Option<u64>, LogError> {
-    let note = log::read_note(disk, dir, MARKER_FILE)?;
-    Ok(note.and_then(|bytes| Some(u64::from_le_bytes(*bytes.first_chunk()?))))
+/// Returns the two numbers of the marker. A missing one is 0.
+fn read_marker(disk: &dyn log::Disk, dir: &std::path::Path) -> Result<[u64; 2], LogError> {
+    let note = log::read_note(disk, dir, MARKER_FILE)?.unwrap_or_default();
+    Ok([0, 1].map(|at| {
+        note.as_chunks()
+            .0
+            .get(at)
+            .map_or(0, |word| u64::from_le_bytes(*word))
+    }))
 }
 
 /// Returns whether a rescued replica, whose log ended with entry `last`, had deleted messages for a snapshot that it never got. It no
@@ -63,7 +75,7 @@ fn read_marker(disk: &dyn log::Disk, dir: &std::path::Path) -> Result<Option<u64
 /// [`RaftError::Log`].
 pub fn accept_deleted_messages(options: &GroupOptions, last: u64) -> Result<bool, RaftError> {
     let failed = |error: LogError| RaftError::Log(error.to_string());
-    let has_deleted = read_marker(&*options.disk, &options.dir).map_err(failed)? > Some(last);
+    let has_deleted = read_marker(&*options.disk, &options.dir).map_err(failed)?[0] > last;
     if has_deleted {
         log::remove_note(&*options.disk, &options.dir, MARKER_FILE).map_err(failed)?;
     }
@@ -74,10 +86,18 @@ impl FollowerRoom {
     /// Blocks. If the marker is unreadable, the deleted files count as lost ones, which the cleaner looks for after each start.
     pub fn open(log: &Log) -> Self {
         let (disk, dir) = log.location();
+        let [given_up_for, keeps_nothing_before] = read_marker(&*disk, &dir)
+            .unwrap_or_default()
+            .map(AtomicU64::new);
         Self {
-            given_up_for: read_marker(&*disk, &dir).ok().flatten().unwrap_or(0).into(),
+            given_up_for,
+            keeps_nothing_before,
             ..Self::default()
         }
+    }
+
+    pub fn keep_nothing_before(&self, index: u64) {
+        self.keeps_nothing_before.fetch_max(index, Ordering::AcqRel);
     }
 
     pub fn given_up_for(&self) -> u64 {
@@ -177,27 +197,127 @@ impl AppendAdmission {
     }
 }
 
-impl GroupShared {
-    /// Deletes old files while the disk is short of space for a snapshot that ends with entry `last`. Blocks.
-    pub(super) fn make_room_for_snapshot(&self, last: u64) {
-        let own_last = self.log.last().or_else(|| self.log.purged());
-        let is_behind = own_last.is_some_and(|(own, _)| own < last);
-        // Missing messages can only be fetched into block files.
-        if !(is_behind && self.log.is_disk_short() && self.machine.lock().allows_blocks()) {
-            return;
+/// Presents a snapshot that is being received to a cleaner, in place of the replica's own.
+struct IncomingSnapshot {
+    shared: Arc<GroupShared>,
+    /// The snapshot's file, unless the replica keeps none of its messages.
+    file: Option<Bytes>,
+}
+
+impl CleanerHost for IncomingSnapshot {
+    fn set(&self) -> SetId {
+        self.shared.set
+    }
+
+    fn log(&self) -> &Log {
+        &self.shared.log
+    }
+
+    fn slot_extractor(&self) -> ExtractSlots {
+        self.shared.slot_extractor()
+    }
+
+    fn newest_snapshot(&self) -> Option<NewestSnapshot> {
+        let (last, counts) = (last_cleanable(self.log())?, Arc::default());
+        Some(NewestSnapshot {
+            name: 0,
+            last,
+            counts,
+        })
+    }
+
+    fn open_snapshot(&self, _name: u64) -> Result<OpenSnapshot, MachineError> {
+        match &self.file {
+            Some(file) => OpenSnapshot::of_file(&self.shared, file),
+            None => Ok(OpenSnapshot::new(Box::new(NothingLive), u64::MAX / 2)),
         }
-        if self.room.given_up_for() < last {
-            let (disk, dir) = self.log.location();
-            match log::write_note(&*disk, &dir, MARKER_FILE, &last.to_le_bytes()) {
-                Ok(()) => self.room.given_up_for.store(last, Ordering::Release),
+    }
+
+    fn pins(&self) -> Option<&Mutex<Vec<PinnedSnapshot>>> {
+        self.shared.pins()
+    }
+}
+
+/// Frees disk space for a snapshot that is being received.
+pub(super) struct SnapshotRoom {
+    shared: Arc<GroupShared>,
+    /// The snapshot's last entry.
+    last: u64,
+    /// Whether the cleaner deletes live messages too.
+    keeps_nothing: bool,
+    cleaner: Cleaner,
+    /// The last purged entry when the cleaner found nothing more to free.
+    exhausted_at: Option<Option<u64>>,
+}
+
+impl SnapshotRoom {
+    /// `file` is the snapshot, unless the replica keeps none of its messages.
+    pub fn new(shared: &Arc<GroupShared>, last: u64, file: Option<Bytes>) -> Self {
+        let keeps_nothing = file.is_none();
+        let host = IncomingSnapshot {
+            shared: Arc::clone(shared),
+            file,
+        };
+        Self {
+            shared: Arc::clone(shared),
+            last,
+            keeps_nothing,
+            cleaner: Cleaner::new(Arc::new(host), Duration::MAX),
+            exhausted_at: None,
+        }
+    }
+
+    /// Returns whether [`Self::free_space`] is needed and can still free space.
+    pub fn is_wanted(&self) -> bool {
+        let log = &self.shared.log;
+        let own_last = log.last().or_else(|| log.purged());
+        own_last.is_some_and(|(own, _)| own < self.last)
+            && self.exhausted_at != Some(last_cleanable(log))
+            && log.is_disk_short()
+            // Missing messages can only be fetched into block files.
+            && self.shared.machine.lock().allows_blocks()
+    }
+
+    /// Cleans old files while the disk is short of space. The snapshot's pages must be readable. Blocks.
+    pub fn free_space(&mut self) {
+        let shared = &self.shared;
+        let room = &shared.room;
+        let recorded = [
+            room.given_up_for(),
+            room.keeps_nothing_before.load(Ordering::Acquire),
+        ];
+        let marker = [
+            recorded[0].max(self.last),
+            recorded[1].max(self.last * u64::from(self.keeps_nothing)),
+        ];
+        if marker != recorded {
+            let (disk, dir) = shared.log.location();
+            match log::write_note(
+                &*disk,
+                &dir,
+                MARKER_FILE,
+                marker.map(u64::to_le_bytes).as_flattened(),
+            ) {
+                Ok(()) => {
+                    shared.room.given_up_for.store(marker[0], Ordering::Release);
+                    shared.room.keep_nothing_before(marker[1]);
+                }
                 Err(LogError::DiskFull { .. }) => return,
-                Err(error) => return self.fail(&error.to_string()),
+                Err(error) => return shared.fail(&error.to_string()),
             }
-            tracing::warn!(set = %self.set, "deleting this replica's outdated files to make room for the leader's snapshot");
-            // Only purged segments can be deleted.
-            self.room.wanted.notify_one();
+            tracing::warn!(set = %shared.set, "deleting this replica's outdated messages to make room for the leader's snapshot");
+            // Only purged segments can be cleaned.
+            shared.room.wanted.notify_one();
         }
-        while self.log.is_disk_short() && delete_oldest_file(self) {}
+        let cleanable = last_cleanable(&shared.log);
+        self.exhausted_at = (!self.cleaner.free_space()).then_some(cleanable);
+    }
+}
+
+impl GroupShared {
+    /// Returns whether a transfer may leave out the messages that this replica has committed.
+    pub(super) fn may_keep_messages(&self) -> bool {
+        self.applied_index().unwrap_or(0) >= self.room.keeps_nothing_before.load(Ordering::Acquire)
     }
 
     /// Returns whether the replica has deleted messages for a snapshot, and is still behind that snapshot.

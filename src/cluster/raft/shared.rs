@@ -5,8 +5,8 @@
 //! published.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::Leadership;
 use super::checksums::RecentChecksums;
 use super::cleaner::MeasuredFiles;
+use super::lag::CommitLag;
 use super::liveness::LiveCounts;
 use super::machine::Machine;
 use super::options::OnFatal;
@@ -22,8 +23,9 @@ use super::quiet::Quiet;
 use super::repair::Repairer;
 use super::rescue::epoch_of;
 use super::room::FollowerRoom;
-use super::shipping::PinnedSnapshot;
+use super::shipping::{PinnedSnapshot, ShippingProgress};
 use super::snapshot::DurableSnapshot;
+use super::store::decode_stored_commit;
 use super::types::{LogId, Vote};
 use leveret_base::{NodeId, SetId};
 use leveret_log::Log;
@@ -59,12 +61,17 @@ pub(super) struct GroupShared {
     pub(super) vote: Mutex<Option<Vote>>,
     /// The committed log id as last reported; memory only.
     pub(super) committed: Mutex<Option<LogId>>,
+    /// The committed log id in the hard state.
+    pub(super) stored_commit: Mutex<Option<LogId>>,
+    pub(super) bytes_since_stored_commit: AtomicU64,
     /// The newest durable snapshot.
     pub(super) snapshot: Mutex<Option<DurableSnapshot>>,
     /// Held while a snapshot is made durable and published, so that none replaces a newer one, and while the cleaner reads it.
     pub(super) publishing: tokio::sync::Mutex<()>,
     /// The snapshots being sent: see [`super::shipping::SnapshotPin`].
     pub(super) pins: Mutex<Vec<PinnedSnapshot>>,
+    /// The last snapshot that was sent to each member. It is dropped with its transfer.
+    pub(super) transfers: Mutex<BTreeMap<NodeId, Weak<ShippingProgress>>>,
     pub(super) room: FollowerRoom,
     pub(super) measured_files: Mutex<MeasuredFiles>,
     /// See [`Group::want_block_files`](crate::Group::want_block_files).
@@ -89,6 +96,7 @@ pub(super) struct GroupShared {
     role_state: Mutex<RoleState>,
     /// The index after the last applied entry. It is ahead of `role_state`, which is updated once per batch.
     applied_end: AtomicU64,
+    pub(super) commit_lag: Mutex<CommitLag>,
     /// See [`super::Group::epoch`].
     pub(super) epoch: AtomicU64,
     /// Last entry of the log when the replica started; until it is applied or replaced the replica is not ready.
@@ -145,6 +153,14 @@ impl GroupShared {
             set: init.set,
             node: init.node,
             room: FollowerRoom::open(&init.log),
+            stored_commit: Mutex::new(
+                init.log
+                    .hard_state()
+                    .and_then(|bytes| decode_stored_commit(&bytes)),
+            ),
+            bytes_since_stored_commit: AtomicU64::new(0),
+            transfers: Mutex::default(),
+            commit_lag: Mutex::new(CommitLag::new(Instant::now())),
             log: init.log,
             machine: init.machine,
             vote: Mutex::new(init.vote),
@@ -203,6 +219,24 @@ impl GroupShared {
     /// Records that this follower has heard from its leader.
     pub(super) fn record_leader_contact(&self) {
         self.leader_contact.store(true, Ordering::Relaxed);
+    }
+
+    /// Records the commit index that the leader of `term` has named.
+    pub(super) fn observe_commit(&self, term: u64, committed: Option<LogId>) {
+        let (committed_end, applied_end) = (
+            committed.map_or(0, |id| id.index + 1),
+            self.applied_end.load(Ordering::Acquire),
+        );
+        self.commit_lag
+            .lock()
+            .observe(term, committed_end, applied_end, Instant::now());
+    }
+
+    /// See [`super::Group::lag`].
+    pub(super) fn lag(&self) -> std::time::Duration {
+        self.commit_lag
+            .lock()
+            .lag(self.applied_end.load(Ordering::Acquire), Instant::now())
     }
 
     /// Records the core's view of the leadership.

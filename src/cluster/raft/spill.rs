@@ -182,9 +182,9 @@ impl Spill {
     }
 
     /// Takes one step of the cleaner.
-    pub async fn clean(&mut self, turn: SpillTurn) {
+    pub async fn clean(&mut self, mut turn: SpillTurn) {
         let cleaner = Arc::clone(&self.cleaner);
-        let stepped = blocking(move || Ok(cleaner.lock().step(turn.0))).await;
+        let stepped = blocking(move || Ok(cleaner.lock().step(&mut turn.0))).await;
         self.next_step = stepped.unwrap_or_default().at;
     }
 }

@@ -69,6 +69,7 @@ async fn start_core(
         cleaner_turns: options.cleaner_turns.clone(),
         every: options.snapshot_every,
         keep_log_bytes: options.keep_log_bytes,
+        transport: Arc::clone(&options.transport),
     };
     let in_flight = options.proposals_in_flight_max;
     let gate = ProposalGate::new(Arc::clone(&shared), raft.clone(), in_flight);
@@ -207,18 +208,23 @@ async fn read(options: &GroupOptions, repairer: &Repairer) -> Result<OnDisk, Loa
     })
 }
 
-/// Fails if the log is shorter than this replica is known to have acknowledged.
+/// Fails if the log is shorter than this replica is known to have acknowledged, or differs from that of a quorum.
 async fn check_not_outdated(options: &GroupOptions, found: OnDisk) -> Result<OnDisk, LoadError> {
     let end = found.log.last().or_else(|| found.log.purged());
     let end = end.map_or(0, |(index, _)| index);
-    let Some(known) = options.acknowledged.filter(|known| *known > end) else {
-        return Ok(found);
+    let applied = found
+        .snapshot
+        .as_ref()
+        .and_then(|(durable, _)| Some(durable.meta.last_log_id?.index));
+    let reason = match options.acknowledged.filter(|known| *known > end) {
+        Some(known) => format!("the replica is an outdated copy: its log ends at entry {end}, and it has acknowledged entry {known}"),
+        None if super::divergence::log_differs(options, &found.log, applied).await => {
+            "the replica's log differs from that of a quorum, as after a restore of volume snapshots from different moments".to_owned()
+        }
+        None => return Ok(found),
     };
     let closed = blocking(move || found.log.close().map_err(std::io::Error::other)).await;
     closed.map_err(|error| RaftError::Log(error.to_string()))?;
-    let reason = format!(
-        "the replica is an outdated copy: its log ends at entry {end}, and it has acknowledged entry {known}"
-    );
     Err(LoadError::Damage(RaftError::Log(reason)))
 }
 

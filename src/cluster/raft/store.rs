@@ -1,8 +1,8 @@
 //! openraft's log storage, implemented on a broker set's log.
 //!
-//! An append is queued for the log's writer, whose callback completes it after the sync. A vote is written the same way, but awaited. The
-//! commit index is kept only in memory, so a restart reapplies entries from the snapshot on. Reads come from the tail cache, or from disk
-//! on a blocking thread.
+//! An append is queued for the log's writer, whose callback completes it after the sync. A vote is written the same way, but awaited. Raft
+//! keeps the commit index only in memory, so a restart reapplies entries from the snapshot on. The hard state has a recent value after the
+//! vote, for the replica's [holdings](super::holdings). Reads come from the tail cache, or from disk on a blocking thread.
 //!
 //! A read never returns a gap. An empty result for a non-empty range is an error, unless the log ends before the range. A failed write
 //! stops the replica permanently. One read returns at most [`READ_BYTES_MAX`] of payload, except for the range that openraft requests at
@@ -15,6 +15,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
@@ -35,6 +36,9 @@ const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A stream of committed entries leaves out further payloads once it has yielded this many bytes.
 const APPLY_BYTES_MAX: usize = 2 * READ_BYTES_MAX;
+
+/// The commit index is stored again after this many appended bytes. After a crash, a snapshot may repeat as many.
+const STORED_COMMIT_BYTES: u64 = 4 << 20;
 
 /// openraft's log store and log reader, which are both handles to the same log.
 #[derive(Clone)]
@@ -85,6 +89,34 @@ impl LogStore {
                 Ok(_) => return Err(io::Error::other(format!("entry {from} is not in the log"))),
                 Err(error) => return Err(error),
             }
+        }
+    }
+
+    fn hard_state(&self, vote: &Vote) -> Bytes {
+        let mut out = encode_vote(vote).to_vec();
+        codec::put_log_id(&mut out, self.0.stored_commit.lock().as_ref());
+        out.into()
+    }
+
+    /// Counts appended bytes, and stores the commit index with them if it is due. A failure stops the next append.
+    fn store_commit_if_due(&self, bytes: u64) {
+        let shared = &self.0;
+        let unmarked = shared
+            .bytes_since_stored_commit
+            .fetch_add(bytes, Ordering::Relaxed)
+            + bytes;
+        if unmarked < STORED_COMMIT_BYTES.min(shared.log.segment_size()) {
+            return;
+        }
+        shared.bytes_since_stored_commit.store(0, Ordering::Relaxed);
+        let (vote, committed) = (*shared.vote.lock(), *shared.committed.lock());
+        if let Some(vote) =
+            vote.filter(|_| committed.is_some() && shared.addresses.lock().len() > 1)
+        {
+            *shared.stored_commit.lock() = committed;
+            shared
+                .log
+                .save_hard_state(self.hard_state(&vote), Box::new(drop));
         }
     }
 
@@ -286,7 +318,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let (done, wait) = oneshot::channel();
         self.0.log.save_hard_state(
-            encode_vote(vote),
+            self.hard_state(vote),
             Box::new(move |result| drop(done.send(result))),
         );
         let saved = wait.await.map_err(io::Error::other)?;
@@ -332,6 +364,10 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             Arc::clone(&self.0),
             records.last().map(|record| record.index),
         );
+        let bytes = records
+            .iter()
+            .map(|record| record.payload.len() as u64)
+            .sum();
         super::direct_write::append(
             &self.0,
             records,
@@ -345,6 +381,7 @@ impl RaftLogStorage<RaftTypes> for LogStore {
                 run_woken(complete, || succeeded && shared.log.is_idle_after(last));
             }),
         );
+        self.store_commit_if_due(bytes);
         Ok(())
     }
 
@@ -382,4 +419,12 @@ pub(super) fn decode_vote(bytes: &[u8]) -> Result<Vote, codec::RaftCodecError> {
     let mut reader = Reader::new(bytes);
     codec::read_version(&mut reader)?;
     codec::read_vote(&mut reader)
+}
+
+/// Decodes the commit index that follows the vote. Releases before 0.5.0 neither write nor read it.
+pub(super) fn decode_stored_commit(bytes: &[u8]) -> Option<LogId> {
+    let mut reader = Reader::new(bytes);
+    codec::read_version(&mut reader).ok()?;
+    codec::read_vote(&mut reader).ok()?;
+    codec::read_log_id(&mut reader).ok()?
 }

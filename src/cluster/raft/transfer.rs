@@ -14,17 +14,19 @@
 //! | 3, page | ID (8), bytes |
 //! | 4, record | index (8), record header with a varint length, payload |
 //! | 5, block file | the whole file; from feature level 7 |
+//! | 6, start | a [`TransferStart`] and [`KeptSamples`]; only for a follower that has named its [holdings](super::holdings) |
 //!
-//! The head comes first, then the state, the pages, the block files, and the records. The last two are in index order. Large payloads are
-//! sent without copying. Decoding never panics, and holds at most one item and one frame. [`super::shipping`] produces the items and
-//! [`super::receiving`] consumes them.
+//! The head comes first, then the start, the state and the pages. The block files and the records follow in index order. Releases before
+//! 0.5.0 send all block files before the records. Large payloads are sent without copying. Decoding never panics, and holds at most one
+//! item and one frame. [`super::shipping`] produces the items and [`super::receiving`] consumes them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::PeerFrame;
 use super::codec::{self, RaftCodecError};
+use super::holdings::{KeptSamples, TransferStart};
 use super::types::{SnapshotMeta, Vote};
-use leveret_base::coding::{Reader, Truncated, Writer};
+use leveret_base::coding::{Reader, Stored, Truncated, Writer};
 use leveret_log::Record;
 
 /// Bytes of items in one frame.
@@ -44,11 +46,12 @@ const STATE: u8 = 2;
 const PAGE: u8 = 3;
 const RECORD: u8 = 4;
 const BLOCK_FILE: u8 = 5;
+const START: u8 = 6;
 
 /// Returns the maximum content length for a kind of item. A longer one is rejected.
 const fn max_item_len(kind: u8) -> u64 {
     match kind {
-        HEAD => 64 * 1024,
+        HEAD | START => 64 * 1024,
         PAGE => 64 << 20,
         // The log's limit: a payload of 1 GiB, plus its header and index.
         STATE | RECORD => (1 << 30) + 1024,
@@ -61,6 +64,7 @@ const fn max_item_len(kind: u8) -> u64 {
 #[derive(Debug)]
 pub(super) enum SnapshotPart {
     Head { vote: Vote, meta: SnapshotMeta },
+    Start(TransferStart, KeptSamples),
     State(Bytes),
     Page(u64, Bytes),
     Record(Record),
@@ -131,6 +135,7 @@ impl SnapshotPacker {
                 codec::put_stored_members(&mut head, &meta.last_membership);
                 (HEAD, Bytes::new())
             }
+            SnapshotPart::Start(start, samples) => (START, (*start, *samples).to_bytes().into()),
             SnapshotPart::State(bytes) => (STATE, bytes.clone()),
             SnapshotPart::BlockFile(bytes) => (BLOCK_FILE, bytes.clone()),
             SnapshotPart::Page(id, bytes) => {
@@ -278,6 +283,10 @@ fn decode_item(kind: u8, content: &Bytes) -> Result<SnapshotPart, TransferError>
                 last_membership: codec::read_stored_members(&mut reader)?,
             },
         }),
+        START => Ok(SnapshotPart::Start(
+            TransferStart::get(&mut reader).map_err(|_| Truncated)?,
+            KeptSamples::get(&mut reader).map_err(|_| Truncated)?,
+        )),
         STATE => Ok(SnapshotPart::State(content.clone())),
         BLOCK_FILE => Ok(SnapshotPart::BlockFile(content.clone())),
         PAGE => Ok(SnapshotPart::Page(

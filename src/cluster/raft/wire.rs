@@ -16,7 +16,7 @@ use super::PeerFrame;
 use super::codec::{self, RaftCodecError};
 use super::peer_records::PeerRecords;
 use super::types::{RaftTypes, Vote};
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::coding::{Reader, Stored, Writer};
 use leveret_log::Record;
 
 const COMMIT_NOTICE: u8 = 1;
@@ -25,6 +25,8 @@ const VOTE: u8 = 1;
 const PRE_VOTE: u8 = 2;
 const TRANSFER: u8 = 3;
 const RECORDS: u8 = 4;
+const HOLDINGS: u8 = 5;
+const COMPARISON: u8 = 6;
 
 const OK: u8 = 0;
 const REFUSED: u8 = 1;
@@ -46,6 +48,10 @@ pub(super) enum RaftRequest {
     Transfer(TransferLeaderRequest<RaftTypes>),
     /// A request for applied entries, from the first index up to but excluding the second.
     Records(u64, u64),
+    /// A request for what the replica has of a snapshot whose last entry is of this term.
+    Holdings(u64),
+    /// A request for the checksums, and for the entry with this index unless it is 0.
+    Comparison(u64),
 }
 
 fn start_frame(kind: u8) -> Vec<u8> {
@@ -95,6 +101,8 @@ pub(super) fn request(frame: &Bytes) -> Result<RaftRequest, RaftCodecError> {
             )))
         }
         RECORDS => Ok(RaftRequest::Records(reader.u64()?, reader.u64()?)),
+        COMPARISON => Ok(RaftRequest::Comparison(reader.u64()?)),
+        HOLDINGS => Ok(RaftRequest::Holdings(reader.u64()?)),
         other => Err(RaftCodecError::Kind(other)),
     }
 }
@@ -141,6 +149,33 @@ pub(super) fn decode_records_response(bytes: &Bytes) -> Result<PeerRecords, Raft
         next,
         records,
     })
+}
+
+/// Encodes the request that precedes a snapshot. Releases before 0.5.0 respond with a failure.
+pub(super) fn put_holdings_request(term: u64) -> PeerFrame {
+    let mut out = start_frame(HOLDINGS);
+    out.put_u64_le(term);
+    vec![out.into()]
+}
+
+/// Encodes the request of a replica that compares itself with its peers. Releases before 0.5.0 respond with a failure.
+pub(super) fn put_comparison_request(index: u64) -> PeerFrame {
+    let mut out = start_frame(COMPARISON);
+    out.put_u64_le(index);
+    vec![out.into()]
+}
+
+/// Encodes the response to one of these two requests.
+pub(super) fn put_response(response: &impl Stored) -> Bytes {
+    let mut out = start_frame(OK);
+    response.put(&mut out);
+    out.into()
+}
+
+/// Decodes the result of [`put_response`].
+pub(super) fn decode_response<T: Stored>(bytes: &[u8]) -> Result<T, RaftResponseError> {
+    let (_, mut reader) = decode_status(bytes)?;
+    Ok(T::get(&mut reader).map_err(|_| leveret_base::coding::Truncated)?)
 }
 
 /// Encodes an AppendEntries request.

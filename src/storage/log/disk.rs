@@ -97,6 +97,18 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     /// # Errors
     /// Any I/O error.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
+    /// Returns the names of the directories in a directory.
+    ///
+    /// # Errors
+    /// Any I/O error.
+    fn list_directories(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let names = std::fs::read_dir(dir)?.map(|entry| {
+            Ok(Some(entry?)
+                .filter(|entry| entry.path().is_dir())
+                .and_then(|entry| entry.file_name().into_string().ok()))
+        });
+        names.filter_map(Result::transpose).collect()
+    }
     /// Makes creations, renames and removals in a directory durable.
     ///
     /// # Errors

@@ -457,6 +457,19 @@ impl Disk for FaultyDisk {
         Ok(names.map(str::to_owned).collect())
     }
 
+    fn list_directories(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let state = self.0.lock();
+        let below = state
+            .names
+            .keys()
+            .filter_map(|path| path.parent()?.strip_prefix(dir).ok());
+        let mut names: Vec<_> = below
+            .filter_map(|path| Some(path.iter().next()?.to_str()?.to_owned()))
+            .collect();
+        names.dedup();
+        Ok(names)
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.0.lock();
         if count_down(&mut state.dir_syncs_until_off, libc::EIO).is_err() {

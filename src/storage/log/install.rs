@@ -1,21 +1,20 @@
-//! Atomically replaces the log with one received from a peer.
+//! Atomically adds a peer's snapshot, and the messages that it refers to, to the log.
 //!
-//! A replica that is too far behind receives a snapshot and the message bodies that it refers to, and needs both or neither. [`StagedLog`]
-//! writes compacted segments and block files whose names end in `.staged`. [`Log::install`] adds the snapshot and an active segment with
-//! the hard state and purge mark, then writes `install.commit`. After that, the old files are deleted and the staged ones renamed, either
-//! immediately or when the log is next opened.
+//! A replica that is too far behind needs both or neither. It keeps its entries before [`StagedLog::kept_end`], and has
+//! [staged](super::staging) the later ones. [`Log::install`] stages the snapshot and an active segment with the hard state and purge mark,
+//! then writes `install.commit`. After that, the staged files are renamed and the replaced ones deleted, either immediately or when the log
+//! is next opened.
 //!
 //! | Found on opening | Meaning | Action |
 //! | --- | --- | --- |
-//! | Staged files without `install.commit` | The transfer or installation was interrupted | Remove them and keep the old log |
+//! | Staged files without `install.commit` | The transfer or installation was interrupted | Keep the old log, and the checkpoint's files |
 //! | A valid `install.commit` | All staged files are durable | Switch to the new log |
 //! | An invalid `install.commit` | Corruption | Fail |
 //!
-//! `install.commit` is framed like a snapshot, with magic "LVRTINS" and version 1. It holds the number of the first staged segment (8
-//! bytes) and the name of the snapshot (8 bytes). That number is also the generation of the new block files, and earlier files are deleted.
+//! `install.commit` is framed like a snapshot, with magic "LVRTINS" and version 1. It holds a number (8 bytes) and the name of the snapshot
+//! (8 bytes). The segments below that number, and the block files of a lower generation, are deleted. It is 0 if the log keeps any entry.
 //!
-//! Only one installation runs at a time, and both logs are on disk meanwhile. It uses one write buffer, and four bytes per index of the
-//! segment being written. The `raft` layer decides what is sent and whether it may be installed.
+//! The `raft` layer decides what is sent, what is kept and whether it may be installed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,69 +26,28 @@ use bytes::Bytes;
 use super::LogError;
 use super::appender::Appender;
 use super::blocks::{BlockFileInfo, BlockFiles, parse_name};
-use super::disk::{Disk, DiskFile, OpenMode, or_poison, write_atomically};
-use super::record::{HEADER_SIZE, META_SIZE_MAX, Record, RecordHeader, RecordKind};
-use super::segment::{Segment, index_path, segment_path};
-use super::segment_file::{GONE, IndexHeader, RECORDS_START, SegmentHeader};
+use super::disk::{Disk, OpenMode, or_poison, write_atomically};
+use super::record::{META_SIZE_MAX, RecordHeader, RecordKind};
+use super::segment::{Segment, segment_path};
+use super::segment_file::{IndexHeader, RECORDS_START, SegmentHeader};
 use super::snapshot_file::{self, add_checksum, read_checked};
+use super::staging::{
+    CHECKPOINT_FILE, SUFFIX, StagedLog, remove_uncounted, staged_names, staged_path, write_staged,
+};
 use super::wal::{Log, LogShared, WriteCallback};
 use super::writer::{LogWriter, WriterJob};
 
 const MAGIC: &[u8; 8] = b"LVRTINS\x01";
-const SUFFIX: &str = ".staged";
-/// Maximum number of indexes that one staged segment spans, which bounds its offset table.
-const RANGE_MAX: u64 = 1 << 20;
-/// The bytes that are staged between two checks of the free space.
-const ROOM_CHECK_BYTES: u64 = 1 << 20;
-/// Segment numbers reserved for the current log to use while the staged segments are written.
-const NUMBERS_AHEAD: u64 = 4096;
-
-fn staged_path(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(SUFFIX);
-    name.into()
-}
-
-/// Writes and syncs the staged form of the file at `path`.
-fn write_staged(shared: &LogShared, path: &Path, bytes: &[u8]) -> Result<(), LogError> {
-    let path = staged_path(path);
-    let written = shared.disk.open(&path, OpenMode::Write).and_then(|file| {
-        file.write_at(bytes, 0)?;
-        or_poison(file.sync(), &shared.poisoned)
-    });
-    written.map_err(|error| LogError::io(&path, error))
-}
 
 fn commit_path(dir: &Path) -> PathBuf {
     dir.join("install.commit")
 }
 
-/// A segment being written.
-struct StagedSegment {
-    head: SegmentHeader,
-    nonce: u32,
-    offsets: Vec<u32>,
-    file: Arc<dyn DiskFile>,
-    out: Appender,
-}
-
-/// A log that is being received from a peer, in ascending index order. Dropping it before [`Log::install`] removes its files.
-pub struct StagedLog {
-    log: Log,
-    base: u64,
-    open: Option<StagedSegment>,
-    sealed: Vec<IndexHeader>,
-    next: u64,
-    /// The entry after the range of the last block file.
-    next_in_blocks: u64,
-    /// The bytes that may be added before the free space is checked again.
-    room: u64,
-    /// The installation was passed to the writer. From then on, `install.commit` decides whether the staged files are kept.
-    submitted: bool,
-}
-
 /// The information that the writer needs to switch to the staged log.
 pub(super) struct InstallPlan {
+    kept_end: u64,
+    /// The generation of the block files afterwards.
+    generation: u64,
     base: u64,
     sealed: Vec<IndexHeader>,
     upto: u64,
@@ -97,193 +55,9 @@ pub(super) struct InstallPlan {
     snapshot: u64,
 }
 
-impl StagedLog {
-    /// Adds a record. Durable with [`Log::install`]. Blocks.
-    ///
-    /// # Errors
-    /// [`LogError::NotContiguous`] if it does not come after the last one; [`LogError::TooLarge`]; [`LogError::DiskFull`],
-    /// [`LogError::Io`].
-    pub fn push(&mut self, record: &Record) -> Result<(), LogError> {
-        let index = record.index;
-        if index < self.next {
-            return Err(LogError::NotContiguous {
-                index,
-                expected: self.next,
-            });
-        }
-        if record.meta.len() > META_SIZE_MAX || u32::try_from(record.payload.len()).is_err() {
-            return Err(LogError::TooLarge { index });
-        }
-        let size = (HEADER_SIZE + record.meta.len() + record.payload.len()) as u64;
-        if self.room < size {
-            self.log.check_room(size + ROOM_CHECK_BYTES)?;
-            self.room = size + ROOM_CHECK_BYTES;
-        }
-        self.room -= size;
-        let limit = self.log.shared().options.segment_size_bytes;
-        let full = |open: &StagedSegment| {
-            open.out.end() + size > limit || index - open.head.first >= RANGE_MAX
-        };
-        if self.open.as_ref().is_some_and(full) {
-            self.seal()?;
-        }
-        let mut open = match self.open.take() {
-            Some(open) => open,
-            None => self.begin(index)?,
-        };
-        let put = open.put(record);
-        let number = open.head.number;
-        self.open = Some(open);
-        put.map_err(|error| LogError::io(&self.path(number), error))?;
-        self.next = index + 1;
-        Ok(())
-    }
-
-    /// Adds a whole block file. Blocks.
-    ///
-    /// # Errors
-    /// [`LogError::Format`] if it is corrupt; [`LogError::NotContiguous`] if it does not come after the last one; [`LogError::DiskFull`],
-    /// [`LogError::Io`].
-    pub fn push_block_file(&mut self, bytes: &[u8]) -> Result<(), LogError> {
-        let shared = self.log.shared();
-        let info = BlockFileInfo::of_verified(bytes).ok_or_else(|| LogError::Format {
-            path: shared.dir.clone(),
-        })?;
-        let (index, expected) = (info.first, self.next_in_blocks);
-        if index < expected {
-            return Err(LogError::NotContiguous { index, expected });
-        }
-        self.log.check_room(info.bytes)?;
-        write_staged(shared, &info.path(&shared.dir, self.base), bytes)?;
-        self.next_in_blocks = info.last.saturating_add(1);
-        Ok(())
-    }
-
-    fn path(&self, number: u64) -> PathBuf {
-        staged_path(&segment_path(&self.log.shared().dir, number))
-    }
-
-    fn begin(&self, first: u64) -> Result<StagedSegment, LogError> {
-        let number = self.base + self.sealed.len() as u64;
-        let head = SegmentHeader {
-            number,
-            salt: rand::random(),
-            compacted: true,
-            previous_end: self.sealed.last().map_or(RECORDS_START, |last| last.end),
-            first,
-            count: 0,
-            end: 0,
-        };
-        let path = self.path(number);
-        let failed = |error| LogError::io(&path, error);
-        let disk = &self.log.shared().disk;
-        let file = disk.open(&path, OpenMode::Write).map_err(failed)?;
-        let nonce = rand::random();
-        Ok(StagedSegment {
-            head,
-            nonce,
-            offsets: Vec::new(),
-            out: Appender::begin(Arc::clone(&file), &head, nonce).map_err(failed)?,
-            file,
-        })
-    }
-
-    /// Makes the open segment durable.
-    fn seal(&mut self) -> Result<(), LogError> {
-        let Some(mut open) = self.open.take() else {
-            return Ok(());
-        };
-        let shared = self.log.shared();
-        let path = self.path(open.head.number);
-        let failed = |error| LogError::io(&path, error);
-        or_poison(open.finish(), &shared.poisoned).map_err(failed)?;
-        let head = IndexHeader {
-            number: open.head.number,
-            salt: open.head.salt,
-            first: open.head.first,
-            count: open.head.count,
-            end: open.head.end,
-            cut: None,
-        };
-        // The index file is not synced, because it can be rebuilt.
-        let index_file = staged_path(&index_path(&shared.dir, head.number));
-        let file = shared.disk.open(&index_file, OpenMode::Write);
-        file.and_then(|file| file.write_at(&head.encode(&open.offsets), 0))
-            .map_err(|error| LogError::io(&index_file, error))?;
-        self.sealed.push(head);
-        Ok(())
-    }
-}
-
-impl StagedSegment {
-    fn put(&mut self, record: &Record) -> std::io::Result<()> {
-        let at = u32::try_from(self.out.end()).map_err(std::io::Error::other)?;
-        let (index, salt) = (record.index, self.head.salt);
-        let (meta, payload) = (&record.meta, &record.payload);
-        let header =
-            RecordHeader::encode(RecordKind::Entry, index, meta, payload, self.nonce, salt);
-        for part in [&header[..], meta, payload] {
-            self.out.put(part)?;
-        }
-        // The range of a segment is bounded by `RANGE_MAX`.
-        self.offsets
-            .resize((index - self.head.first) as usize, GONE);
-        self.offsets.push(at);
-        Ok(())
-    }
-
-    fn finish(&mut self) -> std::io::Result<()> {
-        self.out.commit()?;
-        self.head.end = self.out.end();
-        self.head.count = self.offsets.len() as u64;
-        self.file.write_at(&self.head.encode(), 0)?;
-        self.file.sync()
-    }
-}
-
-impl Drop for StagedLog {
-    fn drop(&mut self) {
-        let shared = self.log.shared();
-        if !self.submitted
-            && let Err(error) = remove_staged(&*shared.disk, &shared.dir)
-        {
-            tracing::warn!(dir = %shared.dir.display(), %error, "cannot delete the files of an interrupted snapshot transfer");
-        }
-        self.log.installing().store(false, Ordering::Release);
-    }
-}
-
 impl Log {
-    /// Starts staging a peer's log next to this one. Blocks.
-    ///
-    /// # Errors
-    /// [`LogError::Installing`] if another installation is in progress; [`LogError::Poisoned`]; [`LogError::Io`].
-    pub fn begin_install(&self) -> Result<StagedLog, LogError> {
-        if self.poisoned() {
-            return Err(LogError::Poisoned);
-        }
-        if self.installing().swap(true, Ordering::AcqRel) {
-            return Err(LogError::Installing);
-        }
-        let number = self.shared().segments.lock().active.number;
-        let generation = self.shared().blocks.files.lock().generation;
-        let install = StagedLog {
-            log: self.clone(),
-            base: (number + NUMBERS_AHEAD).max(generation + 1),
-            open: None,
-            sealed: Vec::new(),
-            next: 0,
-            next_in_blocks: 0,
-            room: 0,
-            submitted: false,
-        };
-        let shared = self.shared();
-        remove_staged(&*shared.disk, &shared.dir)?;
-        Ok(install)
-    }
-
-    /// Atomically replaces the log's contents with the staged records and the snapshot `name`. The purge mark becomes (`upto`, `meta`), the
-    /// next index becomes `upto + 1`, and the hard state is kept. Blocks until this is durable.
+    /// Atomically adds the staged records and the snapshot `name`. The purge mark becomes (`upto`, `meta`), the next index becomes
+    /// `upto + 1`, and the hard state is kept. Blocks until this is durable.
     ///
     /// # Errors
     /// [`LogError::NotContiguous`] if a staged record is after `upto`. A failed write or sync poisons the log, and reopening it gives
@@ -298,7 +72,7 @@ impl Log {
     ) -> Result<(), LogError> {
         let shared = self.shared();
         let _guard = shared.maintenance.lock();
-        let next = staged.next.max(staged.next_in_blocks);
+        let next = staged.next();
         if next > upto + 1 {
             return Err(LogError::NotContiguous {
                 index: next - 1,
@@ -311,7 +85,14 @@ impl Log {
         staged.seal()?;
         let snapshot = add_checksum(snapshot_file::MAGIC, snapshot);
         write_staged(shared, &snapshot_file::path(&shared.dir, name), &snapshot)?;
+        let generation = match staged.kept_end() {
+            0 => staged.base,
+            _ => shared.blocks.files.lock().generation,
+        };
+        rename_staged_block_files(shared, generation)?;
         let plan = InstallPlan {
+            kept_end: staged.kept_end(),
+            generation,
             base: staged.base,
             sealed: std::mem::take(&mut staged.sealed),
             upto,
@@ -357,7 +138,8 @@ impl LogWriter {
         let (head, end) = self.stage_active(plan)?;
         or_poison(disk.sync_dir(dir), &shared.poisoned)
             .map_err(|error| LogError::io(dir, error))?;
-        let mut content = plan.base.to_le_bytes().to_vec();
+        let deleted_below = if plan.kept_end == 0 { plan.base } else { 0 };
+        let mut content = deleted_below.to_le_bytes().to_vec();
         content.extend_from_slice(&plan.snapshot.to_le_bytes());
         let path = commit_path(dir);
         let committed = write_atomically(
@@ -367,9 +149,9 @@ impl LogWriter {
             Some(&*shared.poisoned),
         );
         committed.map_err(|error| LogError::io(&path, error))?;
-        switch_files(disk, dir, plan.base, plan.snapshot)?;
+        switch_files(disk, dir, deleted_below, plan.snapshot)?;
         let mut block_files = BlockFiles::open(disk, dir)?;
-        block_files.generation = plan.base;
+        block_files.generation = plan.generation;
         *shared.blocks.files.lock() = block_files;
         self.open_installed_files(plan, &head, end, &shared)
     }
@@ -453,8 +235,7 @@ impl LogWriter {
         let resumed = self.appender.resume(file, &*reader, end);
         resumed.map_err(|error| LogError::io(&segment_path(&shared.dir, head.number), error))?;
         let mut segments = shared.segments.lock();
-        segments.sealed = sealed;
-        segments.active = Segment {
+        let active = Segment {
             number: head.number,
             salt: head.salt,
             first: 0,
@@ -463,8 +244,18 @@ impl LogWriter {
             cut: None,
             file: reader,
         };
-        segments.active_offsets.clear();
-        segments.cached_offsets.clear();
+        if plan.kept_end == 0 {
+            segments.sealed.clear();
+            segments.cached_offsets.clear();
+            segments.active_offsets.clear();
+            segments.active = active;
+        } else {
+            if let Some(empty) = segments.seal_active(active)? {
+                segments.remove_files(empty.number)?;
+            }
+            segments.truncate_sealed(plan.kept_end)?;
+        }
+        segments.sealed.extend(sealed);
         drop(segments);
         shared.cache.lock().clear();
         (self.number, self.salt) = (head.number, head.salt);
@@ -475,13 +266,34 @@ impl LogWriter {
     }
 }
 
+/// Gives the staged block files this generation, because all block files of a log must have the same.
+fn rename_staged_block_files(shared: &LogShared, generation: u64) -> Result<(), LogError> {
+    for name in staged_names(&*shared.disk, &shared.dir)? {
+        if let Some([_, first, last]) = parse_name(&name).filter(|[old, ..]| *old != generation) {
+            let (from, file) = (
+                staged_path(&shared.dir.join(name)),
+                BlockFileInfo {
+                    first,
+                    last,
+                    bytes: 0,
+                },
+            );
+            let renamed = shared
+                .disk
+                .rename(&from, &staged_path(&file.path(&shared.dir, generation)));
+            renamed.map_err(|error| LogError::io(&from, error))?;
+        }
+    }
+    Ok(())
+}
+
 /// Completes or rolls back an interrupted installation. Must be called before the log is read.
 pub(super) fn recover_install(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
     let path = commit_path(dir);
     let content = match read_checked(disk, &path, MAGIC) {
         Ok(content) => content,
         Err(LogError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
-            return remove_staged(disk, dir);
+            return remove_uncounted(disk, dir);
         }
         Err(error) => return Err(error),
     };
@@ -507,9 +319,13 @@ fn switch_files(disk: &dyn Disk, dir: &Path, base: u64, snapshot: u64) -> Result
     };
     for name in disk.list(dir).map_err(failed)? {
         let path = dir.join(&name);
-        if let Some(stem) = name.strip_suffix(SUFFIX) {
+        if let Some(stem) = name
+            .strip_suffix(SUFFIX)
+            .filter(|_| name != CHECKPOINT_FILE)
+        {
             disk.rename(&path, &dir.join(stem)).map_err(failed)?;
-        } else if below(&name, ".seg", base)
+        } else if name == CHECKPOINT_FILE
+            || below(&name, ".seg", base)
             || below(&name, ".idx", base)
             || below(&name, ".snap", snapshot)
             || parse_name(&name).is_some_and(|[generation, ..]| generation < base)
@@ -520,14 +336,4 @@ fn switch_files(disk: &dyn Disk, dir: &Path, base: u64, snapshot: u64) -> Result
     disk.sync_dir(dir).map_err(failed)?;
     disk.remove(&commit_path(dir)).map_err(failed)?;
     disk.sync_dir(dir).map_err(failed)
-}
-
-fn remove_staged(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
-    let failed = |error| LogError::io(dir, error);
-    for name in disk.list(dir).map_err(failed)? {
-        if name.ends_with(SUFFIX) {
-            disk.remove(&dir.join(&name)).map_err(failed)?;
-        }
-    }
-    Ok(())
 }

@@ -61,7 +61,7 @@ fn sent() -> BTreeMap<u64, Record> {
 }
 
 fn install(log: &Log) -> Result<(), LogError> {
-    let mut staged = log.begin_install()?;
+    let mut staged = log.begin_install(0)?;
     for one in sent().values() {
         staged.push(one)?;
     }
@@ -131,7 +131,7 @@ fn installed_log_is_readable_appendable_and_durable() {
 fn an_empty_log_can_be_installed_into_a_fresh_one() {
     let disk = FaultyDisk::new(2);
     let log = open(&disk);
-    let staged = log.begin_install().unwrap();
+    let staged = log.begin_install(0).unwrap();
     let mark = Bytes::from_static(b"mark");
     log.install(staged, 7, mark, 8, b"state").unwrap();
     log.append(vec![record(8, 10)], Box::new(drop));
@@ -145,8 +145,8 @@ fn an_empty_log_can_be_installed_into_a_fresh_one() {
 fn interrupted_transfer_leaves_the_old_log_and_no_staged_files() {
     let disk = FaultyDisk::new(3);
     let log = old_log(&disk);
-    let mut staged = log.begin_install().unwrap();
-    assert!(matches!(log.begin_install(), Err(LogError::Installing)));
+    let mut staged = log.begin_install(0).unwrap();
+    assert!(matches!(log.begin_install(0), Err(LogError::Installing)));
     for one in sent().values() {
         staged.push(one).unwrap();
     }
@@ -165,7 +165,7 @@ fn a_crash_in_the_middle_of_a_transfer_leaves_the_old_log_and_no_file() {
     for seed in 0..20 {
         let disk = FaultyDisk::new(seed);
         let log = old_log(&disk);
-        let mut staged = log.begin_install().unwrap();
+        let mut staged = log.begin_install(0).unwrap();
         for one in sent().values().take(seed as usize * 3) {
             staged.push(one).unwrap();
         }
@@ -244,4 +244,111 @@ fn surviving_records_are_read_in_batches_across_segments_and_gaps() {
     let mut expected: Vec<_> = sent().into_values().collect();
     expected.push(record(UPTO + 1, 10));
     assert_eq!(all, expected);
+}
+
+/// The old log's entries from this one on are not committed.
+const KEPT_END: u64 = 45;
+
+/// Stages what has not been staged yet, with a checkpoint after every few records, and installs it beside the kept entries.
+fn install_in_steps(log: &Log) -> Result<(), LogError> {
+    let mut staged = match log.checkpoint() {
+        Some(checkpoint) => log.resume_install(checkpoint)?,
+        None => log.begin_install(KEPT_END)?,
+    };
+    for (count, (_, one)) in sent().range(staged.next()..).enumerate() {
+        staged.push(one)?;
+        if count % 20 == 19 {
+            staged.save_checkpoint((1, UPTO))?;
+        }
+    }
+    log.install(
+        staged,
+        UPTO,
+        Bytes::from_static(b"new mark"),
+        UPTO + 1,
+        b"new",
+    )
+}
+
+fn assert_kept_and_added(log: &Log) {
+    assert_eq!((log.purged().unwrap().0, log.last_index()), (UPTO, None));
+    assert_eq!(log.hard_state().unwrap(), b"vote"[..]);
+    let sent = sent();
+    for index in 1..=UPTO {
+        let kept = (index < KEPT_END).then(|| record(index, 900));
+        assert_eq!(
+            log.get(index).ok(),
+            kept.or_else(|| sent.get(&index).cloned()),
+            "{index}"
+        );
+    }
+}
+
+#[test]
+fn install_keeps_the_committed_entries_and_drops_the_later_ones() {
+    let disk = FaultyDisk::new(1);
+    let log = old_log(&disk);
+    install_in_steps(&log).unwrap();
+    assert_kept_and_added(&log);
+    assert_eq!(leftover_files(&disk), Vec::<String>::new());
+    // The truncation must outlast the segment that has caused it.
+    let marker = log.segments().into_iter().find(|one| one.first == KEPT_END);
+    log.delete_segment(marker.unwrap().first).unwrap();
+    let log = open(&disk.crash());
+    assert!(log.get(KEPT_END - 1).is_ok() && log.get(KEPT_END).is_err());
+}
+
+#[test]
+fn transfer_continues_at_its_checkpoint_after_a_crash_at_any_sync() {
+    let mut checkpoints = std::collections::BTreeSet::new();
+    for seed in 0..6 {
+        for syncs in 0.. {
+            let disk = FaultyDisk::new(seed * 1000 + syncs);
+            let log = old_log(&disk);
+            disk.fail_syncs_after(syncs);
+            let done = install_in_steps(&log).is_ok();
+            let disk = disk.crash();
+            drop(log);
+            let log = open(&disk);
+            if log.purged().unwrap().0 < UPTO {
+                assert!(!done && !is_new(&log));
+                checkpoints.extend(log.checkpoint().map(|checkpoint| checkpoint.next));
+                install_in_steps(&log).unwrap();
+            }
+            assert_kept_and_added(&log);
+            assert_eq!(leftover_files(&disk), Vec::<String>::new());
+            assert_kept_and_added(&open(&disk.crash()));
+            if done {
+                break;
+            }
+        }
+    }
+    assert_eq!(checkpoints.len(), 2, "{checkpoints:?}");
+}
+
+#[test]
+fn checkpoint_is_void_once_a_staged_file_is_missing_or_the_replaced_entries_are_purged() {
+    let changes: [fn(&Log, &FaultyDisk); 2] = [
+        |log, _| log.purge(KEPT_END, Bytes::new()).unwrap(),
+        |_, disk| {
+            let segment = leftover_files(disk)
+                .into_iter()
+                .find(|name| name.contains(".seg"));
+            disk.remove(&Path::new(DIR).join(segment.unwrap())).unwrap();
+        },
+    ];
+    for change in changes {
+        let disk = FaultyDisk::new(1);
+        let log = old_log(&disk);
+        let mut staged = log.begin_install(KEPT_END).unwrap();
+        staged.push(&record(100, 10)).unwrap();
+        staged.save_checkpoint((1, UPTO)).unwrap();
+        drop(staged);
+        log.discard_staged_unless(|_| true).unwrap();
+        let checkpoint = log.checkpoint().unwrap();
+        change(&log, &disk);
+        assert!(log.checkpoint().is_none() && log.resume_install(checkpoint).is_err());
+        log.discard_staged_unless(|_| true).unwrap();
+        assert_eq!(leftover_files(&disk), Vec::<String>::new());
+    }
 }

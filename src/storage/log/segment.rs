@@ -115,6 +115,19 @@ impl Segments {
         or_poison(self.disk.sync_dir(&self.dir), &self.poisoned).map_err(failed)
     }
 
+    /// Makes `next` the active segment, and seals the previous one. If that one is empty, returns it without sealing it.
+    pub(super) fn seal_active(&mut self, next: Segment) -> Result<Option<Segment>, LogError> {
+        let old = std::mem::replace(&mut self.active, next);
+        let offsets = std::mem::take(&mut self.active_offsets);
+        if old.count == 0 {
+            return Ok(Some(old));
+        }
+        self.write_index(&old, &offsets, false)?;
+        self.cache_offsets(old.number, Arc::new(offsets));
+        self.sealed.push(old);
+        Ok(None)
+    }
+
     /// Position of the sealed segment that holds `index`.
     pub(super) fn find(&self, index: u64) -> Option<usize> {
         let at = self.sealed.partition_point(|one| one.first <= index);

@@ -51,6 +51,8 @@ pub(super) struct Counters {
     sync_micros_sum: AtomicU64,
     /// The moving average of the time to write and sync a group.
     pub(super) recent_sync_micros: AtomicU64,
+    /// The time that the writer has spent on its last group.
+    pub(super) last_group_micros: AtomicU64,
     pub(super) write_micros: AtomicU64,
     pub(super) tail_hits: AtomicU64,
     pub(super) read_hits: AtomicU64,

@@ -64,8 +64,8 @@ struct Handle {
     thread: Arc<WriterThread>,
     /// Wakes the writer's host, if it has no thread.
     host: Option<WakeWriter>,
-    /// Whether a peer's log is being staged.
-    installing: AtomicBool,
+    /// See [`Log::staged_from`].
+    staging: Mutex<Option<u64>>,
 }
 
 /// A broker set's log. Clones refer to the same log, and dropping the last one closes it.
@@ -182,7 +182,7 @@ impl Log {
             runner,
             thread,
             host,
-            installing: AtomicBool::new(false),
+            staging: Mutex::default(),
         }));
         log.find_last()?;
         recovered.last = log.last_index();
@@ -216,8 +216,8 @@ impl Log {
         &self.0.shared
     }
 
-    pub(super) fn installing(&self) -> &AtomicBool {
-        &self.0.installing
+    pub(super) fn staging(&self) -> &Mutex<Option<u64>> {
+        &self.0.staging
     }
 
     /// Locks the writer's job queue, or returns `None` if the log is closed. Holding the guard keeps jobs in the same order as the caller's
@@ -483,6 +483,20 @@ impl Log {
         self.send(&queue, WriterJob::Barrier(done));
         drop(queue);
         self.wait_for_writer(&rx)
+    }
+
+    /// Writes and syncs a small file, to find out whether the disk still does that.
+    pub fn probe_disk(&self, done: WriteCallback) {
+        match self.queue() {
+            Some(queue) => self.send(&queue, WriterJob::Probe(done)),
+            None => done(Err(LogError::Closed)),
+        }
+    }
+
+    /// Returns the time that the writer has spent on its last group.
+    #[must_use]
+    pub fn last_write_time(&self) -> Duration {
+        Duration::from_micros(self.shared().counters.last_group_micros.load(Relaxed))
     }
 
     /// Returns statistics since the log was opened.

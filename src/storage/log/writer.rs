@@ -33,6 +33,9 @@ const LARGE_WRITE_BYTES: u64 = 48 * 1024;
 /// Size of an idle log's tail cache. A node has many logs, and few are busy.
 const IDLE_CACHE_BYTES: usize = 1024 * 1024;
 
+/// The file that [`Log::probe_disk`](super::Log::probe_disk) writes. Its content has no meaning.
+const PROBE_FILE: &str = "probe";
+
 /// A job for the writer. Jobs run in the order in which they were queued.
 pub(super) enum WriterJob {
     Append {
@@ -46,6 +49,7 @@ pub(super) enum WriterJob {
     Purge(u64, Bytes),
     Install(Box<InstallPlan>, WriteCallback),
     Barrier(WriteCallback),
+    Probe(WriteCallback),
     Close,
 }
 
@@ -167,6 +171,11 @@ impl LogWriter {
             poison(&self.shared.poisoned, error);
         }
         *self.shared.counters.busy_since.lock() = None;
+        let micros = u64::try_from(started.elapsed().as_micros()).unwrap_or(0);
+        self.shared
+            .counters
+            .last_group_micros
+            .store(micros, Relaxed);
         self.shared
             .counters
             .queued_bytes
@@ -242,9 +251,25 @@ impl LogWriter {
                 }
             }
             WriterJob::Barrier(done) => callbacks.push(done),
+            WriterJob::Probe(done) => {
+                callbacks.push(done);
+                if healthy {
+                    self.probe_disk()?;
+                }
+            }
             WriterJob::Truncate(..) | WriterJob::Purge(..) | WriterJob::Close => {}
         }
         Ok(())
+    }
+
+    /// Only a failed sync is an error, because a full disk may have no room for the file.
+    fn probe_disk(&self) -> Result<(), LogError> {
+        let path = self.shared.dir.join(PROBE_FILE);
+        let file = self.shared.disk.open(&path, OpenMode::Write);
+        match file.and_then(|file| file.write_at(&[0], 0).map(|()| file)) {
+            Ok(file) => file.sync().map_err(|error| LogError::io(&path, error)),
+            Err(_) => Ok(()),
+        }
     }
 
     fn write_entry(&mut self, record: &Record) -> Result<(), LogError> {
@@ -370,14 +395,8 @@ impl LogWriter {
         )?;
         (self.number, self.salt) = (segment.number, segment.salt);
         let mut segments = shared.segments.lock();
-        let old = std::mem::replace(&mut segments.active, segment);
-        let offsets = std::mem::take(&mut segments.active_offsets);
-        if old.count > 0 {
-            segments.write_index(&old, &offsets, false)?;
-            segments.cache_offsets(old.number, Arc::new(offsets));
-            segments.sealed.push(old);
-        } else {
-            segments.active.cut = old.cut;
+        if let Some(empty) = segments.seal_active(segment)? {
+            segments.active.cut = empty.cut;
         }
         let reader = Arc::clone(&segments.active.file);
         drop(segments);

@@ -67,6 +67,15 @@ pub(crate) fn if_unpinned<T>(
         .then(work)
 }
 
+/// Returns the last purged entry that a running snapshot transfer does not replace.
+pub(crate) fn last_cleanable(log: &Log) -> Option<u64> {
+    let (purged, _) = log.purged()?;
+    let last_kept = log
+        .staged_from()
+        .and_then(|kept_end| kept_end.checked_sub(1));
+    Some(last_kept.map_or(purged, |last_kept| last_kept.min(purged)))
+}
+
 impl CleanerHost for GroupShared {
     fn set(&self) -> SetId {
         self.set
@@ -81,7 +90,7 @@ impl CleanerHost for GroupShared {
     }
 
     fn newest_snapshot(&self) -> Option<NewestSnapshot> {
-        let (purged, _) = self.log.purged().filter(|_| !self.has_given_up_files())?;
+        let purged = last_cleanable(&self.log).filter(|_| !self.has_given_up_files())?;
         let durable = self.snapshot.lock();
         let durable = durable.as_ref()?;
         Some(NewestSnapshot {

@@ -30,7 +30,7 @@ pub(super) struct OldFile {
 
 /// A file's sizes, as a step has measured them. The sizes of a block file are those before compression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Finding {
+pub(crate) struct Finding {
     pub bytes: u64,
     /// For a segment, this is a lower bound until it has been compacted.
     pub live_bytes: u64,

@@ -65,12 +65,14 @@ impl Steps<'_> {
         let finding = match file.kind {
             FileKind::Gap => return self.move_to_blocks(file),
             FileKind::Segment => self.measure_segment(file)?,
-            FileKind::Blocks => match self.measure_blocks(file) {
-                Err(CleanerError::Log(LogError::Damaged { .. })) => {
-                    return self.rewrite_blocks(&[file]);
+            FileKind::Blocks => {
+                match measure_block_file(self.host.log(), self.snapshot, (file.first, file.last)) {
+                    Err(CleanerError::Log(LogError::Damaged { .. })) => {
+                        return self.rewrite_blocks(&[file]);
+                    }
+                    measured => measured?,
                 }
-                measured => measured?,
-            },
+            }
         };
         match finding {
             Some(finding) => self.record(file, finding),
@@ -103,33 +105,6 @@ impl Steps<'_> {
         segments
             .find(|one| one.first == segment.first)
             .map_or(0, |one| one.bytes)
-    }
-
-    /// Compares the live messages with the file's index, which has the size of each run.
-    fn measure_blocks(&mut self, file: OldFile) -> Result<Option<Finding>, CleanerError> {
-        if self.snapshot.live_count(file.first, file.last) == 0 {
-            return Ok(None);
-        }
-        let mut reader = self.host.log().block_reader(file.first)?;
-        let mut finding = Finding {
-            bytes: 0,
-            live_bytes: 0,
-            message_bytes_max: 0,
-        };
-        let mut next = Position(0);
-        while let Some(stored) = reader.seek(next)? {
-            (finding.bytes, next) = (finding.bytes + u64::from(stored.bytes), stored.run.end());
-        }
-        let (mut has_live, mut result) = (false, Ok(()));
-        self.snapshot.visit(file.first, file.last, |runs| {
-            has_live |= !runs.is_empty();
-            result = runs
-                .iter()
-                .try_for_each(|live| add_stored_size(&mut reader, live, &mut finding));
-            result.is_ok()
-        })?;
-        result?;
-        Ok(has_live.then_some(finding))
     }
 
     /// Moves the next part of a segment or gap to a new block file, or deletes the segment if no part is left.
@@ -229,6 +204,37 @@ impl Steps<'_> {
         }
         Ok(())
     }
+}
+
+/// Compares the live messages with a block file's index, which has the size of each run. Returns `None` if there are none.
+pub(crate) fn measure_block_file(
+    log: &Log,
+    snapshot: &mut OpenSnapshot,
+    (first, last): (u64, u64),
+) -> Result<Option<Finding>, CleanerError> {
+    if snapshot.live_count(first, last) == 0 {
+        return Ok(None);
+    }
+    let mut reader = log.block_reader(first)?;
+    let mut finding = Finding {
+        bytes: 0,
+        live_bytes: 0,
+        message_bytes_max: 0,
+    };
+    let mut next = Position(0);
+    while let Some(stored) = reader.seek(next)? {
+        (finding.bytes, next) = (finding.bytes + u64::from(stored.bytes), stored.run.end());
+    }
+    let (mut has_live, mut result) = (false, Ok(()));
+    snapshot.visit(first, last, |runs| {
+        has_live |= !runs.is_empty();
+        result = runs
+            .iter()
+            .try_for_each(|live| add_stored_size(&mut reader, live, &mut finding));
+        result.is_ok()
+    })?;
+    result?;
+    Ok(has_live.then_some(finding))
 }
 
 /// Adds the share that a live run has of the stored runs that hold it.

@@ -1,5 +1,6 @@
 //! Tests that a replica behind the purged log receives the state, pages and bodies atomically.
 
+mod partial;
 mod room;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -370,26 +371,20 @@ async fn a_replica_behind_the_purged_log_gets_every_live_body_and_every_page() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn interrupted_transfer_changes_nothing_and_the_next_one_succeeds() {
+async fn transfer_may_be_interrupted_after_any_frame() {
     let wires = TestNetwork::default();
     let (nodes, bodies, last) = prepared(&wires).await;
     let dir = tempfile::tempdir().unwrap();
     let options = small_segment_options(&wires, &dir, 3);
-    let (watched, seen) = (options.dir.clone(), Arc::new(Mutex::new(Vec::new())));
-    let recorded = Arc::clone(&seen);
+
     // The first transfer is interrupted after 0 frames, the next after 1, and so on.
-    *wires.interrupt.lock() = Some(Box::new(move |before| {
-        recorded.lock().push(staged(&OsDisk, &watched));
-        before
-    }));
+    *wires.interrupt.lock() = Some(Box::new(|before| before));
     let third = join(&wires, options, dir).await;
     third.group.wait_applied(last).await.unwrap();
     assert_eq!(third.machine.lock().restores, 1);
     assert_all_present(&third.group, &third.machine, &bodies);
-    let seen = seen.lock();
-    assert!(seen.len() >= 6, "{}", seen.len());
-    // No attempt finds staged files from the previous one.
-    assert!(seen.iter().all(Vec::is_empty), "{seen:?}");
+    assert!(wires.snapshots.load(Ordering::Relaxed) >= 4);
+    assert_eq!(staged(&OsDisk, &third.options.dir), Vec::<String>::new());
     drop(nodes);
 }
 
@@ -423,9 +418,9 @@ async fn replica_recovers_from_a_disk_failure_at_any_point_of_an_install() {
             ..options
         };
         let (group, machine) = run(&again).await;
-        assert_eq!(staged(&left, &again.dir), Vec::<String>::new());
         wires.connect(NodeId(3), &group);
         group.wait_applied(last).await.unwrap();
+        assert_eq!(staged(&left, &again.dir), Vec::<String>::new());
         assert_all_present(&group, &machine, &bodies);
         wires.disconnect(NodeId(3));
         kill(group).await;

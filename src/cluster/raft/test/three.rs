@@ -24,6 +24,8 @@ pub(super) struct TestNetwork {
     /// The number of snapshots sent so far. `interrupt` decides after how many frames each one ends.
     pub(super) snapshots: Arc<AtomicUsize>,
     pub(super) interrupt: Arc<Mutex<Option<InterruptAfter>>>,
+    /// The bytes of all snapshot frames that have arrived.
+    pub(super) snapshot_bytes: Arc<AtomicUsize>,
     /// Append streams opened before the last [`Self::stall_streams`] for their target get no more responses.
     stuck: Arc<Mutex<HashMap<NodeId, usize>>>,
     /// The number of attempts to open an append stream to an unreachable node.
@@ -129,8 +131,13 @@ impl Transport for TestNetwork {
                 .as_mut()
                 .map_or(usize::MAX, |frames_allowed| frames_allowed(before));
         }
+        let bytes = Arc::clone(&self.snapshot_bytes);
         Box::pin(async move {
-            let frames = frames.map(|frame| concat_frame(&frame)).take(end);
+            let count = move |frame: &Bytes| _ = bytes.fetch_add(frame.len(), Ordering::Relaxed);
+            let frames = frames
+                .map(|frame| concat_frame(&frame))
+                .take(end)
+                .inspect(count);
             Ok(peer?.handle_snapshot(Box::pin(frames)).await)
         })
     }

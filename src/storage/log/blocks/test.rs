@@ -179,7 +179,7 @@ fn installed_log_replaces_the_block_files() {
     let disk = FaultyDisk::new(1);
     let log = open(&disk);
     log.add_block_file(&file(1, 9, 1)).unwrap();
-    let mut staged = log.begin_install().unwrap();
+    let mut staged = log.begin_install(0).unwrap();
     staged.push_block_file(&file(5, 30, 1)).unwrap();
     staged.push_block_file(&file(30, 40, 1)).unwrap_err();
     staged.push_block_file(&file(31, 40, 1)[..200]).unwrap_err();
