@@ -192,9 +192,9 @@ pub enum Command {
         /// Backup file to read, or `-` for standard input
         file: PathBuf,
     },
-    /// Check that the local node accepts client connections. Needs no credentials and returns within 5 seconds
+    /// Check that the local node is starting or accepts client connections. Needs no credentials and returns within 5 seconds
     Check {
-        /// Also require quorum. Use this for readiness probes, not liveness probes
+        /// Require that it serves clients, has a quorum and has caught up. Use this for readiness probes, not liveness probes
         #[arg(long)]
         ready: bool,
     },

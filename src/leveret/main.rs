@@ -209,8 +209,14 @@ fn run_with_config(
     }
 }
 
-/// Checks that the local node accepts connections and, with `ready`, that it can serve them.
+/// Checks that the local node is starting or accepts connections and, with `ready`, that it can serve them.
 fn check(config: &Config, ready: bool) -> Result<(), String> {
+    // A starting node may have to wait for its peers, which a restart would not help.
+    if doctor::is_starting(&config.data_dir) {
+        return (!ready)
+            .then_some(())
+            .ok_or_else(|| "the node is starting".to_owned());
+    }
     probe::probe(&probe_targets(config)).map_err(|error| error.to_string())?;
     match ready {
         true => doctor::ready(&config.data_dir),

@@ -372,8 +372,31 @@ async fn enter_cluster(
         security,
         supervisor.clone(),
     ));
+    let mut plan = cluster::StartPlan {
+        incarnation,
+        announced: incarnation - 1,
+        ..Default::default()
+    };
     let membership = match member {
-        Some(membership) => membership,
+        Some(membership) => {
+            let disk = world.with(|state| state.nodes[at].disk.clone());
+            match cluster::prepare_start(
+                &disk,
+                DATA_DIR.as_ref(),
+                &links,
+                &membership,
+                incarnation - 1,
+            )
+            .await
+            {
+                Ok(prepared) => plan = prepared,
+                Err(error) => {
+                    world.exited(at, Exit::Failed, &error.to_string());
+                    return Ok(None);
+                }
+            }
+            membership
+        }
         None => {
             let candidate = Candidate {
                 name: name(at),
@@ -394,13 +417,15 @@ async fn enter_cluster(
             }
         }
     };
+    let incarnation = plan.incarnation;
     own.set(&membership, incarnation);
+    own.set_announced(plan.announced);
     let knows = world.with(|state| {
         let node = &mut state.nodes[at];
         if node.membership.is_none() {
             state.counts.joins += 1;
         }
-        node.membership = Some(membership.clone());
+        (node.membership, node.incarnation) = (Some(membership.clone()), incarnation);
         node.max_level
     });
     let node = membership.node;
@@ -414,7 +439,7 @@ async fn enter_cluster(
         links,
         hub,
         group: group_options(world, at, node, log_settings, dead),
-        acknowledged: parking_lot::Mutex::default(),
+        acknowledged: plan.acknowledged.into(),
         seed: Some(InitialDefinitions {
             user: "guest".into(),
             password_hash: GUEST_HASH.into(),

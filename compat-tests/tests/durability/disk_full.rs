@@ -113,7 +113,10 @@ async fn node_with_a_full_disk_and_no_reserve_names_the_cause_and_loses_no_confi
     std::fs::remove_file(broker.data_dir().join("data/reserve")).expect("there is a reserve");
     disk.fill_completely();
     let refused = broker.try_restart().expect_err("it cannot write").stderr;
-    assert!(refused.contains("No space left"), "{refused}");
+    assert!(
+        refused.to_lowercase().contains("no space left"),
+        "{refused}"
+    );
     disk.free_space();
     broker.restart();
     let connection = connect(broker.url()).await;

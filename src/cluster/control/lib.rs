@@ -21,6 +21,7 @@ pub use run::backup::restore::{RestoreError, Restored, restore, restore_with};
 pub use run::backup::{BACKUP_END, BackupWriter};
 pub use run::control::status::{listed_queues_in, part_state_name, unescape_status_field};
 pub use run::elections::format_sets;
+pub use run::health::ClusterHealth;
 pub use run::level::{FeatureLevels, LevelError};
 pub use run::load::LoadMonitor;
 pub use run::membership::formation::{
@@ -31,7 +32,9 @@ pub use run::membership::other_clusters::{find_member, warn_of_separate_clusters
 pub use run::membership::rejoin::{
     JoinRequest, MembershipError, fetch_formation, leave, request_join,
 };
-pub use run::membership::stale_data::{KnownToPeers, known_to_peers, mark_all_stale};
+pub use run::membership::startup::{
+    KnownToPeers, StartPlan, known_to_peers, mark_all_stale, prepare_start,
+};
 pub use run::membership::unannounced::{last_announced, note_unannounced};
 pub use run::options::ClusterOptions;
 pub use run::options::FailureTimeouts;
@@ -40,6 +43,7 @@ pub use run::options::UpgradeOptions;
 pub use run::options::{BalanceMode, BalanceOptions};
 pub use run::runners::RunnerAssignments;
 pub use run::sets::conditions::{QueueScheduling, SetCondition, SetState};
+pub use run::sets::health::ServiceProblem;
 pub use run::sets::keys::DecryptedAccessKey;
 pub use run::sets::lifecycle::{LeaveReason, Lifecycle};
 pub use run::sets::pause::PauseError;
@@ -52,4 +56,4 @@ pub use run::sets::{Cluster, StartError};
 pub use run::start::start;
 
 /// A replica's Raft group and its metrics, re-exported for the layers that report them.
-pub use leveret_raft::{Group, GroupMetrics};
+pub use leveret_raft::{Group, GroupMetrics, TransferProgress};

@@ -267,8 +267,9 @@ impl RemoteSet {
         else {
             return false;
         };
-        // A watch that starts afresh would skip results that the local replica will report.
-        if !head.resumed && self.has_replica() {
+        // A watch that starts afresh would skip results that the local replica will report. A node that is starting can do without them.
+        let is_starting = progress.after.is_some() && self.outbox.applied_seq() == 0;
+        if !head.resumed && self.has_replica() && !is_starting {
             return false;
         }
         // The topology decides the results of the pending commands when it records the owner's restart.

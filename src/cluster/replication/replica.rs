@@ -168,14 +168,14 @@ impl SetReplica {
     /// Mutes a replica that will take over from a watch. It buffers this node's events, and reports none until [`Self::unmute`].
     #[must_use]
     pub fn muted(mut self) -> Self {
-        self.is_muted = true;
-        self.ring.set_buffer_own(true);
+        self.mute();
         self
     }
 
-    /// Stops reporting this node's events permanently, because a watch takes over. Returns the last entry whose events were reported.
-    pub fn stop_reporting(&mut self) -> u64 {
+    /// Stops reporting this node's events and buffers them, because a watch takes over. Returns the last entry whose events were reported.
+    pub fn mute(&mut self) -> u64 {
         self.is_muted = true;
+        self.ring.set_buffer_own(true);
         self.machine.applied_index()
     }
 
@@ -194,6 +194,8 @@ impl SetReplica {
             .ring
             .read(self.outbox.pipe(), received_index, usize::MAX);
         self.ring.set_buffer_own(false);
+        // The leader's tasks do not see a muted replica, so they have missed its effects.
+        self.set_leadership(self.leading);
         let Some((events, _)) = missed else {
             self.report_skipped();
             return Vec::new();

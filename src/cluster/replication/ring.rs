@@ -1,4 +1,4 @@
-//! Buffers a set's results for nodes that have no replica of it.
+//! Buffers a set's results for nodes that have no replica of it, or whose replica lags.
 //!
 //! Such a node reads its confirms, replies and deliveries from any member, and switches to another if that one fails. Every member applies
 //! the same entries, so all buffer the same events, identified by entry index. [`super::peer`] adds the message bodies and sends them.
@@ -173,7 +173,7 @@ pub struct EventRing {
     applied: AtomicU64,
     /// The feature level after that entry.
     level: AtomicU8,
-    /// Whether the replica has stopped.
+    /// Whether the replica has stopped or lags.
     is_closed: AtomicBool,
     nodes: Mutex<BTreeMap<NodeId, NodeBuffer>>,
 }
@@ -313,13 +313,14 @@ impl EventRing {
         }
     }
 
-    /// Ends all watches once they have read their events.
-    pub fn close(&self) {
-        self.is_closed.store(true, Ordering::Release);
-        self.announce_progress();
+    /// Ends all watches once they have read their events and refuses new ones, or allows them again.
+    pub fn set_closed(&self, is_closed: bool) {
+        if self.is_closed.swap(is_closed, Ordering::AcqRel) != is_closed {
+            self.announce_progress();
+        }
     }
 
-    /// Returns whether the replica has stopped, so that no further events will follow.
+    /// Returns whether the replica has stopped or lags, so that watchers should use another member.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Acquire)

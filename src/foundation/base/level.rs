@@ -239,6 +239,10 @@ features! {
         UnusableLimitsAreNotCompared,
         /// A migration records the operator's confirmation that the source has no delayed messages.
         ConfirmationOfDelayedMessages,
+        /// The members of a broker set keep each other's results, so that a node whose replica lags can watch another.
+        WatchesForLaggingReplicas = "service through other replicas while a node's own lags",
+        /// A member that starts under another name is renamed.
+        RenamingOfNodes,
     }
 }
 

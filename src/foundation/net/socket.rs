@@ -37,11 +37,48 @@ impl Default for SocketOptions {
     }
 }
 
+/// A bound socket that refuses connections until it listens.
+#[derive(Debug)]
+pub struct ReservedPort {
+    socket: Socket,
+    backlog: u16,
+}
+
+impl ReservedPort {
+    /// Returns the bound address, which differs from the requested one if that had port 0.
+    ///
+    /// # Errors
+    /// The operating system's error.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket
+            .local_addr()?
+            .as_socket()
+            .ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    /// Starts to accept connections. Further calls return other handles of the same listener.
+    ///
+    /// # Errors
+    /// Another socket has begun to listen on the address meanwhile.
+    pub fn listen(&self) -> io::Result<TcpListener> {
+        self.socket.listen(i32::from(self.backlog))?;
+        TcpListener::from_std(self.socket.try_clone()?.into())
+    }
+}
+
+/// Like [`reserve`], and listens at once.
+///
+/// # Errors
+/// As [`reserve`].
+pub fn bind(address: SocketAddr, options: &SocketOptions) -> io::Result<TcpListener> {
+    reserve(address, options)?.listen()
+}
+
 /// Binds an address. The unspecified IPv6 address also accepts IPv4, and falls back to IPv4 only if the host has no IPv6.
 ///
 /// # Errors
 /// The address is in use, does not belong to this host, or is not permitted.
-pub fn bind(address: SocketAddr, options: &SocketOptions) -> io::Result<TcpListener> {
+pub fn reserve(address: SocketAddr, options: &SocketOptions) -> io::Result<ReservedPort> {
     match bound(address, options) {
         Err(error) if address.is_ipv6() && address.ip().is_unspecified() && no_ipv6(&error) => {
             bound((Ipv4Addr::UNSPECIFIED, address.port()).into(), options)
@@ -55,7 +92,7 @@ fn no_ipv6(error: &io::Error) -> bool {
     code == Some(libc::EAFNOSUPPORT) || code == Some(libc::EADDRNOTAVAIL)
 }
 
-fn bound(address: SocketAddr, options: &SocketOptions) -> io::Result<TcpListener> {
+fn bound(address: SocketAddr, options: &SocketOptions) -> io::Result<ReservedPort> {
     let domain = Domain::for_address(address);
     let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
@@ -74,8 +111,10 @@ fn bound(address: SocketAddr, options: &SocketOptions) -> io::Result<TcpListener
     }
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
-    socket.listen(i32::from(options.backlog))?;
-    TcpListener::from_std(socket.into())
+    Ok(ReservedPort {
+        socket,
+        backlog: options.backlog,
+    })
 }
 
 /// Converts an IPv4-mapped IPv6 address to plain IPv4.

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use leveret_api_types::control::Phase;
+use leveret_api_types::control::{NodeStatus, Phase};
 use leveret_api_types::doctor::{DoctorReport, Finding, FindingKind, OutageSummary, Severity};
 use serde_json::json;
 
@@ -120,16 +120,32 @@ fn render(report: &DoctorReport) -> String {
     outage.chain(lines).collect()
 }
 
-/// Checks that the node is ready to serve clients.
+/// Checks that the node is ready to serve clients, and has caught up since it started.
 ///
 /// # Errors
 /// The reason why it is not ready.
 pub fn ready(data_dir: &Path) -> Result<(), String> {
-    let reply = get(data_dir, "/api/health/checks/ready-to-serve-clients")?;
+    let reply = get(
+        data_dir,
+        "/api/health/checks/ready-to-serve-clients?caught_up=true",
+    )?;
     match reply.is_success() {
         true => Ok(()),
         false => Err(reply.reason()),
     }
+}
+
+/// The liveness check asks the listeners if the control socket does not respond within this time.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns whether a node runs in the data directory, and has not finished its start.
+pub fn is_starting(data_dir: &Path) -> bool {
+    let response =
+        ControlClient::new(data_dir, Some(STATUS_TIMEOUT)).request("GET", "/control/node", b"");
+    let status = response
+        .ok()
+        .and_then(|response| decode::<NodeStatus>(&response.value).ok());
+    status.is_some_and(|status| status.state == Phase::Booting)
 }
 
 #[cfg(test)]

@@ -78,7 +78,7 @@ pub fn render(text: &str, request: &PeerRequest, json: bool) -> String {
 const DECISIONS_SHOWN: usize = 20;
 
 /// The kinds of status lines, with their titles and the names of their fields in JSON.
-const SECTIONS: [(&str, &str, &[&str]); 11] = [
+const SECTIONS: [(&str, &str, &[&str]); 12] = [
     ("node", "Nodes", &["id", "name", "address", "state", "here"]),
     ("zone", "Zones and roles", &["node", "zone", "role"]),
     (
@@ -98,6 +98,18 @@ const SECTIONS: [(&str, &str, &[&str]); 11] = [
             "committed",
             "applied",
             "group",
+        ],
+    ),
+    (
+        "snapshot",
+        "Replicas that are catching up",
+        &[
+            "set",
+            "leader",
+            "node",
+            "percent",
+            "sent bytes",
+            "remaining seconds",
         ],
     ),
     (
@@ -188,6 +200,9 @@ fn heading(name: &str) -> &str {
         "log bytes" => "log",
         "copied bytes" => "copied",
         "total bytes" => "size",
+        "percent" => "done",
+        "sent bytes" => "sent",
+        "remaining seconds" => "remaining",
         "time" => "time (UTC)",
         "text" => "decision",
         "waiting" => "why it waits",
@@ -198,16 +213,18 @@ fn heading(name: &str) -> &str {
 /// Returns a figure with its unit, or a text with its control characters made visible.
 fn cell_text(name: &str, field: &str) -> String {
     match (name, field.parse::<u64>()) {
-        ("utilisation" | "cpu" | "disk used", Ok(percent)) => format!("{percent} %"),
+        ("utilisation" | "cpu" | "disk used" | "percent", Ok(percent)) => format!("{percent} %"),
         ("rate", Ok(rate)) => format!("{rate}/s"),
         ("commit micros", Ok(micros)) => format!("{:.1} ms", micros as f64 / 1e3),
         (
-            "message bytes" | "log bytes" | "copied bytes" | "total bytes" | "disk headroom",
+            "message bytes" | "log bytes" | "copied bytes" | "total bytes" | "sent bytes"
+            | "disk headroom",
             Ok(bytes),
         ) => match bytes >> 30 {
             0 => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
             _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
         },
+        ("remaining seconds", Ok(seconds)) => format!("{seconds} s"),
         ("time", Ok(millis)) => date_and_time(millis / 1000),
         ("here", _) if field == "away" => "unreachable".to_owned(),
         ("state", _) if field == "no_quorum" => "unavailable".to_owned(),
@@ -232,7 +249,7 @@ fn cells(names: &[&str], row: &[&str], nodes: &[Vec<&str>]) -> Vec<String> {
     let cell = |(name, field): (&&str, &&str)| match *name {
         // A follower would only repeat its leader's list.
         "group" if row.get(2) == Some(&"follower") => String::new(),
-        "members" | "leader should be" | "node" | "group" => {
+        "members" | "leader should be" | "leader" | "node" | "group" => {
             let ids = field.split(',').filter(|id| !id.is_empty());
             ids.map(node_name).collect::<Vec<_>>().join(",")
         }
@@ -328,7 +345,7 @@ mod test {
                 "replicas": [{"set": 1, "node": 2, "role": "leader", "term": 3, "last_entry": 10,
                               "committed": 10, "applied": 9, "group": [1, 2, 3]}],
                 "queues": [{"vhost": "/", "name": "12", "parts": "1 active, 2 draining"}],
-                "moves": [], "pins": [], "balance": null, "loads": [], "resources": [], "decisions": [],
+                "snapshots": [], "moves": [], "pins": [], "balance": null, "loads": [], "resources": [], "decisions": [],
             })
         );
     }

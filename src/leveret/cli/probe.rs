@@ -3,8 +3,8 @@
 //! [`probe`] connects to each configured AMQP listener, sends the protocol header, and expects the first bytes of `connection.start`. It
 //! does not log in, so the node logs nothing above debug level. All listeners together must respond within [`TIMEOUT`].
 //!
-//! The probe ignores quorum, because a partitioned node must not be restarted. `leveret check --ready` also checks quorum, over the control
-//! socket.
+//! The probe ignores quorum, because a partitioned node must not be restarted. `leveret check` also passes while the node starts.
+//! `leveret check --ready` checks quorum too, over the control socket.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};

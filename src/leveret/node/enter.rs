@@ -7,8 +7,8 @@ use super::listeners::bind;
 use super::store::{group_options, seed};
 use super::{NodeError, discovery, io_error};
 use crate::config::Config;
-use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity};
-use leveret_cluster::{self as cluster, ClusterOptions, JoinRequest, KnownToPeers, UpgradeOptions};
+use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, StartupStage};
+use leveret_cluster::{ClusterOptions, JoinRequest, UpgradeOptions};
 use leveret_net::socket::SocketOptions;
 use leveret_runtime::Supervisor;
 
@@ -19,12 +19,14 @@ pub(super) async fn enter_cluster(
     security: &PeerSecurity,
     core: &Supervisor,
     peer_tasks: &Supervisor,
+    hub: Arc<PeerHub>,
 ) -> Result<ClusterOptions, NodeError> {
     let own = Arc::new(OwnIdentity::default());
-    let hub = Arc::new(PeerHub::default());
+
     let links = PeerLinks::new(Arc::clone(&own), security.clone());
     if let Some(membership) = &identity.membership {
         own.set(membership, identity.incarnation);
+        *hub.startup_stage.lock() = StartupStage::Disk;
     }
     if let Some(address) = config.cluster.listener {
         let socket = bind(address, &SocketOptions::default())?;
@@ -52,18 +54,7 @@ pub(super) async fn enter_cluster(
             discovery::find_cluster(&config.cluster, candidate.clone(), &links, &hub, core).await?
         }
     };
-    let mut known = KnownToPeers::default();
-    if identity.membership.is_some() {
-        known = cluster::known_to_peers(&links, &membership, &config.data_dir).await;
-        if known.incarnation > identity.announced() {
-            tracing::warn!(
-                "the data directory is an older copy; fetching the missing data from peers"
-            );
-            identity.mark_outdated(known.incarnation)?;
-        } else if config.cluster.listener.is_some() {
-            identity.note_unannounced()?;
-        }
-    }
+    let acknowledged = identity.prepare_start(&links).await?;
     own.set(&membership, identity.incarnation);
     own.set_announced(identity.announced());
     let pipe = identity.join(membership.clone())?;
@@ -80,7 +71,7 @@ pub(super) async fn enter_cluster(
         links,
         hub,
         group: group_options(config, node, identity.data_dir().reserve()),
-        acknowledged: known.held.into(),
+        acknowledged: acknowledged.into(),
         seed: seed(config),
         queue_defaults: config.queue_defaults,
         timeouts: config.patience,

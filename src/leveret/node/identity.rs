@@ -26,8 +26,9 @@ use bytes::BufMut;
 
 use leveret_base::coding::Stored;
 use leveret_base::coding::{Reader, Truncated};
-use leveret_base::{ClusterLevel, NodeId, PipeId};
+use leveret_base::{ClusterLevel, HashMap, NodeId, PipeId, SetId};
 use leveret_cluster::Membership;
+use leveret_cluster::peer::PeerLinks;
 use leveret_log::{Disk, DiskReserve, OsDisk, RESERVE_FILE, ReservedDisk, directory};
 use leveret_management::control::SOCKET;
 use leveret_topology::Formation;
@@ -197,7 +198,7 @@ impl StoredIdentity {
         let identity = Self {
             data_dir: Arc::clone(data_dir),
             incarnation: last.incarnation + 1,
-            announced: leveret_cluster::last_announced(&data_dir.dir, last.incarnation),
+            announced: leveret_cluster::last_announced(&OsDisk, &data_dir.dir, last.incarnation),
             token: last.token,
             membership: last.membership,
             level: last.level,
@@ -247,6 +248,26 @@ impl StoredIdentity {
             node,
             incarnation: self.incarnation,
         })
+    }
+
+    /// Asks the peers of a member whether its directory is current, and adopts the incarnation that follows. Returns the last entry of each
+    /// set that the node is known to have acknowledged.
+    pub(super) async fn prepare_start(
+        &mut self,
+        links: &PeerLinks,
+    ) -> Result<HashMap<SetId, u64>, IdentityError> {
+        let (Some(membership), DataDirectory { dir, reserve, .. }) =
+            (&self.membership, &*self.data_dir)
+        else {
+            return Ok(HashMap::default());
+        };
+        let disk = ReservedDisk(Arc::clone(reserve));
+        let plan =
+            leveret_cluster::prepare_start(&disk, dir, links, membership, self.incarnation - 1)
+                .await
+                .map_err(io_error(dir))?;
+        (self.incarnation, self.announced) = (plan.incarnation, plan.announced);
+        Ok(plan.acknowledged)
     }
 
     /// Marks the replicas for a rebuild, and continues after the incarnation that the directory has `missed`.

@@ -1,6 +1,7 @@
 //! The node's client listeners. Sockets are bound and certificates are loaded first, and clients are accepted once the node is ready.
 //!
-//! A port in use or an unusable certificate therefore aborts startup before any replica is opened.
+//! A port in use or an unusable certificate therefore aborts startup before any replica is opened. Meanwhile the ports refuse
+//! connections, except that those of the HTTP API and the metrics [say what the node waits for](super::waiting).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,12 +9,13 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 
+use super::waiting::WaitingListener;
 use crate::config::Config;
 use leveret_core::{Broker, ListenerKind, raise_descriptor_limit};
 use leveret_http::WebListener;
 use leveret_management::api::{self, Api, Listener};
 use leveret_management::{MetricsState, serve};
-use leveret_net::socket::{self, SocketOptions};
+use leveret_net::socket::{self, ReservedPort, SocketOptions};
 use leveret_net::tls::{TlsError, TlsOptions, TlsServer};
 use leveret_runtime::Supervisor;
 use leveret_sqs::QueueApi;
@@ -105,7 +107,7 @@ impl TlsServers {
     }
 }
 
-type BoundSocket = (SocketAddr, TcpListener);
+type BoundSocket = (SocketAddr, ReservedPort);
 
 /// The node's client sockets, bound but not yet accepting connections.
 pub struct BoundListeners {
@@ -114,6 +116,8 @@ pub struct BoundListeners {
     management: [Option<BoundSocket>; 2],
     metrics: [Option<BoundSocket>; 2],
     http: [Option<BoundSocket>; 2],
+    /// Whether the configuration names the plain port of `http`.
+    is_http_named: bool,
     /// Options for accepting AMQP connections.
     entry: ListenerOptions,
     /// The TLS configuration of all listeners.
@@ -143,10 +147,15 @@ pub(super) fn bind_socket(
     address: SocketAddr,
     options: &SocketOptions,
 ) -> Result<BoundSocket, NodeError> {
-    let listener = bind(address, options)?;
-    let at = listener.local_addr();
-    let at = at.map_err(|error| NodeError::Listen { address, error })?;
-    Ok((at, listener))
+    let reserved =
+        socket::reserve(address, options).and_then(|port| Ok((port.local_addr()?, port)));
+    reserved.map_err(|error| NodeError::Listen { address, error })
+}
+
+/// Starts to accept connections on a bound address.
+pub(super) fn listen(address: SocketAddr, port: &ReservedPort) -> Result<TcpListener, NodeError> {
+    port.listen()
+        .map_err(|error| NodeError::Listen { address, error })
 }
 
 fn bind_all(at: &[SocketAddr], options: &SocketOptions) -> Result<Vec<BoundSocket>, NodeError> {
@@ -168,11 +177,15 @@ fn bind_http_queues(config: &Config) -> Result<[Option<BoundSocket>; 2], NodeErr
     let [plain, with_tls] = config.http;
     match bind_http([plain, None]) {
         Err(error) if !config.http_named => {
-            tracing::info!(%error, "the SQS, SNS and CMQ listener is disabled; set leveret.http.tcp.port to a free port to enable it");
+            log_disabled_http_queues(&error);
             bind_http([None, with_tls])
         }
         bound => Ok([bound?[0].take(), bind_http([None, with_tls])?[1].take()]),
     }
+}
+
+fn log_disabled_http_queues(error: &NodeError) {
+    tracing::info!(%error, "the SQS, SNS and CMQ listener is disabled; set leveret.http.tcp.port to a free port to enable it");
 }
 
 impl BoundListeners {
@@ -193,6 +206,7 @@ impl BoundListeners {
             management: bind_http(config.management)?,
             metrics: bind_http(config.prometheus)?,
             http: bind_http_queues(config)?,
+            is_http_named: config.http_named,
             entry: ListenerOptions {
                 tls: None,
                 proxy: config.proxy_protocol,
@@ -236,6 +250,31 @@ impl BoundListeners {
         all.into_iter().filter_map(describe).collect()
     }
 
+    /// Returns the listeners that respond while the node starts.
+    pub fn for_waiting(&self) -> Result<Vec<WaitingListener>, NodeError> {
+        let kinds = [
+            (
+                ListenerKind::Management,
+                &self.management,
+                &self.tls.management,
+            ),
+            (ListenerKind::Metrics, &self.metrics, &self.tls.metrics),
+        ];
+        let mut listeners = Vec::new();
+        for (kind, sockets, tls) in kinds {
+            for (bound, tls) in sockets.iter().zip([None, tls.clone()]) {
+                if let Some((address, port)) = bound {
+                    listeners.push(WaitingListener {
+                        socket: listen(*address, port)?,
+                        tls,
+                        kind,
+                    });
+                }
+            }
+        }
+        Ok(listeners)
+    }
+
     /// Starts accepting clients on all listeners.
     pub fn serve(
         self,
@@ -243,7 +282,7 @@ impl BoundListeners {
         amqp: &ConnectionHandler,
         served: HttpServices,
         front: &Supervisor,
-    ) {
+    ) -> Result<(), NodeError> {
         let HttpServices {
             api,
             metrics,
@@ -258,18 +297,26 @@ impl BoundListeners {
         let tls = [None, self.tls.management.clone()];
         for ((address, listener), tls) in bound_with_tls(self.management, tls) {
             tracing::info!("started the HTTP API listener on {address}");
-            let listener = listening(listener, tls, ListenerKind::Management);
+            let listener = listening(listen(address, &listener)?, tls, ListenerKind::Management);
             front.spawn("management", api::serve(Arc::clone(&api), listener));
         }
         let tls = [None, self.tls.metrics.clone()];
         for ((address, listener), tls) in bound_with_tls(self.metrics, tls) {
             tracing::info!("started the metrics listener on {address}");
-            let listener = listening(listener, tls, ListenerKind::Metrics);
+            let listener = listening(listen(address, &listener)?, tls, ListenerKind::Metrics);
             front.spawn("metrics", serve(Arc::clone(&metrics), listener));
         }
         let serves_http_queues = self.http.iter().any(Option::is_some);
         let tls = [None, self.tls.http.clone()];
         for ((address, listener), tls) in bound_with_tls(self.http, tls) {
+            let listener = match listen(address, &listener) {
+                Err(error) if tls.is_none() && !self.is_http_named => {
+                    log_disabled_http_queues(&error);
+                    api.remove_listeners(&["http/queues"]);
+                    continue;
+                }
+                listener => listener?,
+            };
             tracing::info!("started the SQS, SNS and CMQ listener on {address}");
             let scheme = if tls.is_some() { "https" } else { "http" };
             let listener = listening(listener, tls, ListenerKind::Queues);
@@ -279,6 +326,7 @@ impl BoundListeners {
             );
         }
         for (address, socket) in self.plain {
+            let socket = listen(address, &socket)?;
             tracing::info!("started TCP listener on {address}");
             let entry = self.entry.clone();
             front.spawn(
@@ -287,6 +335,7 @@ impl BoundListeners {
             );
         }
         for (address, socket) in self.with_tls {
+            let socket = listen(address, &socket)?;
             tracing::info!("started TLS (SSL) listener on {address}");
             let tls = self.tls.amqp.clone();
             let entry = ListenerOptions {
@@ -303,6 +352,7 @@ impl BoundListeners {
                 "SQS, SNS and CMQ clients need an access key; to create the first access key: {command}"
             );
         }
+        Ok(())
     }
 }
 

@@ -1,8 +1,8 @@
 //! Starts a node's components in order, and stops them in reverse, as specified by a [`Config`].
 //!
 //! The submodules are `identity` (the data directory), `discovery` (finding the cluster), `store` (initial data and replica options),
-//! `listeners`, `definitions`, `about` (static node information), `telemetry` (logging) and `systemd`. Signals and the command line are
-//! in `cli`.
+//! `listeners`, `waiting`, `definitions`, `about` (static node information), `telemetry` (logging) and `systemd`. Signals and the
+//! command line are in `cli`.
 
 mod about;
 #[cfg(test)]
@@ -31,6 +31,7 @@ pub mod telemetry;
 pub(crate) mod test_node;
 #[cfg(test)]
 mod topics_test;
+mod waiting;
 
 use std::io;
 use std::net::SocketAddr;
@@ -38,8 +39,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio_util::task::AbortOnDropHandle;
+
 use crate::config::Config;
-use leveret_cluster::peer::{PeerLinks, PeerSecurity, PeerTls};
+use leveret_cluster::peer::{PeerHub, PeerLinks, PeerSecurity, PeerTls};
 use leveret_cluster::{
     self as cluster, Cluster, FormationError, JoinRequest, LeaveReason, MembershipStatus,
     StartError,
@@ -181,8 +184,11 @@ impl Running {
         let inter_node_tls = peer_tls(&config.cluster.tls)?;
         let security = PeerSecurity::new(&config.cluster.secret, inter_node_tls)
             .with_previous_secret(&config.cluster.former_secret);
+        let hub = Arc::new(PeerHub::default());
+        let waiting = waiting::respond(bound_listeners.for_waiting()?, Arc::clone(&hub));
+        let waiting = AbortOnDropHandle::new(front.spawn_cancellable("waiting", waiting));
         let options =
-            enter::enter_cluster(&config, &mut identity, &security, &core, &peers).await?;
+            enter::enter_cluster(&config, &mut identity, &security, &core, &peers, hub).await?;
         let id = options.membership.formation.cluster;
         let names = names(&config, format!("rabbitmq-cluster-id-{id:016x}"));
         let started = leveret_cluster::start(options, &core).await;
@@ -307,13 +313,15 @@ impl Running {
         let listeners = bound_listeners.descriptions(None);
         let amqp = AmqpServer::new(Arc::clone(&node), amqp_settings);
         let amqp10 = leveret_amqp10::handler(&config.amqp10_settings(), None);
+        waiting.abort();
+        drop(waiting.await);
         bound_listeners.serve(
             &node,
             &amqp.handler(leveret_amqp10::is_protocol_header, amqp10),
             web,
             &front,
-        );
-        let protocols = ProtocolServers::start(&node, &served, &config, bound_plugins);
+        )?;
+        let protocols = ProtocolServers::start(&node, &served, &config, bound_plugins)?;
         control.set_running(served);
         Ok(Self {
             front,

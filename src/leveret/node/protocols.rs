@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
@@ -14,12 +13,13 @@ use leveret_api_types::rabbitmq::PluginListener;
 use leveret_core::Broker;
 use leveret_management::api::{Api, Listener};
 use leveret_mqtt::MqttServer;
+use leveret_net::socket::ReservedPort;
 use leveret_net::tls::{TlsError, TlsServer};
 use leveret_stomp::StompSettings;
 use leveret_transport::{ListenerOptions, accept};
 
 use super::NodeError;
-use super::listeners::bind_socket;
+use super::listeners::{bind_socket, listen};
 use crate::config::Config;
 use crate::config::protocols::ProtocolPlugin;
 
@@ -28,7 +28,7 @@ pub struct BoundPlugin {
     plugin: ProtocolPlugin,
     tls: Option<Arc<TlsServer>>,
     /// Each socket, and whether it uses TLS.
-    sockets: Vec<(SocketAddr, TcpListener, bool)>,
+    sockets: Vec<(SocketAddr, ReservedPort, bool)>,
 }
 
 impl BoundPlugin {
@@ -95,7 +95,7 @@ impl ProtocolServers {
         api: &Arc<Api>,
         config: &Config,
         bound: Vec<BoundPlugin>,
-    ) -> Self {
+    ) -> Result<Self, NodeError> {
         let mqtt = Arc::clone(&api.mqtt);
         broker
             .supervisor
@@ -123,8 +123,10 @@ impl ProtocolServers {
             .map(Duration::from_millis),
             running: Mutex::default(),
         };
-        bound.into_iter().for_each(|plugin| servers.serve(plugin));
-        servers
+        bound
+            .into_iter()
+            .try_for_each(|plugin| servers.serve(plugin))?;
+        Ok(servers)
     }
 
     fn serve(
@@ -134,7 +136,11 @@ impl ProtocolServers {
             tls,
             sockets,
         }: BoundPlugin,
-    ) {
+    ) -> Result<(), NodeError> {
+        let listening = sockets
+            .into_iter()
+            .map(|(address, port, uses_tls)| Ok((address, listen(address, &port)?, uses_tls)));
+        let sockets = listening.collect::<Result<Vec<_>, NodeError>>()?;
         let (kind, websocket) = (plugin.kind, plugin.websocket.as_ref());
         let handler = match kind {
             PluginListener::Mqtt | PluginListener::WebMqtt => self.mqtt.handler(websocket),
@@ -191,6 +197,7 @@ impl ProtocolServers {
             );
         }
         self.running.lock().push(RunningPlugin { kind, tls, tasks });
+        Ok(())
     }
 
     /// Opens the listeners of the plugins that `config` enables, and closes the listeners and connections of the others.
@@ -207,7 +214,8 @@ impl ProtocolServers {
                 .position(|running| running.kind == plugin.kind);
             match (position, wanted.enabled) {
                 (None, true) => {
-                    result = result.and(BoundPlugin::open(plugin).map(|bound| self.serve(bound)))
+                    result =
+                        result.and(BoundPlugin::open(plugin).and_then(|bound| self.serve(bound)))
                 }
                 (Some(position), false) => {
                     let running = self.running.lock().remove(position);

@@ -9,6 +9,7 @@ use super::error::ApiError;
 use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult, certificates, list, peers};
 use leveret_base::{NodeId, SetId};
+use leveret_cluster::ServiceProblem;
 use leveret_core::alarm::Alarm;
 use leveret_topology::QueueRecord;
 
@@ -90,16 +91,25 @@ pub async fn in_service(context: &Context) -> HandlerResult {
     }
 }
 
-/// Checks that the node is ready to serve clients.
+/// Checks that the node is ready to serve clients. With `caught_up`, its replicas must also have caught up since it started.
 pub async fn ready(context: &Context) -> HandlerResult {
     in_service(context).await?;
     let mut listeners = context.api.listeners();
     if !listeners.any(|one| one.protocol.starts_with("amqp")) {
         return failed("no active listeners for AMQP/AMQPS", json!({}));
     }
-    let leaderless = local_leaderless_sets(&context.api);
-    if !leaderless.is_empty() {
+    let (cluster, leaderless) = (&context.node().cluster, local_leaderless_sets(&context.api));
+    if !leaderless.is_empty() && !cluster.is_stalled() {
         return failed(NO_QUORUM, json!({"sets": leaderless}));
+    }
+    let behind = cluster
+        .set_behind_since_start()
+        .filter(|_| context.request.is_set("caught_up"));
+    if let Some(problem) = cluster
+        .service_problem()
+        .or(behind.map(ServiceProblem::LaggingReplica))
+    {
+        return failed(&problem.to_string(), json!({}));
     }
     below_limit(context).await
 }
@@ -123,11 +133,17 @@ pub async fn reached_target(context: &Context) -> HandlerResult {
 }
 
 /// Returns the reason why the node cannot serve the clients of any protocol, if there is one.
-pub fn unavailable_reason(context: &Context) -> Option<&'static str> {
+pub fn unavailable_reason(context: &Context) -> Option<String> {
     if is_out_of_service(context) {
-        return Some(OUT_OF_SERVICE);
+        return Some(OUT_OF_SERVICE.to_owned());
     }
-    (!local_leaderless_sets(&context.api).is_empty()).then_some(NO_QUORUM)
+    let problem = context
+        .node()
+        .cluster
+        .service_problem()
+        .map(|problem| problem.to_string());
+    problem
+        .or_else(|| (!local_leaderless_sets(&context.api).is_empty()).then(|| NO_QUORUM.to_owned()))
 }
 
 /// Whether the node is stopping or has suspended its listeners.
@@ -256,11 +272,12 @@ pub async fn below_limit(context: &Context) -> HandlerResult {
     }
 }
 
-/// Returns the broker sets that have a running replica on this node, for reporting to peers.
+/// Returns the broker sets whose replica on this node keeps up with its leader, for reporting to peers.
 pub fn running_sets(api: &Api) -> Vec<u32> {
-    let sets = api.node.cluster.sets();
-    sets.filter(|(_, handle)| handle.group().is_some())
-        .map(|(set, _)| set.0)
+    api.node
+        .cluster
+        .current_replicas()
+        .map(|set| set.0)
         .collect()
 }
 
@@ -287,7 +304,11 @@ pub async fn quorum_critical(context: &Context) -> HandlerResult {
     if nodes < 2 {
         return ok(json!({"reason": "single node cluster"}));
     }
-    let responses = peers::query_others(context, &NodeQuery::Sets, None).await;
+    let (mut responses, stalled) = (
+        peers::query_others(context, &NodeQuery::Sets, None).await,
+        cluster.health().stalled(),
+    );
+    responses.retain(|(node, ..)| !stalled.contains(node));
     let runs = |node: NodeId, set: SetId| {
         let response = responses.iter().find(|(of, ..)| *of == node);
         let sets = response.and_then(|(_, _, sets)| sets.as_array());

@@ -63,7 +63,7 @@ impl ClusterServices for ApiServices {
         Box::pin(shovel_result(&self.0, vhost, name))
     }
 
-    fn unavailable_reason(&self) -> Option<&'static str> {
+    fn unavailable_reason(&self) -> Option<String> {
         super::health::unavailable_reason(&context(&self.0, ApiUser::operator()))
     }
 

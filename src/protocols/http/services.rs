@@ -15,7 +15,7 @@ pub trait ClusterServices: Send + Sync {
     fn time_limits(&self) -> TimeLimits;
 
     /// Returns the reason why this node cannot serve requests now, if there is one.
-    fn unavailable_reason(&self) -> Option<&'static str>;
+    fn unavailable_reason(&self) -> Option<String>;
 
     /// Returns the current statistics of these queues, in the same order. An unreachable partition counts as empty.
     fn queue_stats<'a>(&'a self, queues: &'a [QueueRecord]) -> BoxFuture<'a, Vec<QueueStats>>;

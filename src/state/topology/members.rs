@@ -166,7 +166,8 @@ impl Formation {
 pub enum MembersCommand {
     /// Forms the cluster with its first nodes and their broker sets. Changes nothing if it is already formed. Reply: `Done`.
     Form(Formation),
-    /// Adds a node, or updates its address. Reply: `Node`, with the same ID for the same token.
+    /// Adds a node, or updates its address. From feature level 8 on, it also updates the name, unless another node has that.
+    /// Reply: `Node`, with the same ID for the same token.
     AddNode {
         name: String,
         address: String,
@@ -203,7 +204,10 @@ impl Topology {
         &mut self,
         command: MembersCommand,
     ) -> Result<TopologyReply, BrokerError> {
-        let has_wide_ids = self.has(Feature::WideIds);
+        let (has_wide_ids, renames) = (
+            self.has(Feature::WideIds),
+            self.has(Feature::RenamingOfNodes),
+        );
         let (members, version) = (&mut self.members, &mut self.version);
         match command {
             MembersCommand::Form(formation) => {
@@ -214,7 +218,7 @@ impl Topology {
                 name,
                 address,
                 token,
-            } => members.add_node(version, name, address, token, has_wide_ids),
+            } => members.add_node(version, name, address, token, (has_wide_ids, renames)),
             MembersCommand::RemoveNode { node } => self.remove_node(node),
             MembersCommand::SetState { node, state } => {
                 members.set_node_state(version, node, state)

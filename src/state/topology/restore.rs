@@ -40,7 +40,7 @@ impl Topology {
             name.to_owned(),
             address.to_owned(),
             token,
-            true,
+            (true, false),
         )?;
         let founder = self.members.hand_to_newest_node(random);
         for node in others {

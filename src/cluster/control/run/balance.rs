@@ -98,9 +98,10 @@ impl Balancer {
             .with_history(read)
             .filter(|_| sets.len() > 1)?;
         // A move waits for every node that may have publishers.
+        let health = self.cluster.health();
         if nodes
             .iter()
-            .any(|node| summary.node(node.id).is_none() && !self.cluster.is_presumed_lost(node.id))
+            .any(|node| summary.node(node.id).is_none() && !health.is_presumed_lost(node.id))
         {
             return None;
         }

@@ -81,7 +81,10 @@ impl ControlPlane {
                 self.cluster.options().upgrades.supported,
             )),
             PeerRequest::LastSeen { node } => Ok(self.members.last_seen(node)),
-            PeerRequest::Identify(card) => Ok(self.cluster.neighbours().handle_identify(&card)),
+            PeerRequest::Identify(card) => Ok(self
+                .cluster
+                .neighbours()
+                .handle_identify(&card, self.cluster.condition())),
             PeerRequest::Drain { node, drain } => {
                 let state = match drain {
                     true => NodeState::Draining,

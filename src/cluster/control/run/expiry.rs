@@ -67,15 +67,12 @@ pub async fn run(cluster: Arc<Cluster>) {
 async fn expire_queues(cluster: &Cluster, disruption: &Mutex<Disruption>) {
     loop {
         let overdue = cluster.effects().take_overdue_queues().await;
-        let (mut nodes, failed, stopped) = (
-            cluster.records().0,
-            cluster.failed_nodes(),
-            cluster.stopped_nodes(),
-        );
+        let (mut nodes, health) = (cluster.records().0, cluster.health());
+        let (failed, stopped) = (health.failed(), health.stopped());
         nodes.retain(|node| !failed.contains_key(&node.id) && !stopped.contains(&node.id));
         let begin = Instant::now();
         let serving = join_all(nodes.iter().map(|node| cluster.is_serving_clients(node.id))).await;
-        if serving.contains(&false) || may_be_split(cluster, &silent_nodes(cluster)) {
+        if serving.contains(&false) || may_be_split(cluster, &cluster.health().cut_off()) {
             disruption.lock().notice(Instant::now());
         } else {
             // A client that was held up gets as much time again for its next request.
@@ -101,7 +98,7 @@ async fn restart_timers(cluster: &Cluster, disruption: &Mutex<Disruption>) {
     let mut silent = BTreeSet::new();
     loop {
         sleep(INTERVAL).await;
-        let earlier = std::mem::replace(&mut silent, silent_nodes(cluster));
+        let earlier = std::mem::replace(&mut silent, cluster.health().cut_off());
         if !cluster.topology().has(Feature::ExpiryIgnoresOutages) || !may_be_split(cluster, &silent)
         {
             continue;
@@ -126,10 +123,6 @@ async fn restart_timers(cluster: &Cluster, disruption: &Mutex<Disruption>) {
             }
         }
     }
-}
-
-fn silent_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
-    &cluster.neighbours().unreachable_ids() - &cluster.stopped_nodes()
 }
 
 /// Returns whether the topology or a broker set could have a quorum among the silent nodes.

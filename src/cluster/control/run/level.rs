@@ -162,7 +162,7 @@ impl FeatureLevels {
         let supported = members.iter().map(|node| async {
             let supported = match node.id == self.cluster.pipe().node {
                 true => Some(self.cluster.options().upgrades.supported),
-                false => self.cluster.level_at(&node.address).await,
+                false => self.cluster.level_at(node.id.into()).await,
             };
             let unreachable = || LevelError::Unreachable(node.name.clone());
             supported

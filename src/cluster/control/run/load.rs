@@ -273,12 +273,9 @@ impl LoadMonitor {
         let response = if leader == self.node {
             self.handle_load_report(report)
         } else {
-            let (address, request) = (
-                self.links.address(leader)?,
-                PeerRequest::Load(Box::new(report)),
-            );
+            let request = PeerRequest::Load(Box::new(report));
             self.links
-                .ask(&address, request, REPORT_INTERVAL_MAX)
+                .ask(leader, request, REPORT_INTERVAL_MAX)
                 .await
                 .ok()?
         };

@@ -5,7 +5,7 @@ pub(crate) mod noted_peers;
 pub(crate) mod other_clusters;
 pub(crate) mod profile;
 pub(crate) mod rejoin;
-pub(crate) mod stale_data;
+pub(crate) mod startup;
 pub(crate) mod unannounced;
 
 use std::sync::Arc;
@@ -87,7 +87,7 @@ impl MemberRegistry {
         let mut admissible = self.check_reachable(&address, token).await;
         let level = self.cluster.topology().read(|topology| topology.level());
         if admissible.is_ok() && level > ClusterLevel::FIRST {
-            let theirs = self.cluster.level_at(&address).await;
+            let theirs = self.cluster.level_at((&address).into()).await;
             if theirs.is_none_or(|theirs| theirs < level) {
                 admissible = Err(format!(
                     "the cluster is at feature level {level}, which the joining node does not support; upgrade that node first"

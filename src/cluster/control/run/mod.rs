@@ -5,6 +5,7 @@
 //! | Layer | Job |
 //! | --- | --- |
 //! | [`options`], [`rules`] | Settings, thresholds and pure rules |
+//! | [`health`] | The pure view of who is gone or sick |
 //! | [`neighbours`], [`load`] | What a node observes: who is reachable, and how busy |
 //! | [`planner`] | Computes where replicas and leaders belong |
 //! | [`sets`] | [`sets::Cluster`]: a node's sets with their tiered storage, and its copy of the topology |
@@ -28,6 +29,7 @@ pub(super) mod controller;
 pub(super) mod deleted_queues;
 pub(super) mod elections;
 pub(super) mod expiry;
+pub(super) mod health;
 pub(super) mod level;
 pub(super) mod load;
 pub(super) mod load_reports;

@@ -8,14 +8,13 @@
 //! A problem is logged only after two consecutive probes have found it, because a single probe may catch a node in transition. Each change
 //! is logged once. With an older release that does not support the request, a probe only shows that the node is reachable.
 //!
-//! [`crate::run::controller`] acts on unreachable nodes, and [`crate::run::elections`] logs leader changes.
+//! [`crate::run::health`] decides what the results mean, and [`crate::run::elections`] logs leader changes.
 
-mod failure;
 mod probe;
 mod rounds;
 mod schedule;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,10 +22,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::run::health::NodeView;
 use crate::run::options::ClusterOptions;
 use leveret_base::{NodeId, PipeId};
-use leveret_replication::peer::NodeIdentity;
 use leveret_replication::peer::control::PeerResponse;
+use leveret_replication::peer::{NodeCondition, NodeIdentity};
 use leveret_replication::peer::{PeerHub, PeerLinks};
 use leveret_replication::topology_replica::SharedTopology;
 use leveret_runtime::Supervisor;
@@ -38,6 +38,8 @@ const SHUTDOWN_NOTICE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The problem of a running process that another has replaced. It ends that process.
 const REPLACED: &str = "a copy of its data directory has started at its address, and has taken its place; do not start both again";
+
+const STALLED: &str = "its disk has stalled";
 
 /// Substrings of errors that need an operator's action, each with the advice to log.
 const ADVICE: &[(&str, &str)] = &[
@@ -51,9 +53,9 @@ const ADVICE: &[(&str, &str)] = &[
     ),
     (
         "failed to lookup address",
-        "its host name does not resolve here. That is normal while its pod or container is down. If its host was renamed, \
-         restore the old name until that node has started and announced its new address",
+        "its host name does not resolve here. That is normal while its pod or container is down",
     ),
+    (STALLED, "check the volume of its data directory"),
 ];
 
 /// Returns advice for an error that will not resolve by itself.
@@ -97,6 +99,8 @@ struct Neighbour {
     probed_us_at: Option<Instant>,
     /// Its incarnation before the last probe, if its host has refused that connection.
     refused_incarnation: Option<u64>,
+    /// Its response to the last probe, and the time at which that probe was sent.
+    condition: Option<(NodeCondition, Instant)>,
     /// Whether it has been logged that its calls take a relay.
     is_relayed: bool,
 }
@@ -133,6 +137,18 @@ impl Neighbour {
     fn record_silence(&mut self, result: &ProbeResult, sent_at: Instant) {
         let is_silent = matches!(result, ProbeResult::Unreachable(_));
         self.silent_since = is_silent.then(|| self.silent_since.unwrap_or(sent_at));
+    }
+
+    fn view(&self, incarnation: u64, now: Instant) -> NodeView {
+        NodeView {
+            incarnation,
+            is_unreachable: matches!(self.reported, ProbeResult::Unreachable(_)),
+            probes_missed_for: self.silent_since.map(|since| now - since),
+            probe_age: self.probed_us_at.map(|at| now - at),
+            is_refused: self.refused_incarnation == Some(incarnation),
+            condition: self.condition.map(|(condition, _)| condition),
+            ..NodeView::default()
+        }
     }
 
     /// Returns whether a second probe is needed to confirm that the member is lost.
@@ -182,6 +198,8 @@ fn membership_problem(topology: &Topology, identity: &NodeIdentity) -> Option<St
 pub struct Neighbours {
     own: PipeId,
     name: String,
+    /// The address that this node advertises.
+    address: String,
     links: PeerLinks,
     hub: Arc<PeerHub>,
     topology: Arc<SharedTopology>,
@@ -199,6 +217,7 @@ impl Neighbours {
         Arc::new(Self {
             own: options.pipe,
             name: options.name.clone(),
+            address: options.address.clone(),
             links: options.links.clone(),
             hub: Arc::clone(&options.hub),
             topology,
@@ -229,28 +248,32 @@ impl Neighbours {
     /// Returns the names of the unreachable members.
     #[must_use]
     pub fn unreachable_names(&self) -> Vec<String> {
-        let unreachable_names = self.unreachable_ids();
+        let views = self.views();
         let others = self.others().into_iter();
-        let others = others.filter(|node| unreachable_names.contains(&node.id));
+        let others =
+            others.filter(|node| views.get(&node.id).is_some_and(|view| view.is_unreachable));
         others.map(|node| node.name).collect()
     }
 
-    /// Returns the IDs of the unreachable members.
-    pub(super) fn unreachable_ids(&self) -> BTreeSet<NodeId> {
-        let known = self.known.lock();
-        let unreachable = known
-            .iter()
-            .filter(|(_, neighbour)| matches!(neighbour.reported, ProbeResult::Unreachable(_)));
-        unreachable.map(|(node, _)| *node).collect()
+    /// Returns what the probes have shown of each other member.
+    pub(super) fn views(&self) -> BTreeMap<NodeId, NodeView> {
+        let (others, now) = (self.others(), Instant::now());
+        let (known, unknown) = (self.known.lock(), Neighbour::default());
+        let view = |node: &NodeRecord| {
+            known
+                .get(&node.id)
+                .unwrap_or(&unknown)
+                .view(node.incarnation, now)
+        };
+        others.iter().map(|node| (node.id, view(node))).collect()
     }
 
-    /// Returns the members that have missed every probe for at least `limit`, and for how long.
-    pub(super) fn silent_for(&self, limit: Duration) -> BTreeMap<NodeId, Duration> {
-        let known = self.known.lock();
-        let silent = known
-            .iter()
-            .filter_map(|(node, neighbour)| Some((*node, neighbour.silent_since?.elapsed())));
-        silent.filter(|(_, silence)| *silence >= limit).collect()
+    /// Returns the greatest possible age of a member's last test write, and its duration.
+    pub(super) fn last_write_of(&self, node: NodeId) -> Option<(Duration, Duration)> {
+        let (condition, sent_at) = self.known.lock().get(&node)?.condition?;
+        let [age, took] =
+            <[_; 2]>::from(condition.last_write?).map(|span| Duration::from_millis(span.0));
+        Some((sent_at.elapsed() + age, took))
     }
 
     /// Formats the unreachable members as a suffix for a log line. Empty if there are none.
@@ -262,15 +285,15 @@ impl Neighbours {
     }
 
     /// Explains a wait that is due to this node's address, as a suffix for a log line. Empty if there is no sign of that.
-    pub(super) fn unreached_suffix(&self, advertised: &str) -> String {
+    pub(super) fn unreached_suffix(&self) -> String {
         let recorded = self.links.address(self.own.node).unwrap_or_default();
-        let is_suspicious = recorded != advertised || !self.healthy_ids().is_empty();
+        let is_suspicious = recorded != self.address || !self.healthy_ids().is_empty();
         if self.links.is_reached() || !is_suspicious {
             return String::new();
         }
         format!(
-            "; no member has reached this node at its recorded address, {recorded}. If its address has changed, make the old one \
-             lead to it. A copy of a data directory cannot join its original's cluster"
+            "; no member has reached this node at its recorded address, {recorded}. The members accept its new address once \
+             nothing responds for it at the old one. A copy of a data directory cannot join its original's cluster"
         )
     }
 
@@ -287,18 +310,22 @@ impl Neighbours {
         drop(tokio::time::timeout(SHUTDOWN_NOTICE_TIMEOUT, notices).await);
     }
 
-    /// Handles `PeerRequest::Identify`.
-    pub(super) fn handle_identify(&self, identity: &NodeIdentity) -> PeerResponse {
+    /// Handles `PeerRequest::Identify`. `condition` is that of this node.
+    pub(super) fn handle_identify(
+        &self,
+        identity: &NodeIdentity,
+        condition: NodeCondition,
+    ) -> PeerResponse {
         let name = &identity.name;
         if identity.node == self.own.node {
-            return PeerResponse::Acknowledged;
+            return PeerResponse::Condition(condition);
         }
         let Some(problem) = self
             .topology
             .read(|topology| membership_problem(topology, identity))
         else {
             if !identity.reached {
-                return PeerResponse::Acknowledged;
+                return PeerResponse::Condition(condition);
             }
             self.problems.lock().remove(&identity.node);
             let change = self
@@ -319,7 +346,7 @@ impl Neighbours {
                 Some(_) => tracing::info!(node = name, "a node is shutting down"),
                 None => {}
             }
-            return PeerResponse::Acknowledged;
+            return PeerResponse::Condition(condition);
         };
         let mut problems = self.problems.lock();
         let last = problems.entry(identity.node).or_default();

@@ -94,10 +94,8 @@ pub async fn follow_reassigned(reconciler: Arc<Reconciler>) {
                 (!record.members.contains(&node)).then(|| record.members.clone())
             });
             let links = &cluster.options().links;
-            let addresses = members.into_iter().flatten();
-            for address in addresses.filter_map(|member| links.address(member)) {
-                let request = PeerRequest::Follow { set, node }.encode();
-                requests.push(async move { links.control(&address, request).await });
+            for member in members.into_iter().flatten() {
+                requests.push(links.control(member, PeerRequest::Follow { set, node }.encode()));
             }
         }
         // Only the leader acts on a request. One that fails is sent again in the next round.
@@ -157,7 +155,7 @@ impl Reconciler {
             if must_restart || set.members.contains(&self.cluster.pipe().node) {
                 self.start_replica(set).await;
             }
-            self.serve_from_replica(set.id).await;
+            self.choose_source(set.id).await;
         }
         for set in &sets {
             self.buffer_for_watchers(set, &nodes);
@@ -181,6 +179,7 @@ impl Reconciler {
     }
 
     /// Makes the replica here buffer results for the nodes that get them from a watch. A new member is one of them until it has caught up.
+    /// From feature level 8 on, it buffers results for every member, because any replica may lag.
     fn buffer_for_watchers(&self, set: &SetRecord, nodes: &[NodeRecord]) {
         let Some(HostedSet {
             handle: Some(handle),
@@ -196,9 +195,16 @@ impl Reconciler {
         if set.members.iter().any(was_watcher) {
             ring.announce_progress();
         }
-        let is_catching_up = |node: &NodeId| {
-            was_watcher(node)
-                && (ring.is_watched_by(*node) || !group.members().voters.contains_key(node))
+        let may_fall_back = self
+            .cluster
+            .topology()
+            .has(Feature::WatchesForLaggingReplicas);
+        let is_catching_up = |node: &NodeId| match may_fall_back {
+            true => *node != self.cluster.pipe().node,
+            false => {
+                was_watcher(node)
+                    && (ring.is_watched_by(*node) || !group.members().voters.contains_key(node))
+            }
         };
         let ids = nodes.iter().map(|node| node.id);
         let watchers: HashSet<NodeId> = ids
@@ -223,13 +229,26 @@ impl Reconciler {
         }
     }
 
-    /// Lets a new replica take over the node's pipe to its set, once it has caught up.
-    async fn serve_from_replica(&self, set: SetId) {
-        if let Some(remote) = self.cluster.table().remote(set)
-            && remote.take_over().await
-        {
-            self.cluster.table().mark_hosted(set);
-            tracing::info!(%set, "the new replica now serves this node's clients");
+    /// Serves this node's clients from its replica of a set while that keeps up, and otherwise through a watch.
+    async fn choose_source(&self, set: SetId) {
+        let (cluster, table) = (&self.cluster, self.cluster.table());
+        let (Some(remote), Some(group)) = (table.remote(set), cluster.group_of(set)) else {
+            return;
+        };
+        let (lags, is_serving) = (cluster.lags(&group), remote.serving_replica().is_some());
+        if let Some(hosted) = cluster.options().hub.hosted(set) {
+            let was_closed = hosted.ring.is_closed();
+            hosted.ring.set_closed(
+                lags || cluster.is_stalled() || (was_closed && !cluster.has_caught_up(&group)),
+            );
+        }
+        if is_serving && lags && cluster.topology().has(Feature::WatchesForLaggingReplicas) {
+            tracing::info!(%set, "this node's replica is behind; its clients use the other replicas until it has caught up");
+            table.mark_not_hosted(set);
+            remote.fall_back().await;
+        } else if !is_serving && cluster.has_caught_up(&group) && remote.take_over().await {
+            table.mark_hosted(set);
+            tracing::info!(%set, "the replica here now serves this node's clients");
         }
     }
 }

@@ -18,15 +18,13 @@ use leveret_topology::{
     MembersCommand, NodeRecord, NodeState, ParameterKey, Runners, Topology, TopologyCommand,
 };
 
-use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::sets::Cluster;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECK_IN_VALIDITY: Duration = Duration::from_secs(7);
 const REASSIGN_AFTER: Duration = Duration::from_secs(10);
-/// A leader whose last round of assignments began longer ago than this was paused.
-const ROUND_DURATION_MAX: Duration = Duration::from_secs(5);
+
 /// Limits the size of one command.
 const ASSIGNMENTS_PER_COMMAND_MAX: usize = 256;
 
@@ -164,26 +162,14 @@ impl RunnerAssignments {
     async fn assign_as_leader(&self) {
         let cluster = &self.cluster;
         let mut changes = cluster.topology().changes();
-        let mut first_seen = BTreeMap::new();
-        let (mut last_round, mut steady_since) = (Instant::now(), Instant::now());
+
         loop {
             drop(timeout(CHECK_INTERVAL, changes.changed()).await);
-            let (group, now) = (cluster.topology_group(), Instant::now());
-            let was_paused = now - std::mem::replace(&mut last_round, now) > ROUND_DURATION_MAX;
-            let current = group.is_leader().then(|| self.current());
+            let current = cluster.topology_group().is_leader().then(|| self.current());
             let Some(current) = current.filter(|current| !current.is_empty()) else {
-                first_seen.clear();
                 continue;
             };
-            // A leader that was paused, or has lost its quorum, would take the other nodes for unreachable.
-            let silence = group.last_contact().majority;
-            if was_paused || silence.is_none_or(|silence| silence >= UNREACHABLE_AFTER) {
-                steady_since = now;
-            }
-            if now - steady_since < CHECK_INTERVAL {
-                continue;
-            }
-            let runners = assign(&current, &self.availability(&mut first_seen));
+            let runners = assign(&current, &self.availability());
             if runners.0.is_empty() {
                 continue;
             }
@@ -201,37 +187,25 @@ impl RunnerAssignments {
         }
     }
 
-    /// Returns the availability of each node. A node's silence counts from its time in `first_seen` at the earliest.
-    fn availability(
-        &self,
-        first_seen: &mut BTreeMap<NodeId, Instant>,
-    ) -> BTreeMap<NodeId, Availability> {
-        let cluster = &self.cluster;
-        let nodes: Vec<NodeRecord> = cluster
-            .topology()
-            .read(|topology| topology.members().nodes().cloned().collect());
-        let (unreachable, now) = (cluster.node_health(&nodes).unreachable, Instant::now());
-        let before = std::mem::take(first_seen);
-        let ages = cluster.topology_group().last_contact().members;
-        let mut availability = BTreeMap::new();
-        for node in &nodes {
-            let is_reachable = !unreachable.contains(&node.id);
-            let seen = before.get(&node.id).copied().unwrap_or(now);
-            first_seen.insert(node.id, seen);
-            let age = ages.get(&node.id).copied().flatten();
-            let heard = age.and_then(|age| now.checked_sub(age));
-            let heard = heard
-                .max(cluster.presence().last_check_in(node.id))
-                .max(is_reachable.then_some(now));
-            let heard = heard.map_or(seen, |at| at.max(seen));
-            let is_active = node.state == NodeState::Active && !node.is_leaving();
-            let state = match is_active && now.saturating_duration_since(heard) < REASSIGN_AFTER {
-                true if is_reachable && node.incarnation > 0 => Availability::Available,
-                true => Availability::Silent,
-                false => Availability::Unavailable,
-            };
-            availability.insert(node.id, state);
-        }
+    /// Returns the availability of each node.
+    fn availability(&self) -> BTreeMap<NodeId, Availability> {
+        let (nodes, health) = (self.cluster.records().0, self.cluster.health());
+        let (unreachable, absent) = (
+            health.without_heartbeat(),
+            health.absent_for(REASSIGN_AFTER),
+        );
+        let state = |node: &NodeRecord| match node.state == NodeState::Active
+            && !node.is_leaving()
+            && !absent.contains(&node.id)
+        {
+            true if !unreachable.contains(&node.id) && node.incarnation > 0 => {
+                Availability::Available
+            }
+            true => Availability::Silent,
+            false => Availability::Unavailable,
+        };
+        let mut availability: BTreeMap<_, _> =
+            nodes.iter().map(|node| (node.id, state(node))).collect();
         // If every node is draining, the reachable ones must take the work.
         if !availability
             .values()

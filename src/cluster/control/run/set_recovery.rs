@@ -168,9 +168,9 @@ impl SetRecovery {
             return self.take_step(set, step).await;
         }
         let links = &self.cluster.options().links;
-        let address = links.address(node).ok_or("its address is unknown")?;
+
         let request = PeerRequest::Recover(RecoveryRequest { set, step });
-        match links.ask(&address, request, RESPONSE_TIMEOUT).await {
+        match links.ask(node, request, RESPONSE_TIMEOUT).await {
             Ok(PeerResponse::Refused(reason)) => Err(reason),
             response => response.map_err(|error| error.to_string()),
         }
@@ -266,7 +266,7 @@ impl SetRecovery {
                 "a quorum of the voters of {title} responds, so it should elect a leader; read their logs"
             ));
         }
-        let doubtful = &(&lost & &(&included & &staying)) - &cluster.neighbours().unreachable_ids();
+        let doubtful = &(&lost & &(&included & &staying)) - &cluster.health().unreachable();
         if !doubtful.is_empty() {
             return Err(format!(
                 "{} did not respond, but may be running; try again, or first stop any node that has lost its data",

@@ -7,6 +7,7 @@ pub(crate) mod deletion;
 pub(crate) mod exclusion;
 pub(crate) mod flush;
 pub(crate) mod handles;
+pub(crate) mod health;
 pub(crate) mod index_budget;
 pub(crate) mod keys;
 pub(crate) mod lifecycle;
@@ -23,13 +24,14 @@ pub(crate) mod stop;
 pub(crate) mod tier;
 pub(crate) mod topology_lease;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
 
+use crate::run::health::Absences;
 use crate::run::options::ClusterOptions;
 use leveret_base::{ClusterLevel, NodeId, PipeId, SetId};
 use leveret_log::LogError;
@@ -120,8 +122,11 @@ pub struct Cluster {
     stats_service: StatsService,
     tier: crate::TierService,
     applied_policies: policies::AppliedPolicies,
-    /// The nodes that the controller may replace. Empty unless this node leads the topology.
-    lost_nodes: Mutex<BTreeSet<NodeId>>,
+    absences: Mutex<Absences>,
+    /// The start and the duration of the last test write that the disk has stored.
+    last_test_write: Mutex<Option<(tokio::time::Instant, Duration)>>,
+    has_caught_up_once: std::sync::atomic::AtomicBool,
+    lag_max: Duration,
 }
 
 /// A running replica of the topology.
@@ -168,7 +173,10 @@ impl Cluster {
             neighbours,
             presence: Presence::new(options.timeouts.leases),
             stats_service: StatsService::default(),
-            lost_nodes: Mutex::default(),
+            absences: Mutex::default(),
+            last_test_write: Mutex::default(),
+            has_caught_up_once: false.into(),
+            lag_max: health::lag_max(options.group_options(SetId::TOPOLOGY).heartbeat),
             options,
         }
     }
@@ -399,7 +407,7 @@ impl Cluster {
 
     /// Compacts each replica's log in turn, to free disk space.
     pub async fn reclaim_disk_space(&self) {
-        let groups = self.sets().filter_map(|(_, handle)| handle.group());
+        let groups = self.broker_groups().map(|(_, group)| group);
         for group in groups.chain([self.topology_group.clone()]) {
             if let Err(error) = group.reclaim_disk_space().await {
                 tracing::warn!(%error, "cannot compact a replica's log to free disk space");

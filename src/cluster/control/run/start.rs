@@ -25,7 +25,8 @@ use crate::run::controller::{self, Controller};
 use crate::run::elections;
 use crate::run::level::{self, FeatureLevels};
 use crate::run::membership::formation::{self};
-use crate::run::membership::{noted_peers, stale_data};
+use crate::run::membership::noted_peers;
+use crate::run::membership::startup::{self, StartDecision, StartFacts};
 use crate::run::moves::{self, Mover};
 use crate::run::neighbours::Neighbours;
 use crate::run::reconcile::{self, Reconciler};
@@ -38,7 +39,7 @@ use crate::run::sets::policies;
 use crate::run::sets::presence::{self};
 use crate::run::start::recovery::Startup;
 use leveret_replication::outbox::Outbox;
-use leveret_replication::peer::HostedSet;
+use leveret_replication::peer::{HostedSet, StartupStage};
 use leveret_replication::proposer::Proposer;
 use leveret_replication::replica::{SetEffect, SetEffects};
 use leveret_replication::ring::EventRing;
@@ -47,6 +48,9 @@ use leveret_replication::waits;
 
 use crate::run::options::ClusterOptions;
 use crate::run::sets::{Cluster, StartError, TopologyParts};
+
+/// The time that the running members get to call a starting node, before it opens its replica of the topology.
+const REACHED_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(500);
 
 /// Starts the topology, the sets and the local set, and opens this incarnation's pipes.
 ///
@@ -62,7 +66,7 @@ pub fn start(
     Box::pin(async move {
         tokio::select! {
             biased;
-            missed = stale_data::await_outdated(&links) => Err(StartError::Outdated(missed)),
+            error = startup::await_refusal(&links) => Err(error),
             started = start_groups(options, supervisor) => started,
         }
     })
@@ -84,6 +88,11 @@ async fn start_groups(
     let neighbours = Neighbours::new(&options, Arc::clone(&topology));
     let run = Arc::clone(&neighbours).run(supervisor.clone());
     supervisor.spawn("neighbours", run);
+    let enter = {
+        let hub = Arc::clone(&options.hub);
+        move |stage| *hub.startup_stage.lock() = stage
+    };
+    enter(StartupStage::Disk);
     let topology_group = start_topology(&options, &topology, &topology_outbox, supervisor).await?;
     crate::run::sets::tier::check_location(&options)?;
     let replica = TopologyParts {
@@ -103,6 +112,7 @@ async fn start_groups(
         Arc::new(Reconciler::new(&cluster)),
     );
     SetRecovery::install(&cluster, &reconciler);
+    enter(StartupStage::Quorum);
     await_topology(&cluster).await?;
     let (startup, levels) = (
         Startup::new(&cluster),
@@ -117,6 +127,11 @@ async fn start_groups(
     );
     waits::log_slow_wait(topology, levels.raise_new_cluster()).await?;
     waits::log_slow_wait(topology, crate::run::membership::profile::store(&cluster)).await?;
+    supervisor.spawn_cancellable(
+        "disk test",
+        crate::run::sets::health::watch_disk(Arc::clone(&cluster)),
+    );
+    enter(StartupStage::Disk);
     startup.start_local().await?;
     let sets: Vec<SetRecord> = cluster.topology().read(|topology| {
         let own = |set: &&SetRecord| set.members.contains(&pipe.node);
@@ -134,10 +149,12 @@ async fn start_groups(
     );
     supervisor.spawn_cancellable("follow", reconcile::follow_reassigned(reconciler));
     let sets = sets.iter().map(|set| set.id).collect();
+    enter(StartupStage::Sets);
     startup.recover(sets).await?;
     supervisor.spawn_cancellable("tier leaders", crate::run::sets::tier::run(shared()));
     cluster.await_fingerprint_records().await;
     cluster.lifecycle().mark_serving();
+    enter(StartupStage::Services);
     let (balancer, controller) = (
         Balancer::new(&cluster, &mover),
         Arc::new(Controller::new(&cluster)),
@@ -217,6 +234,15 @@ async fn start_topology(
         false => Vec::new(),
     };
     group_options.transport = Arc::new(options.links.clone());
+    // The replica compares its log with those of its peers, so a member must have reached this node first.
+    let links = &options.links;
+    let has_peers = group_options.peers.len() > 2 && options.pipe.incarnation > 1;
+    let reached = async {
+        while StartFacts::of(links, has_peers).decide() == StartDecision::Wait {
+            tokio::time::sleep(REACHED_WAIT_MAX / 50).await;
+        }
+    };
+    drop(tokio::time::timeout(REACHED_WAIT_MAX, reached).await);
     let replica = || "the topology's replica is being opened".to_owned();
     let started = Group::start(group_options, Arc::clone(&machine));
     let started = waits::log_slow_wait(replica, started).await;
@@ -263,7 +289,7 @@ async fn await_topology(cluster: &Cluster) -> Result<(), StartError> {
     let state = || {
         let neighbours = cluster.neighbours();
         let unreachable = neighbours.unreachable_suffix();
-        let unreached = neighbours.unreached_suffix(&cluster.options().address);
+        let unreached = neighbours.unreached_suffix();
         format!(
             "the topology: {}{unreachable}{unreached}",
             waits::describe_group(group)

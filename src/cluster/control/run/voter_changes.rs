@@ -65,7 +65,7 @@ impl VoterChanges {
         nodes: &[NodeRecord],
         led_for: Duration,
     ) -> DesiredMembership {
-        let health = self.cluster.node_health(nodes);
+        let health = self.cluster.node_health();
         let current: BTreeSet<NodeId> = self
             .cluster
             .topology_group()
@@ -157,7 +157,11 @@ impl VoterChanges {
             }
             group.set_voters(desired.voters.clone(), true).await?;
         }
-        let can_lead = |node: &NodeId| caught_up(node) && heard_within(node, RECENT_CONTACT);
+        let can_lead = |node: &NodeId| {
+            caught_up(node)
+                && heard_within(node, RECENT_CONTACT)
+                && (*node == own || self.cluster.health().may_lead(*node))
+        };
         let preferred = desired.leader.filter(can_lead);
         let successor = match desired.voters.contains(&own) {
             true => preferred.filter(|leader| *leader != own && led_for >= YIELD_AFTER),

@@ -15,7 +15,7 @@ pub use self::lease::{LeaseGrant, LeaseRequest};
 pub use self::recovery::{RecoveryRequest, RecoveryStep, ReplicaSurvey};
 pub use self::release::ReleaseRequest;
 pub use self::transfer::{SourceReport, TransferCall, TransferRequest};
-use super::NodeIdentity;
+use super::{NodeCondition, NodeIdentity};
 use crate::load_report::{ClusterLoad, Decision, LoadReport};
 use leveret_base::coding::{
     CodecError, Fixed, Format, List, Maybe, Nested, Plain, Reader, Stored, Trailing,
@@ -66,7 +66,7 @@ pub enum PeerRequest {
     ReleaseReplica(ReleaseRequest),
     /// Requests the highest feature level that the node's release supports. The first release rejects this request.
     Level,
-    /// Requests the last known state of a node that is starting. See `run::stale_data`.
+    /// Requests the last known state of a node that is starting. See `run::membership::startup`.
     LastSeen {
         /// The sender.
         node: NodeId,
@@ -149,6 +149,8 @@ pub enum PeerResponse {
     Joined(NodeId, Formation),
     /// The successful response to `CheckIn`, `Identify` and `Flush`.
     Acknowledged,
+    /// The successful response to `Identify` from release 0.5.0 on. Earlier releases take any unknown response as success.
+    Condition(NodeCondition),
     /// The response to `AwaitPolicies`: the sets whose queues follow them.
     Sets(Vec<SetId>),
     /// The response to the renewal of a lease.
@@ -212,6 +214,7 @@ variants!(PeerResponse {
     5 => Acknowledged,
     6 => Level(level),
     7 => LastSeen { incarnation, held as List<(Fixed, Plain)> },
+    8 => Condition(condition),
     32 => Stats(stats),
     41 => Sets(sets as List<Fixed>),
     42 => Lease(grant),
@@ -219,6 +222,11 @@ variants!(PeerResponse {
     44 => Source(report),
     48 => Fingerprint(fingerprint as Fixed, last_report as Fixed),
     80 => Load(summary, decisions),
+});
+fields!(NodeCondition {
+    is_serving,
+    is_stalled,
+    last_write
 });
 fields!(NodeIdentity { node, name, incarnation, announced, stopping, reached as IfPresent });
 

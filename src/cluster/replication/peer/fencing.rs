@@ -2,17 +2,19 @@
 //! twice in a term, and so give a Raft group two leaders.
 //!
 //! - **A process makes no call to a broker set until another member has called it.** Members call the addresses that the cluster has
-//!   recorded, so a copy at any other address stays silent. A starting node asks for that call with `CallBack`.
+//!   recorded, so a copy at any other address stays silent. A starting node asks for that call with `CallBack`. If a member no longer
+//!   responds at its recorded address, the others call the address that it names, so that it can move.
 //! - **Members exchange no such calls with an earlier incarnation than the topology has recorded.** If a copy has taken over the address,
 //!   that excludes the process which it has replaced. A starting process presents the last incarnation that its data directory has
 //!   announced, so the rule also excludes a directory that has missed a start.
 //! - **No request reaches a node that a recovery has declared lost.** If the recovered nodes are copies, that node still serves its
 //!   clients.
+//! - **A process whose disk has stalled neither makes nor accepts new calls of this kind**, so that the others treat it as frozen.
 //!
 //! A process can always send control requests, so that it can learn why it is refused.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 
@@ -28,6 +30,26 @@ pub(super) struct Standing {
     pub announced: AtomicU64,
     /// The latest incarnation of its member that any topology is known to have recorded.
     pub recorded: AtomicU64,
+    /// Whether its disk has stalled while those of a quorum work.
+    pub is_stalled: AtomicBool,
+}
+
+impl Standing {
+    pub fn check_not_stalled(&self) -> Result<(), TransportError> {
+        match self.is_stalled.load(Ordering::Acquire) {
+            true => Err(TransportError("the node's disk has stalled".to_owned())),
+            false => Ok(()),
+        }
+    }
+
+    pub fn check_may_call(&self) -> Result<(), TransportError> {
+        match self.is_reached.load(Ordering::Acquire) {
+            true => self.check_not_stalled(),
+            false => Err(TransportError(
+                "no member has reached this node at its recorded address".to_owned(),
+            )),
+        }
+    }
 }
 
 /// The processes with which this node exchanges no set's traffic.
@@ -37,6 +59,10 @@ pub(super) struct Fences {
     pub excluded: RwLock<BTreeSet<NodeId>>,
     /// The latest incarnation of each node, as the topology has recorded it.
     pub incarnations: RwLock<HashMap<NodeId, u64>>,
+    /// The members that have stopped responding at their address, and may therefore move to another.
+    pub absent: RwLock<BTreeSet<NodeId>>,
+    /// The former address of each member that has moved, for as long as its record still has that.
+    pub former_addresses: RwLock<HashMap<NodeId, String>>,
 }
 
 impl Fences {
@@ -75,7 +101,6 @@ pub(super) fn check_incarnation(
 #[cfg(test)]
 mod test {
     use std::sync::Arc;
-    use std::sync::atomic::Ordering;
 
     use super::*;
     use crate::peer::{NODE_STARTING, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, serve};
@@ -116,16 +141,55 @@ mod test {
             let (peer, peer_address) = process(SECOND, 1).await;
             copy.set_address(SECOND, &peer_address);
             original.set_address(SECOND, &peer_address);
-            if knows_address {
+            let named = if knows_address {
                 peer.set_address(FIRST, &recorded);
-                copy.set_address(FIRST, &own_address);
+                &own_address
             } else {
-                copy.set_address(FIRST, &recorded);
-            }
+                &recorded
+            };
             assert!(refusal(&original, SECOND).await.contains("no member"));
-            copy.ask_for_call(SECOND).await.unwrap();
+            copy.ask_for_call(SECOND, named).await.unwrap();
             assert!(refusal(&copy, SECOND).await.contains("no member"));
             assert_eq!(refusal(&original, SECOND).await, "");
+        }
+    }
+
+    #[tokio::test]
+    async fn member_moves_to_a_new_address_once_it_is_absent_from_the_recorded_one() {
+        let (moved, new_address) = process(FIRST, 2).await;
+        let (peer, peer_address) = process(SECOND, 1).await;
+        // Another node has taken over the recorded address.
+        let (_, recorded) = process(NodeId(3), 1).await;
+        moved.set_address(SECOND, &peer_address);
+        peer.apply_record(FIRST, &recorded, 1);
+        let error = peer.control(FIRST, "hello".into()).await.unwrap_err();
+        assert!(error.0.contains("this is node 3"), "{error}");
+        moved.ask_for_call(SECOND, &new_address).await.unwrap_err();
+        peer.set_absent(FIRST, true);
+        moved.ask_for_call(SECOND, &new_address).await.unwrap();
+        peer.apply_record(FIRST, &recorded, 1);
+        assert_eq!(
+            (refusal(&peer, FIRST).await, refusal(&moved, SECOND).await),
+            Default::default()
+        );
+    }
+
+    #[tokio::test]
+    async fn node_with_a_stalled_disk_exchanges_only_control_requests() {
+        let ((sick, sick_address), (peer, peer_address)) =
+            (process(FIRST, 1).await, process(SECOND, 1).await);
+        sick.set_address(SECOND, &peer_address);
+        peer.set_address(FIRST, &sick_address);
+        sick.ask_for_call(SECOND, &sick_address).await.unwrap();
+        for is_stalled in [true, false] {
+            sick.set_stalled(is_stalled);
+            for error in [refusal(&sick, SECOND).await, refusal(&peer, FIRST).await] {
+                assert_eq!(error.contains("stalled"), is_stalled);
+            }
+            assert_eq!(
+                peer.control(FIRST, "hello".into()).await.unwrap_err().0,
+                NODE_STARTING
+            );
         }
     }
 
@@ -136,18 +200,18 @@ mod test {
         first.set_address(SECOND, &second_address);
         first.set_address(FIRST, &first_address);
         second.set_address(FIRST, &first_address);
-        first.ask_for_call(SECOND).await.unwrap();
+        first.ask_for_call(SECOND, &first_address).await.unwrap();
         for (recorded, is_refused) in [(3, false), (4, false), (5, true)] {
             second.apply_record(FIRST, &first_address, recorded);
             for error in [refusal(&first, SECOND).await, refusal(&second, FIRST).await] {
                 assert_eq!(error.contains("incarnation 4 is outdated"), is_refused);
                 assert_eq!(error.is_empty(), !is_refused);
             }
-            assert_eq!(first.missed_incarnation(), is_refused.then_some(recorded));
+            assert_eq!(first.incarnations(), (4, recorded));
         }
         first.mark_announced();
         assert_eq!(refusal(&first, SECOND).await, "");
-        assert_eq!(first.missed_incarnation(), None);
+        assert_eq!(first.incarnations(), (5, 5));
     }
 
     #[tokio::test]
@@ -171,8 +235,8 @@ mod test {
         let (lost, _) = process(SECOND, 1).await;
         survivor.exclude_nodes([SECOND]);
         lost.apply_record(FIRST, &address, 9);
-        let error = lost.ask_for_call(FIRST).await.unwrap_err();
+        let error = lost.ask_for_call(FIRST, "").await.unwrap_err();
         assert!(error.0.contains("was removed"), "{error}");
-        assert!(!survivor.is_reached() && survivor.missed_incarnation().is_none());
+        assert!(!survivor.is_reached() && survivor.incarnations() == (1, 0));
     }
 }

@@ -46,6 +46,8 @@ pub struct PeerHub {
     pub links: OnceLock<super::PeerLinks>,
     /// Notified when a peer reports that a member has stopped responding to it.
     pub node_suspected: Notify,
+    /// The step that the node's start has reached.
+    pub startup_stage: parking_lot::Mutex<super::StartupStage>,
 }
 
 impl PeerHub {
@@ -57,7 +59,7 @@ impl PeerHub {
     /// Stops serving a set to peers, and ends their watches.
     pub fn remove(&self, set: SetId) {
         if let Some(hosted) = self.sets.write().remove(&set) {
-            hosted.ring.close();
+            hosted.ring.set_closed(true);
         }
     }
 

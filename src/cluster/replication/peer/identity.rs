@@ -1,6 +1,6 @@
 //! The identity that a node presents to its peers.
 
-use leveret_base::NodeId;
+use leveret_base::{Millis, NodeId};
 use leveret_topology::Formation;
 
 /// A node's cluster membership, which it must store durably.
@@ -27,4 +27,48 @@ pub struct NodeIdentity {
     pub stopping: bool,
     /// Whether another member has called this process. Until then it may be a copy, so its probes say nothing about the member.
     pub reached: bool,
+}
+
+/// A node's response to a probe.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeCondition {
+    /// Whether it has started, and does a leader's work for the sets that it leads.
+    pub is_serving: bool,
+    /// Whether its disk has stalled while those of a quorum work.
+    pub is_stalled: bool,
+    /// The time since it began the last test write that its disk has stored, and the time that this took.
+    pub last_write: Option<(Millis, Millis)>,
+}
+
+/// The step of its start at which a node is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StartupStage {
+    /// It is no member of a cluster yet.
+    #[default]
+    Peers,
+    /// It reads its replicas from the disk.
+    Disk,
+    /// It waits for a quorum of the topology.
+    Quorum,
+    /// It waits for the leaders of its broker sets.
+    Sets,
+    /// Its sets work, and it prepares to serve clients.
+    Services,
+}
+
+impl StartupStage {
+    /// Returns the name that metrics and the API show, and what the node waits for.
+    #[must_use]
+    pub const fn describe(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Peers => ("peers", "its peers, to form or join a cluster"),
+            Self::Disk => ("disk", "its replicas to be read from the disk"),
+            Self::Quorum => ("quorum", "a quorum of the cluster's nodes"),
+            Self::Sets => ("sets", "the leaders of its broker sets"),
+            Self::Services => (
+                "services",
+                "its definitions to be imported and its services to start",
+            ),
+        }
+    }
 }

@@ -3,9 +3,10 @@
 //! There is one HTTP/2 connection per node and lane. It is opened on first use, and tonic reconnects it after a failure. Pings detect an
 //! unreachable peer, so that recovery from a network partition does not wait for TCP timeouts.
 //!
-//! Every request names its cluster and its sender, and carries proof of the shared secret. Requests to a broker set also name the intended
-//! recipient.
+//! Every request names its cluster and its sender, and carries proof of the shared secret. A connection is for one member, which its
+//! requests name. If another node responds, the next call looks the address up again.
 
+mod control_calls;
 mod standing;
 mod transport;
 
@@ -23,6 +24,7 @@ use tonic::body::Body;
 use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
 
+pub use self::control_calls::Addressee;
 use super::Membership;
 use super::entry::EntryRequest;
 use super::events::RunBodies;
@@ -39,10 +41,10 @@ use leveret_base::{HashMap, NodeId, PipeId, SetId};
 use leveret_net::tls::describe_error;
 use leveret_raft::{BoxStream, NodeHeartbeats, Peer, PeerFrame, TransportError};
 
-/// Flow-control windows: a stream's, and a connection's. Several batches of the largest size fit.
+/// The flow-control window of a stream. Several batches of the largest size fit.
 pub(super) const STREAM_WINDOW: u32 = 16 << 20;
-/// See [`STREAM_WINDOW`].
-pub(super) const CONNECTION_WINDOW: u32 = 32 << 20;
+/// The window of a connection. It is large, so that the unread streams of replicas that lag do not hold up the others.
+pub(super) const CONNECTION_WINDOW: u32 = 1 << 30;
 /// The maximum size of an HTTP/2 frame. Each frame costs a write, a read and a task switch, so most batches should fit in one.
 pub(super) const HTTP_FRAME_BYTES: u32 = 1 << 20;
 /// The error text of a call to a host that runs, but on which no process listens.
@@ -117,7 +119,7 @@ pub struct PeerLinks(Arc<Inner>);
 
 /// The open connections, which are replaced when the certificates change.
 struct Channels {
-    open: HashMap<(String, ChannelKind), Channel>,
+    open: HashMap<(Option<NodeId>, String, ChannelKind), Channel>,
     tls: watch::Receiver<Option<Arc<LoadedTls>>>,
 }
 
@@ -264,8 +266,12 @@ impl PeerLinks {
     ) -> Result<http::Response<Body>, TransportError> {
         let (node, kind) = relay::unwrap(&mut request)
             .ok_or_else(|| transport_error("invalid request for a relay"))?;
-        self.send(&self.node_target(node)?.address, kind, request)
-            .await
+        self.send(
+            (Some(node), &self.node_target(node)?.address),
+            kind,
+            request,
+        )
+        .await
     }
 
     fn node_target(&self, node: NodeId) -> Result<CallTarget, TransportError> {
@@ -293,13 +299,18 @@ impl PeerLinks {
         })
     }
 
-    fn channel(&self, address: &str, kind: ChannelKind) -> Result<Channel, TransportError> {
+    fn channel(
+        &self,
+        node: Option<NodeId>,
+        address: &str,
+        kind: ChannelKind,
+    ) -> Result<Channel, TransportError> {
         let mut channels = self.0.channels.lock();
         if channels.tls.has_changed().unwrap_or(false) {
             channels.tls.mark_unchanged();
             channels.open.clear();
         }
-        if let Some(channel) = channels.open.get(&(address.to_owned(), kind)) {
+        if let Some(channel) = channels.open.get(&(node, address.to_owned(), kind)) {
             return Ok(channel.clone());
         }
         // The scheme is `http` under TLS too, because the connector performs the handshake and not tonic.
@@ -328,7 +339,7 @@ impl PeerLinks {
         };
         channels
             .open
-            .insert((address.to_owned(), kind), channel.clone());
+            .insert((node, address.to_owned(), kind), channel.clone());
         Ok(channel)
     }
 
@@ -369,10 +380,8 @@ impl PeerLinks {
     ) -> Result<Messages, TransportError> {
         if let Some(node) = to.node {
             self.0.fences.check_not_excluded(node)?;
-            if !self.is_reached() && method != super::CALL_BACK {
-                return Err(transport_error(
-                    "no member has reached this node at its recorded address",
-                ));
+            if ![super::CALL_BACK, super::CONTROL].contains(&method) {
+                self.0.own.standing.check_may_call()?;
             }
         }
         let mut request = http::Request::new(body);
@@ -380,11 +389,11 @@ impl PeerLinks {
         *request.version_mut() = http::Version::HTTP_2;
         *request.uri_mut() = http::Uri::from_static(method);
         *request.headers_mut() = self.headers(set, to);
-        let address = to.relay.as_ref().map_or(&to.address, |route| {
+        let next_hop = to.relay.as_ref().map_or((to.node, &*to.address), |route| {
             route.wrap(&mut request, method, kind);
-            &route.relay_address
+            (None, &route.relay_address)
         });
-        let (head, body) = self.send(address, kind, request).await?.into_parts();
+        let (head, body) = self.send(next_hop, kind, request).await?.into_parts();
         frame::check_grpc_status(&head.headers).map_err(|status| status_error(&status))?;
         Ok(Messages::new(match to.relay.clone() {
             Some(route) => route.guard(body),
@@ -394,11 +403,11 @@ impl PeerLinks {
 
     async fn send(
         &self,
-        address: &str,
+        (node, address): (Option<NodeId>, &str),
         kind: ChannelKind,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, TransportError> {
-        let mut channel = self.channel(address, kind)?;
+        let mut channel = self.channel(node, address, kind)?;
         let failed = |error: tonic::transport::Error| {
             self.0.failed.lock().insert(address.to_owned());
             if is_refusal(&error) {
@@ -409,7 +418,15 @@ impl PeerLinks {
         };
         let ready = std::future::poll_fn(|cx| channel.poll_ready(cx));
         ready.await.map_err(failed)?;
-        channel.call(request).await.map_err(failed)
+        let response = channel.call(request).await.map_err(failed)?;
+        // An address or a DNS record may be outdated. Open streams keep their connection.
+        if frame::check_grpc_status(response.headers())
+            .is_err_and(|status| super::is_from_wrong_node(&status))
+        {
+            let open = &mut self.0.channels.lock().open;
+            open.retain(|(expected, at, _), _| (*expected, &**at) != (node, address));
+        }
+        Ok(response)
     }
 
     async fn call_unary(
@@ -426,60 +443,6 @@ impl PeerLinks {
                 .await?,
         )
         .await
-    }
-
-    /// Sends a control request to the node at `address`. See [`super::control`].
-    ///
-    /// # Errors
-    /// Fails if the node is unreachable or rejects the call.
-    pub async fn control(&self, address: &str, frame: Bytes) -> Result<Bytes, TransportError> {
-        self.control_through(address, self.relay_to(address), frame)
-            .await
-    }
-
-    /// Like [`Self::control`], over this relay or directly.
-    ///
-    /// # Errors
-    /// Fails if the node is unreachable that way, or rejects the call.
-    pub async fn control_through(
-        &self,
-        address: &str,
-        relay: Option<RelayRoute>,
-        frame: Bytes,
-    ) -> Result<Bytes, TransportError> {
-        self.call_control(address, relay, ChannelKind::Urgent, frame)
-            .await
-    }
-
-    /// Like [`Self::control`], for large responses. It uses a separate connection, so that they do not delay votes.
-    ///
-    /// # Errors
-    /// Fails if the node is unreachable or rejects the call.
-    pub async fn control_bulk(&self, address: &str, frame: Bytes) -> Result<Bytes, TransportError> {
-        self.call_control(
-            address,
-            self.relay_to(address),
-            ChannelKind::Snapshot,
-            frame,
-        )
-        .await
-    }
-
-    async fn call_control(
-        &self,
-        address: &str,
-        relay: Option<RelayRoute>,
-        kind: ChannelKind,
-        frame: Bytes,
-    ) -> Result<Bytes, TransportError> {
-        let to = CallTarget {
-            node: None,
-            relay,
-            address: address.to_owned(),
-        };
-        let set = SetId::TOPOLOGY;
-        self.call_unary(&to, kind, super::CONTROL, set, vec![frame])
-            .await
     }
 
     /// Returns the addresses at which a connection has failed since the last call of this method.

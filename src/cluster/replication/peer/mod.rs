@@ -13,7 +13,7 @@
 //! | `Control` | one control request | one response |
 //! | `Heartbeat` | the quiet sets that the sender leads | whether this node agrees, for each set |
 //! | `NodeSuspected` | empty; asks this node to probe all members | empty |
-//! | `CallBack` | the sender's recorded address, or nothing in the call that answers it; see [`fencing`] | empty |
+//! | `CallBack` | the sender's address, or nothing in the call that answers it; see [`fencing`] | empty |
 //! | `Relay` | a call of another method, for a node that the sender cannot reach | that node's response |
 
 pub mod control;
@@ -42,8 +42,8 @@ pub use events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
 pub use forwarded::{ForwardedBatches, PolicyWait};
 pub use frame::{Messages, messages_sent};
 pub use hub::{HostedSet, PeerHub};
-pub use identity::{Membership, NodeIdentity};
-pub use links::{CONNECTION_REFUSED, OwnIdentity, PeerLinks};
+pub use identity::{Membership, NodeCondition, NodeIdentity, StartupStage};
+pub use links::{Addressee, CONNECTION_REFUSED, OwnIdentity, PeerLinks};
 pub use relay::RelayRoute;
 pub use service::NODE_STARTING;
 pub use service::{serve, serve_incoming};
@@ -77,6 +77,18 @@ pub const NO_SUCH_METHOD: &str = "no such method";
 
 /// The start of the error text with which a node reports that it cannot read an entry.
 pub(crate) const UNREADABLE: &str = "cannot read the entry: ";
+
+/// The beginnings of the error texts with which a node rejects a request that is meant for another.
+const OTHER_NODE: &str = "this is node";
+const OTHER_CLUSTER: &str = "this node belongs to cluster";
+
+/// Returns whether another node than the expected one may have rejected a request.
+fn is_from_wrong_node(status: &tonic::Status) -> bool {
+    status.code() == tonic::Code::Unauthenticated
+        || [OTHER_NODE, OTHER_CLUSTER]
+            .iter()
+            .any(|text| status.message().starts_with(text))
+}
 
 const CLUSTER: HeaderName = HeaderName::from_static("x-leveret-cluster");
 const NODE: HeaderName = HeaderName::from_static("x-leveret-node");

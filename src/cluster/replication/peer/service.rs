@@ -292,7 +292,7 @@ impl PeerService {
                 let (theirs, own) = (format_args!("{theirs:016x}"), format_args!("{own:016x}"));
                 tracing::warn!(node, %theirs, %own, %from, "a node of another cluster was refused");
             }
-            let text = format!("this node belongs to cluster {own:016x}, not {theirs:016x}");
+            let text = format!("{} {own:016x}, not {theirs:016x}", super::OTHER_CLUSTER);
             return Err(Status::failed_precondition(text));
         }
         Ok(())
@@ -322,6 +322,18 @@ impl PeerService {
         hosted.ok_or_else(|| Status::unavailable(format!("no replica of set {set} here")))
     }
 
+    /// Fails if a request names another member. Nodes of release 6b25ac8 do not name the recipient.
+    fn check_addressee(&self, headers: &HeaderMap) -> Result<(), Status> {
+        let own = self.own.pipe().node;
+        match numeric_header(headers, &TO).filter(|to| *to != own.0) {
+            Some(to) => Err(Status::failed_precondition(format!(
+                "{} {own}, and no longer node {to}",
+                super::OTHER_NODE
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Checks that a request comes from a member of a cluster, and is meant for this process. Returns the sender.
     fn check_recipient(&self, headers: &HeaderMap) -> Result<NodeId, Status> {
         let number = |name| numeric_header(headers, &name);
@@ -330,12 +342,7 @@ impl PeerService {
             return Err(Status::failed_precondition("not a member of a cluster"));
         }
         let own = self.own.pipe();
-        // Nodes of release 6b25ac8 do not name the recipient.
-        let to = number(TO).map_or(own.node, NodeId);
-        if to != own.node {
-            let text = format!("this is node {}, and no longer node {to}", own.node);
-            return Err(Status::failed_precondition(text));
-        }
+        self.check_addressee(headers)?;
         let (sender, recorded) = (
             number(NODE).unwrap_or(0),
             number(TO_INCARNATION).unwrap_or(0),
@@ -353,6 +360,7 @@ impl PeerService {
         check_incarnation(own.node, Some(presented), recorded).map_err(refused)?;
         check_incarnation(sender, number(INCARNATION), fences.incarnation_of(sender))
             .map_err(refused)?;
+        standing.check_not_stalled().map_err(refused)?;
         Ok(sender)
     }
 
@@ -421,6 +429,7 @@ impl PeerService {
                 ))
             }
             super::CONTROL => {
+                self.check_addressee(&head.headers)?;
                 let own = self.own.pipe().node;
                 let own_header = http::HeaderValue::from(own.0);
                 if head

@@ -23,6 +23,8 @@ use leveret_raft::{Group, Leadership, PeerFrame};
 /// The most runs that one read from the disk is asked for.
 const READ_RUNS_MAX: usize = 4096;
 
+const CLOSED: &str = "the replica here has stopped or lags";
+
 /// The limits of one message.
 #[derive(Clone, Copy)]
 struct MessageLimits {
@@ -78,6 +80,9 @@ pub fn watch(
         return Err(Status::unavailable(
             "this node does not know yet that the watcher has no replica",
         ));
+    }
+    if hosted.ring.is_closed() {
+        return Err(Status::unavailable(CLOSED));
     }
     let new_events = hosted.ring.watch(node);
     let group = handle.group();
@@ -155,7 +160,7 @@ impl Watch {
                 return Ok(self.events(found).await);
             }
             if is_closed {
-                return Err(Status::unavailable("the replica here has stopped"));
+                return Err(Status::unavailable(CLOSED));
             }
             tokio::select! {
                 new_events = self.new_events.changed() => if new_events.is_err() {

@@ -46,6 +46,12 @@ impl RemoteSet {
         self.attached.lock().as_ref()?.handle.group()
     }
 
+    /// Returns whether a watch is open.
+    #[must_use]
+    pub fn is_watching(&self) -> bool {
+        self.is_watching.load(Ordering::Acquire)
+    }
+
     /// Returns whether a replica is attached.
     #[must_use]
     pub fn has_replica(&self) -> bool {
@@ -120,24 +126,29 @@ impl RemoteSet {
         true
     }
 
-    /// Switches from the attached replica to a watch, and detaches the replica. Returns its Raft group, which the caller must stop.
-    pub async fn detach_replica(&self) -> Option<Group> {
-        let AttachedReplica { handle, proposer } = self.attached.lock().take()?;
-        // Two senders could interleave their batches.
-        proposer.abort();
-        drop(proposer.await);
-        if let Some(SetHandle::Replica { replica, group, .. }) = self.serving.swap(None).as_deref()
-        {
+    /// Switches from the attached replica to a watch. The replica keeps running, and takes over again once it has caught up.
+    pub async fn fall_back(&self) {
+        let serving = self.serving.swap(None);
+        if let Some(SetHandle::Replica { replica, group, .. }) = serving.as_deref() {
             let mut progress = self.progress.lock().await;
-            let reported = replica.lock().stop_reporting();
+            let reported = replica.lock().mute();
             *progress = WatchProgress::new(Some(reported));
             progress.owner = group.epoch();
             self.owner.store(progress.owner, Ordering::Release);
             self.last_received.store(reported, Ordering::Release);
             self.set_leader(None);
         }
-        self.tasks
-            .send_modify(|tasks| (tasks.watch, tasks.forward) = (true, true));
+        self.tasks.send_modify(|tasks| tasks.watch = true);
+    }
+
+    /// Switches from the attached replica to a watch, and detaches the replica. Returns its Raft group, which the caller must stop.
+    pub async fn detach_replica(&self) -> Option<Group> {
+        let AttachedReplica { handle, proposer } = self.attached.lock().take()?;
+        // Two senders could interleave their batches.
+        proposer.abort();
+        drop(proposer.await);
+        self.fall_back().await;
+        self.tasks.send_modify(|tasks| tasks.forward = true);
         handle.group()
     }
 }

@@ -8,6 +8,7 @@
 //! is locked for only a few rows at a time. The rules are in [`findings`], and tracking over time is in [`trends`].
 
 mod access_keys;
+mod catching_up;
 mod divergence;
 mod expiries;
 mod filled_limits;
@@ -159,7 +160,13 @@ pub async fn get_report(context: &Context) -> HandlerResult {
 
 async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     let cluster = &api.node.cluster;
-    let unreachable = cluster.unreachable_nodes();
+    let health = cluster.health();
+    let (unreachable, starting, mut stalled) = (
+        health.reported_unreachable(),
+        health.starting(),
+        health.stalled(),
+    );
+    stalled.extend(cluster.is_stalled().then_some(cluster.node()));
     let others = cluster.other_nodes().into_iter().map(|(node, ..)| node);
     let others: Vec<NodeId> = others
         .filter(|node| !unreachable.contains_key(node))
@@ -175,6 +182,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
         Some((response.node, value))
     }));
     let member_facts = |node: NodeId| match reports.get(&node) {
+        _ if stalled.contains(&node) => MemberFacts::Unreachable(None),
         None => MemberFacts::Unreachable(unreachable.get(&node).copied()),
         Some(reports) => parse_member_facts(reports).unwrap_or(MemberFacts::OlderRelease),
     };
@@ -217,6 +225,8 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
             })
             .collect(),
         level: topology.level(),
+        starting,
+        stalled: stalled.clone(),
         excluded: cluster.excluded_nodes(),
     });
     facts.sets.insert(0, topology);
@@ -296,6 +306,7 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
         links::backend_findings(api),
         access_keys::key_findings(api),
         tier::tier_findings(api),
+        catching_up::findings(api),
     ]
     .concat();
     json!({

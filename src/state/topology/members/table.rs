@@ -85,10 +85,15 @@ impl MemberTable {
         name: String,
         address: String,
         token: u64,
-        has_wide_ids: bool,
+        (has_wide_ids, renames): (bool, bool),
     ) -> Result<TopologyReply, BrokerError> {
+        let may_rename = renames && self.nodes.values().all(|node| node.name != name);
         if let Some(node) = self.nodes.values_mut().find(|node| node.token == token) {
             let id = node.id;
+            if may_rename {
+                node.name = name;
+                version.bump();
+            }
             if node.address != address {
                 node.address = address;
                 version.bump();
@@ -369,7 +374,7 @@ mod test {
         let (mut table, version) = (MemberTable::default(), &mut Version::default());
         let mut add = |token| {
             table
-                .add_node(version, "a".into(), String::new(), token, true)
+                .add_node(version, "a".into(), String::new(), token, (true, false))
                 .unwrap()
         };
         let [old, new] = [1, 2].map(NodeId);

@@ -137,9 +137,15 @@ impl StatusReport {
             .read(|topology| topology.members().nodes().cloned().collect());
         let reports = nodes.iter().map(|node| self.cluster.report_of(node.id));
         let reports = futures_util::future::join_all(reports).await;
+        let mut stalled = self.cluster.health().stalled();
+        stalled.extend(self.cluster.is_stalled().then(|| self.cluster.node()));
         let mut text = String::new();
         for (node, report) in nodes.iter().zip(&reports) {
-            let availability = if report.is_some() { "up" } else { "away" };
+            let availability = if report.is_some() && !stalled.contains(&node.id) {
+                "up"
+            } else {
+                "away"
+            };
             let state = state_name(node.state);
             text += &format!(
                 "node\t{}\t{}\t{}\t{state}\t{availability}\n",

@@ -120,7 +120,7 @@ impl Controller {
     }
 
     fn report_failed_nodes(&self, reported: &mut ReportedFailures) {
-        let failed = self.cluster.failed_nodes();
+        let failed = self.cluster.health().failed();
         reported.retain(|(_, node, failure)| failed.get(node) == Some(failure));
         for (set, handle) in self.led_sets().take_while(|_| !failed.is_empty()) {
             let holders = handle.with(|replica| replica.machine().holders());

@@ -68,7 +68,7 @@ impl Controller {
                 ..ClusterState::default()
             }
         });
-        state.health = self.cluster.node_health(&state.nodes);
+        state.health = self.cluster.node_health();
         state.load = self.cluster.load().planner_input();
         if self.cluster.options().balance.mode != BalanceMode::On {
             // Traffic does not hold a leader in its zone either.

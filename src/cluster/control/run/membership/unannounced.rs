@@ -8,15 +8,15 @@ use std::path::Path;
 use crate::run::options::replica_dir;
 use leveret_base::SetId;
 use leveret_base::coding::Reader;
-use leveret_log::{Disk, LogError, OsDisk, read_note, remove_note, write_note};
+use leveret_log::{Disk, LogError, read_note, remove_note, write_note};
 
 const FILE: &str = "unannounced";
 
 /// Returns the latest incarnation that the directory has announced to the topology, given the one that has started last. Starts that ended
 /// before their announcement would otherwise make an older copy look current.
 #[must_use]
-pub fn last_announced(data_dir: &Path, started: u64) -> u64 {
-    let note = read_note(&OsDisk, &replica_dir(data_dir, SetId::TOPOLOGY), FILE);
+pub fn last_announced(disk: &dyn Disk, data_dir: &Path, started: u64) -> u64 {
+    let note = read_note(disk, &replica_dir(data_dir, SetId::TOPOLOGY), FILE);
     let bytes = note.ok().flatten().unwrap_or_default();
     let mut reader = Reader::new(&bytes);
     match (reader.u64(), reader.u64()) {
@@ -38,7 +38,7 @@ pub fn note_unannounced(
 ) -> Result<(), LogError> {
     let dir = replica_dir(data_dir, SetId::TOPOLOGY);
     let numbers = [incarnation, announced];
-    if !dir.exists() {
+    if !disk.list(&dir).is_ok_and(|files| !files.is_empty()) {
         return Ok(());
     }
     write_note(

@@ -117,7 +117,7 @@ impl Mover {
         };
         let (groups, unreachable) = (
             self.cluster.group_statuses().await,
-            self.cluster.neighbours().unreachable_ids(),
+            self.cluster.health().unreachable(),
         );
         for record in due {
             let (set, unavailable) = (record.id, !marked.contains(&record.id));

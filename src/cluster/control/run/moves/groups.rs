@@ -48,10 +48,10 @@ impl Mover {
 
     /// Fails if a node may still assign groups to the old partitions. One that stays active could not refuse its publishes.
     pub(super) fn check_no_node_is_silent(&self) -> Result<(), MoveError> {
-        let (nodes, stopped) = (self.cluster.records().0, self.cluster.stopped_nodes());
-        let silent = nodes
-            .into_iter()
-            .find(|node| self.cluster.is_presumed_lost(node.id) && !stopped.contains(&node.id));
+        let (nodes, stopped) = (self.cluster.records().0, self.cluster.health().stopped());
+        let silent = nodes.into_iter().find(|node| {
+            self.cluster.health().is_presumed_lost(node.id) && !stopped.contains(&node.id)
+        });
         silent.map_or(Ok(()), |node| Err(MoveError::NodeBusy(node.name)))
     }
 

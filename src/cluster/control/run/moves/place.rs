@@ -181,12 +181,12 @@ impl Mover {
     async fn forward_to_leader(&self, request: &PeerRequest) -> Option<PeerResponse> {
         let leader = self.cluster.topology_group().leader();
         let leader = leader.filter(|leader| *leader != self.cluster.pipe().node)?;
-        let address = self.cluster.options().links.address(leader)?;
+
         let response = self
             .cluster
             .options()
             .links
-            .control(&address, request.encode())
+            .control(leader, request.encode())
             .await;
         PeerResponse::decode(&response.ok()?).ok()
     }

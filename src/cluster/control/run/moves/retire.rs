@@ -102,7 +102,7 @@ impl Mover {
             let waited_out = drain.since.elapsed() >= self.cluster.options().timeouts.leases;
             let behind = indexes.iter().flatten().find(|(node, index)| {
                 let has_no_clients =
-                    *index == 0 && (waited_out || self.cluster.is_presumed_lost(*node));
+                    *index == 0 && (waited_out || self.cluster.health().is_presumed_lost(*node));
                 *index < announced && !has_no_clients
             });
             if let Some((node, _)) = behind {
@@ -231,19 +231,16 @@ impl Mover {
 
     /// The topology index that each other node has applied; 0 if it does not respond.
     async fn topology_indexes(&self) -> Vec<(NodeId, u64)> {
-        let nodes: Vec<(NodeId, String)> = self.cluster.topology().read(|topology| {
+        let nodes: Vec<NodeId> = self.cluster.topology().read(|topology| {
             let others = topology
                 .members()
                 .nodes()
                 .filter(|node| node.id != self.cluster.pipe().node);
-            others.map(|node| (node.id, node.address.clone())).collect()
+            others.map(|node| node.id).collect()
         });
-        let requests = nodes.into_iter().map(|(node, address)| async move {
+        let requests = nodes.into_iter().map(|node| async move {
             let links = &self.cluster.options().links;
-            let index = match links
-                .ask(&address, PeerRequest::Report, REPORT_TIMEOUT)
-                .await
-            {
+            let index = match links.ask(node, PeerRequest::Report, REPORT_TIMEOUT).await {
                 Ok(PeerResponse::Text(report)) => NodeReport(report).applied_index(SetId::TOPOLOGY),
                 _ => None,
             };

@@ -2,12 +2,12 @@
 
 use futures_util::future::OptionFuture;
 use rand::seq::IteratorRandom;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use super::{Neighbours, ProbeResult, REPLACED, RESPONSE_TIMEOUT, advice};
+use super::{Neighbours, ProbeResult, REPLACED, RESPONSE_TIMEOUT, STALLED, advice};
 use leveret_base::NodeId;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
-use leveret_replication::peer::{NODE_STARTING, NodeIdentity, RelayRoute};
+use leveret_replication::peer::{NODE_STARTING, NodeCondition, NodeIdentity, RelayRoute};
 use leveret_topology::NodeRecord;
 
 impl Neighbours {
@@ -22,14 +22,17 @@ impl Neighbours {
         let relayed = OptionFuture::from(
             route
                 .clone()
-                .map(|route| self.probe_through(&address, Some(route), stopping)),
+                .map(|route| self.probe_through(node.id, Some(route), stopping)),
         );
-        let call_back = OptionFuture::from(
-            (!self.links.is_reached())
-                .then(|| timeout(RESPONSE_TIMEOUT, self.links.ask_for_call(node.id))),
-        );
+        let call_back =
+            OptionFuture::from((!self.links.is_reached() || self.is_moving()).then(|| {
+                timeout(
+                    RESPONSE_TIMEOUT,
+                    self.links.ask_for_call(node.id, &self.address),
+                )
+            }));
         let ((direct, reason), relayed, _) =
-            tokio::join!(biased; self.probe_through(&address, None, stopping), relayed, call_back);
+            tokio::join!(biased; self.probe_through(node.id, None, stopping), relayed, call_back);
         let has_failed = |result: &ProbeResult| matches!(result, ProbeResult::Unreachable(_));
         let relayed = relayed
             .map(|(result, _)| result)
@@ -56,6 +59,15 @@ impl Neighbours {
         (relayed.unwrap_or(direct), reason)
     }
 
+    /// Returns whether this node runs at another address than the recorded one. Each member must then be asked to call it there.
+    fn is_moving(&self) -> bool {
+        !self.links.is_announced()
+            && self
+                .links
+                .address(self.own.node)
+                .is_some_and(|recorded| recorded != self.address)
+    }
+
     /// Returns a route through a random healthy member, if `node` has missed its last probe.
     fn relay_to_try(&self, node: NodeId) -> Option<RelayRoute> {
         self.known.lock().get(&node)?.silent_since?;
@@ -69,7 +81,7 @@ impl Neighbours {
 
     async fn probe_through(
         &self,
-        address: &str,
+        node: NodeId,
         relay: Option<RelayRoute>,
         stopping: bool,
     ) -> (ProbeResult, String) {
@@ -81,28 +93,46 @@ impl Neighbours {
             stopping,
             reached: self.links.is_reached(),
         };
+        let (is_direct, sent_at) = (relay.is_none(), Instant::now());
         let request =
             self.links
-                .control_through(address, relay, PeerRequest::Identify(identity).encode());
-        let reason = match timeout(RESPONSE_TIMEOUT, request).await {
-            Ok(Ok(response)) => {
-                let last_result = match PeerResponse::decode(&response) {
-                    Ok(PeerResponse::Text(problem)) => {
-                        if problem == REPLACED {
-                            self.replaced.cancel();
-                        }
-                        ProbeResult::Rejected(problem)
+                .control_through(node, relay, PeerRequest::Identify(identity).encode());
+        let condition = match timeout(RESPONSE_TIMEOUT, request).await {
+            Ok(Ok(response)) => match PeerResponse::decode(&response) {
+                Ok(PeerResponse::Text(problem)) => {
+                    if problem == REPLACED {
+                        self.replaced.cancel();
                     }
-                    _ => ProbeResult::Reachable,
-                };
-                return (last_result, String::new());
-            }
-            Ok(Err(error)) if error.0.contains(NODE_STARTING) => {
-                return (ProbeResult::Reachable, String::new());
-            }
-            Ok(Err(error)) => error.0,
-            Err(_) => "timed out".to_owned(),
+                    return (ProbeResult::Rejected(problem), String::new());
+                }
+                Ok(PeerResponse::Condition(condition)) => Ok(Some(condition)),
+                _ => Ok(None),
+            },
+            Ok(Err(error)) if error.0.contains(NODE_STARTING) => Ok(Some(NodeCondition::default())),
+            Ok(Err(error)) => Err(error.0),
+            Err(_) => Err("timed out".to_owned()),
         };
-        (ProbeResult::Unreachable(advice(&reason)), reason)
+        let mut known = self.known.lock();
+        let last = &mut known.entry(node).or_default().condition;
+        // A failure on one of two routes does not erase the response on the other.
+        if condition.is_ok()
+            || (is_direct && last.is_some_and(|(_, at)| at + RESPONSE_TIMEOUT / 4 < sent_at))
+        {
+            *last = condition
+                .clone()
+                .ok()
+                .flatten()
+                .map(|condition| (condition, sent_at));
+        }
+        match condition {
+            Ok(Some(NodeCondition {
+                is_stalled: true, ..
+            })) => (
+                ProbeResult::Unreachable(advice(STALLED)),
+                STALLED.to_owned(),
+            ),
+            Ok(_) => (ProbeResult::Reachable, String::new()),
+            Err(reason) => (ProbeResult::Unreachable(advice(&reason)), reason),
+        }
     }
 }

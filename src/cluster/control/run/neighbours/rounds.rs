@@ -10,6 +10,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Neighbours, ProbeResult, StatusChange, schedule};
+use crate::run::rules::UNREACHABLE_AFTER;
 use leveret_base::{Feature, NodeId};
 use leveret_replication::peer::CONNECTION_REFUSED;
 use leveret_topology::NodeRecord;
@@ -72,12 +73,17 @@ impl Neighbours {
             return BTreeSet::new();
         }
         let (healthy, failed) = (self.healthy_ids(), self.links.take_failed_addresses());
+        let views = self.views();
         let ids: Vec<NodeId> = members.iter().map(|node| node.id).collect();
         let watched = schedule::watched(self.own.node, &healthy);
         let in_turn = schedule::in_turn(self.own.node, &ids, round);
         members.retain(|node| {
             let in_doubt = is_suspected
                 || !healthy.contains(&node.id)
+                || views
+                    .get(&node.id)
+                    .and_then(|view| view.condition)
+                    .is_some_and(|condition| !condition.is_serving)
                 || failed.contains(&node.address)
                 || self.links.relay_to(&node.address).is_some();
             in_doubt || watched.contains(&node.id) || in_turn == Some(node.id)
@@ -145,6 +151,11 @@ impl Neighbours {
         if let Some(change) = neighbour.record_probe(result) {
             log_status_change(&node.name, &change, &reason, advice);
         }
+        let is_absent = neighbour
+            .silent_since
+            .is_some_and(|since| since.elapsed() >= UNREACHABLE_AFTER);
+        self.links
+            .set_absent(node.id, is_absent && neighbour.condition.is_none());
         neighbour.needs_reprobe()
     }
 }

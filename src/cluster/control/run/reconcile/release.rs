@@ -139,14 +139,12 @@ impl Reconciler {
             needs_results: may_wait && applied.is_some(),
         });
         let (links, request) = (&self.cluster.options().links, &request.encode());
-        let unreachable = self.cluster.neighbours().unreachable_ids();
+        let unreachable = self.cluster.health().unreachable();
         let members = record
             .members
             .iter()
             .filter(|node| !unreachable.contains(node));
-        let addresses = members.filter_map(|node| links.address(*node));
-        let responses =
-            addresses.map(|address| async move { links.control(&address, request.clone()).await });
+        let responses = members.map(|node| links.control(*node, request.clone()));
         let mut responses: FuturesUnordered<_> = responses.collect();
         let released = async {
             while let Some(response) = responses.next().await {

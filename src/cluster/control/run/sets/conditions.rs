@@ -69,7 +69,7 @@ impl Cluster {
     #[must_use]
     pub fn set_conditions(&self) -> Vec<SetCondition> {
         let load = self.load().summary().unwrap_or_default();
-        let unreachable = self.neighbours.unreachable_ids();
+        let unreachable = self.health().unreachable();
         self.topology.read(|topology| {
             let conditions = topology.members().sets().map(|set| {
                 let disk_used = load.disk_used(&set.members);

@@ -12,8 +12,8 @@ use tokio::time::sleep;
 
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
-use leveret_base::{BrokerError, ErrorCode, Feature, NodeId, QueueId, SetId};
-use leveret_queue::set::{Command, NodeFailure};
+use leveret_base::{BrokerError, ErrorCode, Feature, QueueId, SetId};
+use leveret_queue::set::Command;
 
 /// The interval at which a waiting deletion checks whether the members of its set have died.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,15 +35,7 @@ impl Cluster {
         let voters = self.topology_group.members().voters;
         let has_same_voters =
             voters.len() == members.len() && members.iter().all(|node| voters.contains_key(node));
-        !has_same_voters && has_quorum(&members, &self.stopped_nodes())
-    }
-
-    /// Returns the members that are dead or excluded, and therefore serve no clients.
-    pub(in crate::run) fn stopped_nodes(&self) -> BTreeSet<NodeId> {
-        let failed = self.failed_nodes().into_iter();
-        let dead = failed
-            .filter_map(|(node, (_, failure))| (failure == NodeFailure::Dead).then_some(node));
-        dead.chain(self.excluded_nodes()).collect()
+        !has_same_voters && has_quorum(&members, &self.health().stopped())
     }
 
     /// Waits for a set's reply to a step of a deletion, for as long as the set may serve apart from the topology.

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::run::rules::{MoveError, STEP_TIMEOUT};
 use crate::run::sets::Cluster;
-use leveret_base::{NodeId, SetId};
+use leveret_base::SetId;
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::NodeRecord;
@@ -26,7 +26,7 @@ impl Cluster {
 
     /// Runs [`Self::flush`] on every node that is reachable.
     pub(in crate::run) async fn flush_reachable(&self, set: SetId) -> Result<(), MoveError> {
-        let (mut nodes, unreachable) = (self.records().0, self.neighbours.unreachable_ids());
+        let (mut nodes, unreachable) = (self.records().0, self.health().unreachable());
         nodes.retain(|node| !unreachable.contains(&node.id));
         self.flush_nodes(&nodes, set).await
     }
@@ -35,7 +35,7 @@ impl Cluster {
         let flushed = nodes.iter().map(|node| async move {
             let flushed = tokio::time::timeout(STEP_TIMEOUT, self.flush_node(node, set)).await;
             match flushed {
-                Err(_) if !self.is_presumed_lost(node.id) => {
+                Err(_) if !self.health().is_presumed_lost(node.id) => {
                     Err(MoveError::NodeUnreachable(node.name.clone()))
                 }
                 _ => Ok(()),
@@ -45,13 +45,13 @@ impl Cluster {
     }
 
     async fn flush_node(&self, node: &NodeRecord, set: SetId) {
-        while !self.is_presumed_lost(node.id) {
+        while !self.health().is_presumed_lost(node.id) {
             let retry_at = Instant::now() + FLUSH_RETRY;
             let flushed = if node.id == self.pipe.node {
                 self.flush(set).await.is_ok()
             } else {
                 let request = PeerRequest::Flush { set }.encode();
-                let response = self.options.links.control(&node.address, request).await;
+                let response = self.options.links.control(node.id, request).await;
                 response.is_ok_and(|bytes| {
                     PeerResponse::decode(&bytes) == Ok(PeerResponse::Acknowledged)
                 })
@@ -66,26 +66,6 @@ impl Cluster {
             }
             tokio::time::sleep_until(retry_at).await;
         }
-    }
-
-    /// Whether a node has been unreachable for so long that its consumers have lost their leases.
-    pub(in crate::run) fn is_presumed_lost(&self, node: NodeId) -> bool {
-        let silence = self
-            .topology_group
-            .last_contact()
-            .members
-            .get(&node)
-            .copied()
-            .flatten();
-        // A node that went away before this controller was elected has never responded to it.
-        let never_heard = || {
-            self.load()
-                .with_history(|history| history.since.elapsed())
-                .filter(|_| node != self.pipe.node)
-        };
-        silence
-            .or_else(never_heard)
-            .is_some_and(|silence| silence >= self.options.timeouts.leases)
     }
 
     /// Completes when this node has the current topology, `set` has applied every publish that the node routed with an older one, and the

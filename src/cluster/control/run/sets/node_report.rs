@@ -64,7 +64,7 @@ impl NodeReport {
 }
 
 impl ReplicaReport {
-    /// Returns the replica's line of `leveret cluster status`, and a line with its voters.
+    /// Returns the replica's line of `leveret cluster status`, a line with its voters, and one for each snapshot that it is sending.
     fn lines(&self, node: NodeId) -> String {
         let role = match (self.leading, self.leader) {
             (true, _) => "leader",
@@ -75,10 +75,21 @@ impl ReplicaReport {
         let (last, committed, applied) = (self.last, self.committed, self.applied);
         let all = joined(self.voters.iter().chain(&self.learners));
         let voters = joined(self.voters.iter());
+        let transfers = self.transfers.iter().map(|(to, sent)| {
+            let remaining = sent
+                .remaining
+                .map(|remaining| remaining.as_secs().to_string());
+            format!(
+                "snapshot\t{set}\t{node}\t{to}\t{}\t{}\t{}\n",
+                sent.percent,
+                sent.sent_bytes,
+                remaining.unwrap_or_default()
+            )
+        });
         format!(
             "replica\t{set}\t{node}\t{role}\t{term}\t{last}\t{committed}\t{applied}\t{all}\n\
              voters\t{set}\t{voters}\t{settled}\n"
-        )
+        ) + &transfers.collect::<String>()
     }
 }
 

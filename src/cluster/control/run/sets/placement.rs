@@ -60,7 +60,7 @@ impl Cluster {
     /// Chooses up to `parts` sets for a new queue from what this node knows already. [`Self::place_new`] also probes them.
     #[must_use]
     pub fn place(&self, parts: usize) -> Vec<SetId> {
-        let unreachable = self.neighbours.unreachable_ids();
+        let unreachable = self.health().unreachable();
         let load = self.load().summary().unwrap_or_default();
         let uses_load = load.waiting.is_empty() && self.options.balance.mode != BalanceMode::Off;
         let sets = self.topology.read(|topology| {

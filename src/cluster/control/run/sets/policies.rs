@@ -373,7 +373,7 @@ impl Cluster {
     /// have not confirmed this.
     pub async fn await_policies(&self) -> Vec<SetId> {
         let (mut nodes, sets) = self.records();
-        let unreachable = self.neighbours.unreachable_ids();
+        let unreachable = self.health().unreachable();
         nodes.retain(|node| !unreachable.contains(&node.id));
         if !self.topology.has(Feature::TopologyLeases) {
             // There are no topology leases, and a node of an earlier release confirms no set.
@@ -407,7 +407,7 @@ impl Cluster {
             return self.await_policies_here().await;
         }
         let request = PeerRequest::AwaitPolicies.encode();
-        let response = self.options.links.control(&node.address, request).await;
+        let response = self.options.links.control(node.id, request).await;
         match response.map(|bytes| PeerResponse::decode(&bytes)) {
             Ok(Ok(PeerResponse::Sets(sets))) => sets,
             _ => Vec::new(),

@@ -203,7 +203,7 @@ pub async fn renew_in_sets(cluster: Arc<Cluster>) {
     let interval = cluster.presence.validity / (2 * CHECK_INS_PER_VALIDITY);
     loop {
         tokio::time::sleep(interval.clamp(CHECK_IN_INTERVAL_MIN, RENEW_CHECK_MAX)).await;
-        if !cluster.topology.has(Feature::FencingOfLostNodes) {
+        if cluster.is_stalled() || !cluster.topology.has(Feature::FencingOfLostNodes) {
             continue;
         }
         for (set, outbox) in cluster.table.outboxes() {
@@ -241,17 +241,20 @@ impl Cluster {
     /// Checks in with the controller. Returns the latest time at which it is known to have counted this node as present.
     pub(crate) async fn check_in(&self, limit: Duration) -> Option<Instant> {
         let now = Instant::now();
+        if self.is_stalled() {
+            return None;
+        }
         if self.topology_group.is_leader() {
             // No other node can be elected until a majority has not heard from this leader for an election timeout.
             let silence = self.topology_group.last_contact().majority?;
             return now.checked_sub(silence);
         }
         let leader = self.topology_group.leader()?;
-        let address = self.options.links.address(leader)?;
+
         let node = self.pipe.node;
         let links = &self.options.links;
         let response = links
-            .ask(&address, PeerRequest::CheckIn { node }, limit)
+            .ask(leader, PeerRequest::CheckIn { node }, limit)
             .await;
         matches!(response, Ok(PeerResponse::Acknowledged)).then_some(now)
     }

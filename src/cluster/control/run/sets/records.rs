@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use crate::run::planner::{self, ClusterState, NodeHealth};
-use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::sets::Cluster;
 use leveret_base::{ClusterLevel, NodeId, QueueId, SetId};
 use leveret_queue::set::Command;
 use leveret_replication::outbox::SetUnavailable;
+use leveret_replication::peer::Addressee;
 use leveret_replication::peer::control::{ControlError, PeerRequest, PeerResponse};
 use leveret_replication::set_handle::SetHandle;
 use leveret_topology::{NodeRecord, SetRecord};
@@ -34,29 +34,12 @@ impl Cluster {
         })
     }
 
-    pub(crate) fn set_lost_nodes(&self, lost: BTreeSet<NodeId>) {
-        *self.lost_nodes.lock() = lost;
-    }
-
     /// Returns copies of the node records and the set records.
     pub(crate) fn records(&self) -> (Vec<NodeRecord>, Vec<SetRecord>) {
         self.topology.read(|topology| {
             let nodes = topology.members().nodes().cloned().collect();
             (nodes, topology.members().sets().cloned().collect())
         })
-    }
-
-    /// Returns the nodes that miss the topology's heartbeats. Only the topology's leader knows them.
-    pub(in crate::run) fn node_health(&self, nodes: &[NodeRecord]) -> NodeHealth {
-        let ages = self.topology_group.last_contact().members;
-        let is_reachable = |node: &NodeId| {
-            let age = ages.get(node).copied().flatten();
-            *node == self.pipe.node || age.is_some_and(|age| age < UNREACHABLE_AFTER)
-        };
-        let ids = nodes.iter().map(|node| node.id);
-        let unreachable: BTreeSet<NodeId> = ids.filter(|node| !is_reachable(node)).collect();
-        let lost = &*self.lost_nodes.lock() & &unreachable;
-        NodeHealth { unreachable, lost }
     }
 
     /// Sends a command that changes nothing, and waits until the set has applied it and everything before it.
@@ -79,14 +62,11 @@ impl Cluster {
             .read(|topology| topology.members().nodes().all(|node| node.incarnation <= 1))
     }
 
-    /// Returns the level that the node at `address` supports, or `None` if it does not respond. The first release rejects the request,
+    /// Returns the level that a node supports, or `None` if it does not respond. The first release rejects the request,
     /// which means level 1.
-    pub(crate) async fn level_at(&self, address: &str) -> Option<ClusterLevel> {
+    pub(crate) async fn level_at(&self, node: Addressee<'_>) -> Option<ClusterLevel> {
         let links = &self.options.links;
-        match links
-            .ask(address, PeerRequest::Level, RESPONSE_TIMEOUT)
-            .await
-        {
+        match links.ask(node, PeerRequest::Level, RESPONSE_TIMEOUT).await {
             Ok(PeerResponse::Level(level)) => Some(level),
             Ok(_) | Err(ControlError::UnknownResponse) => Some(ClusterLevel::FIRST),
             Err(_) => None,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::run::planner::GroupStatus;
 use crate::run::sets::node_report::{NodeReport, ReportedReplica};
 use leveret_base::{NodeId, SetId};
-use leveret_raft::Group;
+use leveret_raft::{Group, TransferProgress};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::SetRecord;
 
@@ -46,6 +46,14 @@ pub struct ReplicaReport {
     pub members_settled: bool,
     /// The replication progress of each member, including this one. Empty unless this replica is the leader.
     pub progress: Vec<MemberProgress>,
+    /// The time since it was last up to date.
+    pub lag: Duration,
+    /// The time for which its present write has been waiting for the disk.
+    pub write_pending_for: Duration,
+    /// Whether it is receiving a snapshot.
+    pub is_receiving: bool,
+    /// The members to which it is sending a snapshot.
+    pub transfers: BTreeMap<NodeId, TransferProgress>,
 }
 
 /// A member's replication progress, as its leader sees it.
@@ -80,6 +88,10 @@ impl ReplicaReport {
             voters: members.voters.into_keys().collect(),
             learners: members.learners.into_keys().collect(),
             members_settled: group.members_settled(),
+            lag: group.lag(),
+            write_pending_for: group.log().busy_for().unwrap_or_default(),
+            is_receiving: group.log().staged_from().is_some(),
+            transfers: group.snapshot_transfers(),
             progress: matched
                 .map(|(node, matched)| MemberProgress {
                     node,
@@ -139,11 +151,8 @@ impl Cluster {
             return Some(self.report());
         }
         let links = &self.options.links;
-        let address = links.address(node)?;
-        match links
-            .ask(&address, PeerRequest::Report, REPORT_TIMEOUT)
-            .await
-        {
+
+        match links.ask(node, PeerRequest::Report, REPORT_TIMEOUT).await {
             Ok(PeerResponse::Text(report)) => Some(NodeReport(report)),
             _ => None,
         }
@@ -151,7 +160,7 @@ impl Cluster {
 
     /// Requests the status of their groups from all nodes that are not known to be unreachable.
     pub(crate) async fn group_statuses(&self) -> BTreeMap<SetId, GroupStatus> {
-        let ((nodes, sets), unreachable) = (self.records(), self.neighbours.unreachable_ids());
+        let ((nodes, sets), unreachable) = (self.records(), self.health().unreachable());
         let reachable = nodes.iter().filter(|node| !unreachable.contains(&node.id));
         let reports = futures_util::future::join_all(reachable.map(|node| self.report_of(node.id)));
         let reports: Vec<_> = reports.await.into_iter().flatten().collect();
@@ -216,6 +225,10 @@ mod test {
             learners: vec![NodeId(learner)],
             members_settled: true,
             progress: Vec::new(),
+            lag: Duration::ZERO,
+            write_pending_for: Duration::ZERO,
+            is_receiving: false,
+            transfers: BTreeMap::new(),
         };
         NodeReport::new(NodeId(1), [replica])
     }

@@ -18,8 +18,6 @@ use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 
 /// The longest wait for the responses to a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A node that has not responded for this long is unreachable. This tolerates one late response.
-const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
 type StatsHandler = Arc<dyn Fn(Bytes) -> BoxFuture<Bytes> + Send + Sync>;
 
@@ -69,17 +67,10 @@ impl Cluster {
         })
     }
 
-    /// Returns the members that have not responded for at least [`UNREACHABLE_AFTER`], and for how long.
+    /// See [`ClusterHealth::reported_unreachable`](crate::ClusterHealth::reported_unreachable).
     #[must_use]
     pub fn unreachable_nodes(&self) -> BTreeMap<NodeId, Duration> {
-        self.neighbours.silent_for(UNREACHABLE_AFTER)
-    }
-
-    /// Returns the members that are dead or have long been silent, each with its incarnation.
-    pub(in crate::run) fn failed_nodes(
-        &self,
-    ) -> BTreeMap<NodeId, (u64, leveret_queue::set::NodeFailure)> {
-        self.neighbours.failures()
+        self.health().reported_unreachable()
     }
 
     /// Sends a statistics request to all other members, or only to those in `only`.
@@ -91,13 +82,12 @@ impl Cluster {
         let mut other_nodes = self.other_nodes();
         other_nodes.retain(|(node, ..)| only.is_none_or(|only| only.contains(node)));
         let encoded = PeerRequest::Stats(request).encode();
-        let responses = other_nodes.into_iter().map(|(node, name, address)| {
+        let responses = other_nodes.into_iter().map(|(node, name, _)| {
             let encoded = encoded.clone();
             async move {
                 let links = &self.options.links;
                 let response =
-                    tokio::time::timeout(RESPONSE_TIMEOUT, links.control_bulk(&address, encoded))
-                        .await;
+                    tokio::time::timeout(RESPONSE_TIMEOUT, links.control_bulk(node, encoded)).await;
                 let response = match response
                     .ok()
                     .and_then(Result::ok)

@@ -50,7 +50,7 @@ impl Cluster {
         let busy = self.table.outboxes().filter(|(_, pipe)| pipe.is_busy());
         let mut busy: Vec<SetId> = busy.map(|(set, _)| set).collect();
         busy.extend(self.topology_outbox.is_busy().then_some(SetId::TOPOLOGY));
-        let (leaders, unreachable) = (self.leaders(), self.neighbours.unreachable_ids());
+        let (leaders, unreachable) = (self.leaders(), self.health().unreachable());
         let is_unavailable = |set: &SetId| {
             let leader = leaders.get(set).copied().flatten();
             let leaderless = leader.is_none_or(|leader| unreachable.contains(&leader));

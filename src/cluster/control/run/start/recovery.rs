@@ -1,5 +1,5 @@
-//! The last steps of a start: registers this node, waits for this node's sets to catch up, and
-//! makes their queues match the records.
+//! The last steps of a start: registers this node, waits until each of its sets answers it, and makes their queues match the records.
+//! A set whose replica lags answers through a watch.
 //!
 //! A crash between the two steps of a declaration or a deletion leaves a record without a queue, or a queue without a
 //! record. The record decides. A set that has no leader does not keep the node from serving the other sets: it is
@@ -8,10 +8,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use futures_util::future::{join_all, select_all};
 use tokio::time::timeout;
 
 use crate::run::elections;
+use crate::run::membership::startup::StartFacts;
 use crate::run::membership::unannounced;
 use crate::run::queue_repair::{self, queues_of};
 use crate::run::sets::{Cluster, StartError};
@@ -87,7 +89,8 @@ impl Startup {
     async fn recover_available(&self, sets: &[SetId]) -> Result<Vec<SetId>, SetUnavailable> {
         let caught_up = sets.iter().map(|set| async move {
             tokio::select! {
-                reply = self.cluster.round_trip(*set) => reply.is_ok().then_some(*set),
+                // A reply is lost if a watch takes over from a replica that lags.
+                reply = self.cluster.round_trip(*set).or_else(|_| self.cluster.round_trip(*set)) => reply.is_ok().then_some(*set),
                 () = self.leaderless(*set) => None,
             }
         });
@@ -175,11 +178,15 @@ impl Startup {
                 topology.members().node(node).cloned(),
             )
         });
-        if has_left || record.as_ref().is_some_and(NodeRecord::is_nameless) {
-            return Err(StartError::Removed);
+        let is_removed = has_left || record.as_ref().is_some_and(NodeRecord::is_nameless);
+        StartFacts {
+            is_removed,
+            ..StartFacts::of(&options.links, true)
         }
+        .check()?;
         // Sent only when needed: for a node that was removed just now, this command would create a new member.
-        if record.is_none_or(|known| known.address != options.address) {
+        if record.is_none_or(|known| known.address != options.address || known.name != options.name)
+        {
             let add_node = MembersCommand::AddNode {
                 name: options.name.clone(),
                 address: options.address.clone(),

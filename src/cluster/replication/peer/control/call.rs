@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{PeerRequest, PeerResponse};
-use crate::peer::{CONNECTION_REFUSED, PeerLinks};
+use crate::peer::{Addressee, CONNECTION_REFUSED, PeerLinks};
 use leveret_raft::TransportError;
 
 /// The reason that a control request has no usable response.
@@ -29,17 +29,17 @@ impl ControlError {
 }
 
 impl PeerLinks {
-    /// Returns the response of the node at `address`.
+    /// Returns the response to a control request.
     ///
     /// # Errors
     /// Fails if no known response arrives within `limit`.
-    pub async fn ask(
+    pub async fn ask<'a>(
         &self,
-        address: &str,
+        to: impl Into<Addressee<'a>>,
         request: PeerRequest,
         limit: Duration,
     ) -> Result<PeerResponse, ControlError> {
-        let response = tokio::time::timeout(limit, self.control(address, request.encode())).await;
+        let response = tokio::time::timeout(limit, self.control(to, request.encode())).await;
         let response = response.map_err(|_| ControlError::TimedOut)??;
         PeerResponse::decode(&response).map_err(|_| ControlError::UnknownResponse)
     }

@@ -29,7 +29,11 @@ impl PeerLinks {
         }
         *known = incarnation;
         drop(incarnations);
-        self.set_address(node, address);
+        let mut former = self.0.fences.former_addresses.write();
+        if former.get(&node).is_none_or(|former| former != address) {
+            former.remove(&node);
+            self.set_address(node, address);
+        }
         if node == self.0.own.pipe().node {
             let recorded = &self.0.own.standing.recorded;
             recorded.fetch_max(incarnation, Ordering::AcqRel);
@@ -47,12 +51,14 @@ impl PeerLinks {
         self.0.own.presented_incarnation() == self.0.own.pipe().incarnation
     }
 
-    /// Returns a recorded incarnation of this node that has not run in this data directory, if one is known.
+    /// Returns the latest incarnation that this node's data directory has announced, and the latest one that is known to be recorded.
     #[must_use]
-    pub fn missed_incarnation(&self) -> Option<u64> {
+    pub fn incarnations(&self) -> (u64, u64) {
         let own = &self.0.own;
-        let recorded = own.standing.recorded.load(Ordering::Acquire);
-        (recorded > own.presented_incarnation()).then_some(recorded)
+        (
+            own.presented_incarnation(),
+            own.standing.recorded.load(Ordering::Acquire),
+        )
     }
 
     pub(in crate::peer) fn fences(&self) -> &Fences {
@@ -65,24 +71,71 @@ impl PeerLinks {
         self.0.own.standing.is_reached.load(Ordering::Acquire)
     }
 
-    /// Asks `node` to call this node at its recorded address.
+    /// Records whether this node's disk has stalled. No new call for a set passes meanwhile.
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.0
+            .own
+            .standing
+            .is_stalled
+            .store(is_stalled, Ordering::Release);
+    }
+
+    /// Returns the value of [`Self::set_stalled`].
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.0.own.standing.is_stalled.load(Ordering::Acquire)
+    }
+
+    /// Records whether a member has stopped responding at its address.
+    pub fn set_absent(&self, node: NodeId, is_absent: bool) {
+        match is_absent {
+            true => self.0.fences.absent.write().insert(node),
+            false => self.0.fences.absent.write().remove(&node),
+        };
+    }
+
+    /// Asks `node` to call this node, which runs at `own_address`.
     ///
     /// # Errors
     /// Fails if either call fails, or that node runs a release without this method.
-    pub async fn ask_for_call(&self, node: NodeId) -> Result<(), TransportError> {
-        let own_address = self.address(self.0.own.pipe().node).unwrap_or_default();
-        self.send_call_back(&self.node_target(node)?, vec![own_address.into()])
-            .await
+    pub async fn ask_for_call(
+        &self,
+        node: NodeId,
+        own_address: &str,
+    ) -> Result<(), TransportError> {
+        self.send_call_back(
+            &self.node_target(node)?,
+            vec![own_address.to_owned().into()],
+        )
+        .await
     }
 
-    /// Answers [`Self::ask_for_call`]. `its_address` counts only for a node that has joined while this one was down.
+    /// Answers [`Self::ask_for_call`]. `its_address` counts only for a node that is absent, or has joined while this one was down.
     pub(in crate::peer) async fn call_back(
         &self,
         node: NodeId,
         its_address: String,
     ) -> Result<(), TransportError> {
-        self.send_call_back(&self.target_or(node, its_address), Vec::new())
-            .await
+        let recorded = self.target_or(node, &its_address);
+        if recorded.address == its_address || !self.0.fences.absent.read().contains(&node) {
+            return self.send_call_back(&recorded, Vec::new()).await;
+        }
+        let moved = CallTarget {
+            node: Some(node),
+            address: its_address,
+            relay: None,
+        };
+        self.send_call_back(&moved, Vec::new()).await?;
+        tracing::info!(%node, before = recorded.address, now = moved.address, "a node has returned at another address");
+        self.0
+            .fences
+            .former_addresses
+            .write()
+            .entry(node)
+            .or_insert(recorded.address);
+        self.set_address(node, &moved.address);
+        self.set_absent(node, false);
+        Ok(())
     }
 
     async fn send_call_back(

@@ -57,6 +57,10 @@ pub struct ClusterFacts {
     pub sets: Vec<SetFacts>,
     /// The cluster's feature level.
     pub level: ClusterLevel,
+    /// The members that run, but have not finished their start.
+    pub starting: BTreeSet<NodeId>,
+    /// The members whose disk has stalled.
+    pub stalled: BTreeSet<NodeId>,
     /// The nodes that a recovery has declared permanently lost.
     pub excluded: BTreeSet<NodeId>,
 }
@@ -76,6 +80,26 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
     let MemberFacts::Unreachable(duration) = &member.response else {
         return None;
     };
+    let finding = |problem: &str| {
+        Finding::new(
+            Severity::Warning,
+            FindingKind::Node,
+            &member.name,
+            problem.to_owned(),
+        )
+    };
+    if facts.stalled.contains(&member.id) {
+        let action = "Check the volume of its data directory. The node returns by itself when the disk works. Do not stop another node";
+        return Some(
+            finding("its disk has stalled, so it takes part in no broker set").with_action(action),
+        );
+    }
+    if facts.starting.contains(&member.id) {
+        return Some(
+            finding("it is starting")
+                .with_action("Wait for it. If this persists, its log says what it is waiting for"),
+        );
+    }
     let duration = duration.map_or_else(String::new, |duration| {
         format!(" for {}", format_duration(duration))
     });
@@ -94,11 +118,7 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
             member.name
         )
     };
-    let problem = format!("it has been unreachable{duration}");
-    Some(
-        Finding::new(Severity::Warning, FindingKind::Node, &member.name, problem)
-            .with_action(action),
-    )
+    Some(finding(&format!("it has been unreachable{duration}")).with_action(action))
 }
 
 impl ClusterFacts {

@@ -184,6 +184,8 @@ fn cluster(statuses: Vec<MemberFacts>) -> ClusterFacts {
         nodes: nodes.collect(),
         level: ClusterLevel::NEWEST,
         excluded: Default::default(),
+        starting: Default::default(),
+        stalled: Default::default(),
     }
 }
 

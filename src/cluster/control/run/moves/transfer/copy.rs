@@ -13,7 +13,7 @@ use crate::run::rules::{MoveError, STEP_TIMEOUT};
 use leveret_base::NodeId;
 use leveret_queue::batch;
 use leveret_queue::set::tier::ObjectId;
-use leveret_queue::set::{CopyProgress, NodeFailure, Reply, SetMachine, TransferAction};
+use leveret_queue::set::{CopyProgress, Reply, SetMachine, TransferAction};
 use leveret_replication::peer::control::{
     PeerResponse, SourceReport, TransferCall, TransferRequest,
 };
@@ -241,19 +241,11 @@ impl<'a> QueueCopy<'a> {
         Ok(report)
     }
 
-    /// Returns whether an unreachable node may still hold leases. It would hold up the handover, and with it all other clients.
-    fn has_silent_node(&self) -> bool {
-        let (cluster, failed) = (&self.mover.cluster, self.mover.cluster.failed_nodes());
-        cluster.unreachable_nodes().iter().any(|(node, silence)| {
-            *silence < cluster.options().timeouts.leases
-                && !matches!(failed.get(node), Some((_, NodeFailure::Dead)))
-        })
-    }
-
     /// Copies one step while the source serves the queue. After the last one, it begins the handover.
     async fn copy_backlog(&mut self) -> Result<(), MoveError> {
         let (mover, transfer, begin) = (self.mover, self.transfer, Instant::now());
-        if self.has_silent_node() {
+        // Such a node would hold up the handover, and with it all other clients.
+        if mover.cluster.health().has_unreachable_lease_holder() {
             sleep(CHECK_INTERVAL).await;
             return Ok(());
         }
@@ -366,7 +358,7 @@ impl<'a> QueueCopy<'a> {
                 ..
             },
         ) = (self.mover, self.transfer);
-        let (nodes, failed) = (mover.cluster.records().0, mover.cluster.failed_nodes());
+        let (nodes, failed) = (mover.cluster.records().0, mover.cluster.health().failed());
         let request = TransferRequest {
             queue,
             set: from,

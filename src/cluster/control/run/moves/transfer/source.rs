@@ -47,15 +47,10 @@ impl Mover {
             return Some(self.handle_transfer_request(request).await);
         }
         let links = &self.cluster.options().links;
-        let (address, frame) = (
-            links.address(node)?,
-            PeerRequest::Transfer(request).encode(),
-        );
+        let frame = PeerRequest::Transfer(request).encode();
         let response = match request.call {
-            TransferCall::Read(_) => {
-                timeout(STEP_TIMEOUT, links.control_bulk(&address, frame)).await
-            }
-            _ => timeout(STEP_TIMEOUT, links.control(&address, frame)).await,
+            TransferCall::Read(_) => timeout(STEP_TIMEOUT, links.control_bulk(node, frame)).await,
+            _ => timeout(STEP_TIMEOUT, links.control(node, frame)).await,
         };
         PeerResponse::decode(&response.ok()?.ok()?).ok()
     }
@@ -70,7 +65,7 @@ impl Mover {
     ) -> Result<SourceReport, MoveError> {
         let (mut members, unreachable) = (
             self.cluster.members_of(set),
-            self.cluster.neighbours().unreachable_ids(),
+            self.cluster.health().unreachable(),
         );
         members.retain(|node| !unreachable.contains(node));
         members.sort_by_key(|node| *node != self.cluster.node());

@@ -271,15 +271,11 @@ impl Cluster {
         request: &PeerRequest,
         respond: impl Fn() -> F,
     ) -> Vec<(NodeId, Option<PeerResponse>)> {
-        let (links, respond, lost) = (&self.options().links, &respond, &self.excluded_nodes());
+        let (links, respond) = (&self.options().links, &respond);
         let ask = |node| async move {
-            let response = match links.address(node) {
-                _ if node == self.node() => timeout(MEMBER_TIMEOUT, respond()).await.ok(),
-                Some(address) if !lost.contains(&node) => links
-                    .ask(&address, request.clone(), MEMBER_TIMEOUT)
-                    .await
-                    .ok(),
-                _ => None,
+            let response = match node == self.node() {
+                true => timeout(MEMBER_TIMEOUT, respond()).await.ok(),
+                false => links.ask(node, request.clone(), MEMBER_TIMEOUT).await.ok(),
             };
             (node, response)
         };

@@ -48,7 +48,7 @@ impl Cluster {
             _ => self.lease.duration / 2,
         };
         let (links, request) = (&self.options.links, PeerRequest::Lease(request));
-        Some(links.ask(&links.address(node)?, request, limit).await)
+        Some(links.ask(node, request, limit).await)
     }
 
     async fn keep_lease(&self) {
@@ -95,6 +95,8 @@ impl Cluster {
     async fn renew_lease(&self, awaited: u64, closings: u64) -> Option<u64> {
         let (group, lease) = (&self.topology_group, &self.lease);
         group.wait_applied(awaited).await.ok()?;
+        // Each change would wait for the lease of a node that cannot apply it in time.
+        (!self.is_stalled() && !self.lags(group)).then_some(())?;
         let applied = group.applied_index();
         self.await_policies_of_local_set().await;
         let (sent, request) = (

@@ -34,7 +34,7 @@ impl Cluster {
 
     /// Writes no log entry. It does not wait for a broker set that has stopped.
     async fn await_pending_requests(&self) {
-        let (sets, stopped) = (self.records().1, self.stopped_nodes());
+        let (sets, stopped) = (self.records().1, self.health().stopped());
         let running = sets.iter().filter(|set| has_quorum(&set.members, &stopped));
         let pipes: Vec<_> = running
             .filter_map(|set| Some(self.table.get(set.id)?.outbox().watch_pending()))
