@@ -17,8 +17,8 @@ use crate::plan::Scenario;
 use crate::queues::EXPIRING_NAME;
 use crate::world::{Phase, World};
 use crate::{
-    amqp10, backup, consumer, jobs, links, mqtt, operator, publisher, removals, routing, sqs,
-    stream, transactions,
+    amqp10, backup, consumer, jobs, links, mqtt, operator, progress, publisher, removals, routing,
+    sqs, stream, transactions,
 };
 
 /// The pause before a client retries.
@@ -63,6 +63,9 @@ pub async fn run_all(world: World) -> turmoil::Result {
         tokio::spawn(routing::run(world.clone()));
         tokio::spawn(jobs::run(world.clone()));
         tokio::spawn(links::run(world.clone()));
+    }
+    for at in 0..world.plan.max_nodes {
+        tokio::spawn(progress::run(world.clone(), at));
     }
     for (index, queue) in world.plan.queues.iter().enumerate() {
         for _ in 0..CONSUMERS_PER_QUEUE {

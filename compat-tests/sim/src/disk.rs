@@ -32,7 +32,8 @@ impl DiskScheduler {
     /// Returns the latency of one write, which is usually zero.
     fn delay(&self) -> Duration {
         let roll = self.world.random_in(0..100);
-        Duration::from_millis(if roll < 60 { 0 } else { roll % 5 + 1 })
+        let added = self.world.with(|state| state.nodes[self.at].write_delay);
+        added + Duration::from_millis(if roll < 60 { 0 } else { roll % 5 + 1 })
     }
 
     async fn run(self, turns: Arc<HostedWriter>, wake: Arc<Notify>) {

@@ -22,6 +22,8 @@ pub enum Recovery {
     Latency,
     Disk(usize),
     DiskSpace(usize),
+    DiskSpeed(usize),
+    Addresses,
     Bucket,
 }
 
@@ -142,6 +144,10 @@ impl Faults {
             Recovery::Bucket => crate::bucket::set_delay(Duration::ZERO),
             Recovery::Latency => sim.set_max_message_latency(Duration::from_millis(5)),
             Recovery::Disk(at) => self.world.with(|state| state.nodes[at].disk.clear_faults()),
+            Recovery::DiskSpeed(at) => self
+                .world
+                .with(|state| state.nodes[at].write_delay = Duration::ZERO),
+            Recovery::Addresses => crate::net::swap_hosts(None),
             Recovery::DiskSpace(at) => self.world.set_disk_used(at, 0),
         }
     }
@@ -171,7 +177,7 @@ impl Faults {
         let second = (first + 1 + self.world.random_in(0..count - 1)) % count;
         let (at, other) = (present[first as usize], present[second as usize]);
         let duration_ms = self.world.random_in(300..8000);
-        let kind = self.world.random_in(0..24);
+        let kind = self.world.random_in(0..26);
         self.world.note(&format!(
             "fault {kind} n{} n{} {duration_ms} ms",
             at + 1,
@@ -240,7 +246,9 @@ impl Faults {
                     self.hold(sim, at, other, duration_ms);
                 }
             }
-            22.. if self.world.plan.scenario == Scenario::Large => {
+            22 => self.throttle_disk(at, self.world.pick(&[50, 400, 2500]), duration_ms),
+            23 => self.swap_addresses(sim, at, other, duration_ms),
+            24.. if self.world.plan.scenario == Scenario::Large => {
                 let victims = self.majority_of_a_set();
                 self.isolate(sim, &victims, duration_ms, self.world.pick(&[false, true]));
             }
@@ -254,7 +262,21 @@ impl Faults {
         self.schedule(duration_ms, Recovery::Release(at, other));
     }
 
-    fn stall_disk(&self, at: usize, duration_ms: u64) {
+    /// Restarts two nodes. Until `duration_ms` have passed, the name of each leads to the other.
+    pub fn swap_addresses(&mut self, sim: &mut Sim<'_>, at: usize, other: usize, duration_ms: u64) {
+        crate::net::swap_hosts(Some([at, other].map(host)));
+        self.restart(sim, at, 200);
+        self.restart(sim, other, 200);
+        self.schedule(duration_ms, Recovery::Addresses);
+    }
+
+    pub fn throttle_disk(&mut self, at: usize, delay_ms: u64, duration_ms: u64) {
+        self.world
+            .with(|state| state.nodes[at].write_delay = Duration::from_millis(delay_ms));
+        self.schedule(duration_ms, Recovery::DiskSpeed(at));
+    }
+
+    pub fn stall_disk(&self, at: usize, duration_ms: u64) {
         self.world.with(|state| {
             state.nodes[at].stalled_until = state.now + Duration::from_millis(duration_ms);
         });

@@ -2,8 +2,9 @@
 //!
 //! Each node runs the real broker without its listeners, with real Raft groups and real logs, over tonic on turmoil's network and over a
 //! disk in memory. The seed chooses the cluster and its queues ([`plan`]). The [`clients`] of five protocols then work while [`faults`] occur and
-//! an [`operator`] changes the cluster. After all faults have ended, the cluster must recover and deliver every confirmed message. Finally
-//! the backups of the run are restored and checked. A panic in any task fails the run.
+//! an [`operator`] changes the cluster. After all faults have ended, the cluster must recover and deliver every confirmed message. One node
+//! then becomes sick while the others must make [`progress`]. Finally the backups are restored and checked.
+//! A panic in any task fails the run.
 //!
 //! - `SIM_SEED=n` runs one seed. Otherwise `SIM_SEEDS` seeds (20) run, starting at `SIM_FIRST` (1). Each gets its own process, because the
 //!   seed controls the process-wide RNG.
@@ -34,6 +35,7 @@ mod node;
 mod operator;
 mod placement;
 mod plan;
+mod progress;
 mod publisher;
 mod queues;
 mod removals;

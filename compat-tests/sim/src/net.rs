@@ -76,6 +76,21 @@ thread_local! {
     /// The `dead` flag of the incarnation that has last listened on each host.
     static LISTENERS: std::cell::RefCell<std::collections::BTreeMap<String, Arc<AtomicBool>>> =
         const { std::cell::RefCell::new(std::collections::BTreeMap::new()) };
+    /// Two hosts whose names lead to each other.
+    static SWAPPED: std::cell::RefCell<Option<[String; 2]>> = const { std::cell::RefCell::new(None) };
+}
+
+/// Lets the names of two hosts lead to each other, as outdated DNS records do. Open connections stay as they are.
+pub fn swap_hosts(hosts: Option<[String; 2]>) {
+    SWAPPED.set(hosts);
+}
+
+fn resolve(name: &str) -> String {
+    SWAPPED.with_borrow(|swapped| match swapped {
+        Some([one, other]) if one == name => other.clone(),
+        Some([one, other]) if other == name => one.clone(),
+        _ => name.to_owned(),
+    })
 }
 
 fn runtime_id() -> String {
@@ -92,12 +107,12 @@ pub fn dial(address: String) -> DialFuture {
     let dead = LIVES.with_borrow(|flags| flags.get(&runtime_id()).cloned());
     Box::pin(async move {
         let (host, port) = address.split_once(':').ok_or(io::ErrorKind::InvalidInput)?;
-        let port: u16 = port.parse().map_err(io::Error::other)?;
+        let (host, port): (_, u16) = (resolve(host), port.parse().map_err(io::Error::other)?);
         let dead = dead.unwrap_or_default();
         if dead.load(Ordering::Acquire) {
             return std::future::pending().await;
         }
-        let stream = TcpStream::connect((host.to_owned(), port)).await;
+        let stream = TcpStream::connect((host.clone(), port)).await;
         if stream.is_err() {
             // Delay the failure, so that fast retries do not exhaust the simulated host's ports.
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -105,7 +120,7 @@ pub fn dial(address: String) -> DialFuture {
         // The simulated network refuses connections across a cut link too. A real one drops them.
         let is_running = LISTENERS.with_borrow(|flags| {
             flags
-                .get(host)
+                .get(&host)
                 .is_some_and(|dead| !dead.load(Ordering::Acquire))
         });
         let stream = stream.map_err(|error| {

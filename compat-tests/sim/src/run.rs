@@ -1,7 +1,8 @@
-//! Takes one run through its phases: forming, load with faults, draining, and restoring the backups.
+//! Takes one run through its phases: forming, load with faults, draining, a sick node, and restoring the backups.
 
 mod costs;
 mod events;
+mod sickness;
 
 use std::time::Duration;
 
@@ -53,6 +54,7 @@ pub fn run(world: &World) -> Result<(), String> {
         _ => run.load()?,
     }
     run.drain()?;
+    run.check_sick_node()?;
     run.restore()
 }
 

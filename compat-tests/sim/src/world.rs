@@ -21,6 +21,7 @@ use crate::backup::Backup;
 use crate::history::{Attempt, Delivery, FailoverView, History, Message, MessageId, Placement};
 use crate::node::{self, NodeRequest};
 use crate::plan::Plan;
+use crate::progress::Step;
 
 /// One node, whether it runs or not.
 pub struct Node {
@@ -53,6 +54,8 @@ pub struct Node {
     /// Error of its wall clock, ms.
     pub skew: i64,
     pub stalled_until: Duration,
+    /// The time that is added to each write.
+    pub write_delay: Duration,
     pub runtime: Option<tokio::runtime::Id>,
     /// Whether the current incarnation has started serving.
     pub started: bool,
@@ -142,6 +145,7 @@ pub struct Counts {
     pub joins: u64,
     pub faults: u64,
     pub read_faults: u64,
+    pub sick_nodes: u64,
     pub crashes: u64,
     pub exits: u64,
     pub leaders: u64,
@@ -183,6 +187,9 @@ pub struct State {
     /// The AMQP publishers that still wait for confirms: their node and their number.
     pub busy: BTreeSet<(usize, u64)>,
     pub publishers: BTreeMap<u64, SteadyPublisher>,
+    pub checks_progress: bool,
+    /// The time at which each step of a job has last succeeded on each node.
+    pub progress: BTreeMap<(usize, Step), Duration>,
     /// The queues of the hot spot, with their messages per second.
     pub hot: BTreeMap<usize, u64>,
     /// The time and the text of the controller's last decision or change to a broker set.
@@ -232,6 +239,7 @@ impl World {
             cluster: Weak::new(),
             skew: 0,
             stalled_until: Duration::ZERO,
+            write_delay: Duration::ZERO,
             runtime: None,
             started: false,
         };
@@ -253,6 +261,8 @@ impl World {
             counts: Counts::default(),
             busy: BTreeSet::new(),
             publishers: BTreeMap::new(),
+            checks_progress: false,
+            progress: BTreeMap::new(),
             hot: BTreeMap::new(),
             last_decision: Default::default(),
             rng,

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Any eight consecutive seeds cover all kinds of run. Seed 17 adds an upgrade, 32 a disk that fails reads, and 15 a failover.
 const SEEDS: [u64; 14] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 17, 32, 15];
 /// Minimum totals over all seeds. A lower count means that a client or a check has stopped working.
-const MINIMUM_COUNTS: [(&str, u64); 29] = [
+const MINIMUM_COUNTS: [(&str, u64); 30] = [
     ("confirmed", 5_000),
     ("ordered", 2_000),
     ("retries", 500),
@@ -40,6 +40,7 @@ const MINIMUM_COUNTS: [(&str, u64); 29] = [
     ("failovers", 1),
     ("disk_moves", 1),
     ("crashes", 20),
+    ("sick_nodes", 8),
 ];
 /// A seed takes seconds; one that takes this long is stuck.
 const SEED_TIMEOUT: Duration = Duration::from_secs(300);
