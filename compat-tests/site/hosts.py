@@ -32,6 +32,7 @@ def settings(number):
 class Host:
     def __init__(self, directory, number):
         self.name, self.home, self.process = f"host{number}", directory / f"host{number}", None
+        self.address, self.hang_marker = f"{NETWORK}.{number}", self.home / "disk-hangs"
         self.data, self.log, self.configuration = self.home / "data", self.home / "log", self.home / "rabbitmq.conf"
         (self.home / "bin").mkdir(parents=True)
         os.chown(self.home, NOBODY, NOBODY)
@@ -49,7 +50,7 @@ class Host:
         shell(f"""
             ip link add {self.name} type veth peer name eth0 netns {self.holder.pid}
             ip link set {self.name} master site up
-            nsenter -n -t {self.holder.pid} sh -ec 'ip link set lo up; ip address add {NETWORK}.{number}/24 dev eth0; ip link set eth0 up'
+            nsenter -n -t {self.holder.pid} sh -ec 'ip link set lo up; ip address add {self.address}/24 dev eth0; ip link set eth0 up'
         """)
 
     def inside(self, words):
@@ -63,7 +64,18 @@ class Host:
     def start(self):
         with open(self.log, "a") as log:
             options = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            self.process = subprocess.Popen(self.inside(["leveret"]), cwd=self.home, env=self.environment, **options)
+            disk = {"LD_PRELOAD": str(self.home.parent / "hanging_disk.so"), "DISK_HANGS": str(self.hang_marker)}
+            self.process = subprocess.Popen(self.inside(["leveret"]), cwd=self.home, env=self.environment | disk, **options)
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait(DEADLINE)
+
+    def change_address(self, address):
+        self.address = address
+        shell(f"""
+            nsenter -n -t {self.holder.pid} sh -ec 'ip address flush dev eth0; ip address add {address}/24 dev eth0; ip link set eth0 up'
+        """)
 
     def stop(self):
         self.process.terminate()
@@ -92,11 +104,20 @@ class Host:
 def create_hosts(directory):
     """Creates the network. The name `viaN` is an address of the load balancer that prefers host N."""
     numbers = [*STORAGE_NODES, ACCESS_NODE]
-    names = [f"{NETWORK}.{number} host{number}\n{NETWORK}.{100 + number} via{number}\n" for number in numbers]
-    (directory / "hosts").write_text("127.0.0.1 localhost " + os.uname().nodename + "\n" + "".join(names))
+    (directory / "hosts").touch()
+    shell(f"cc -O -shared -fPIC -o {directory}/hanging_disk.so {Path(__file__).parent}/programs/hanging_disk.c")
     addresses = "".join(f"ip address add {NETWORK}.{100 + number}/24 dev site\n" for number in numbers)
     shell(f"mount --bind {directory}/hosts /etc/hosts\nip link set lo up\nip link add site up type bridge\n{addresses}")
-    return [Host(directory, number) for number in numbers]
+    hosts = [Host(directory, number) for number in numbers]
+    publish_names(hosts)
+    return hosts
+
+
+def publish_names(hosts):
+    """Lets each host's name lead to its present address, and clears the caches of hardware addresses."""
+    names = [f"{host.address} {host.name}\n{NETWORK}.{100 + number} via{number}\n" for number, host in enumerate(hosts, 1)]
+    Path("/etc/hosts").write_text("127.0.0.1 localhost " + os.uname().nodename + "\n" + "".join(names))
+    shell("ip neighbour flush all\n" + "".join(f"nsenter -n -t {host.holder.pid} ip neighbour flush all\n" for host in hosts))
 
 
 def start_load_balancer(directory, hosts):

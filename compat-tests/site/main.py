@@ -1,7 +1,7 @@
 """A small production site: three storage nodes and an access node behind HAProxy, ten applications, and an operator's calendar.
 
-The site starts on the latest release. The operator upgrades it and restarts it, and then it runs through cycles of trickle, burst and
-silence, with a backup in each.
+The site starts on the latest release. The operator upgrades it and restarts it, and it suffers some incidents. It then runs through
+cycles of trickle, burst and silence, with a backup in each.
 """
 
 import argparse
@@ -16,6 +16,7 @@ import threading
 import time
 from pathlib import Path
 
+import incidents
 import procedures
 from applications import KINDS, Application, run_client
 from hosts import ACCESS_NODE, copy_binary, create_hosts, start_load_balancer
@@ -23,7 +24,8 @@ from processes import wait_for
 from tools import LATEST_RELEASE
 from verdict import WAIT_MAX, Verdict
 
-BACKLOG = 100_000
+# The second figure is the part of the backlog that a rebooting node misses.
+BACKLOG, MISSED = 100_000, 30_000
 # The broker's periodic tasks for these features run at least once a minute.
 PHASE_SECONDS = 65
 TRICKLE_INTERVAL, BURST_INTERVAL, DOCTOR_INTERVAL = 0.5, 22, 13
@@ -44,7 +46,7 @@ class Site:
     def open(self, release):
         procedures.form_cluster(self.hosts, copy_binary(release, self.directory / "release"))
         start_load_balancer(self.directory, self.hosts)
-        run_client("fill_backlog", BACKLOG, "via2")
+        run_client("fill_backlog", 0, BACKLOG - MISSED, "via2")
 
         def start(number, kind):
             # Every host gets producers and consumers, and no application has both on one.
@@ -107,10 +109,16 @@ class Site:
             announce("upgrade")
             procedures.upgrade(self.hosts, self.binary)
             self.end_disturbance()
-            announce("rolling restart")
-            self.verdict.begin_disturbance()
-            procedures.restart_in_turn(self.hosts, self.binary)
-            self.end_disturbance()
+            for name, event in {
+                "rolling restart": lambda: procedures.restart_in_turn(self.hosts, self.binary),
+                "reboot with a backlog": lambda: incidents.reboot(self.hosts[2], range(BACKLOG - MISSED, BACKLOG)),
+                "hung disk": lambda: incidents.hang_disk(self.hosts[1], self.hosts[0]),
+                "swapped addresses": lambda: incidents.swap_addresses(self.hosts),
+            }.items():
+                announce(name)
+                self.verdict.begin_disturbance()
+                event()
+                self.end_disturbance()
         for cycle in itertools.count():
             if cycle >= CYCLES_MIN and time.monotonic() + 1.5 * PHASE_SECONDS > BEGAN + 60 * minutes:
                 break
@@ -144,6 +152,7 @@ def main():
         site.follow_calendar(release, arguments.minutes)
     except AssertionError as error:
         site.verdict.fail(f"the calendar: {error}")
+        print(site.hosts[0].attempt("leveret ctl list_queues name messages consumers")[1])
     announce("results")
     for application in site.applications:
         site.verdict.check_application(application)

@@ -1,6 +1,6 @@
 """Decides whether the applications and the nodes have behaved.
 
-While the operator stops nodes, a job may fail, wait or run twice, and the nodes may warn. A confirmed job of a reliable application must be
+While nodes stop or fail, a job may fail, wait or run twice, and the nodes may warn. A confirmed job of a reliable application must be
 done all the same. At any other time, nothing of this may happen.
 """
 

@@ -194,15 +194,27 @@ def sqs_consumer(host):
             message.delete()
 
 
-def fill_backlog(count, host):
+def fill_backlog(first, end, host):
     channel = open_channel(host)
     channel.queue_declare("archive", durable=True)
     channel.tx_select()
-    for number in range(int(count)):
+    for number in range(int(first), int(end)):
         publish(channel, "", "archive", number)
         if number % 5000 == 0:
             channel.tx_commit()
     channel.tx_commit()
+    channel.connection.close()
+
+
+def use_temporary_queues(count, host):
+    channel = open_channel(host)
+    channel.confirm_delivery()
+    for number in range(int(count)):
+        queue = channel.queue_declare("", exclusive=True).method.queue
+        channel.queue_bind(queue, "amq.direct", queue)
+        publish(channel, "amq.direct", queue, number)
+        assert number_of(channel.basic_get(queue, auto_ack=True)[2]) == number
+        channel.queue_delete(queue)
     channel.connection.close()
 
 
