@@ -95,7 +95,9 @@ enum ReceiveError {
     Log(#[from] LogError),
     #[error("{NO_ROOM}")]
     NoRoom,
-    #[error("this replica's messages differ from the leader's, so it will fetch all of them")]
+    #[error(
+        "this replica's messages differ from the leader's or cannot be read, so it will fetch all of them"
+    )]
     OtherHistory,
     #[error("page: {0}")]
     Page(#[from] std::io::Error),
@@ -306,7 +308,8 @@ fn stage(
     if decode(&bytes)?.0 != meta {
         return Err(ReceiveError::Meta);
     }
-    if let Some(replica) = replica.filter(|replica| !samples.are_held_by(replica)) {
+    // A read can fail once, for example while the cleaner moves its message.
+    if let Some(replica) = replica.filter(|replica| !(0..2).any(|_| samples.are_held_by(replica))) {
         replica.room.keep_nothing_before(last.1);
         return Err(ReceiveError::OtherHistory);
     }

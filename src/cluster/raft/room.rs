@@ -57,15 +57,11 @@ pub(super) struct FollowerRoom {
     pub stuck_members: Mutex<BTreeSet<NodeId>>,
 }
 
-/// Returns the two numbers of the marker. A missing one is 0.
+/// Returns the two numbers of the marker. Release 0.4.0 wrote only the first, and always deleted live messages.
 fn read_marker(disk: &dyn log::Disk, dir: &std::path::Path) -> Result<[u64; 2], LogError> {
     let note = log::read_note(disk, dir, MARKER_FILE)?.unwrap_or_default();
-    Ok([0, 1].map(|at| {
-        note.as_chunks()
-            .0
-            .get(at)
-            .map_or(0, |word| u64::from_le_bytes(*word))
-    }))
+    let words = note.as_chunks().0;
+    Ok([words.first(), words.last()].map(|word| word.map_or(0, |word| u64::from_le_bytes(*word))))
 }
 
 /// Returns whether a rescued replica, whose log ended with entry `last`, had deleted messages for a snapshot that it never got. It no
@@ -245,6 +241,8 @@ pub(super) struct SnapshotRoom {
     last: u64,
     /// Whether the cleaner deletes live messages too.
     keeps_nothing: bool,
+    /// Whether this transfer has written the marker.
+    has_marker: bool,
     cleaner: Cleaner,
     /// The last purged entry when the cleaner found nothing more to free.
     exhausted_at: Option<Option<u64>>,
@@ -262,6 +260,7 @@ impl SnapshotRoom {
             shared: Arc::clone(shared),
             last,
             keeps_nothing,
+            has_marker: false,
             cleaner: Cleaner::new(Arc::new(host), Duration::MAX),
             exhausted_at: None,
         }
@@ -290,7 +289,7 @@ impl SnapshotRoom {
             recorded[0].max(self.last),
             recorded[1].max(self.last * u64::from(self.keeps_nothing)),
         ];
-        if marker != recorded {
+        if !self.has_marker {
             let (disk, dir) = shared.log.location();
             match log::write_note(
                 &*disk,
@@ -301,6 +300,7 @@ impl SnapshotRoom {
                 Ok(()) => {
                     shared.room.given_up_for.store(marker[0], Ordering::Release);
                     shared.room.keep_nothing_before(marker[1]);
+                    self.has_marker = true;
                 }
                 Err(LogError::DiskFull { .. }) => return,
                 Err(error) => return shared.fail(&error.to_string()),

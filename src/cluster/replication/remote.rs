@@ -269,7 +269,11 @@ impl RemoteSet {
         };
         // A watch that starts afresh would skip results that the local replica will report. A node that is starting can do without them.
         let is_starting = progress.after.is_some() && self.outbox.applied_seq() == 0;
-        if !head.resumed && self.has_replica() && !is_starting {
+        // A replica that gets a snapshot skips them too.
+        let will_report = self
+            .attached_group()
+            .is_some_and(|group| group.log().staged_from().is_none());
+        if !head.resumed && will_report && !is_starting {
             return false;
         }
         // The topology decides the results of the pending commands when it records the owner's restart.

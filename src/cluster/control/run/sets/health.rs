@@ -15,6 +15,7 @@ use leveret_raft::Group;
 use leveret_replication::peer::NodeCondition;
 
 const TEST_WRITE_INTERVAL: Duration = Duration::from_secs(1);
+const HUNG_AFTER: Duration = Duration::from_secs(10);
 const FAST_WRITES_MIN: u32 = 3;
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A replica lags if it is further behind than this, and than this many of the leader's heartbeats.
@@ -184,16 +185,19 @@ impl Cluster {
         }
     }
 
-    /// Returns the age and the duration of the other voters' last test writes, and the number of voters.
-    fn test_writes_of_voters(&self) -> (impl Iterator<Item = (Duration, Duration)>, usize) {
-        let voters = self.topology_group.members().voters;
-        let count = voters.len();
-        (
+    /// Returns whether `is_slow` is true for the last test writes of a group's other voters, and the number of its voters.
+    fn is_slow_in(
+        &self,
+        group: &Group,
+        is_slow: impl Fn(std::vec::IntoIter<(Duration, Duration)>, usize) -> bool,
+    ) -> bool {
+        let voters = group.members().voters;
+        let writes = Vec::from_iter(
             voters
-                .into_keys()
-                .filter_map(|node| self.neighbours.last_write_of(node)),
-            count,
-        )
+                .keys()
+                .filter_map(|node| self.neighbours.last_write_of(*node)),
+        );
+        is_slow(writes.into_iter(), voters.len())
     }
 
     /// Completes when several test writes in a row show that a stalled disk may return.
@@ -203,8 +207,12 @@ impl Cluster {
             self.options.hub.node_suspected.notify_one();
             let began_at = Instant::now();
             self.topology_group.probe_disk().await;
-            let (writes, voters) = self.test_writes_of_voters();
-            fast_writes = if is_disk_still_slow(began_at.elapsed(), writes, voters) {
+            let took = began_at.elapsed();
+            let is_slow = |writes, voters| is_disk_still_slow(took, writes, voters);
+            fast_writes = if self
+                .all_groups()
+                .all(|(_, group)| self.is_slow_in(&group, is_slow))
+            {
                 0
             } else {
                 fast_writes + 1
@@ -224,8 +232,12 @@ impl Cluster {
                 // A node of a large cluster seldom probes most members.
                 self.options.hub.node_suspected.notify_one();
             }
-            let (writes, voters) = self.test_writes_of_voters();
-            if is_disk_stalled(pending_for, writes, voters) {
+            let is_slow = |writes, voters| is_disk_stalled(pending_for, writes, voters);
+            // A set may need a slow disk for its quorum. A hung one is of no use to it.
+            let mut groups = self
+                .all_groups()
+                .filter(|(set, _)| *set == SetId::TOPOLOGY || pending_for < HUNG_AFTER);
+            if groups.all(|(_, group)| self.is_slow_in(&group, is_slow)) {
                 return;
             }
         }

@@ -27,10 +27,11 @@ impl PeerLinks {
         if *known > incarnation {
             return;
         }
-        *known = incarnation;
+        let has_restarted = std::mem::replace(known, incarnation) < incarnation;
         drop(incarnations);
         let mut former = self.0.fences.former_addresses.write();
-        if former.get(&node).is_none_or(|former| former != address) {
+        // A start that is recorded at the former address has abandoned the move.
+        if has_restarted || former.get(&node).is_none_or(|former| former != address) {
             former.remove(&node);
             self.set_address(node, address);
         }
