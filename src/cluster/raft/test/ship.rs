@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
@@ -309,6 +309,21 @@ fn staged(disk: &dyn Disk, dir: &Path) -> Vec<String> {
     names.filter(|name| name.ends_with(".staged")).collect()
 }
 
+/// Asserts that a replica which has caught up keeps no staged files. If the leader has sent it a snapshot that it no longer needed, those
+/// files are deleted with its own next snapshot.
+async fn assert_nothing_stays_staged(group: &Group, options: &GroupOptions) {
+    let deadline = Instant::now() + Duration::from_secs(120);
+    loop {
+        let names = staged(&*options.disk, &options.dir);
+        if names.is_empty() {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{names:?}");
+        group.snapshot_now().await.unwrap();
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
 /// Prepares a leader whose log is purged up to its snapshot. Its live bodies are in block files and in segments.
 async fn prepared(wires: &TestNetwork) -> (Vec<Node>, Bodies, u64) {
     let nodes = start_two(wires).await;
@@ -348,7 +363,7 @@ async fn a_replica_behind_the_purged_log_gets_every_live_body_and_every_page() {
     assert_eq!(wires.snapshots.load(Ordering::Relaxed), 1);
     assert_all_present(&third.group, &third.machine, &bodies);
     assert!(third.machine.lock().pages.len() >= 15);
-    assert_eq!(staged(&OsDisk, &third.options.dir), Vec::<String>::new());
+    assert_nothing_stays_staged(&third.group, &third.options).await;
     assert_ne!(third.group.log().block_files(), []);
     let mut released = 1..*bodies.keys().next().unwrap();
     assert!(released.all(|index| read_body(&third.group, index).is_err()));
@@ -384,7 +399,7 @@ async fn transfer_may_be_interrupted_after_any_frame() {
     assert_eq!(third.machine.lock().restores, 1);
     assert_all_present(&third.group, &third.machine, &bodies);
     assert!(wires.snapshots.load(Ordering::Relaxed) >= 4);
-    assert_eq!(staged(&OsDisk, &third.options.dir), Vec::<String>::new());
+    assert_nothing_stays_staged(&third.group, &third.options).await;
     drop(nodes);
 }
 
@@ -420,7 +435,7 @@ async fn replica_recovers_from_a_disk_failure_at_any_point_of_an_install() {
         let (group, machine) = run(&again).await;
         wires.connect(NodeId(3), &group);
         group.wait_applied(last).await.unwrap();
-        assert_eq!(staged(&left, &again.dir), Vec::<String>::new());
+        assert_nothing_stays_staged(&group, &again).await;
         assert_all_present(&group, &machine, &bodies);
         wires.disconnect(NodeId(3));
         kill(group).await;
