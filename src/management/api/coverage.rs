@@ -1,9 +1,14 @@
-//! Keeps incomplete sums of queue lengths out of responses.
+//! Sums the queue lengths of all broker sets, and keeps incomplete sums out of responses. Those would read as a loss of messages.
 //!
-//! Each broker set's leader counts its messages. If a leader is missing, the sum is too low, and would read as a loss of messages. Each
-//! node therefore reports the share of the broker sets that it leads, now and in each sample, and the shares are summed with the lengths.
+//! Each broker set's leader counts its present messages. Each node also reports the share of the broker sets that it leads, and the shares
+//! are summed with the lengths.
+//!
+//! The history must outlast a node, so every replica samples its set's lengths. A past total takes each set from any node that has it.
 
-use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 
 use super::samples::LENGTHS;
 use super::{Api, history};
@@ -11,133 +16,183 @@ use leveret_base::{Clock, SetId, SystemClock};
 
 /// The key of the share in a node's lengths.
 pub const SHARE: &str = "led_share";
-const SHARE_DETAILS: &str = "led_share_details";
-/// The key under which the nodes that report a share are counted. Those of earlier releases do not.
-pub const REPORTS: &str = "led_share_reports";
+/// The key of a node's [`LengthSample`]s in its response. Releases before 0.5.0 send none.
+pub const SAMPLES: &str = "length_samples";
+/// Release 0.4.0 adds these keys to its lengths: samples of the share, and a count of the nodes that report one.
+const OLD_SAMPLES: &str = "led_share_details";
+const OLD_REPORTS: &str = "led_share_reports";
 
 /// The share of all broker sets.
 const WHOLE: u64 = 1 << 32;
 
+fn broker_sets(api: &Api) -> Vec<SetId> {
+    api.node.cluster.topology().read(|topology| {
+        let sets = topology.members().sets().map(|set| set.id);
+        sets.filter(|set| *set != SetId::TOPOLOGY).collect()
+    })
+}
+
 /// Returns the share of the broker sets that this node leads, rounded up.
 pub fn led_share(api: &Api) -> u64 {
-    let cluster = &api.node.cluster;
-    let sets: Vec<_> = cluster
-        .topology()
-        .read(|topology| topology.members().sets().map(|set| set.id).collect());
-    let sets = sets.into_iter().filter(|set| *set != SetId::TOPOLOGY);
-    let led = sets
-        .clone()
-        .filter_map(|set| cluster.set(set)?.group())
-        .filter(|group| group.is_leader());
-    match sets.count() as u64 {
+    let sets = broker_sets(api);
+    let groups = sets
+        .iter()
+        .filter_map(|set| api.node.cluster.set(*set)?.group());
+    match sets.len() as u64 {
         0 => WHOLE,
-        count => (led.count() as u64 * WHOLE).div_ceil(count),
+        count => (groups.filter(|group| group.is_leader()).count() as u64 * WHOLE).div_ceil(count),
     }
 }
 
-/// Removes this node's share from the samples for which it has no lengths. It records those of a vhost only after the first request.
-pub fn remove_unsampled(row: &mut Map<String, Value>) {
-    let lengths = row.get("messages_details").cloned().unwrap_or_default();
-    let sampled = lengths["samples"].as_array().into_iter().flatten();
-    let times: Vec<&Value> = sampled.map(|one| &one["timestamp"]).collect();
-    let details = row.get_mut(SHARE_DETAILS);
-    if let Some(Value::Array(shares)) = details.and_then(|details| details.get_mut("samples")) {
-        shares.retain(|one| times.contains(&&one["timestamp"]));
-    }
+/// One node's sample of the lengths: the number of broker sets in the cluster, and then four numbers for each of its sets. They are the
+/// set's ID and the [`LENGTHS`].
+pub type LengthSample = Vec<u64>;
+
+/// An element of [`SAMPLES`]. Like every sample that [`history::add`] can meet, it is an object with a timestamp.
+#[derive(Serialize, Deserialize)]
+pub struct SentSample {
+    pub timestamp: u64,
+    pub sets: LengthSample,
 }
 
-/// Removes the shares from the sum of this many nodes' lengths, and the lengths and samples that lack a broker set.
-pub fn remove_incomplete(sum: &mut Map<String, Value>, nodes: usize) {
-    let [share, details, reports] =
-        [SHARE, SHARE_DETAILS, REPORTS].map(|key| sum.remove(key).unwrap_or_default());
-    if reports != nodes {
-        return;
+/// Samples the node's local set, and those of its replicas that are up to date.
+pub fn sample(api: &Api, lengths_of: impl Fn(SetId) -> [u64; 3]) -> LengthSample {
+    let cluster = &api.node.cluster;
+    let has_leader = |set: &SetId| {
+        cluster
+            .set(*set)
+            .and_then(|handle| handle.group()?.leader())
+            .is_some()
+    };
+    let sets = cluster
+        .current_replicas()
+        .filter(has_leader)
+        .chain([cluster.local()]);
+    let columns = sets.flat_map(|set| [set.0.into()].into_iter().chain(lengths_of(set)));
+    [broker_sets(api).len() as u64]
+        .into_iter()
+        .chain(columns)
+        .collect()
+}
+
+/// Returns the totals at each time for which every broker set has a sample, newest first.
+fn totals(samples: impl Iterator<Item = SentSample>) -> Vec<(u64, [u64; 3])> {
+    let mut by_time = BTreeMap::<u64, (u64, BTreeMap<u64, [u64; 3]>)>::new();
+    for sample in samples {
+        let Some((count, sets)) = sample.sets.split_first() else {
+            continue;
+        };
+        let (needed, known) = by_time.entry(sample.timestamp).or_default();
+        *needed = (*needed).max(*count);
+        known.extend(
+            sets.as_chunks()
+                .0
+                .iter()
+                .map(|&[set, all, ready, unsettled]| (set, [all, ready, unsettled])),
+        );
     }
-    let is_partial = |share: &Value| share.as_u64() < Some(WHOLE);
-    let samples = details["samples"].as_array().into_iter().flatten();
-    let partial: Vec<&Value> = samples
-        .filter(|one| is_partial(&one["sample"]))
-        .map(|one| &one["timestamp"])
-        .collect();
-    for name in LENGTHS {
+    let total = |(at, (needed, known)): (u64, (u64, BTreeMap<u64, [u64; 3]>))| {
+        let replicated = known
+            .keys()
+            .filter(|set| u32::try_from(**set).is_ok_and(|set| !SetId(set).is_local()));
+        let sums = [0, 1, 2].map(|column| known.values().map(|lengths| lengths[column]).sum());
+        (replicated.count() as u64 >= needed).then_some((at, sums))
+    };
+    by_time.into_iter().rev().filter_map(total).collect()
+}
+
+/// Corrects the sum of the nodes' lengths, given each node's value of [`SAMPLES`]. It removes the lengths if they lack a broker set, and
+/// replaces the samples with complete ones. Release 0.4.0 sends no such samples, and earlier ones no share either.
+pub fn complete<'a>(sum: &mut Map<String, Value>, samples: impl Iterator<Item = &'a Value>) {
+    let [share, _, old_reports] = [SHARE, OLD_SAMPLES, OLD_REPORTS]
+        .map(|key| sum.remove(key).and_then(|value| value.as_u64()));
+    let samples =
+        Vec::from_iter(samples.map(|of_node| Vec::<SentSample>::deserialize(of_node).ok()));
+    let old_nodes = samples.iter().filter(|of_node| of_node.is_none()).count() as u64;
+    let is_partial = old_reports.unwrap_or(0) == old_nodes && share < Some(WHOLE);
+    let totals = totals(samples.into_iter().flatten().flatten());
+    for (column, name) in LENGTHS.into_iter().enumerate() {
         let key = format!("{name}_details");
-        if is_partial(&share) {
+        let has_window = sum
+            .get(&key)
+            .is_some_and(|details| details.get("samples").is_some());
+        let mut points = Vec::from_iter(totals.iter().map(|(at, lengths)| (*at, lengths[column])));
+        if is_partial {
             sum.remove(name);
             sum.remove(&key);
-        } else if let Some(Value::Array(samples)) =
-            sum.get(&key).and_then(|details| details.get("samples"))
-            && !partial.is_empty()
-        {
-            let point = |one: &Value| one["timestamp"].as_u64().zip(one["sample"].as_u64());
-            let complete = samples
-                .iter()
-                .filter(|one| !partial.contains(&&one["timestamp"]));
-            let mut points: Vec<_> = complete.filter_map(point).collect();
-            if points.is_empty() {
-                // Clients read the newest sample without checking that it exists.
-                points.push((
-                    SystemClock.now().0,
-                    sum.get(name).and_then(Value::as_u64).unwrap_or(0),
-                ));
-            }
-            history::set_samples(&mut sum[&key], &points);
+        } else if points.is_empty() {
+            // Clients read the newest sample without checking that it exists.
+            points.push((
+                SystemClock.now().0,
+                sum.get(name).and_then(Value::as_u64).unwrap_or(0),
+            ));
+        }
+        if has_window && old_nodes == 0 && !points.is_empty() {
+            history::set_samples(
+                sum.entry(key).or_insert_with(|| json!({"rate": 0.0})),
+                &points,
+            );
         }
     }
 }
 
 #[cfg(test)]
 mod test {
-    use serde_json::json;
-
     use super::*;
 
-    fn filtered(share: u64, nodes: usize) -> Value {
-        let samples = |new: u64, old: u64| json!({"samples": [{"timestamp": 2, "sample": new}, {"timestamp": 1, "sample": old}]});
-        let mut sum = json!({
-            "messages": 300, "messages_details": samples(300, 200),
-            SHARE: share, SHARE_DETAILS: samples(WHOLE + 1, WHOLE / 2), REPORTS: 2,
-        });
-        remove_incomplete(sum.as_object_mut().unwrap(), nodes);
+    fn local(node: u64) -> u64 {
+        SetId::local(leveret_base::NodeId(node)).0.into()
+    }
+
+    fn sent(samples: &[(u64, &[u64])]) -> Value {
+        json!(Vec::from_iter(samples.iter().map(|&(timestamp, sets)| {
+            SentSample {
+                timestamp,
+                sets: sets.to_vec(),
+            }
+        })))
+    }
+
+    /// Returns the completed lengths of two nodes. The third has failed, after it led set 2 at time 1.
+    fn completed(share: u64, old_reports: u64, second_node: &Value) -> Value {
+        let first_node = sent(&[
+            (3, &[2, local(1), 1, 1, 0]),
+            (2, &[2, 1, 30, 30, 0]),
+            (1, &[2, 1, 10, 10, 0, local(1), 1, 1, 0]),
+        ]);
+        // The samples of virtual hosts pass through this, also on a node of release 0.4.0.
+        history::add(&mut first_node.clone(), second_node);
+        let mut sum = json!({"messages": 300, "messages_details": {"rate": 2.0, "samples": []}, SHARE: share, OLD_REPORTS: old_reports});
+        complete(
+            sum.as_object_mut().unwrap(),
+            [&first_node, second_node].into_iter(),
+        );
         sum
     }
 
     #[test]
-    fn lengths_and_samples_without_every_broker_set_are_left_out() {
-        let details =
-            json!({"samples": [{"timestamp": 2, "sample": 300}], "avg": 300.0, "avg_rate": 0.0});
+    fn past_totals_count_each_set_once_and_leave_out_the_times_that_lack_one() {
+        let second_node = sent(&[(1, &[2, 1, 10, 10, 0, 2, 200, 200, 0, local(2), 2, 2, 0])]);
+        let samples = json!([{"timestamp": 1, "sample": 213}]);
+        let whole = completed(WHOLE, 0, &second_node);
         assert_eq!(
-            filtered(WHOLE, 2),
-            json!({"messages": 300, "messages_details": details})
+            (&whole["messages"], &whole["messages_details"]["samples"]),
+            (&json!(300), &samples)
         );
-        assert_eq!(filtered(WHOLE / 2, 2), json!({}));
+        let partial = completed(WHOLE / 2, 0, &second_node);
+        assert_eq!(
+            (
+                partial.get("messages"),
+                &partial["messages_details"]["samples"]
+            ),
+            (None, &samples)
+        );
+        assert_eq!(completed(WHOLE / 2, 0, &json!([])), json!({}));
     }
 
     #[test]
-    fn a_sample_is_left_out_if_a_leader_did_not_record_the_vhost_yet() {
-        let samples = |times: &[u64], value: u64| {
-            let samples = times
-                .iter()
-                .map(|at| json!({"timestamp": at, "sample": value}));
-            json!({"samples": Vec::from_iter(samples)})
-        };
-        let mut sum = json!({});
-        for times in [&[2, 1][..], &[2]] {
-            let mut row = json!({
-                "messages": 100, "messages_details": samples(times, 100),
-                SHARE: WHOLE / 2, SHARE_DETAILS: samples(&[2, 1], WHOLE / 2), REPORTS: 1,
-            });
-            remove_unsampled(row.as_object_mut().unwrap());
-            history::add(&mut sum, &row);
-        }
-        remove_incomplete(sum.as_object_mut().unwrap(), 2);
-        assert_eq!(
-            sum["messages_details"]["samples"],
-            samples(&[2], 200)["samples"]
-        );
-    }
-
-    #[test]
-    fn lengths_stay_while_a_node_of_an_earlier_release_responds() {
-        assert_eq!(filtered(WHOLE / 2, 3)["messages"], 300);
+    fn lengths_stay_only_while_a_node_without_a_share_responds() {
+        assert_eq!(completed(WHOLE / 2, 0, &Value::Null)["messages"], 300);
+        assert_eq!(completed(WHOLE / 2, 1, &Value::Null), json!({}));
     }
 }

@@ -90,6 +90,13 @@ impl SampleHistory {
 
     /// Samples of one counter in a window, newest first.
     fn window(&self, column: usize, range: SampleRange) -> Vec<(u64, u64)> {
+        let rows = self.rows(range).into_iter();
+        rows.filter_map(|(at, values)| Some((at, *values.get(column)?)))
+            .collect()
+    }
+
+    /// Returns the times and the values of the samples in a window, newest first.
+    pub fn rows(&self, range: SampleRange) -> Vec<(u64, &[u64])> {
         let covers_range = |tier: &Tier| tier.step_s * tier.capacity as u64 >= range.age;
         let at = self.tiers.iter().position(covers_range);
         let at = at.unwrap_or(self.tiers.len().saturating_sub(1));
@@ -103,9 +110,7 @@ impl SampleHistory {
         let samples = ring.iter().rev();
         let samples = samples.take_while(|sample| sample.at >= oldest);
         let samples = samples.filter(|sample| sample.at.is_multiple_of(step));
-        samples
-            .filter_map(|sample| Some((sample.at, *sample.values.get(column)?)))
-            .collect()
+        samples.map(|sample| (sample.at, &*sample.values)).collect()
     }
 }
 

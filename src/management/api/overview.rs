@@ -10,7 +10,7 @@ use super::auth::ApiUser;
 use super::error::ApiError;
 use super::history::{self, SampleRanges};
 use super::node_query::NodeQuery;
-use super::{Api, ApiResponse, Context, HandlerResult, Listener, peers};
+use super::{Api, ApiResponse, Context, HandlerResult, Listener, coverage, peers};
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_base::ClusterLevel;
 use leveret_topology::{ParameterTable, SettingsCommand, Topology, TopologyCommand, hash_password};
@@ -392,6 +392,7 @@ pub fn local_overview(api: &Api, ranges: SampleRanges) -> Value {
         },
         "listeners": listeners.map(|one| listener_row(api, &one)).collect::<Vec<_>>(),
         "contexts": contexts(api),
+        coverage::SAMPLES: api.samples.length_samples(None, ranges),
     })
 }
 
@@ -419,7 +420,12 @@ pub async fn overview(context: &Context) -> HandlerResult {
         contexts.extend(overview["contexts"].as_array().cloned().unwrap_or_default());
     }
     if let Value::Object(lengths) = &mut sums["queue_totals"] {
-        super::coverage::remove_incomplete(lengths, responses.len());
+        coverage::complete(
+            lengths,
+            responses
+                .iter()
+                .map(|(.., overview)| &overview[coverage::SAMPLES]),
+        );
     }
     let mut totals = json!({
         "connections": sums["objects"]["connections"],

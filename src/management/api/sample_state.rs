@@ -18,7 +18,7 @@ const WATCH_TICKS: u32 = 17_280;
 
 /// An object whose history was requested.
 #[derive(Debug)]
-pub struct Watched {
+pub struct WatchedHistory {
     pub history: SampleHistory,
     /// Ticks until the history is dropped.
     ticks_left: u32,
@@ -29,11 +29,13 @@ pub struct Watched {
 pub struct SampleState {
     pub tick: u64,
     pub trackers: HashMap<SampledObject, RateTracker>,
-    pub watched: HashMap<SampledObject, Watched>,
+    pub watched: HashMap<SampledObject, WatchedHistory>,
     /// The last tick in which all watched objects had been requested, so that none could be evicted.
     full_at_tick: u64,
     journal: QueueJournal,
     pub node: Option<SampleHistory>,
+    /// The history of [`super::coverage::LengthSample`]s for all virtual hosts together.
+    pub lengths: Option<SampleHistory>,
     pub last: Option<Instant>,
     /// Each broker set's dead-letter counters at the last tick.
     pub dead_letters: HashMap<SetId, [u64; 4]>,
@@ -112,7 +114,7 @@ pub fn watch(state: &mut SampleState, object: &SampledObject) {
         };
         state.watched.remove(&stalest);
     }
-    let watched = Watched {
+    let watched = WatchedHistory {
         history: state.past(object),
         ticks_left: WATCH_TICKS,
     };

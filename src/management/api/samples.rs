@@ -41,6 +41,8 @@ pub enum SampledObject {
     Channel(SessionId, u16),
     /// A vhost.
     Vhost(Arc<str>),
+    /// A vhost's [`coverage::LengthSample`]s, which have no rates.
+    VhostLengths(Arc<str>),
 }
 
 /// Message counters by RabbitMQ's names, in the order of [`messages`].
@@ -167,6 +169,9 @@ pub fn bytes(client: &Client) -> [u64; 2] {
     ]
 }
 
+/// The [`LENGTHS`] of this node's replicas, by virtual host and by broker set.
+type VhostLengths = HashMap<Arc<str>, HashMap<SetId, [u64; 3]>>;
+
 /// The rates and sample histories of this node.
 #[derive(Debug, Default)]
 pub struct Samples(Mutex<SampleState>);
@@ -192,7 +197,10 @@ impl Samples {
         let now = Instant::now();
         let at = SystemClock.now().0;
         let at = at - at % (SAMPLE_INTERVAL_S * 1000);
-        let node = node_values(api);
+        let (node, set_lengths) = (
+            node_values(api),
+            coverage::sample(api, |set| set_lengths(api, set)),
+        );
         let mut state = self.0.lock();
         state.tick += 1;
         let seconds = match state.last.replace(now) {
@@ -204,6 +212,10 @@ impl Samples {
             .get_or_insert_with(|| SampleHistory::new(GLOBAL))
             .push(at, &node);
         state.record(SampledObject::Node, &node, (at, seconds));
+        state
+            .lengths
+            .get_or_insert_with(|| SampleHistory::new(GLOBAL))
+            .push(at, &set_lengths);
         count_dead_letters(api, &mut state.dead_letters);
         for client in api.node.clients.all() {
             let connection = SampledObject::Connection(client.session);
@@ -226,12 +238,24 @@ impl Samples {
         }
         drop(state);
         let lengths = self.sample_queues(api, (at, seconds), now);
+        self.sample_watched_vhosts(api, &lengths, at);
+        let led = Vec::from_iter(
+            api.node
+                .cluster
+                .sets()
+                .filter(|(_, handle)| leads(handle))
+                .map(|(set, _)| set),
+        );
         let mut state = self.0.lock();
         for (name, meter) in api.node.meters.vhosts() {
             let mut values = [0; 17];
             values[..14].copy_from_slice(&vhost_values(&meter));
-            let vhost_lengths = lengths.get(&name).copied().unwrap_or_default();
-            values[14..].copy_from_slice(&vhost_lengths);
+            for in_set in led.iter().filter_map(|set| lengths.get(&name)?.get(set)) {
+                values[14..]
+                    .iter_mut()
+                    .zip(in_set)
+                    .for_each(|(sum, one)| *sum += one);
+            }
             state.record(SampledObject::Vhost(name), &values, (at, seconds));
         }
         state.finish_tick(at);
@@ -245,15 +269,28 @@ impl Samples {
         });
     }
 
-    /// Samples every queue with a local partition, summing the partitions of each queue. Returns the lengths, by virtual host, of the
-    /// queues that this node leads.
-    fn sample_queues(
-        &self,
-        api: &Api,
-        time: (u64, f64),
-        now: Instant,
-    ) -> HashMap<Arc<str>, [u64; 3]> {
-        let mut lengths: HashMap<Arc<str>, [u64; 3]> = HashMap::default();
+    fn sample_watched_vhosts(&self, api: &Api, lengths: &VhostLengths, at: u64) {
+        let watched = Vec::from_iter(self.0.lock().watched.keys().cloned());
+        for object in watched {
+            let SampledObject::VhostLengths(name) = &object else {
+                continue;
+            };
+            let sample = coverage::sample(api, |set| {
+                lengths
+                    .get(name)
+                    .and_then(|sets| sets.get(&set))
+                    .copied()
+                    .unwrap_or_default()
+            });
+            if let Some(watched) = self.0.lock().watched.get_mut(&object) {
+                watched.history.push(at, &sample);
+            }
+        }
+    }
+
+    /// Samples every queue with a local partition, summing the partitions of each queue. Returns the lengths.
+    fn sample_queues(&self, api: &Api, time: (u64, f64), now: Instant) -> VhostLengths {
+        let mut lengths = VhostLengths::default();
         let mut partition_sums: HashMap<QueueId, [u64; 11]> = HashMap::default();
         let mut scan = api.doctor.trends.begin_scan(now);
         for (set, handle) in api.node.cluster.sets() {
@@ -262,12 +299,10 @@ impl Samples {
             for batch in handle.queue_stats() {
                 scan.queues((set, handle), &batch, is_leader);
                 let partitioned: Vec<bool> = api.node.cluster.topology().read(|topology| {
-                    for (queue, stats, _) in batch.iter().filter(|_| is_leader) {
+                    for (queue, stats, _) in &batch {
                         if let Some(record) = topology.queue_by_id(*queue) {
-                            add_lengths(
-                                lengths.entry(Arc::clone(&record.vhost)).or_default(),
-                                stats,
-                            );
+                            let sets = lengths.entry(Arc::clone(&record.vhost)).or_default();
+                            add_lengths(sets.entry(set).or_default(), stats);
                         }
                     }
                     let batch = batch.iter();
@@ -389,21 +424,30 @@ impl Samples {
             &values,
             ranges.lengths,
         );
-        table.extend(self.led_share(api, ranges));
+        table.insert(coverage::SHARE.to_owned(), json!(coverage::led_share(api)));
         table
     }
 
-    /// The fields that [`coverage`] needs beside this node's lengths.
-    pub fn led_share(&self, api: &Api, ranges: SampleRanges) -> Map<String, Value> {
-        let share = [coverage::led_share(api)];
-        let mut table = self.table(
-            &SampledObject::Node,
-            (&[coverage::SHARE], 32),
-            &share,
-            ranges.lengths,
-        );
-        table.insert(coverage::REPORTS.to_owned(), json!(1));
-        table
+    /// Returns the value of [`coverage::SAMPLES`] for one virtual host, or for all.
+    pub fn length_samples(&self, vhost: Option<&Arc<str>>, ranges: SampleRanges) -> Value {
+        let Some(range) = ranges.lengths else {
+            return json!([]);
+        };
+        let mut state = self.0.lock();
+        let history = match vhost.map(|name| SampledObject::VhostLengths(Arc::clone(name))) {
+            Some(object) => {
+                watch(&mut state, &object);
+                state.watched.get(&object).map(|watched| &watched.history)
+            }
+            None => state.lengths.as_ref(),
+        };
+        let rows = history.into_iter().flat_map(|history| history.rows(range));
+        json!(Vec::from_iter(rows.map(|(timestamp, sets)| {
+            coverage::SentSample {
+                timestamp,
+                sets: sets.to_vec(),
+            }
+        })))
     }
 
     /// This node's use of host resources.
@@ -485,18 +529,24 @@ pub fn lengths_by_vhost(api: &Api, vhost: Option<&str>) -> HashMap<Arc<str>, [u6
 
 /// Returns the message counts of the broker sets that this node leads and of its local set, so that exactly one node counts each message.
 pub fn led_lengths(api: &Api) -> [u64; 3] {
-    let (mut ready, mut unsettled) = (0, 0);
-    for (_, handle) in api.node.cluster.sets() {
-        if !leads(handle) {
-            continue;
-        }
-        handle.with(|replica| {
-            let totals = replica.machine().totals();
-            ready += totals.ready;
-            unsettled += totals.unsettled;
-        });
-    }
-    [ready + unsettled, ready, unsettled]
+    let led = api.node.cluster.sets().filter(|(_, handle)| leads(handle));
+    led.map(|(set, _)| set_lengths(api, set))
+        .fold([0; 3], |sum, one| [0, 1, 2].map(|at| sum[at] + one[at]))
+}
+
+fn set_lengths(api: &Api, set: SetId) -> [u64; 3] {
+    let totals = api
+        .node
+        .cluster
+        .set(set)
+        .and_then(|handle| handle.with(|replica| replica.machine().totals()));
+    totals.map_or([0; 3], |totals| {
+        [
+            totals.ready + totals.unsettled,
+            totals.ready,
+            totals.unsettled,
+        ]
+    })
 }
 
 fn gauges(api: &Api) -> [u64; 8] {
@@ -513,17 +563,15 @@ fn gauges(api: &Api) -> [u64; 8] {
     ]
 }
 
-/// Returns the node's columns: messages from index 0, exchange totals from 12, churn from 14, lengths from 21 and gauges from 24. The last
-/// is the share of the broker sets that it leads.
-fn node_values(api: &Api) -> [u64; 33] {
+/// Returns the node's columns: messages from index 0, exchange totals from 12, churn from 14, lengths from 21 and gauges from 24.
+fn node_values(api: &Api) -> [u64; 32] {
     let stats = &api.node.stats;
-    let mut values = [0; 33];
+    let mut values = [0; 32];
     values[..12].copy_from_slice(&node_messages(stats));
     values[12] = stats.received.get();
     values[13] = stats.routed.get();
     values[14..21].copy_from_slice(&churn(stats));
     values[21..24].copy_from_slice(&led_lengths(api));
     values[24..32].copy_from_slice(&gauges(api));
-    values[32] = coverage::led_share(api);
     values
 }

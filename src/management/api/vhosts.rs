@@ -117,6 +117,9 @@ fn default_type(settings: &VhostSettings) -> &str {
     }
 }
 
+/// The row of a node's statistics that has each virtual host's [`coverage::SAMPLES`]. No virtual host has this name.
+const SAMPLES_ROW: &str = "";
+
 /// Returns the statistics of virtual hosts by name, summed over all nodes.
 async fn cluster_stats(context: &Context, vhost: Option<&str>) -> Value {
     let mut sum = json!({});
@@ -131,9 +134,20 @@ async fn cluster_stats(context: &Context, vhost: Option<&str>) -> Value {
     for (_, _, response) in &responses {
         history::add(&mut sum, response);
     }
-    let rows = sum.as_object_mut().into_iter().flat_map(Map::values_mut);
-    for row in rows.filter_map(Value::as_object_mut) {
-        coverage::remove_incomplete(row, responses.len());
+    for (name, row) in sum
+        .as_object_mut()
+        .into_iter()
+        .flatten()
+        .filter(|(name, _)| *name != SAMPLES_ROW)
+    {
+        if let Some(row) = row.as_object_mut() {
+            coverage::complete(
+                row,
+                responses
+                    .iter()
+                    .map(|(.., response)| &response[SAMPLES_ROW][name]),
+            );
+        }
     }
     sum
 }
@@ -146,7 +160,7 @@ pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Valu
         names.map(Arc::from).collect()
     });
     let lengths = samples::lengths_by_vhost(api, vhost);
-    let (mut rows, share) = (Map::new(), api.samples.led_share(api, ranges));
+    let (mut rows, mut length_samples, share) = (Map::new(), Map::new(), coverage::led_share(api));
     for name in names {
         let values = samples::vhost_values(&api.node.meters.vhost(&name));
         let local_stats = lengths.get(&name).copied().unwrap_or_default();
@@ -156,11 +170,12 @@ pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Valu
         let stats = store.table(&object, (&MESSAGES, 0), messages, ranges.msg_rates);
         let mut row = store.table(&object, (&BYTES, 12), bytes, ranges.data_rates);
         row.extend(store.table(&object, (&LENGTHS, 14), &local_stats, ranges.lengths));
-        row.extend(share.clone());
-        coverage::remove_unsampled(&mut row);
+        row.insert(coverage::SHARE.to_owned(), json!(share));
+        length_samples.insert(name.to_string(), store.length_samples(Some(&name), ranges));
         row.insert("message_stats".to_owned(), Value::Object(stats));
         rows.insert(name.to_string(), Value::Object(row));
     }
+    rows.insert(SAMPLES_ROW.to_owned(), Value::Object(length_samples));
     Value::Object(rows)
 }
 
