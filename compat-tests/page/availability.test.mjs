@@ -113,6 +113,7 @@ test('when one of three nodes is killed, the UI shows it as unreachable and the 
   await page.getByTestId('outage').getByText(`cluster forget ${dead.name}`).waitFor();
   await page.getByTestId('finding').filter({ hasText: 'it has been unreachable' }).waitFor({ state: 'detached' });
   await page.evaluate((to) => (location.hash = to), `#/${path`queues/${'/'}/${name}`}`);
+  await page.getByTestId('outage-banner').getByText('1 node is unreachable').waitFor();
   await page.locator('[data-testid=section-queue-publish] > summary').click();
   await page.getByTestId('field-payload').fill('two are enough');
   await page.getByTestId('submit-publish').click();
@@ -120,6 +121,7 @@ test('when one of three nodes is killed, the UI shows it as unreachable and the 
   dead.start();
   await page.evaluate(() => (location.hash = '#/nodes'));
   await row.getByText('up', { exact: true }).waitFor();
+  await page.getByTestId('outage-banner').waitFor({ state: 'hidden' });
   await node.waitForNodes(3);
 });
 
@@ -169,6 +171,7 @@ test('without quorum the outage is one entry, and the other pages show what is m
   assert.equal(await page.getByText('No events').count(), 0);
   for (const list of ['connections', 'channels', 'consumers']) {
     await open(page, `#/${list}`);
+    await page.getByTestId('outage-banner').getByText('Outage.').waitFor();
     for (const other of others) await page.getByTestId('partial').getByText(other.name).waitFor();
   }
   await open(page, '#/sets');

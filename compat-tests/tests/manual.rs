@@ -149,3 +149,22 @@ mod rust_sample {
         assert_eq!(received.expect("in time").expect("no error"), "hello");
     }
 }
+
+#[test]
+fn every_alert_links_to_its_entry() {
+    let rules =
+        std::fs::read_to_string(workspace_dir().join("docker/alerts.yml")).expect("the rules");
+    let anchors = Page::read(&workspace_dir().join("docs/operations/alerts.md")).anchors();
+    let alerts = Vec::from_iter(rules.split("- alert: ").skip(1));
+    assert!(alerts.len() > 10);
+    for rule in alerts {
+        let anchor = rule.lines().next().expect("a name").to_lowercase();
+        assert!(
+            rule.contains(&format!(
+                "runbook_url: docs/operations/alerts.md#{anchor}\n"
+            )),
+            "{rule}"
+        );
+        assert!(anchors.contains(&anchor), "{anchor}");
+    }
+}

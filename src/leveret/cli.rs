@@ -422,6 +422,11 @@ fn file_errors(config: &Config, warnings: &mut String) -> Vec<String> {
     let mut all: Vec<String> = failures
         .map(|(prefix, error)| format!("{prefix}: {error}"))
         .collect();
+    all.extend(
+        leveret::node::peer_security(config)
+            .err()
+            .map(|error| error.to_string()),
+    );
     if let Some(Err(error)) = config.otlp.as_ref().map(|to| to.check_files()) {
         all.push(format!("leveret.otlp.ssl: {error}"));
     }

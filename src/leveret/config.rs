@@ -260,6 +260,26 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns the clustering options with the default listener, if the node has one.
+    #[must_use]
+    pub fn cluster_with_default_listener(&self) -> cluster::ClusterConfig {
+        let mut cluster = self.cluster.clone();
+        if let Some(default) = self
+            .auth
+            .peers
+            .default_listener
+            .clone()
+            .filter(|_| cluster.listener.is_none())
+        {
+            (cluster.listener, cluster.address, cluster.secret) = (
+                Some(default.listener),
+                Some(default.address),
+                default.secret,
+            );
+        }
+        cluster
+    }
+
     /// Returns the key prefix and TLS options of each enabled TLS listener.
     pub fn served(&self) -> impl Iterator<Item = (&'static str, &TlsOptions)> {
         let all = [

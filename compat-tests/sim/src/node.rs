@@ -458,6 +458,7 @@ async fn enter_cluster(
         tier: crate::bucket::options(),
         balance: world.plan.balance,
         upgrades: UpgradeOptions {
+            holds_level: false,
             supported: knows,
             delay: Duration::from_secs(3),
         },

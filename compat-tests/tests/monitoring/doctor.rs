@@ -378,6 +378,8 @@ async fn every_metric_used_by_alerts_and_dashboards_is_exported() {
     let read = |name: &str| std::fs::read_to_string(docker.join(name)).expect(name);
     let mut expected = metric_names(&read("alerts.yml"));
     assert!(expected.len() >= 10, "{expected:?}");
+    // Only a node that is starting has this one.
+    expected.remove("leveret_node_starting");
     for panels in ["overview", "sets", "alerts"] {
         expected.extend(metric_names(&read(&format!(
             "grafana/dashboards/{panels}.json"

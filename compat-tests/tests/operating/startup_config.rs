@@ -37,7 +37,7 @@ fn management_port(broker: &Broker) -> u16 {
 }
 
 #[test]
-fn every_listener_serves_tls_and_reloads_certificates_on_sighup() {
+fn every_listener_serves_tls_and_follows_renewed_certificates() {
     if skip_on_external_broker("configuring TLS") {
         return;
     }
@@ -78,7 +78,6 @@ fn every_listener_serves_tls_and_reloads_certificates_on_sighup() {
     let mut open_connection = connect_tls(amqp, &old).unwrap();
 
     certificates.replace();
-    broker.signal("HUP");
     let new = certificates.path("ca.pem");
     for port in [amqp, api, metrics] {
         eventually(TIMEOUT, || connect_tls(port, &new).ok().map(drop));
@@ -95,6 +94,14 @@ fn every_listener_serves_tls_and_reloads_certificates_on_sighup() {
 
     // A truncated certificate file is ignored.
     std::fs::write(certificates.path("server.pem"), "-----BEGIN CERT").unwrap();
+    eventually(TIMEOUT, || {
+        let (_, report) = get(
+            connect_tls(api, &new).unwrap(),
+            "/api/leveret/doctor",
+            Some("guest:guest"),
+        );
+        (report.contains("a TLS file is unusable") && report.contains("server.pem")).then_some(())
+    });
     broker.signal("HUP");
     eventually(TIMEOUT, || {
         broker

@@ -20,6 +20,6 @@ pub use ldap::{LdapQuery, LdapText};
 pub use oauth::{BrowserLogin, BrowserLoginError};
 pub use settings::{
     AuthSettings, AuthTls, BackendKind, BackendPair, BrowserLoginSettings, CacheSettings,
-    HttpAuthSettings, LdapBind, LdapSettings, OAuthSettings, ProviderSettings,
-    ResourceServerSettings, SecretText,
+    DefaultPeerListener, HttpAuthSettings, LdapBind, LdapSettings, OAuthSettings, PeerAdmission,
+    ProviderSettings, ResourceServerSettings, SecretText,
 };

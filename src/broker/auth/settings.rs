@@ -1,10 +1,9 @@
 //! The settings of the backends. The comments name the configuration keys.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use leveret_net::tls::{self, ClientConfig, TlsClientOptions, TlsError};
+use leveret_net::tls::{InterNodeTlsMode, TlsClient, TlsClientOptions, TlsError};
 
 use crate::ldap::LdapQuery;
 
@@ -95,6 +94,8 @@ pub struct AuthSettings {
     pub ldap: LdapSettings,
     /// `auth_oauth2` and `management.oauth_*`
     pub oauth: OAuthSettings,
+    /// The keys of `leveret.cluster` that decide which other nodes this one admits.
+    pub peers: PeerAdmission,
 }
 
 impl Default for AuthSettings {
@@ -107,6 +108,7 @@ impl Default for AuthSettings {
             http: HttpAuthSettings::default(),
             ldap: LdapSettings::default(),
             oauth: OAuthSettings::default(),
+            peers: PeerAdmission::default(),
         }
     }
 }
@@ -142,6 +144,32 @@ impl AuthSettings {
     }
 }
 
+/// The settings that decide which other nodes a node admits, apart from the secret and the certificates.
+///
+/// They are not part of `ClusterConfig`, because programs construct that struct and a new field would break them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerAdmission {
+    /// `accepted_secret`, or empty.
+    pub accepted_secret: String,
+    /// `tls.mode`
+    pub tls_mode: InterNodeTlsMode,
+    /// `feature_level = hold`, which keeps the cluster open to nodes of the previous release.
+    pub holds_feature_level: bool,
+    /// The listener of a node that has a secret, but neither configured peers nor a configured listener.
+    pub default_listener: Option<DefaultPeerListener>,
+}
+
+/// The inter-node listener that lets another node join with `join_cluster`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DefaultPeerListener {
+    /// The address to bind.
+    pub listener: std::net::SocketAddr,
+    /// The `host:port` that the node advertises.
+    pub address: String,
+    /// The shared secret, which may come from the cookie file.
+    pub secret: String,
+}
+
 /// The settings of the cache backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CacheSettings {
@@ -173,12 +201,12 @@ pub struct AuthTls {
 }
 
 impl AuthTls {
-    pub(crate) fn client_config(&self) -> Result<Arc<ClientConfig>, TlsError> {
+    pub(crate) fn client_config(&self) -> Result<TlsClient, TlsError> {
         let options = TlsClientOptions {
             verify: !self.accepts_any_server,
             ..self.files.clone()
         };
-        tls::build_client(&options).map(Arc::new)
+        options.open()
     }
 }
 

@@ -1,13 +1,15 @@
 //! The address of an OpenTelemetry collector, and the headers and certificates with which the broker connects to it.
 
 use std::io;
+use std::sync::Arc;
 
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Uri};
 use tokio::net::TcpStream;
+use tokio::sync::OnceCell;
 use tokio_util::either::Either;
 
-use leveret_net::tls::{self, ClientStream, TlsClientOptions, TlsError};
+use leveret_net::tls::{self, ClientStream, TlsClient, TlsClientOptions, TlsError};
 
 /// The standard port of OTLP over HTTP.
 const OTLP_PORT: u16 = 4318;
@@ -170,10 +172,11 @@ impl CollectorEndpoint {
     }
 }
 
-/// Opens a connection to a collector.
+/// Opens a connection to a collector. `tls` keeps the content of the `files` for the next one.
 pub(super) async fn connect(
     to: Uri,
     files: TlsClientOptions,
+    tls: Arc<OnceCell<TlsClient>>,
 ) -> io::Result<Either<TcpStream, ClientStream<TcpStream>>> {
     let address = to.authority().map_or("", |authority| authority.as_str());
     let stream = TcpStream::connect(address).await?;
@@ -182,7 +185,11 @@ pub(super) async fn connect(
         return Ok(Either::Left(stream));
     }
     let host = to.host().unwrap_or_default();
-    Ok(Either::Right(files.connect(host, stream).await?))
+    let tls = tls.get_or_try_init(|| files.open_shared()).await?;
+    Ok(Either::Right(
+        tls.connect(files.server_name.as_deref().unwrap_or(host), stream)
+            .await?,
+    ))
 }
 
 #[cfg(test)]

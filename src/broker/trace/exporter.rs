@@ -171,9 +171,9 @@ fn retry_after(response: &Response<Bytes>, now: Timestamp) -> Option<Duration> {
 pub async fn export(spans: Arc<SpanExporter>, supervisor: Supervisor) {
     // The connections have their own supervisor, because the last batch is posted after the node has begun to stop.
     let connections = Supervisor::default();
-    let files = spans.endpoint.tls.clone();
+    let (files, tls) = (spans.endpoint.tls.clone(), Arc::default());
     let client = HttpClient::new(&connections, POST_TIMEOUT, move |to| {
-        connect(to, files.clone())
+        connect(to, files.clone(), Arc::clone(&tls))
     });
     ExportTask::new(spans, client, supervisor).run().await;
     connections.stop(POST_TIMEOUT).await;

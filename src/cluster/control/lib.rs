@@ -27,7 +27,7 @@ pub use run::load::LoadMonitor;
 pub use run::membership::formation::{
     Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,
 };
-pub use run::membership::noted_peers::note_peers;
+pub use run::membership::noted_peers::{has_noted_peers, note_peers};
 pub use run::membership::other_clusters::{find_member, warn_of_separate_clusters};
 pub use run::membership::rejoin::{
     JoinRequest, MembershipError, fetch_formation, leave, request_join,

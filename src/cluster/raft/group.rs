@@ -286,6 +286,16 @@ impl Group {
         }
     }
 
+    /// Returns the number of entries that a leader has reported as committed, and that this replica has still to apply.
+    #[must_use]
+    pub fn entries_left(&self) -> u64 {
+        let shared = &self.inner.shared;
+        shared
+            .commit_lag
+            .lock()
+            .entries_left(shared.applied_index().map_or(0, |index| index + 1))
+    }
+
     /// Returns whether this replica leads, or has applied what was committed when it first heard from a leader.
     #[must_use]
     pub fn has_caught_up_once(&self) -> bool {

@@ -60,6 +60,11 @@ impl CommitLag {
             .is_some_and(|end| applied_end >= end.min(self.known_end))
     }
 
+    /// Returns the number of committed entries that the follower has still to apply.
+    pub fn entries_left(&self, applied_end: u64) -> u64 {
+        self.known_end.saturating_sub(applied_end)
+    }
+
     /// Returns the time since the follower was last up to date.
     pub fn lag(&self, applied_end: u64, now: Instant) -> Duration {
         match applied_end >= self.known_end {

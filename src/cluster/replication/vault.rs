@@ -51,6 +51,11 @@ impl Vault {
         self.keys.extend(derive_key(previous));
     }
 
+    /// Encrypts with this secret from now on.
+    pub fn encrypt_with(&mut self, secret: &str) {
+        self.keys.splice(..0, derive_key(secret));
+    }
+
     /// Encrypts the secret of the access key `id` with a random nonce. Returns `None` if encryption fails.
     pub fn seal(&self, id: &str, secret: &str) -> Option<Vec<u8>> {
         let nonce: [u8; NONCE_LEN] = rand::random();

@@ -211,17 +211,13 @@ impl HttpClient {
 
     /// Creates a client that connects to any address, and uses `tls` for `https` URLs.
     #[must_use]
-    pub fn with_tls(
-        supervisor: &Supervisor,
-        timeout: Duration,
-        tls: Arc<tls::ClientConfig>,
-    ) -> Self {
+    pub fn with_tls(supervisor: &Supervisor, timeout: Duration, tls: tls::TlsClient) -> Self {
         Self::new(supervisor, timeout, move |url: Uri| {
-            let tls = Arc::clone(&tls);
+            let tls = tls.clone();
             async move {
                 let (host, stream) = (url.host().unwrap_or_default(), connect_tcp(&url).await?);
                 Ok::<Box<dyn Socket>, _>(match url.scheme_str() == Some("https") {
-                    true => Box::new(tls::connect(tls, host, stream).await?),
+                    true => Box::new(tls.connect(host, stream).await?),
                     false => Box::new(stream),
                 })
             }

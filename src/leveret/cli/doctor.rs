@@ -69,8 +69,8 @@ fn not_serving_report(phase: Phase) -> DoctorReport {
     let (problem, action) = match phase {
         Phase::Booting => (
             "it is starting and may be waiting for a quorum",
-            "Start the other nodes too. To see which ones it waits for: leveret diagnostics log_tail. \
-             If they are permanently lost: leveret cluster recover 0 --node HOST:PORT, with this node's inter-node address",
+            "Its log says which nodes it cannot reach and why, such as a different secret or TLS setting: leveret diagnostics log_tail. \
+             Start those that are down. Only if they are permanently lost: leveret cluster recover 0 --node HOST:PORT, with this node's inter-node address",
         ),
         Phase::Stopped => (
             "it was stopped with leveret ctl stop_app",

@@ -7,10 +7,10 @@ use serde_json::Value;
 
 use leveret::base::date_and_time;
 use leveret::cluster::peer::control::{PeerRequest, PeerResponse};
-use leveret::cluster::peer::{OwnIdentity, PeerLinks, PeerSecurity};
+use leveret::cluster::peer::{OwnIdentity, PeerLinks};
 use leveret::cluster::unescape_status_field;
 use leveret::config::Config;
-use leveret::node::peer_tls;
+use leveret::node::peer_security;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -54,8 +54,7 @@ pub fn request_over_network(
 /// # Errors
 /// The certificates cannot be loaded.
 pub fn with_links<T>(config: &Config, work: impl AsyncFnOnce(PeerLinks) -> T) -> Result<T, String> {
-    let tls = peer_tls(&config.cluster.tls).map_err(|error| error.to_string())?;
-    let security = PeerSecurity::new(&config.cluster.secret, tls);
+    let security = peer_security(config).map_err(|error| error.to_string())?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

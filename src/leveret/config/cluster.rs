@@ -1,25 +1,27 @@
 //! Clustering configuration: peers, the inter-node listener, the shared secret and TLS.
 //!
 //! RabbitMQ's keys are used where they exist (`cluster_formation.*`, node names `rabbit@host`). The listener, the secret and TLS have
-//! Leveret keys. A node listens for peers only if peers or a listener are configured.
+//! Leveret keys. A node listens for peers only if it has a secret.
 
 mod kubernetes;
+pub(super) mod security;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use leveret_auth::DefaultPeerListener;
 use leveret_topology::{NodeProfile, NodeRole, SetRecord};
 
 use super::ANY;
-use super::keys::{ConfigKey, ignored, set, text};
+use super::keys::{ConfigKey, ignored, set};
 use super::value::{self, Expected};
 use kubernetes::KubernetesDraft;
 
 /// A node's clustering options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// The inter-node listener. With `None`, the node runs alone.
+    /// The inter-node listener. With `None`, a node that has a secret listens on the default port.
     pub listener: Option<SocketAddr>,
     /// The `host:port` advertised to peers. Default: the listener's address if it is specific, and otherwise the host in the node name.
     pub address: Option<String>,
@@ -185,11 +187,23 @@ pub(super) static KEYS: &[ConfigKey] = &[
     ignored("cluster_formation.proxy.*", UNSUPPORTED_DISCOVERY),
     set(
         "leveret.cluster.listener",
-        "port, or ip:port",
+        "port, ip:port, or none",
         "",
-        "address of the inter-node listener; without it and without configured peers, the node runs alone",
+        "address of the inter-node listener; a node that has a secret uses port 25672 by default, and `none` closes it",
         |d, _, v| {
-            d.cluster.config.listener = Some(value::address(v, ANY)?);
+            d.cluster.has_no_listener = v == "none";
+            d.cluster.config.listener = (v != "none").then(|| value::address(v, ANY)).transpose()?;
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.cluster.feature_level",
+        "auto or hold",
+        "auto",
+        "with `hold` on any node, an upgraded cluster keeps its feature level until `enable_feature_flag`, and can be rolled back",
+        |d, _, v| {
+            let (_, holds) = [("auto", false), ("hold", true)].into_iter().find(|(name, _)| *name == v).ok_or("auto or hold")?;
+            d.config.auth.peers.holds_feature_level = holds;
             Ok(None)
         },
     ),
@@ -273,50 +287,6 @@ pub(super) static KEYS: &[ConfigKey] = &[
             Ok(None)
         },
     ),
-    set(
-        "leveret.cluster.secret",
-        "text",
-        "",
-        "shared secret of the cluster; alternatively `RABBITMQ_ERLANG_COOKIE` or `~/.erlang.cookie`",
-        |d, _, v| text(&mut d.cluster.config.secret, v),
-    ),
-    set(
-        "leveret.cluster.former_secret",
-        "text",
-        "",
-        "the previous shared secret, needed to decrypt access keys until every node has restarted with the new one",
-        |d, _, v| text(&mut d.cluster.config.former_secret, v),
-    ),
-    set(
-        "leveret.cluster.tls.cacertfile",
-        "file",
-        "",
-        "CA certificate for inter-node TLS; set all three TLS keys or none",
-        |d, _, v| {
-            d.cluster.config.tls[0] = Some(v.into());
-            Ok(None)
-        },
-    ),
-    set(
-        "leveret.cluster.tls.certfile",
-        "file",
-        "",
-        "this node's certificate",
-        |d, _, v| {
-            d.cluster.config.tls[1] = Some(v.into());
-            Ok(None)
-        },
-    ),
-    set(
-        "leveret.cluster.tls.keyfile",
-        "file",
-        "",
-        "private key of this node's certificate",
-        |d, _, v| {
-            d.cluster.config.tls[2] = Some(v.into());
-            Ok(None)
-        },
-    ),
 ];
 
 /// Clustering settings as read from the sources, before they are combined.
@@ -333,6 +303,9 @@ pub(super) struct ClusterDraft {
     pub(super) dns: Option<String>,
     /// The Erlang cookie, which is the shared secret if no other is configured.
     pub(super) cookie: Option<String>,
+    /// `listener = none`
+    has_no_listener: bool,
+    has_tls_mode: bool,
 }
 
 /// Offset of the inter-node port from the AMQP port, as in RabbitMQ.
@@ -391,7 +364,7 @@ impl ClusterConfig {
     pub fn peer_address(&self, node: &str) -> Result<String, Expected> {
         let Some(listener) = self.listener else {
             return Err(
-                "this node does not listen for peers: set leveret.cluster.listener and a secret"
+                "this node does not listen for peers: give it the cluster's Erlang cookie or leveret.cluster.secret, and restart it"
                     .to_owned(),
             );
         };
@@ -403,13 +376,14 @@ impl ClusterConfig {
 }
 
 impl ClusterDraft {
-    /// Builds the options for the node `node_name`, whose AMQP port is `node_port` and whose default bind address is `any`.
+    /// Builds the options for the node `node_name`, whose AMQP port is `node_port` and whose default bind address is `any`. Also returns
+    /// the listener that the node opens if these options have none.
     pub(super) fn finish(
         self,
         node_name: &str,
         any: IpAddr,
         node_port: u16,
-    ) -> Result<ClusterConfig, Expected> {
+    ) -> Result<(ClusterConfig, Option<DefaultPeerListener>), Expected> {
         let derived_port = node_port.checked_add(PORT_OFFSET);
         let port = self.port.or(derived_port).unwrap_or(25_672);
         let mut config = self.config.clone();
@@ -423,33 +397,40 @@ impl ClusterDraft {
             }
         });
         let has_peers = !config.peers.is_empty() || config.dns.is_some() || config.join.is_some();
-        if config.listener.is_none() && has_peers {
-            config.listener = Some(SocketAddr::new(any, port));
+        if has_peers && self.has_no_listener {
+            return Err("an inter-node listener, because the node has peers; remove `leveret.cluster.listener = none`".into());
         }
-        let Some(listener) = config.listener else {
-            return Ok(config);
+        let secret = Some(config.secret.clone()).filter(|secret| !secret.is_empty());
+        let secret = secret.or(self.cookie.filter(|cookie| !cookie.is_empty()));
+        let is_configured = has_peers || config.listener.is_some();
+        if !is_configured && (secret.is_none() || self.has_no_listener) {
+            return Ok((config, None));
+        }
+        let secret = secret.ok_or(SECRET_EXPECTED)?;
+        let listener = config.listener.unwrap_or(SocketAddr::new(any, port));
+        let address = match &config.address {
+            Some(address) => Ok(address.clone()),
+            None if listener.ip().is_unspecified() => {
+                host(node_name).map(|host| with_port(host, listener.port()))
+            }
+            None => Ok(listener.to_string()),
         };
-        if config.address.is_none() {
-            config.address = Some(if listener.ip().is_unspecified() {
-                with_port(host(node_name)?, listener.port())
-            } else {
-                listener.to_string()
-            });
-        }
-        if config.secret.is_empty() {
-            config.secret = self.cookie.unwrap_or_default();
-        }
-        if config.secret.is_empty() {
-            return Err(SECRET_EXPECTED.to_owned());
-        }
         let tls_file_count = config.tls.iter().flatten().count();
-        if tls_file_count != 0 && tls_file_count != config.tls.len() {
-            return Err(
-                "all of cacertfile, certfile and keyfile for inter-node TLS, or none of them"
-                    .into(),
-            );
+        if tls_file_count != config.tls.len() && (tls_file_count != 0 || self.has_tls_mode) {
+            return Err("all of cacertfile, certfile and keyfile for inter-node TLS, or no key of leveret.cluster.tls".into());
         }
-        Ok(config)
+        if !is_configured {
+            return Ok((
+                config,
+                address.ok().map(|address| DefaultPeerListener {
+                    listener,
+                    address,
+                    secret,
+                }),
+            ));
+        }
+        (config.listener, config.address, config.secret) = (Some(listener), Some(address?), secret);
+        Ok((config, None))
     }
 
     /// Fills in the peers that the discovery backend yields. `port` is their default inter-node port.

@@ -37,7 +37,7 @@ starting a node.
 
 ## Reloading
 
-On `SIGHUP` (`systemctl reload`) the node reads its configuration files, certificates and private keys again. Keys marked **live**
+On `SIGHUP` (`systemctl reload`) the node reads its configuration files again. Keys marked **live**
 take effect without a restart: node-wide settings immediately, and connection settings for new connections. The node logs each
 changed key that needs a restart.
 ";

@@ -170,7 +170,13 @@ impl ConfigDraft {
         }
         let (ip, port) = (self.node_ip, self.node_port);
         let cluster = self.cluster.finish(&self.config.node_name, ip, port);
-        self.config.cluster = cluster.map_err(|expected| ("leveret.cluster.secret", expected))?;
+        (self.config.cluster, self.config.auth.peers.default_listener) =
+            cluster.map_err(|expected| ("leveret.cluster.secret", expected))?;
+        let accepted = &self.config.auth.peers.accepted_secret;
+        if !accepted.is_empty() && *accepted == self.config.cluster_with_default_listener().secret {
+            let expected = "a secret that differs from the node's own; if RABBITMQ_ERLANG_COOKIE is set, it overrides leveret.cluster.secret";
+            return Err(("leveret.cluster.accepted_secret", expected.to_owned()));
+        }
         let role = self.config.cluster.check_role();
         role.map_err(|expected| ("leveret.cluster.role", expected))?;
         let addresses = |named: &BTreeMap<String, String>| {

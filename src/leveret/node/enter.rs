@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
+use tokio::net::TcpListener;
+
 use super::identity::StoredIdentity;
-use super::listeners::bind;
 use super::store::{group_options, seed};
 use super::{NodeError, discovery, io_error};
 use crate::config::Config;
 use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, StartupStage};
 use leveret_cluster::{ClusterOptions, JoinRequest, UpgradeOptions};
-use leveret_net::socket::SocketOptions;
 use leveret_runtime::Supervisor;
 
 /// Starts the inter-node listener, and joins or forms a cluster. Without peers, the node forms a cluster alone.
 pub(super) async fn enter_cluster(
     config: &Config,
     identity: &mut StoredIdentity,
-    security: &PeerSecurity,
+    (socket, security): (Option<TcpListener>, PeerSecurity),
     core: &Supervisor,
     peer_tasks: &Supervisor,
     hub: Arc<PeerHub>,
@@ -28,17 +28,13 @@ pub(super) async fn enter_cluster(
         own.set(membership, identity.incarnation);
         *hub.startup_stage.lock() = StartupStage::Disk;
     }
-    if let Some(address) = config.cluster.listener {
-        let socket = bind(address, &SocketOptions::default())?;
+    if let Some((socket, address)) = socket.zip(config.cluster.listener) {
         tracing::info!(%address, "started the inter-node listener");
         let (hub, own) = (Arc::clone(&hub), Arc::clone(&own));
-        let security = security.clone();
-        let served = peer::serve(socket, hub, own, security, peer_tasks.clone());
-        peer_tasks.spawn("peers", async move {
-            if let Err(error) = served.await {
-                tracing::error!(%error, "the inter-node listener failed");
-            }
-        });
+        peer_tasks.spawn(
+            "peers",
+            peer::serve(socket, hub, own, security, peer_tasks.clone()),
+        );
     }
     let candidate = discovery::candidate(&config.node_name, &config.cluster, identity.token);
     let membership = match identity.membership.clone() {
@@ -83,6 +79,9 @@ pub(super) async fn enter_cluster(
             .map(|settings| leveret_bucket::Bucket::open(settings, core).map(Arc::new))
             .transpose()?,
         tier: config.tier,
-        upgrades: UpgradeOptions::default(),
+        upgrades: UpgradeOptions {
+            holds_level: config.auth.peers.holds_feature_level,
+            ..UpgradeOptions::default()
+        },
     })
 }

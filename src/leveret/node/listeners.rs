@@ -84,12 +84,11 @@ impl TlsServers {
         })
     }
 
-    /// Reloads all certificates and keys, and returns the errors. A listener whose files are unusable keeps its previous ones.
+    /// Applies the TLS settings of the client listeners, and returns the errors. A listener whose files are unusable keeps its
+    /// previous ones.
     #[must_use]
     pub fn reload(&self, config: &Config) -> Vec<(&'static str, TlsError)> {
-        let peers = inter_node_tls(config).unwrap_or_default();
         let all = [
-            ("leveret.cluster.tls", &self.peers, &peers),
             ("ssl_options", &self.amqp, &config.tls),
             ("management.ssl", &self.management, &config.management_tls),
             ("prometheus.ssl", &self.metrics, &config.prometheus_tls),

@@ -1,7 +1,7 @@
 //! Starts a node's components in order, and stops them in reverse, as specified by a [`Config`].
 //!
 //! The submodules are `identity` (the data directory), `discovery` (finding the cluster), `store` (initial data and replica options),
-//! `listeners`, `waiting`, `definitions`, `about` (static node information), `telemetry` (logging) and `systemd`. Signals and the
+//! `listeners`, `peers`, `waiting`, `definitions`, `about` (static node information), `telemetry` (logging) and `systemd`. Signals and the
 //! command line are in `cli`.
 
 mod about;
@@ -21,6 +21,7 @@ pub mod identity;
 mod limits_test;
 mod listeners;
 mod options;
+mod peers;
 mod protocols;
 #[cfg(test)]
 mod receive_test;
@@ -42,7 +43,7 @@ use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::Config;
-use leveret_cluster::peer::{PeerHub, PeerLinks, PeerSecurity, PeerTls};
+use leveret_cluster::peer::{PeerHub, PeerLinks};
 use leveret_cluster::{
     self as cluster, Cluster, FormationError, JoinRequest, LeaveReason, MembershipStatus,
     StartError,
@@ -64,6 +65,7 @@ use definitions::{HttpObjects, configure_default_vhost, import_definitions, star
 use identity::{DataDirectory, IdentityError, StoredIdentity};
 use listeners::{BoundListeners, HttpServices, TlsServers};
 use options::{names, push_options, trace_options};
+pub use peers::{peer_security, peer_tls};
 use protocols::{BoundPlugin, ProtocolServers};
 use store::reserve_bytes;
 
@@ -151,7 +153,6 @@ pub struct Running {
     protocols: ProtocolServers,
     limits: alarm::AlarmLimits,
     tls: Arc<TlsServers>,
-    security: PeerSecurity,
     #[cfg(test)]
     listeners: Vec<api::Listener>,
 }
@@ -181,14 +182,19 @@ impl Running {
         let (front, core) = (Supervisor::default(), Supervisor::default());
         let authentication = leveret_auth::Authentication::new(&config.auth, &front)?;
         let peers = Supervisor::default();
-        let inter_node_tls = peer_tls(&config.cluster.tls)?;
-        let security = PeerSecurity::new(&config.cluster.secret, inter_node_tls)
-            .with_previous_secret(&config.cluster.former_secret);
+        let (socket, security) = peers::open(&mut config, &identity)?;
         let hub = Arc::new(PeerHub::default());
         let waiting = waiting::respond(bound_listeners.for_waiting()?, Arc::clone(&hub));
         let waiting = AbortOnDropHandle::new(front.spawn_cancellable("waiting", waiting));
-        let options =
-            enter::enter_cluster(&config, &mut identity, &security, &core, &peers, hub).await?;
+        let options = enter::enter_cluster(
+            &config,
+            &mut identity,
+            (socket, security),
+            &core,
+            &peers,
+            hub,
+        )
+        .await?;
         let id = options.membership.formation.cluster;
         let names = names(&config, format!("rabbitmq-cluster-id-{id:016x}"));
         let started = leveret_cluster::start(options, &core).await;
@@ -333,7 +339,6 @@ impl Running {
             protocols,
             limits,
             tls,
-            security,
             #[cfg(test)]
             listeners,
         })
@@ -356,14 +361,7 @@ impl Running {
         {
             tracing::error!(%error, "{what} keeps its previous certificate: the new certificate or key is unusable");
         }
-        match peer_tls(&config.cluster.tls) {
-            Ok(tls) => tls
-                .into_iter()
-                .for_each(|tls| self.security.reload_tls(tls)),
-            Err(error) => {
-                tracing::error!(%error, "could not reload the inter-node certificates; keeping the previous ones")
-            }
-        }
+
         self.node.set_access(config.access());
         self.amqp.reload(config.amqp_settings());
         if let Some((bucket, settings)) = self.cluster.tier().bucket().zip(config.bucket.as_ref())
@@ -483,15 +481,21 @@ fn rejoin(config: &mut Config, identity: &mut StoredIdentity) -> Result<(), Node
     Ok(())
 }
 
-/// Makes a stopped node join the cluster of `node` (`rabbit@host` or `host:port`) at its next start.
+/// Makes a stopped node join the cluster of `node` (`rabbit@host` or `host:port`) at its next start, unless it is a member already.
 ///
 /// # Errors
 /// The node may not leave its own cluster, or the other cluster refuses it.
 pub async fn join(config: &Config, standing: &MembershipStatus, node: &str) -> Result<(), String> {
-    let member = config.cluster.peer_address(node)?;
+    let member = config.cluster_with_default_listener().peer_address(node)?;
     let links = unaffiliated_links(config)?;
     let join_request = cluster::request_join(&links, standing, &config.data_dir, member).await;
-    let join_request = join_request.map_err(|error| error.to_string())?;
+    let join_request = match join_request {
+        // As in RabbitMQ, a playbook may repeat the command.
+        Err(cluster::MembershipError::OwnCluster(_)) if !standing.others.is_empty() => {
+            return Ok(());
+        }
+        join_request => join_request.map_err(|error| error.to_string())?,
+    };
     tracing::info!(
         member = join_request.member,
         "the node will join another cluster at its next start"
@@ -513,33 +517,11 @@ pub async fn leave(
 }
 
 fn unaffiliated_links(config: &Config) -> Result<PeerLinks, String> {
-    let tls = peer_tls(&config.cluster.tls).map_err(|error| error.to_string())?;
-    let security = PeerSecurity::new(&config.cluster.secret, tls);
+    let security = peer_security(config).map_err(|error| error.to_string())?;
     Ok(PeerLinks::new(Arc::default(), security))
 }
 
 fn io_error(dir: &Path, error: io::Error) -> NodeError {
     let path = dir.to_owned();
     IdentityError::Io { path, error }.into()
-}
-
-/// Reads the inter-node TLS files, if they are configured.
-///
-/// # Errors
-/// [`NodeError::PeerTls`].
-pub fn peer_tls(files: &[Option<PathBuf>; 3]) -> Result<Option<PeerTls>, NodeError> {
-    let [Some(ca), Some(certificate), Some(key)] = files else {
-        return Ok(None);
-    };
-    let read = |path: &PathBuf| {
-        std::fs::read(path).map_err(|error| NodeError::PeerTls {
-            path: path.clone(),
-            error,
-        })
-    };
-    Ok(Some(PeerTls {
-        ca: read(ca)?,
-        certificate: read(certificate)?,
-        key: read(key)?,
-    }))
 }

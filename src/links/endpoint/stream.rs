@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use leveret_core::Broker;
-use leveret_net::tls::{CertificateRefused, TlsClientOptions};
+use leveret_net::tls::{CertificateRefused, TlsClient, TlsClientOptions};
 use leveret_runtime::Supervisor;
 
 use crate::{BrokerUri, EndpointError};
@@ -27,6 +27,8 @@ pub(crate) struct BrokerStream {
     pub output: BytesMut,
     pub input: BytesMut,
     stream: Box<dyn Stream>,
+    /// Keeps the TLS files watched while the connection is open.
+    _tls: Option<TlsClient>,
     /// The size of the next read buffer. It grows under load, so that an idle link needs little memory.
     read_bytes: usize,
     /// The times to send a heartbeat, and the silence after which the peer counts as lost.
@@ -57,18 +59,25 @@ impl BrokerStream {
             .ok_or(EndpointError::Other("the URI names no host"))?;
         let stream = TcpStream::connect((host.as_str(), *port)).await?;
         stream.set_nodelay(true)?;
-        let stream: Box<dyn Stream> = match uri
+        let (stream, tls): (Box<dyn Stream>, _) = match uri
             .tls
             .as_ref()
             .map(|tls| tls.with_defaults(defaults, host))
         {
-            Some(tls) => Box::new(tls.connect(host, stream).await.map_err(handshake_error)?),
-            None => Box::new(stream),
+            Some(options) => {
+                let tls = options.open_shared().await?;
+                let connected = tls
+                    .connect(options.server_name.as_deref().unwrap_or(host), stream)
+                    .await;
+                (Box::new(connected.map_err(handshake_error)?), Some(tls))
+            }
+            None => (Box::new(stream), None),
         };
         Ok(Self {
             output: BytesMut::new(),
             input: BytesMut::new(),
             stream,
+            _tls: tls,
             read_bytes: READ_BYTES_MIN,
             heartbeats: None,
             silence: Duration::ZERO,

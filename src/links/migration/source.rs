@@ -2,7 +2,6 @@
 
 mod delayed;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -13,7 +12,7 @@ use leveret_base::text::percent_encode;
 use leveret_core::Broker;
 use leveret_endpoint::BrokerUri;
 use leveret_net::http_client::HttpClient;
-use leveret_net::tls::{TlsClientOptions, build_client};
+use leveret_net::tls::TlsClientOptions;
 use leveret_topology::Pattern;
 
 /// The client-provided name of the migration's connections starts with this.
@@ -198,7 +197,7 @@ impl Source {
             revocation: node.options.link_tls.revocation.clone(),
             ..TlsClientOptions::default()
         };
-        let tls = build_client(&options);
+        let tls = options.open();
         Ok(Self {
             address: format!("{scheme}://{rest}"),
             ordered: request.ordered.clone().map(Pattern::new),
@@ -210,7 +209,7 @@ impl Source {
             client: HttpClient::with_tls(
                 &node.supervisor,
                 TIMEOUT,
-                Arc::new(tls.map_err(|error| error.to_string())?),
+                tls.map_err(|error| error.to_string())?,
             ),
         })
     }

@@ -1,5 +1,6 @@
 //! Health checks: 200 `ok`, or 503 `failed` with a reason.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -7,9 +8,8 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::node_query::NodeQuery;
-use super::{Api, ApiResponse, Context, HandlerResult, certificates, list, peers};
-use leveret_base::{NodeId, SetId};
-use leveret_cluster::ServiceProblem;
+use super::{Api, ApiResponse, Context, HandlerResult, certificates, doctor, list, peers};
+use leveret_base::SetId;
 use leveret_core::alarm::Alarm;
 use leveret_topology::QueueRecord;
 
@@ -103,12 +103,9 @@ pub async fn ready(context: &Context) -> HandlerResult {
         return failed(NO_QUORUM, json!({"sets": leaderless}));
     }
     let behind = cluster
-        .set_behind_since_start()
+        .problem_since_start()
         .filter(|_| context.request.is_set("caught_up"));
-    if let Some(problem) = cluster
-        .service_problem()
-        .or(behind.map(ServiceProblem::LaggingReplica))
-    {
+    if let Some(problem) = cluster.service_problem().or(behind) {
         return failed(&problem.to_string(), json!({}));
     }
     below_limit(context).await
@@ -272,7 +269,7 @@ pub async fn below_limit(context: &Context) -> HandlerResult {
     }
 }
 
-/// Returns the broker sets whose replica on this node keeps up with its leader, for reporting to peers.
+/// Returns the broker sets whose replica on this node keeps up with its leader, for the quorum check of a release before 0.5.0.
 pub fn running_sets(api: &Api) -> Vec<u32> {
     api.node
         .cluster
@@ -281,56 +278,34 @@ pub fn running_sets(api: &Api) -> Vec<u32> {
         .collect()
 }
 
-/// Whether a broker set keeps its quorum when one member stops and `others` other members are running.
-const fn keeps_quorum(members: usize, others: usize) -> bool {
-    others > members / 2
-}
-
-/// Checks whether any broker set would lose its quorum without this node. Requests each peer's running replicas, so the result does not
-/// depend on who leads.
+/// Checks whether the topology or any broker set would be unavailable without this node. `waiting_for` says why.
 pub async fn quorum_critical(context: &Context) -> HandlerResult {
-    let cluster = &context.node().cluster;
-    let own = cluster.node();
-    let (nodes, sets) = cluster.topology().read(|topology| {
-        let local_sets = topology
-            .members()
-            .sets()
-            .filter(|set| set.members.contains(&own));
-        let sets: Vec<_> = local_sets
-            .map(|set| (set.id, set.members.clone()))
-            .collect();
-        (topology.members().nodes().count(), sets)
-    });
-    if nodes < 2 {
+    if context.node().cluster.other_nodes().is_empty() {
         return ok(json!({"reason": "single node cluster"}));
     }
-    let (mut responses, stalled) = (
-        peers::query_others(context, &NodeQuery::Sets, None).await,
-        cluster.health().stalled(),
-    );
-    responses.retain(|(node, ..)| !stalled.contains(node));
-    let runs = |node: NodeId, set: SetId| {
-        let response = responses.iter().find(|(of, ..)| *of == node);
-        let sets = response.and_then(|(_, _, sets)| sets.as_array());
-        sets.is_some_and(|sets| sets.iter().any(|id| id.as_u64() == Some(u64::from(set.0))))
-    };
-    let mut critical = Vec::new();
-    if !keeps_quorum(nodes, responses.len()) {
-        critical.push(SetId::TOPOLOGY);
+    let obstacles = doctor::stop_obstacles(&context.api).await;
+    if obstacles.is_empty() {
+        return ok(json!({}));
     }
-    for (set, members) in &sets {
-        let others = members.iter().filter(|node| runs(**node, *set));
-        if !keeps_quorum(members.len(), others.count()) {
-            critical.push(*set);
+    let mut sets_by_reason = BTreeMap::<_, Vec<_>>::new();
+    for obstacle in &obstacles {
+        for reason in &obstacle.reasons {
+            sets_by_reason
+                .entry(reason)
+                .or_default()
+                .push(obstacle.set.title());
         }
     }
-    match critical.is_empty() {
-        true => ok(json!({})),
-        false => failed(
-            "There are quorum queues that would lose their quorum if the target node is shut down",
-            json!({"queues": queues_in(context, &critical, |_| true)}),
-        ),
-    }
+    let waiting_for = Vec::from_iter(
+        sets_by_reason
+            .iter()
+            .map(|(reason, sets)| format!("{reason} ({})", sets.join(", "))),
+    );
+    let critical = Vec::from_iter(obstacles.iter().map(|obstacle| obstacle.set));
+    failed(
+        "There are quorum queues that would lose their quorum if the target node is shut down",
+        json!({"queues": queues_in(context, &critical, |_| true), "waiting_for": waiting_for}),
+    )
 }
 
 pub async fn leaderless(context: &Context) -> HandlerResult {
@@ -401,27 +376,4 @@ fn queues_in(
             })
             .collect()
     })
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn set_keeps_quorum_if_a_majority_remains_without_the_node() {
-        for (members, others, expected) in [
-            (1, 0, false),
-            (2, 1, false),
-            (3, 2, true),
-            (3, 1, false),
-            (5, 3, true),
-            (5, 2, false),
-        ] {
-            assert_eq!(
-                keeps_quorum(members, others),
-                expected,
-                "{others} of {members}"
-            );
-        }
-    }
 }

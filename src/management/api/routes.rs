@@ -260,6 +260,7 @@ const TABLE: &[ApiRoute] = table! {
     "leveret/oauth/*": POST Public "" logins::browser_step(step);
     "leveret/test-login" "a login": POST Admin "test" logins::test();
     "leveret/doctor": GET Monitor doctor::get_report();
+    "leveret/outage": GET Any doctor::get_outage();
     "leveret/sets": GET Monitor sets::set_status();
     "leveret/balance": GET Monitor balance::get_report();
     "leveret/tier": GET Monitor tier::get_report();

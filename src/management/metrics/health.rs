@@ -35,13 +35,24 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     let help =
         "Seconds since an unreachable peer last responded to this node; 0 while it is reachable";
     text.raw_family("leveret_node_unreachable_seconds", FamilyKind::Gauge, help);
-    for (node, name, _) in cluster.other_nodes() {
-        let unreachable_seconds = unreachable
-            .get(&node)
-            .map_or(0, std::time::Duration::as_secs);
-        text.sample(&labels(&[("peer", &name)]), unreachable_seconds);
+    for (name, unreachable_for) in cluster.peers_by_name() {
+        text.sample(
+            &labels(&[("peer", &name)]),
+            unreachable_for.unwrap_or_default().as_secs(),
+        );
     }
     text.alias("leveret_node_silent_seconds");
+    let help = "1 while this node's disk has stalled, so that it takes part in no broker set";
+    text.raw_family("leveret_node_disk_stalled", FamilyKind::Gauge, help);
+    text.sample("", u8::from(cluster.is_stalled()));
+    let help = "Seconds since this node's replica was last up to date";
+    text.raw_family("leveret_set_lag_seconds", FamilyKind::Gauge, help);
+    for replica in cluster.replicas() {
+        text.sample(
+            &labels(&[("set", &replica.set.to_string())]),
+            replica.lag.as_secs(),
+        );
+    }
     let help = "Earliest expiry time of a listener's certificates, in Unix seconds";
     text.raw_family(
         "leveret_certificate_end_time_seconds",

@@ -18,7 +18,7 @@ use object_store::{ClientOptions, ObjectStore, RetryConfig};
 
 use crate::{BucketCounters, BucketCredentials, BucketEncryption, BucketError, BucketSettings};
 use leveret_net::http_client::{HttpClient, HttpClientError};
-use leveret_net::tls::{self, TlsClientOptions};
+use leveret_net::tls::TlsClientOptions;
 use leveret_runtime::Supervisor;
 
 /// A request may take this long, plus the time that its bytes need at [`BYTES_PER_SECOND_MIN`].
@@ -122,13 +122,14 @@ pub(crate) fn store(
 ) -> Result<Arc<dyn ObjectStore>, BucketError> {
     let invalid =
         |error: object_store::Error| BucketError::Failed(format!("leveret.tier: {error}"));
-    let tls = tls::build_client(&TlsClientOptions {
+    let tls = TlsClientOptions {
         authorities: settings.authorities.clone(),
         ..TlsClientOptions::default()
-    });
+    }
+    .open();
     let tls =
         tls.map_err(|error| BucketError::Failed(format!("leveret.tier.cacertfile: {error}")))?;
-    let client = HttpClient::with_tls(supervisor, REQUEST_TIME_MAX, Arc::new(tls));
+    let client = HttpClient::with_tls(supervisor, REQUEST_TIME_MAX, tls);
     // The callers repeat their work too. These retries cover a pooled connection that the server has closed, and brief throttling.
     let retry = RetryConfig {
         max_retries: 2,

@@ -104,3 +104,39 @@ async fn every_node_reports_past_samples_publishers_and_consumer_capacity() {
         await_everywhere("consumer_capacity", json!(capacity));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn history_of_the_backlog_outlasts_the_leader_and_the_quorum() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = TestCluster::start();
+    cluster.wait_balanced();
+    let connection = connect(&cluster.url(0)).await;
+    let channel = channel_with_queue(&connection, "orders", FieldTable::default()).await;
+    let counts = |cluster: &TestCluster, ready| {
+        let overview = get(cluster, 0, &format!("overview?{RANGE}"));
+        let vhost = get(cluster, 0, &format!("vhosts/%2F?{RANGE}"));
+        samples_with(&overview["queue_totals"], ready).min(samples_with(&vhost, ready))
+    };
+    // Once the queue has two messages, every sample with one is from before the failures.
+    for ready in 1..=2 {
+        assert!(
+            publish_confirmed(&channel, "orders", b"order")
+                .await
+                .unwrap()
+        );
+        eventually(WAIT_TIMEOUT, || {
+            (counts(&cluster, ready) >= 3).then_some(())
+        });
+    }
+    for (node, has_quorum) in [(1, true), (2, false)] {
+        cluster.kill(node);
+        eventually(WAIT_TIMEOUT, || {
+            let outage = get(&cluster, 0, "leveret/outage");
+            (outage["unreachable_nodes"] == node && outage["topology_has_leader"] == has_quorum)
+                .then_some(())
+        });
+        assert!(counts(&cluster, 1) > 0);
+    }
+}

@@ -3,7 +3,6 @@
 //! A connection serves one request at a time, and every request starts with a bind, so no request inherits another's identity. A request
 //! goes to the server that last worked, and to the next ones if that fails or uses up its share of the time limit.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, Scope, SearchEntry, SearchRes
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use leveret_net::tls::ClientConfig;
+use leveret_net::tls::TlsClient;
 use leveret_runtime::Supervisor;
 
 use crate::backend::{BackendRefusal, BackendResult};
@@ -183,7 +182,7 @@ impl LdapSession {
 
 pub(super) struct LdapPool {
     urls: Vec<String>,
-    tls: Option<Arc<ClientConfig>>,
+    tls: Option<TlsClient>,
     /// The name for the TLS handshake, if it is not that of the server.
     server_name: Option<String>,
     use_starttls: bool,
@@ -320,7 +319,7 @@ impl LdapPool {
     async fn connect(&self, server: usize) -> BackendResult<LdapSession> {
         let mut settings = LdapConnSettings::new().set_starttls(self.use_starttls);
         if let Some(tls) = &self.tls {
-            settings = settings.set_config(Arc::clone(tls));
+            settings = settings.set_config(tls.current());
         }
         let opening = async {
             let mut url = self.urls[server].clone();

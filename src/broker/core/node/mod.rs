@@ -354,6 +354,12 @@ impl Broker {
         self.cluster.seal(bytes)
     }
 
+    /// Returns whether a node of the cluster has computed this [`Self::seal`].
+    #[must_use]
+    pub fn is_valid_seal(&self, bytes: &[u8], seal: &[u8]) -> bool {
+        self.cluster.is_valid_seal(bytes, seal)
+    }
+
     /// Returns the cluster name: the one set at runtime, otherwise the configured one, otherwise the first node's name.
     #[must_use]
     pub fn cluster_name(&self) -> String {

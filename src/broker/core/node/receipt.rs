@@ -124,14 +124,13 @@ impl Receipt {
     }
 
     /// Decodes a receipt. Returns `None` if the text is not a valid receipt of this cluster.
-    fn decode(text: &[u8], sign: impl Fn(&[u8]) -> [u8; SIGNATURE_BYTES]) -> Option<Self> {
+    fn decode(text: &[u8], is_signed: impl Fn(&[u8], &[u8]) -> bool) -> Option<Self> {
         let mut bytes = [0; RECEIPT_BYTES_MAX];
         let size = URL_SAFE_NO_PAD
             .decode_slice(text.trim_ascii(), &mut bytes)
             .ok()?;
         let (bytes, signature) = bytes[..size].split_last_chunk::<SIGNATURE_BYTES>()?;
-        let pairs = sign(bytes).into_iter().zip(signature);
-        if pairs.fold(0, |differs, (a, b)| differs | (a ^ b)) != 0 {
+        if !is_signed(bytes, signature) {
             return None;
         }
         let mut reader = Reader::new(bytes);
@@ -223,7 +222,7 @@ pub(crate) fn check_receipt(
 /// # Errors
 /// The text is not a valid receipt of this cluster.
 pub(crate) fn parse_receipt(node: &Broker, receipt: &[u8]) -> Result<Receipt, BrokerError> {
-    Receipt::decode(receipt, |bytes| node.cluster.seal(bytes)).ok_or_else(|| {
+    Receipt::decode(receipt, |bytes, seal| node.is_valid_seal(bytes, seal)).ok_or_else(|| {
         let text = "this is no receipt handle of this cluster".to_owned();
         channel_error(ErrorCode::PreconditionFailed, text)
     })
@@ -261,7 +260,9 @@ mod test {
     fn assert_only_exact_text_decodes(receipt: Receipt) {
         let text = receipt.encode(sign);
         assert!(text.len() < 80, "{text}");
-        let read = |text: &str| Receipt::decode(text.as_bytes(), sign);
+        let read = |text: &str| {
+            Receipt::decode(text.as_bytes(), |bytes, signature| sign(bytes) == signature)
+        };
         assert_eq!(read(&text), Some(receipt));
         assert_eq!(read(&format!(" {text}\r\n")), Some(receipt));
         for at in 0..text.len() {

@@ -13,7 +13,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio_util::either::Either;
 
 use super::guard::{AddressGuard, AddressRefused};
-use super::trust::{PushTlsConnector, TrustedRoots};
+use super::trust::TrustedRoots;
 use leveret_net::http_client::HttpClient;
 use leveret_net::tls::ClientStream;
 use leveret_runtime::Supervisor;
@@ -29,7 +29,7 @@ pub fn push_client(
 ) -> HttpClient {
     let connector = Connector {
         guard: Arc::new(guard),
-        secure: PushTlsConnector::new(trust),
+        secure: trust,
     };
     HttpClient::new(supervisor, TIMEOUT, move |to| connector.clone().connect(to))
 }
@@ -38,7 +38,7 @@ pub fn push_client(
 #[derive(Clone)]
 struct Connector {
     guard: Arc<AddressGuard>,
-    secure: PushTlsConnector,
+    secure: TrustedRoots,
 }
 
 fn permission_denied(reason: AddressRefused) -> io::Error {

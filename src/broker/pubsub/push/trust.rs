@@ -1,18 +1,15 @@
 //! The CAs that are trusted for push endpoints: the system's, and those in the configured file.
-//!
-//! The files are read when the node starts. TLS for AMQP and between nodes is in [`leveret_net::tls`].
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 
-use rustls::ClientConfig;
 use tokio::net::TcpStream;
 
-use leveret_net::tls::{self, CertificateRefused, ClientStream, TlsClientOptions, TlsError};
+use leveret_net::tls::{CertificateRefused, ClientStream, TlsClient, TlsError};
 
-/// A TLS configuration with the root certificates that verify push endpoints.
-pub struct TrustedRoots(ClientConfig);
+/// Opens TLS connections to push endpoints.
+#[derive(Clone)]
+pub struct TrustedRoots(TlsClient);
 
 impl TrustedRoots {
     /// Loads the system's CA certificates, and those in `extra_file`.
@@ -20,32 +17,16 @@ impl TrustedRoots {
     /// # Errors
     /// The file is unreadable or contains no valid certificate.
     pub fn read(extra_file: Option<&Path>) -> Result<Self, TlsError> {
-        let mut roots = tls::system_roots();
-        if let Some(path) = extra_file {
-            for one in tls::certificates(path)? {
-                roots.add(one)?;
-            }
-        }
-        tls::build_client_with_roots(&TlsClientOptions::default(), roots).map(Self)
-    }
-}
-
-/// Opens TLS connections to push endpoints.
-#[derive(Clone)]
-pub struct PushTlsConnector(Arc<ClientConfig>);
-
-impl PushTlsConnector {
-    pub fn new(trust: TrustedRoots) -> Self {
-        Self(Arc::new(trust.0))
+        TlsClient::with_extra_authorities(extra_file.map(Path::to_owned)).map(Self)
     }
 
     /// Performs the TLS handshake. Fails before any data is sent if the host's certificate is invalid.
-    pub async fn connect(
+    pub(super) async fn connect(
         &self,
         host: &str,
         stream: TcpStream,
     ) -> io::Result<ClientStream<TcpStream>> {
-        let connected = tls::connect(Arc::clone(&self.0), host, stream).await;
+        let connected = self.0.connect(host, stream).await;
         connected.map_err(|error| explain_error(host, error))
     }
 }

@@ -80,6 +80,12 @@ impl ControlPlane {
             PeerRequest::Level => Ok(PeerResponse::Level(
                 self.cluster.options().upgrades.supported,
             )),
+            PeerRequest::HoldsLevel => Ok(match self.cluster.holds_level() {
+                true => PeerResponse::Acknowledged,
+                false => {
+                    PeerResponse::Refused("the node does not hold the feature level".to_owned())
+                }
+            }),
             PeerRequest::LastSeen { node } => Ok(self.members.last_seen(node)),
             PeerRequest::Identify(card) => Ok(self
                 .cluster

@@ -45,6 +45,10 @@ pub(crate) struct NodeView {
     /// Whether a recovery has declared it lost.
     pub is_excluded: bool,
     pub is_unreachable: bool,
+    /// The likely cause of that, and its remedy.
+    pub advice: Option<&'static str>,
+    /// The same for the direct link to it, while another node relays its calls.
+    pub relay_advice: Option<&'static str>,
     /// The time for which it has missed every probe.
     pub probes_missed_for: Option<Duration>,
     /// The time since its last probe of this node.
@@ -109,6 +113,24 @@ impl ClusterHealth {
             .filter_map(|(node, view)| Some((*node, view.probes_missed_for?)));
         missed
             .filter(|(_, missed_for)| *missed_for >= REPORTED_AFTER)
+            .collect()
+    }
+
+    /// Returns the likely cause and its remedy, for each unreachable member whose probes show one.
+    #[must_use]
+    pub fn advice(&self) -> BTreeMap<NodeId, &'static str> {
+        self.nodes
+            .iter()
+            .filter_map(|(node, view)| Some((*node, view.advice?)))
+            .collect()
+    }
+
+    /// Returns the members that this node reaches only through another, each with the likely cause.
+    #[must_use]
+    pub fn relayed(&self) -> BTreeMap<NodeId, &'static str> {
+        self.nodes
+            .iter()
+            .filter_map(|(node, view)| Some((*node, view.relay_advice?)))
             .collect()
     }
 

@@ -3,7 +3,7 @@
 //! The topology's leader asks every member for its supported level. Once all have supported a higher level for
 //! [`UpgradeOptions::delay`](crate::UpgradeOptions::delay), it raises the topology, and each broker set's leader then raises its set. Until
 //! then, any member can be rolled back to its previous release. A cluster in which no member has restarted was never upgraded, and does not
-//! wait.
+//! wait. If any member [holds the level](crate::UpgradeOptions::holds_level), only an operator raises it.
 //!
 //! Every member must respond, even one that is unreachable or leaving, because it could come back and find entries that it cannot apply.
 
@@ -118,7 +118,10 @@ impl FeatureLevels {
             }
         };
         let supported_since = *since.get_or_insert_with(Instant::now);
-        if self.cluster.is_new() {
+        let is_forming = self.cluster.is_new() && level == ClusterLevel::FIRST;
+        if !is_forming && self.cluster.is_level_held().await {
+            *since = None;
+        } else if self.cluster.is_new() {
             // A new cluster starts at this level, so there is no upgrade to log.
             let _stopping = self.raise_to(next).await;
         } else if supported_since.elapsed() >= self.cluster.options().upgrades.delay

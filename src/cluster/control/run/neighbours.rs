@@ -25,9 +25,10 @@ use tokio_util::sync::CancellationToken;
 use crate::run::health::NodeView;
 use crate::run::options::ClusterOptions;
 use leveret_base::{NodeId, PipeId};
+use leveret_net::tls::PEER_WITHOUT_TLS;
 use leveret_replication::peer::control::PeerResponse;
 use leveret_replication::peer::{NodeCondition, NodeIdentity};
-use leveret_replication::peer::{PeerHub, PeerLinks};
+use leveret_replication::peer::{PeerHub, PeerLinks, TLS_REQUIRED};
 use leveret_replication::topology_replica::SharedTopology;
 use leveret_runtime::Supervisor;
 use leveret_topology::{NodeRecord, Topology};
@@ -45,11 +46,27 @@ const STALLED: &str = "its disk has stalled";
 const ADVICE: &[(&str, &str)] = &[
     (
         "shared secret",
-        "give both nodes the same leveret.cluster.secret (or RABBITMQ_ERLANG_COOKIE) and restart the one that was wrong",
+        "the two nodes have different secrets. Give both the same leveret.cluster.secret (or RABBITMQ_ERLANG_COOKIE), or let each accept \
+         the other's with leveret.cluster.accepted_secret, and restart the one that was wrong",
+    ),
+    (
+        TLS_REQUIRED,
+        "it requires TLS between nodes, which this node does not use. Give both nodes the keys leveret.cluster.tls.*. While some nodes lack \
+         them, the others need leveret.cluster.tls.mode = accept",
+    ),
+    (
+        PEER_WITHOUT_TLS,
+        "it does not use TLS between nodes, as this node does. Give both nodes the keys leveret.cluster.tls.*. While some nodes lack \
+         them, the others need leveret.cluster.tls.mode = accept",
+    ),
+    (
+        "certificate",
+        "one of the two nodes refuses the other's certificate. Check the files of leveret.cluster.tls.* on both; the log has the cause",
     ),
     (
         "belongs to cluster",
-        "one of the two nodes uses another cluster's data directory; restart it with its own",
+        "one of the two nodes uses another cluster's data directory; restart it with its own. If it has lost that and now runs alone, \
+         let it join again: leveret cluster join HOST:PORT",
     ),
     (
         "failed to lookup address",
@@ -57,6 +74,8 @@ const ADVICE: &[(&str, &str)] = &[
     ),
     (STALLED, "check the volume of its data directory"),
 ];
+
+const CUT_LINK: &str = "the network between the two nodes is at fault";
 
 /// Returns advice for an error that will not resolve by itself.
 pub(super) fn advice(reason: &str) -> Option<&'static str> {
@@ -101,8 +120,8 @@ struct Neighbour {
     refused_incarnation: Option<u64>,
     /// Its response to the last probe, and the time at which that probe was sent.
     condition: Option<(NodeCondition, Instant)>,
-    /// Whether it has been logged that its calls take a relay.
-    is_relayed: bool,
+    /// While its calls take a relay, and that has been logged: the advice for the direct link.
+    relay_advice: Option<&'static str>,
 }
 
 impl Neighbour {
@@ -143,6 +162,11 @@ impl Neighbour {
         NodeView {
             incarnation,
             is_unreachable: matches!(self.reported, ProbeResult::Unreachable(_)),
+            advice: match self.reported {
+                ProbeResult::Unreachable(advice) => advice,
+                _ => None,
+            },
+            relay_advice: self.relay_advice,
             probes_missed_for: self.silent_since.map(|since| now - since),
             probe_age: self.probed_us_at.map(|at| now - at),
             is_refused: self.refused_incarnation == Some(incarnation),

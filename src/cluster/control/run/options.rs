@@ -107,6 +107,8 @@ pub struct UpgradeOptions {
     pub supported: ClusterLevel,
     /// The time for which all members must have supported a higher level before the cluster is raised.
     pub delay: Duration,
+    /// Whether the cluster keeps its level until an operator raises it.
+    pub holds_level: bool,
 }
 
 impl Default for UpgradeOptions {
@@ -114,6 +116,7 @@ impl Default for UpgradeOptions {
         Self {
             supported: ClusterLevel::NEWEST,
             delay: UPGRADE_DELAY,
+            holds_level: false,
         }
     }
 }

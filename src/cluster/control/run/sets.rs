@@ -276,12 +276,6 @@ impl Cluster {
         &self.options.name
     }
 
-    /// Returns a message authentication code for `bytes` that only members of this cluster can compute.
-    #[must_use]
-    pub fn seal(&self, bytes: &[u8]) -> [u8; 16] {
-        self.options.links.seal(bytes)
-    }
-
     /// Creates this node's pipe to a set. Its first commands open it and raise the set to the topology's feature level,
     /// so that no client's command meets the rules of an earlier level in a new set.
     pub(crate) fn open_pipe(&self, set: SetId) -> Arc<Outbox<Reply>> {

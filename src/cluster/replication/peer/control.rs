@@ -66,6 +66,8 @@ pub enum PeerRequest {
     ReleaseReplica(ReleaseRequest),
     /// Requests the highest feature level that the node's release supports. The first release rejects this request.
     Level,
+    /// Asks whether the node holds the feature level. The response is `Acknowledged` if it does. Releases before 0.5.0 reject this request.
+    HoldsLevel,
     /// Requests the last known state of a node that is starting. See `run::membership::startup`.
     LastSeen {
         /// The sender.
@@ -193,6 +195,7 @@ variants!(PeerRequest {
     10 => Level,
     11 => Identify(identity),
     12 => LastSeen { node },
+    13 => HoldsLevel,
     20 => Follow { set as Fixed, node },
     32 => Stats(request),
     40 => Flush { set as Fixed },

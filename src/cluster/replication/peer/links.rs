@@ -19,7 +19,6 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use http::{HeaderMap, HeaderValue};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::transport::{Channel, Endpoint};
 use tower_service::Service;
@@ -33,12 +32,10 @@ use super::fencing::{Fences, Standing};
 use super::frame::{self, Messages};
 use super::relay::{self, RelayRoute};
 use super::tls_io::TlsConnector;
-use super::{
-    AUTH, CLUSTER, INCARNATION, LoadedTls, NODE, NOT_TO, PeerSecurity, SET, TO, TO_INCARNATION,
-};
+use super::{AUTH, CLUSTER, INCARNATION, NODE, NOT_TO, PeerSecurity, SET, TO, TO_INCARNATION};
 use crate::vault::Vault;
 use leveret_base::{HashMap, NodeId, PipeId, SetId};
-use leveret_net::tls::describe_error;
+use leveret_net::tls::{InterNodeTlsMode, describe_error};
 use leveret_raft::{BoxStream, NodeHeartbeats, Peer, PeerFrame, TransportError};
 
 /// The flow-control window of a stream. Several batches of the largest size fit.
@@ -117,11 +114,8 @@ impl OwnIdentity {
 #[derive(Clone)]
 pub struct PeerLinks(Arc<Inner>);
 
-/// The open connections, which are replaced when the certificates change.
-struct Channels {
-    open: HashMap<(Option<NodeId>, String, ChannelKind), Channel>,
-    tls: watch::Receiver<Option<Arc<LoadedTls>>>,
-}
+/// The open connections, by the expected node, its address and their kind.
+type Channels = HashMap<(Option<NodeId>, String, ChannelKind), Channel>;
 
 struct Inner {
     own: Arc<OwnIdentity>,
@@ -190,14 +184,10 @@ impl PeerLinks {
     /// Creates a pool without connections.
     #[must_use]
     pub fn new(own: Arc<OwnIdentity>, security: PeerSecurity) -> Self {
-        let channels = Channels {
-            open: HashMap::default(),
-            tls: security.tls.subscribe(),
-        };
         Self(Arc::new(Inner {
             own,
             security,
-            channels: Mutex::new(channels),
+            channels: Mutex::default(),
             addresses: RwLock::default(),
             relays: RwLock::default(),
             fences: Fences::default(),
@@ -218,6 +208,19 @@ impl PeerLinks {
     pub fn seal(&self, bytes: &[u8]) -> [u8; 16] {
         let cluster = self.0.own.cluster.load(Ordering::Acquire);
         self.0.security.seal(cluster, bytes)
+    }
+
+    /// Returns whether a member of this cluster has computed this [`Self::seal`].
+    #[must_use]
+    pub fn is_valid_seal(&self, bytes: &[u8], seal: &[u8]) -> bool {
+        let cluster = self.0.own.cluster.load(Ordering::Acquire);
+        self.0.security.is_valid_seal(cluster, bytes, seal)
+    }
+
+    /// Returns the credentials of this node.
+    #[must_use]
+    pub fn security(&self) -> &PeerSecurity {
+        &self.0.security
     }
 
     /// Returns the vault that encrypts the secrets of access keys.
@@ -306,11 +309,8 @@ impl PeerLinks {
         kind: ChannelKind,
     ) -> Result<Channel, TransportError> {
         let mut channels = self.0.channels.lock();
-        if channels.tls.has_changed().unwrap_or(false) {
-            channels.tls.mark_unchanged();
-            channels.open.clear();
-        }
-        if let Some(channel) = channels.open.get(&(node, address.to_owned(), kind)) {
+
+        if let Some(channel) = channels.get(&(node, address.to_owned(), kind)) {
             return Ok(channel.clone());
         }
         // The scheme is `http` under TLS too, because the connector performs the handshake and not tonic.
@@ -327,19 +327,16 @@ impl PeerLinks {
             .keep_alive_timeout(PING_TIMEOUT)
             // Every pair of nodes has an urgent connection, and neighbour probes use it whenever a node may be unreachable.
             .keep_alive_while_idle(kind != ChannelKind::Urgent);
-        let channel = match self.0.security.current_tls().map_err(transport_error)? {
-            Some(tls) => {
-                endpoint.connect_with_connector_lazy(TlsConnector::new(tls, CONNECT_TIMEOUT))
-            }
+        let channel = match self.0.security.tls_from(InterNodeTlsMode::Connect) {
+            Some(tls) => endpoint
+                .connect_with_connector_lazy(TlsConnector::new(tls.clone(), CONNECT_TIMEOUT)),
             #[cfg(feature = "sim")]
             None if leveret_base::is_simulated() => {
                 super::wire::connect(&endpoint.connect_timeout(CONNECT_TIMEOUT))
             }
             None => endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),
         };
-        channels
-            .open
-            .insert((node, address.to_owned(), kind), channel.clone());
+        channels.insert((node, address.to_owned(), kind), channel.clone());
         Ok(channel)
     }
 
@@ -365,7 +362,7 @@ impl PeerLinks {
         headers.insert(CLUSTER, own.cluster.load(Ordering::Acquire).into());
         headers.insert(NODE, own.node.load(Ordering::Acquire).into());
         headers.insert(SET, set.0.into());
-        headers.insert(AUTH, self.0.security.token.clone());
+        headers.insert(AUTH, self.0.security.token());
         headers
     }
 
@@ -423,7 +420,7 @@ impl PeerLinks {
         if frame::check_grpc_status(response.headers())
             .is_err_and(|status| super::is_from_wrong_node(&status))
         {
-            let open = &mut self.0.channels.lock().open;
+            let open = &mut self.0.channels.lock();
             open.retain(|(expected, at, _), _| (*expected, &**at) != (node, address));
         }
         Ok(response)

@@ -29,6 +29,7 @@ mod links;
 #[cfg(test)]
 mod rejection_test;
 mod relay;
+mod security;
 mod service;
 mod stoppable_io;
 mod tls_io;
@@ -45,18 +46,11 @@ pub use hub::{HostedSet, PeerHub};
 pub use identity::{Membership, NodeCondition, NodeIdentity, StartupStage};
 pub use links::{Addressee, CONNECTION_REFUSED, OwnIdentity, PeerLinks};
 pub use relay::RelayRoute;
+pub use security::{PeerSecurity, PeerTls, TLS_REQUIRED};
 pub use service::NODE_STARTING;
 pub use service::{serve, serve_incoming};
 
-use std::sync::{Arc, OnceLock};
-
-use data_encoding::HEXLOWER;
-use http::{HeaderName, HeaderValue};
-use ring::{digest, hmac};
-use tokio::sync::watch::Sender;
-
-use crate::vault::Vault;
-use leveret_net::tls::{InterNodeTls, TlsError};
+use http::HeaderName;
 
 const REQUEST: &str = "/leveret.Peer/Request";
 const APPENDS: &str = "/leveret.Peer/Appends";
@@ -101,121 +95,3 @@ const INCARNATION: HeaderName = HeaderName::from_static("x-leveret-incarnation")
 const TO_INCARNATION: HeaderName = HeaderName::from_static("x-leveret-to-incarnation");
 const SET: HeaderName = HeaderName::from_static("x-leveret-set");
 const AUTH: HeaderName = HeaderName::from_static("x-leveret-auth");
-
-/// PEM certificates for inter-node TLS.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerTls {
-    /// The certificate authorities that are trusted to sign a peer's certificate.
-    pub ca: Vec<u8>,
-    /// This node's certificate, followed by any intermediate certificates.
-    pub certificate: Vec<u8>,
-    /// Its key.
-    pub key: Vec<u8>,
-}
-
-/// Inter-node certificates, and the TLS configurations that were built from them.
-#[derive(Debug)]
-struct LoadedTls {
-    files: PeerTls,
-    configs: Result<Arc<InterNodeTls>, Arc<TlsError>>,
-}
-
-impl LoadedTls {
-    fn new(files: PeerTls) -> Arc<Self> {
-        let configs = InterNodeTls::from_pem(&files.ca, &files.certificate, &files.key);
-        let configs = configs.map(Arc::new).map_err(Arc::new);
-        Arc::new(Self { files, configs })
-    }
-}
-
-/// The credentials with which nodes authenticate each other.
-#[derive(Clone, Debug)]
-pub struct PeerSecurity {
-    /// A hash of the shared secret, sent with every request.
-    token: HeaderValue,
-    tls: Arc<Sender<Option<Arc<LoadedTls>>>>,
-    vault: Vault,
-    /// The cached signing key of the first cluster ID that was used.
-    sealing: OnceLock<(u64, hmac::Key)>,
-}
-
-impl PeerSecurity {
-    /// Derives the credentials from the shared secret. Without TLS, anyone who can read the network traffic can learn the token.
-    #[must_use]
-    pub fn new(secret: &str, tls: Option<PeerTls>) -> Self {
-        let mut token = digest::Context::new(&digest::SHA256);
-        token.update(b"leveret peer\0");
-        token.update(secret.as_bytes());
-        let text = HEXLOWER.encode(token.finish().as_ref());
-        let mut token =
-            HeaderValue::from_str(&text).unwrap_or_else(|_| HeaderValue::from_static(""));
-        token.set_sensitive(true);
-        Self {
-            token,
-            tls: Arc::new(Sender::new(tls.map(LoadedTls::new))),
-            vault: Vault::new(secret),
-            sealing: OnceLock::new(),
-        }
-    }
-
-    /// Adds the previous shared secret, which may be empty, so that access keys encrypted with it can still be decrypted.
-    #[must_use]
-    pub fn with_previous_secret(mut self, previous: &str) -> Self {
-        self.vault.add_previous_secret(previous);
-        self
-    }
-
-    /// Replaces the certificates for new connections. Open connections keep theirs. TLS cannot be enabled or disabled while the node runs.
-    /// Unusable certificates are logged, and the previous ones stay in use.
-    pub fn reload_tls(&self, tls: PeerTls) {
-        let tls = LoadedTls::new(tls);
-        if let Err(error) = &tls.configs {
-            tracing::error!(%error, "could not reload the inter-node certificates; keeping the previous ones");
-            return;
-        }
-        self.tls.send_if_modified(|current| {
-            let renewed = current
-                .as_ref()
-                .is_some_and(|current| current.files != tls.files);
-            if renewed {
-                *current = Some(tls);
-            }
-            renewed
-        });
-    }
-
-    /// Returns the TLS configurations for a new connection, or `None` if nodes use plain TCP.
-    fn current_tls(&self) -> Result<Option<Arc<InterNodeTls>>, Arc<TlsError>> {
-        let loaded = self.tls.borrow();
-        loaded.as_ref().map(|tls| tls.configs.clone()).transpose()
-    }
-
-    /// Returns a message authentication code for `bytes` that only members of the cluster can compute.
-    fn seal(&self, cluster: u64, bytes: &[u8]) -> [u8; 16] {
-        let tag = match self
-            .sealing
-            .get_or_init(|| (cluster, self.sealing_key(cluster)))
-        {
-            (cached_cluster, key) if *cached_cluster == cluster => hmac::sign(key, bytes),
-            _ => hmac::sign(&self.sealing_key(cluster), bytes),
-        };
-        std::array::from_fn(|at| tag.as_ref()[at])
-    }
-
-    fn sealing_key(&self, cluster: u64) -> hmac::Key {
-        let mut key = digest::Context::new(&digest::SHA256);
-        key.update(b"leveret seal\0");
-        key.update(&cluster.to_le_bytes());
-        key.update(self.token.as_bytes());
-        hmac::Key::new(hmac::HMAC_SHA256, key.finish().as_ref())
-    }
-
-    /// Compares `token` with this node's token in constant time.
-    fn is_valid_token(&self, token: Option<&HeaderValue>) -> bool {
-        let Some(token) = token.filter(|token| token.len() == self.token.len()) else {
-            return false;
-        };
-        let pairs = token.as_bytes().iter().zip(self.token.as_bytes());
-        pairs.fold(0, |differs, (a, b)| differs | (a ^ b)) == 0
-    }
-}

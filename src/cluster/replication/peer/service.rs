@@ -43,7 +43,7 @@ use super::frame::{self, Messages};
 use super::hub::{HostedSet, PeerHub};
 use super::links::{CONNECTION_WINDOW, HTTP_FRAME_BYTES, OwnIdentity, STREAM_WINDOW};
 use super::stoppable_io::StoppableIo;
-use super::tls_io::AcceptedIo;
+use super::tls_io::{self, AcceptedIo};
 use super::unauthenticated::Unauthenticated;
 use super::watch::watch;
 use super::{AUTH, CLUSTER, INCARNATION, NODE, NOT_TO, PeerSecurity, SET, TO, TO_INCARNATION};
@@ -52,7 +52,7 @@ use crate::local_set::LocalSet;
 use crate::set_handle::SetHandle;
 use leveret_base::coding::Stored;
 use leveret_base::{NodeId, SetId};
-use leveret_net::tls::CertificateRefused;
+use leveret_net::tls::{CertificateRefused, InterNodeTlsMode};
 use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame, TransportError};
 use leveret_runtime::Supervisor;
 
@@ -112,35 +112,27 @@ impl LogThrottle {
 /// Serves peers on `listener` until the node stops.
 ///
 /// The future is boxed, so that this crate compiles it at its own optimisation level.
-///
-/// # Errors
-/// TLS cannot be set up.
 pub fn serve(
     listener: TcpListener,
     hub: Arc<PeerHub>,
     own: Arc<OwnIdentity>,
     security: PeerSecurity,
     supervisor: Supervisor,
-) -> BoxFuture<'static, io::Result<()>> {
+) -> BoxFuture<'static, ()> {
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
     Box::pin(serve_incoming(incoming, hub, own, security, supervisor))
 }
 
 /// As [`serve`], for connections that are already accepted.
-///
-/// # Errors
-/// TLS cannot be set up.
 pub async fn serve_incoming<IO>(
     incoming: impl Stream<Item = io::Result<IO>>,
     hub: Arc<PeerHub>,
     own: Arc<OwnIdentity>,
     security: PeerSecurity,
     supervisor: Supervisor,
-) -> io::Result<()>
-where
+) where
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    security.current_tls().map_err(io::Error::other)?;
     let service = Arc::new(PeerService {
         hub,
         own,
@@ -153,23 +145,16 @@ where
     let mut incoming = std::pin::pin!(incoming.take_until(supervisor.stopping()));
     let failure_log = LogThrottle::default();
     while let Some(io) = incoming.next().await {
-        if let Err(error) =
-            io.and_then(|io| start_connection(Arc::clone(&service), io, &supervisor))
-        {
+        if let Err(error) = io.map(|io| start_connection(Arc::clone(&service), io, &supervisor)) {
             if failure_log.should_log() {
                 tracing::warn!(%error, "could not accept a connection from a peer");
             }
             tokio::time::sleep(ACCEPT_PAUSE).await;
         }
     }
-    Ok(())
 }
 
-fn start_connection<IO>(
-    service: Arc<PeerService>,
-    io: IO,
-    supervisor: &Supervisor,
-) -> io::Result<()>
+fn start_connection<IO>(service: Arc<PeerService>, io: IO, supervisor: &Supervisor)
 where
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
@@ -181,16 +166,31 @@ where
     let closed = from.0.map(|from| service.unauthenticated.accepted(from));
     // Peers keep their streams open indefinitely, so shutdown closes their connections instead of waiting for them.
     let io = StoppableIo::new(io, supervisor, closed);
-    let tls = service.security.current_tls().map_err(io::Error::other)?;
-    let logging = Arc::clone(&service);
-    let io = AcceptedIo::new(io, tls.as_deref(), move |error| {
-        if CertificateRefused::find(error).is_some() && logging.refused_certificate_log.should_log()
-        {
-            tracing::warn!(%from, %error, "TLS handshake of a peer failed");
-        } else {
-            tracing::debug!(%from, %error, "TLS handshake of a peer failed");
+    InlineExecutor.execute(async move {
+        match tls_io::accept(io, service.security.tls_from(InterNodeTlsMode::Accept)).await {
+            Ok(io) => serve_connection(service, from, io).await,
+            Err(error)
+                if CertificateRefused::find(&error).is_some()
+                    && service.refused_certificate_log.should_log() =>
+            {
+                tracing::warn!(%from, %error, "TLS handshake of a peer failed");
+            }
+            Err(error) => tracing::debug!(%from, %error, "TLS handshake of a peer failed"),
         }
     });
+}
+
+async fn serve_connection<IO>(service: Arc<PeerService>, from: RemoteAddress, io: AcceptedIo<IO>)
+where
+    IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    // Such a peer gets responses, so that it can name the cause. Its connection closes, because it never authenticates.
+    let lacks_tls = matches!(io, AcceptedIo::Left(_))
+        && service.security.tls_mode() == Some(InterNodeTlsMode::Require);
+    let handle = move |request| match lacks_tls {
+        true => Box::pin(async { Ok(Status::unauthenticated(super::TLS_REQUIRED).into_http()) }),
+        false => respond(Arc::clone(&service), from, request),
+    };
     let connection = http2::Builder::new(InlineExecutor)
         .timer(TokioTimer::new())
         .initial_stream_window_size(STREAM_WINDOW)
@@ -202,16 +202,10 @@ where
         .max_local_error_reset_streams(None)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
-        .serve_connection(
-            TokioIo::new(io),
-            service_fn(move |request| respond(Arc::clone(&service), from, request)),
-        );
-    InlineExecutor.execute(async move {
-        if let Err(error) = connection.await {
-            tracing::debug!(%from, %error, "the connection of a peer failed");
-        }
-    });
-    Ok(())
+        .serve_connection(TokioIo::new(io), service_fn(handle));
+    if let Err(error) = connection.await {
+        tracing::debug!(%from, %error, "the connection of a peer failed");
+    }
 }
 
 fn respond(

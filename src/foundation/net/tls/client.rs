@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::files::{CERTIFICATE_BEGIN, CERTIFICATE_END};
 use super::revocation::{RevocationChecker, RevocationOptions};
 use super::verify::ServerVerifier;
+use super::watched::{SharedValues, Watched};
 use super::{ClientStream, TlsError, files};
 
 /// The start of a value of [`TlsClientOptions::authorities`] that contains the certificates instead of naming their file.
@@ -76,20 +77,73 @@ impl TlsClientOptions {
         self.authorities = Some(format!("{PEM_DATA_URL}{pem}").into());
     }
 
-    /// Reads the files, and performs the handshake with `host`. The files are read each time, so a renewed certificate needs no reload.
-    /// The caller sets the deadline.
+    /// Reads the files, and starts to watch them. Blocks.
     ///
     /// # Errors
-    /// A file is unusable, or the handshake failed.
+    /// [`TlsError`].
+    pub fn open(&self) -> Result<TlsClient, TlsError> {
+        let mut paths = Vec::from_iter(
+            [&self.certificate, &self.key]
+                .into_iter()
+                .flatten()
+                .cloned(),
+        );
+        match &self.authorities {
+            _ if !self.verify => {}
+            Some(source) => paths.extend(inline_pem(source).is_none().then(|| source.clone())),
+            None => paths.extend(system_roots_file()),
+        }
+        let options = self.clone();
+        Watched::files(&paths, move || build(&options))
+    }
+
+    /// Like [`Self::open`], for callers that do not outlast their connection. If the files have become unusable since an earlier call
+    /// with these options, their previous content stays in use.
+    ///
+    /// # Errors
+    /// A file is unusable.
+    pub async fn open_shared(&self) -> io::Result<TlsClient> {
+        static CLIENTS: SharedValues<TlsClientOptions, ClientConfig> = SharedValues::new();
+        let options = self.clone();
+        let opened = tokio::task::spawn_blocking(move || CLIENTS.get(&options, || options.open()));
+        opened.await?.map_err(io::Error::other)
+    }
+}
+
+/// The configuration of outgoing connections, which follows its files.
+pub type TlsClient = Watched<ClientConfig>;
+
+impl TlsClient {
+    /// Trusts the host's CAs, and also those in `extra_file`.
+    ///
+    /// # Errors
+    /// The file is unreadable or contains no valid certificate.
+    pub fn with_extra_authorities(extra_file: Option<PathBuf>) -> Result<Self, TlsError> {
+        let paths = Vec::from_iter(extra_file.iter().cloned().chain(system_roots_file()));
+        Self::files(&paths, move || {
+            let mut roots = system_roots();
+            for one in extra_file
+                .as_deref()
+                .map(files::certificates)
+                .transpose()?
+                .unwrap_or_default()
+            {
+                roots.add(one)?;
+            }
+            config(ServerVerifier::new(Some(roots)), None)
+        })
+    }
+
+    /// Performs the handshake with `host`. The caller sets the deadline.
+    ///
+    /// # Errors
+    /// As for [`super::connect`].
     pub async fn connect<IO: AsyncRead + AsyncWrite + Unpin>(
         &self,
         host: &str,
         stream: IO,
     ) -> io::Result<ClientStream<IO>> {
-        let options = self.clone();
-        let config = tokio::task::spawn_blocking(move || build(&options)).await?;
-        let config = Arc::new(config.map_err(io::Error::other)?);
-        super::connect(config, self.server_name.as_deref().unwrap_or(host), stream).await
+        super::connect(self.current(), host, stream).await
     }
 }
 
@@ -135,20 +189,13 @@ pub fn build(options: &TlsClientOptions) -> Result<ClientConfig, TlsError> {
     config(verifier, identity(options)?)
 }
 
-/// Like [`build`], but the server must have a certificate from one of `roots`, whatever `options` say about verification.
-///
-/// # Errors
-/// [`TlsError`].
-pub fn build_with_roots(
-    options: &TlsClientOptions,
-    roots: RootCertStore,
-) -> Result<ClientConfig, TlsError> {
-    config(ServerVerifier::new(Some(roots)), identity(options)?)
+/// Returns the file with the CA certificates that the host trusts, if it has one.
+fn system_roots_file() -> Option<PathBuf> {
+    openssl_probe::probe().cert_file
 }
 
 /// Loads the CA certificates that the host trusts.
-#[must_use]
-pub fn system_roots() -> RootCertStore {
+fn system_roots() -> RootCertStore {
     let found = rustls_native_certs::load_native_certs();
     for error in &found.errors {
         tracing::warn!(%error, "failed to load some of the system's CA certificates");
@@ -158,11 +205,12 @@ pub fn system_roots() -> RootCertStore {
     roots
 }
 
+fn inline_pem(source: &Path) -> Option<&str> {
+    source.to_str()?.strip_prefix(PEM_DATA_URL)
+}
+
 fn read_authorities(source: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    match source
-        .to_str()
-        .and_then(|text| text.strip_prefix(PEM_DATA_URL))
-    {
+    match inline_pem(source) {
         Some(pem) => files::parse_certificates(Path::new("cacerts"), pem.as_bytes()),
         None => files::certificates(source),
     }

@@ -34,7 +34,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     })
 }
 
-fn content_error(path: &Path, why: &'static str) -> TlsError {
+pub(super) fn content_error(path: &Path, why: &'static str) -> TlsError {
     TlsError::Content {
         path: path.to_owned(),
         why,
@@ -93,15 +93,7 @@ pub fn configured_certificates(value: &str) -> Vec<Vec<u8>> {
 
 /// Reads the first private key in a file.
 pub(super) fn key(path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<'static>, TlsError> {
-    parse_key(path, &read(path)?, password)
-}
-
-/// Like [`key`], for the content of a file. `path` names it in errors.
-pub(super) fn parse_key(
-    path: &Path,
-    bytes: &[u8],
-    password: Option<&str>,
-) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let bytes = &read(path)?;
     let text = String::from_utf8_lossy(bytes);
     if let Some(at) = text.find(ENCRYPTED_BEGIN) {
         let why = "the key is encrypted; its password is expected in `password`";

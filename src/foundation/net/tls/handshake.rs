@@ -16,7 +16,7 @@ use super::refusal::explain;
 tokio::task_local! {
     /// The certificate that the peer presented in the current handshake. rustls's errors do not include it.
     static PEER_CERTIFICATE: Cell<Option<CertificateDer<'static>>>;
-    /// A check of that certificate that must wait for a file or a download. A verifier of rustls cannot wait.
+    /// A check of that certificate that must wait for a download. A verifier of rustls cannot wait.
     static DEFERRED_CHECK: Cell<Option<BoxFuture<'static, Result<(), Error>>>>;
 }
 

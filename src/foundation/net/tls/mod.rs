@@ -1,8 +1,8 @@
 //! TLS for listeners: builds the rustls configuration from the configured files, and reloads it when they change.
 //!
 //! The keys and their meanings follow RabbitMQ's `ssl_options.*`. [`TlsOptions`] holds the settings, [`build`] reads and validates the
-//! files together, and [`TlsServer`] holds the current result and swaps it on reload. Open connections keep the configuration that they
-//! started with.
+//! files together, and [`TlsServer`] holds the current result, which follows the [`watched`] files. Open connections keep the
+//! configuration that they started with.
 //!
 //! A failed reload changes nothing, a key that does not match its certificate is refused, and errors never contain secrets. TLS 1.2 and 1.3
 //! are supported, with ring's cipher suites. Keys are in PEM, optionally encrypted as PKCS #8. [`name`] maps certificates to users.
@@ -15,11 +15,11 @@ mod handshake;
 mod name;
 mod nodes;
 mod refusal;
-mod reloaded;
 mod revocation;
 mod trust_store;
 mod verify;
 mod version1;
+mod watched;
 
 use std::io;
 use std::path::PathBuf;
@@ -30,20 +30,18 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::ServerConfig;
 use rustls::{SupportedCipherSuite, SupportedProtocolVersion};
 
-pub use client::{
-    TlsClientOptions, build as build_client, build_with_roots as build_client_with_roots,
-    system_roots,
-};
+pub use client::{TlsClient, TlsClientOptions, build as build_client};
 pub use files::{certificates, configured_certificates};
 pub use handshake::{accept, checked, connect};
 pub use name::{AlternativeName, CertificateInfo, NameFrom, PeerCertificate};
-pub use nodes::InterNodeTls;
-pub use refusal::{CertificateRefused, describe_error};
+pub use nodes::{InterNodeTls, InterNodeTlsMode};
+pub use refusal::{CertificateRefused, PEER_WITHOUT_TLS, describe_error};
 pub use revocation::{RevocationCheck, RevocationOptions, RevocationSource};
 pub use rustls::ClientConfig;
 pub use tokio_rustls::client::TlsStream as ClientStream;
 pub use tokio_rustls::server::TlsStream as ServerStream;
 pub use trust_store::TrustStoreOptions;
+pub use watched::{Watched, file_problems};
 
 /// The TLS settings of a listener.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -248,44 +246,47 @@ pub fn build(options: &TlsOptions) -> Result<ServerConfig, TlsError> {
 
 /// The current TLS configuration of a listener, from the last successful read of its files.
 #[derive(Debug)]
-pub struct TlsServer {
-    config: ArcSwap<ServerConfig>,
-    certificates: ArcSwap<ListenerCertificates>,
-}
+pub struct TlsServer(ArcSwap<Watched<(Arc<ServerConfig>, Arc<ListenerCertificates>)>>);
 
 impl TlsServer {
-    /// Reads the files.
+    /// Reads the files, and starts to watch them.
     ///
     /// # Errors
     /// [`TlsError`].
     pub fn new(options: &TlsOptions) -> Result<Self, TlsError> {
-        Ok(Self {
-            config: ArcSwap::from_pointee(build(options)?),
-            certificates: ArcSwap::from_pointee(ListenerCertificates::read(options)?),
-        })
+        let paths = [&options.authorities, &options.certificate, &options.key];
+        let options = options.clone();
+        let load = move || {
+            Ok((
+                Arc::new(build(&options)?),
+                Arc::new(ListenerCertificates::read(&options)?),
+            ))
+        };
+        Ok(Self(ArcSwap::from_pointee(Watched::files(
+            paths.into_iter().flatten(),
+            load,
+        )?)))
     }
 
-    /// Reads the files again. The result applies to new connections.
+    /// Applies new settings to new connections.
     ///
     /// # Errors
-    /// [`TlsError`]. The previous configuration then stays in use.
+    /// [`TlsError`]. The previous settings then stay in use.
     pub fn reload(&self, options: &TlsOptions) -> Result<(), TlsError> {
-        let (config, certificates) = (build(options)?, ListenerCertificates::read(options)?);
-        self.config.store(Arc::new(config));
-        self.certificates.store(Arc::new(certificates));
+        self.0.store(Self::new(options)?.0.into_inner());
         Ok(())
     }
 
     /// Returns the configuration for a new connection.
     #[must_use]
     pub fn current(&self) -> Arc<ServerConfig> {
-        self.config.load_full()
+        Arc::clone(&self.0.load().current().0)
     }
 
     /// Returns the certificates currently in use.
     #[must_use]
     pub fn certificates(&self) -> Arc<ListenerCertificates> {
-        self.certificates.load_full()
+        Arc::clone(&self.0.load().current().1)
     }
 }
 

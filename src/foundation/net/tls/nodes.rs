@@ -1,15 +1,42 @@
 //! Mutual TLS between nodes. Each node uses one certificate, both as a server and as a client.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use super::{TlsError, TlsOptions, client, files, verify};
+use super::{TlsError, TlsOptions, Watched, client, files, verify};
 
 /// The ALPN name of HTTP/2, which gRPC requires.
 const HTTP2: &[u8] = b"h2";
+
+/// How far a node with certificates uses TLS between nodes. Nodes in neighbouring modes understand each other.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum InterNodeTlsMode {
+    /// It accepts connections with and without TLS, and opens them without.
+    Accept,
+    /// It accepts both, and opens them with TLS.
+    Connect,
+    /// It uses TLS only.
+    #[default]
+    Require,
+}
+
+impl InterNodeTlsMode {
+    /// All modes, in the order in which a cluster passes through them.
+    pub const ALL: [Self; 3] = [Self::Accept, Self::Connect, Self::Require];
+
+    /// Returns the value of `leveret.cluster.tls.mode`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Accept => "accept",
+            Self::Connect => "connect",
+            Self::Require => "require",
+        }
+    }
+}
 
 /// The TLS configurations for connections from and to other nodes.
 #[derive(Debug)]
@@ -21,18 +48,22 @@ pub struct InterNodeTls {
 }
 
 impl InterNodeTls {
-    /// Builds both configurations from the contents of the three PEM files.
+    /// Reads the CA certificates, the node's certificate and its key, and starts to watch the files.
     ///
     /// # Errors
-    /// [`TlsError`], which names the configuration key of the unusable file.
-    pub fn from_pem(authorities: &[u8], certificate: &[u8], key: &[u8]) -> Result<Self, TlsError> {
+    /// [`TlsError`].
+    pub fn watch(paths: [PathBuf; 3]) -> Result<Watched<Self>, TlsError> {
+        Watched::files(&paths.clone(), move || Self::read(&paths))
+    }
+
+    fn read([authorities, certificate, key]: &[PathBuf; 3]) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
-        let source = Path::new("leveret.cluster.tls.cacertfile");
-        let authorities = files::parse_certificates(source, authorities)?;
-        let key = files::parse_key(Path::new("leveret.cluster.tls.keyfile"), key, None)?;
-        let source = Path::new("leveret.cluster.tls.certfile");
-        let chain = files::parse_certificates(source, certificate)?;
-        let identity = files::identity(source, chain, key)?;
+        let authorities = files::certificates(authorities)?;
+        let identity = files::identity(
+            certificate,
+            files::certificates(certificate)?,
+            files::key(key, None)?,
+        )?;
 
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(authorities.iter().cloned());

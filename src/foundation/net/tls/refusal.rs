@@ -3,13 +3,15 @@
 use std::io;
 
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::{AlertDescription, CertificateError, Error};
+use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 
 use super::name::{CertificateInfo, format_timestamp};
 use super::{files, verify};
 
 /// The maximum number of characters of a subject or issuer in a message. An unauthenticated peer chooses these names.
 const NAME_CHARS_MAX: usize = 200;
+/// The error text of a handshake with a peer that speaks another protocol.
+pub const PEER_WITHOUT_TLS: &str = "the peer does not use TLS";
 const UNSUPPORTED_ALGORITHM: &str =
     "it or a CA in its chain uses an unsupported type of key or signature, such as SHA-1";
 
@@ -71,6 +73,9 @@ fn readable_error(error: &io::Error, presented: Option<&CertificateDer<'_>>) -> 
     }
     let refused = match error.get_ref()?.downcast_ref()? {
         Error::InvalidCertificate(cause) => CertificateRefused::new(cause, presented),
+        Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
+            return Some(io::Error::new(error.kind(), PEER_WITHOUT_TLS));
+        }
         Error::NoCertificatesPresented => CertificateRefused {
             certificate: "the peer".to_owned(),
             cause: "it sent no certificate".to_owned(),

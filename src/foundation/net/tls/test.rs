@@ -511,10 +511,8 @@ async fn outgoing_connection_verifies_the_ca_and_the_host_name_unless_told_not_t
         (unverified, "127.0.0.1", "connected"),
     ] {
         let (near, far) = tokio::io::duplex(64 * 1024);
-        let (connected, _accepted) = tokio::join!(
-            options.connect(host, near),
-            accept(Arc::clone(&server), far)
-        );
+        let connect = async { options.open_shared().await?.connect(host, near).await };
+        let (connected, _accepted) = tokio::join!(connect, accept(Arc::clone(&server), far));
         let result = connected.map_or_else(|error| error.to_string(), |_| "connected".to_owned());
         assert!(result.contains(expected), "{host}, {expected}: {result}");
     }

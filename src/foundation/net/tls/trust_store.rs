@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, Error};
 
-use super::reloaded::{Reloaded, files_in};
+use super::watched::{Watched, files_in};
 use super::{TlsError, files};
 
 /// The settings of the trust store.
@@ -15,7 +15,7 @@ use super::{TlsError, files};
 pub struct TrustStoreOptions {
     /// The directory of PEM files. Without it, there is no trust store.
     pub directory: Option<PathBuf>,
-    /// The age at which the directory is read again.
+    /// The time within which a change to the directory applies.
     pub refresh_interval: Duration,
 }
 
@@ -28,15 +28,14 @@ impl Default for TrustStoreOptions {
     }
 }
 
+/// The accepted certificates, each with the further ones in its file.
+type ListedCertificates = BTreeMap<Vec<u8>, Vec<CertificateDer<'static>>>;
+
 #[derive(Debug)]
-pub(super) struct TrustStore {
-    directory: PathBuf,
-    refresh_interval: Duration,
-    certificates: Reloaded<BTreeMap<Vec<u8>, Vec<CertificateDer<'static>>>>,
-}
+pub(super) struct TrustStore(Watched<ListedCertificates>);
 
 /// Reads the first certificate of each file. Further ones are its chain.
-fn read(directory: &Path) -> Result<BTreeMap<Vec<u8>, Vec<CertificateDer<'static>>>, TlsError> {
+fn read(directory: &Path, skipped: &mut Vec<TlsError>) -> Result<ListedCertificates, TlsError> {
     let mut all = BTreeMap::new();
     for path in files_in(directory)? {
         match files::certificates(&path) {
@@ -47,7 +46,7 @@ fn read(directory: &Path) -> Result<BTreeMap<Vec<u8>, Vec<CertificateDer<'static
                         .extend_from_slice(chain);
                 }
             }
-            Err(error) => tracing::warn!(%error, "skipped a file of the trust store"),
+            Err(error) => skipped.push(error),
         }
     }
     Ok(all)
@@ -58,26 +57,33 @@ impl TrustStore {
         let Some(directory) = options.directory.clone() else {
             return Ok(None);
         };
-        Ok(Some(Self {
-            certificates: Reloaded::new(read(&directory)?),
-            refresh_interval: options.refresh_interval,
-            directory,
-        }))
+        let paths = vec![directory.clone()];
+        let load =
+            move |previous: Option<&ListedCertificates>, skipped: &mut Vec<TlsError>| match read(
+                &directory, skipped,
+            ) {
+                // A directory that has become unreadable admits nobody.
+                Err(error) if previous.is_some() => {
+                    skipped.push(error);
+                    Ok(ListedCertificates::new())
+                }
+                read => read,
+            };
+        Ok(Some(Self(Watched::open(
+            paths,
+            options.refresh_interval,
+            Box::new(load),
+        )?)))
     }
 
     /// Returns the CAs in the file of a certificate that is in the store and valid at `now`. One that is not in the store gets `refusal`.
-    pub async fn check(
+    pub fn check(
         &self,
         certificate: &[u8],
         now: UnixTime,
         refusal: Error,
     ) -> Result<Vec<CertificateDer<'static>>, Error> {
-        let directory = self.directory.clone();
-        let load = move || {
-            let read = read(&directory).inspect_err(|error| tracing::warn!(%error, "the trust store is unreadable, and counts as empty"));
-            read.unwrap_or_default()
-        };
-        let all = self.certificates.get(self.refresh_interval, load).await;
+        let all = self.0.current();
         let chain = all.get(certificate).ok_or(refusal)?;
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
             .map_err(|_| CertificateError::BadEncoding)?;

@@ -32,7 +32,7 @@ pub(super) fn verifier(
 ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     let trusted: BTreeSet<Vec<u8>> = authorities.iter().map(|one| one.to_vec()).collect();
     let revocation = RevocationChecker::open(&options.revocation, &authorities)?;
-    let trust_store = TrustStore::open(&options.trust_store)?.map(Arc::new);
+    let trust_store = TrustStore::open(&options.trust_store)?;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities);
     if roots.is_empty() && trust_store.is_none() {
@@ -75,7 +75,7 @@ struct ClientVerifier {
     is_mandatory: bool,
     hints: Vec<DistinguishedName>,
     revocation: Option<Arc<RevocationChecker>>,
-    trust_store: Option<Arc<TrustStore>>,
+    trust_store: Option<TrustStore>,
     roots: RootCertStore,
     algorithms: WebPkiSupportedAlgorithms,
     depth: usize,
@@ -113,18 +113,16 @@ impl ClientCertVerifier for ClientVerifier {
             now,
         );
         match (chain, &self.trust_store) {
-            (Err(refusal), Some(store)) => check_or_defer(|| {
-                let (store, certificate, refusal) =
-                    (Arc::clone(store), end_entity.to_vec(), refusal.clone());
-                let revocation = self.revocation.clone();
-                async move {
-                    let issuers = store.check(&certificate, now, refusal).await?;
-                    match revocation {
-                        Some(checker) => checker.check_listed(&certificate, issuers, now).await,
-                        None => Ok(()),
-                    }
+            (Err(refusal), Some(store)) => {
+                let issuers = store.check(end_entity, now, refusal)?;
+                if let Some(checker) = &self.revocation {
+                    check_or_defer(|| {
+                        let (checker, certificate, issuers) =
+                            (Arc::clone(checker), end_entity.to_vec(), issuers.clone());
+                        async move { checker.check_listed(&certificate, issuers, now).await }
+                    })?;
                 }
-            })?,
+            }
             (chain, _) => check_revocation(self.revocation.as_ref(), &chain?, now)?,
         }
         Ok(ClientCertVerified::assertion())

@@ -397,20 +397,35 @@ impl Invocation {
     pub fn wait_until(
         &self,
         limit: Duration,
+        condition: impl FnMut() -> Result<bool, CommandFailure>,
+    ) -> Result<bool, CommandFailure> {
+        self.poll(limit, Duration::from_millis(100), condition)
+    }
+
+    /// Like [`Self::wait_until`], with this pause between two attempts.
+    pub fn poll(
+        &self,
+        limit: Duration,
+        pause: Duration,
         mut condition: impl FnMut() -> Result<bool, CommandFailure>,
     ) -> Result<bool, CommandFailure> {
-        const PAUSE: Duration = Duration::from_millis(100);
         let deadline = std::time::Instant::now() + limit;
         loop {
             if condition()? {
                 return Ok(true);
             }
-            if std::time::Instant::now() + PAUSE > deadline {
+            if std::time::Instant::now() + pause > deadline {
                 return Ok(false);
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(pause);
         }
     }
+}
+
+/// Returns why a health check has failed. The quorum check lists what it waits for.
+pub fn failure_reason(reply: &ControlResponse) -> String {
+    decode::<Vec<String>>(&reply.value["waiting_for"])
+        .map_or_else(|_| reply.reason(), |reasons| reasons.join("; "))
 }
 
 /// Converts an error response to a failure in RabbitMQ's format.

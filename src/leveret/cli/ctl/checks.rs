@@ -6,7 +6,7 @@ use std::time::Duration;
 use leveret_api_types::control::Phase;
 use serde_json::{Value, json};
 
-use super::call::Invocation;
+use super::call::{Invocation, failure_reason};
 use super::inspect::{active_alarms, describe_alarm, listeners, local_node_name};
 use super::output::{CommandFailure, CommandOutput, exit};
 use super::spec::{BOTH, CommandSpec, DIAG, QUEUES, UPGRADE, spec};
@@ -290,9 +290,9 @@ pub fn run_api_check(
     match reply.is_success() {
         true => check_result(true, success, json!({"result": "ok"})),
         false => {
-            let mut value = reply.value.clone();
+            let (mut value, reason) = (reply.value.clone(), failure_reason(&reply));
             value["result"] = json!("error");
-            check_result(false, format!("{failure_text}: {}", reply.reason()), value)
+            check_result(false, format!("{failure_text}: {reason}"), value)
         }
     }
 }

@@ -6,7 +6,7 @@ use leveret::config::value;
 use leveret_api_types::control::ForgetRequest;
 use serde_json::json;
 
-use super::call::{Invocation, api_failure};
+use super::call::{Invocation, api_failure, failure_reason};
 use super::checks::is_single_node;
 use super::no_effect::no_op;
 use super::output::{CommandFailure, CommandOutput, exit};
@@ -180,7 +180,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "await_online_quorum_plus_one",
         "",
         "",
-        "Waits until the node can stop without any queue losing quorum",
+        "Waits until the node can stop without any queue losing quorum, and says what it waits for",
         await_quorum,
     ),
     spec(
@@ -505,6 +505,9 @@ fn post_upgrade(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     Ok(CommandOutput::Nothing)
 }
 
+/// Each check queries every node.
+const QUORUM_CHECK_PAUSE: Duration = Duration::from_millis(500);
+
 fn await_quorum(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let seconds = call.wait_seconds(120);
     call.banner(format!(
@@ -515,12 +518,21 @@ fn await_quorum(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         return Ok(CommandOutput::Text(text.to_owned()));
     }
     let path = "/api/health/checks/node-is-quorum-critical";
-    let safe = || Ok(call.request("GET", path, None)?.is_success());
-    match call.wait_until(Duration::from_secs(seconds), safe)? {
+    let mut reasons = String::new();
+    let is_safe = || {
+        let reply = call.request("GET", path, None)?;
+        let now = failure_reason(&reply);
+        if !reply.is_success() && now != reasons {
+            call.banner(format!("Waiting, because {now}"));
+            reasons = now;
+        }
+        Ok(reply.is_success())
+    };
+    match call.poll(Duration::from_secs(seconds), QUORUM_CHECK_PAUSE, is_safe)? {
         true => Ok(CommandOutput::Nothing),
         false => Err(CommandFailure::error(
             exit::UNAVAILABLE,
-            "some queues would lose quorum without this node, or their state is unknown",
+            format!("some queues would lose quorum without this node: {reasons}"),
         )),
     }
 }

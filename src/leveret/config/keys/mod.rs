@@ -142,7 +142,7 @@ const HTTP_SERVER: &str = "backlog compress idle_timeout inactivity_timeout max_
 pub type Chapter = (&'static str, &'static [ConfigKey]);
 
 /// Every key by subject, in the order in which patterns are tried.
-pub static CHAPTERS: [Chapter; 50] = [
+pub static CHAPTERS: [Chapter; 51] = [
     ("AMQP listeners", network::KEYS),
     ("TLS for AMQP", network::AMQP_TLS),
     ("The trust store", certificates::TRUST_STORE),
@@ -204,6 +204,10 @@ pub static CHAPTERS: [Chapter; 50] = [
     ("Time limits for HTTP", http::TIME_LIMITS),
     ("Logging", logs::KEYS),
     ("Clustering", cluster::KEYS),
+    (
+        "The cluster's secret, and TLS between nodes",
+        cluster::security::KEYS,
+    ),
     ("Scheduling and failover", balance::KEYS),
     ("Tiered storage", tier::KEYS),
     ("Definitions, storage and tracing", own::KEYS),

@@ -268,6 +268,32 @@ fn erlang_term_files_override_conf_files_but_erlang_arguments_do_not() {
 }
 
 #[test]
+fn node_without_peers_has_an_inter_node_listener_only_if_it_has_a_secret() {
+    let port = |case: &Case, text: &str| {
+        let cluster = case
+            .load(text)
+            .unwrap()
+            .config
+            .cluster_with_default_listener();
+        cluster.listener.map(|listener| listener.port())
+    };
+    let case = Case::new();
+    assert_eq!(port(&case, ""), None);
+    assert_eq!(port(&case, "leveret.cluster.secret = x"), Some(25_672));
+    let case = case.env("RABBITMQ_ERLANG_COOKIE", "ABC");
+    assert_eq!(port(&case, ""), Some(25_672));
+    assert_eq!(port(&case, "leveret.cluster.listener = none"), None);
+    assert!(
+        case.load("leveret.cluster.listener = none\nleveret.cluster.join = a:1")
+            .is_err()
+    );
+    assert!(
+        case.load("leveret.cluster.tls.mode = accept").is_err(),
+        "the mode needs certificates"
+    );
+}
+
+#[test]
 fn erlang_cookie_is_the_default_cluster_secret() {
     let secret = |case: &Case, more: &str| {
         let peer = "cluster_formation.classic_config.nodes.1 = rabbit@a";
@@ -286,6 +312,11 @@ fn erlang_cookie_is_the_default_cluster_secret() {
     assert_eq!(secret(&case, "").unwrap(), "DEF");
     let case = case.env("RABBITMQ_ERLANG_COOKIE", "GHI");
     assert_eq!(secret(&case, "").unwrap(), "GHI");
+    let overridden = secret(
+        &case,
+        "leveret.cluster.secret = new\nleveret.cluster.accepted_secret = GHI",
+    );
+    assert!(overridden.unwrap_err().to_string().contains("it overrides"));
 }
 
 #[test]

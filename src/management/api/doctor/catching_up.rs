@@ -8,7 +8,7 @@ use leveret_base::{NodeId, SetId};
 use leveret_cluster::TransferProgress;
 
 /// A shorter lag passes by itself, and does not delay clients.
-const LAG_MIN: Duration = Duration::from_secs(5);
+pub const LAG_MIN: Duration = Duration::from_secs(5);
 
 /// Reports the snapshots that this node is sending, its own replicas that lag, and a write that its disk does not finish.
 pub fn findings(api: &Api) -> Vec<Finding> {
@@ -53,8 +53,9 @@ pub fn findings(api: &Api) -> Vec<Finding> {
         // The leader reports a transfer.
         if replica.lag >= LAG_MIN && replica.leader.is_some() && !replica.is_receiving {
             let detail = format!(
-                "it has been behind its leader for {}",
-                format_duration(replica.lag)
+                "it has been behind its leader for {}, and has {} log entries left to apply",
+                format_duration(replica.lag),
+                replica.entries_left
             );
             found.push(finding(own_name.clone(), replica.set, &detail));
         }

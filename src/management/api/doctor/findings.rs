@@ -9,6 +9,7 @@
 
 mod cluster;
 mod layout;
+mod safe_stop;
 mod scheduling;
 
 use std::time::Duration;
@@ -19,6 +20,7 @@ pub use self::cluster::{
     ClusterFacts, ClusterMember, MemberFacts, SetFacts, cluster_findings, outage_summary,
 };
 pub use self::layout::{LayoutFacts, UnmetRequest, crowded_zone, layout_findings};
+pub use self::safe_stop::{StopObstacle, stop_obstacles, unusable_voters};
 pub use self::scheduling::{
     FullDisk, QueueList, UnavailableSet, UnusedOption, full_disk, unavailable_set, unused_option,
 };
@@ -246,10 +248,7 @@ fn certificate(facts: &NodeFacts, one: &Certificate) -> Option<Finding> {
         protocol => protocol,
     };
     let problem = format!("the certificate {} ({usage}) {when}", one.subject);
-    let action = format!(
-        "Replace the certificate in {}, then send the process a SIGHUP",
-        one.file
-    );
+    let action = format!("Replace the certificate in {}", one.file);
     Some(Finding::new(severity, FindingKind::Certificate, &facts.node, problem).with_action(action))
 }
 

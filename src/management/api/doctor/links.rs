@@ -1,9 +1,34 @@
-//! Findings about federation links, authentication backends, the migration, and settings that have no effect.
+//! Findings about relayed links between nodes, federation links, authentication backends, the migration, and settings that have no effect.
 
 use super::super::{Api, no_effect};
 use super::FINDINGS_PER_KIND_MAX;
 use super::findings::{Finding, FindingKind, Severity};
 use leveret_federation::LinkState;
+
+/// Returns a finding for each node that this one reaches only through another.
+pub fn relay_findings(api: &Api) -> Vec<Finding> {
+    let cluster = &api.node.cluster;
+    let finding = |(node, advice)| {
+        let problem = format!(
+            "it reaches {} only through another node",
+            cluster.name_of(node)
+        );
+        Finding::new(
+            Severity::Warning,
+            FindingKind::Node,
+            &api.names.node,
+            problem,
+        )
+        .with_action(format!("The likely cause: {advice}"))
+    };
+    cluster
+        .health()
+        .relayed()
+        .into_iter()
+        .take(FINDINGS_PER_KIND_MAX)
+        .map(finding)
+        .collect()
+}
 
 /// Returns the findings about the links on this node.
 pub fn link_findings(api: &Api) -> Vec<Finding> {

@@ -9,6 +9,7 @@
 
 mod access_keys;
 mod catching_up;
+mod credentials;
 mod divergence;
 mod expiries;
 mod filled_limits;
@@ -16,6 +17,7 @@ mod findings;
 mod links;
 mod placement;
 mod scheduling;
+mod survey;
 mod tier;
 mod trends;
 
@@ -30,14 +32,13 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use self::findings::{
-    Certificate, ClusterFacts, ClusterMember, FailedShovel, Finding, GROWTH_MIN, GrowingQueue,
-    MemberFacts, NodeFacts, SetFacts, StuckChannel,
+    Certificate, FailedShovel, Finding, GROWTH_MIN, GrowingQueue, NodeFacts, StuckChannel,
 };
-pub use self::findings::{FindingKind, Severity};
+pub use self::findings::{FindingKind, Severity, StopObstacle};
+use self::survey::Survey;
 pub use self::trends::Trends;
 use super::error::ApiError;
 use super::{Api, ApiResponse, Context, HandlerResult};
-use crate::api::node_query::NodeQuery;
 use leveret_api_types::doctor::{DoctorReport, OutageSummary};
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
 use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
@@ -158,78 +159,33 @@ pub async fn get_report(context: &Context) -> HandlerResult {
     })))
 }
 
+/// `GET /api/leveret/outage`. It asks no other node and names none, so that any user may call it often.
+pub async fn get_outage(context: &Context) -> HandlerResult {
+    let (peers, leaderless) = (
+        context.node().cluster.peers_by_name(),
+        context.api.doctor.leaderless_sets(),
+    );
+    Ok(ApiResponse::Json(json!({
+        "unreachable_nodes": peers.values().flatten().count(),
+        "sets_without_leader": leaderless.iter().filter(|set| **set != SetId::TOPOLOGY).count(),
+        "topology_has_leader": !leaderless.contains(&SetId::TOPOLOGY),
+    })))
+}
+
+/// Returns the Raft groups that would be unavailable if this node stopped now.
+pub async fn stop_obstacles(api: &Arc<Api>) -> Vec<StopObstacle> {
+    let survey = survey::take(api, DEFAULT_STALL_THRESHOLD).await;
+    findings::stop_obstacles(&survey.facts, api.node.cluster.node())
+}
+
 async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     let cluster = &api.node.cluster;
-    let health = cluster.health();
-    let (unreachable, starting, mut stalled) = (
-        health.reported_unreachable(),
-        health.starting(),
-        health.stalled(),
-    );
-    stalled.extend(cluster.is_stalled().then_some(cluster.node()));
-    let others = cluster.other_nodes().into_iter().map(|(node, ..)| node);
-    let others: Vec<NodeId> = others
-        .filter(|node| !unreachable.contains_key(node))
-        .collect();
-    let request = NodeQuery::Doctor {
-        patience: threshold.as_secs(),
-    };
-    let peer_requests = cluster.request_stats(request.encode(), Some(&others));
-    let (local, responses) = tokio::join!(local_report(api, threshold), peer_requests);
-    let mut reports = BTreeMap::from([(cluster.node(), local)]);
-    reports.extend(responses.into_iter().filter_map(|response| {
-        let value = serde_json::from_slice(&response.answer?).ok()?;
-        Some((response.node, value))
-    }));
-    let member_facts = |node: NodeId| match reports.get(&node) {
-        _ if stalled.contains(&node) => MemberFacts::Unreachable(None),
-        None => MemberFacts::Unreachable(unreachable.get(&node).copied()),
-        Some(reports) => parse_member_facts(reports).unwrap_or(MemberFacts::OlderRelease),
-    };
-    // Prefer the voters that the Raft leader reports, because the topology record may be ahead of the actual membership.
-    let voters_from_leader = |set: SetId| {
-        let mut lists = reports.values();
-        let list = lists.find_map(|reports| reports["voters"][set.to_string()].as_array())?;
-        Some(list.iter().filter_map(Value::as_u64).map(NodeId).collect())
-    };
-    let voters = cluster.topology_group().members().voters;
-    let (nodes, layout) = cluster.topology().read(|topology| {
-        let nodes: Vec<_> = topology.members().nodes().cloned().collect();
-        (nodes, topology.members().layout().clone())
-    });
-    let storage = layout.storage_nodes(&nodes);
-    let topology = SetFacts {
-        voters_needed: layout.voters_needed(SetId::TOPOLOGY, &storage),
-        id: SetId::TOPOLOGY,
-        members: voters.into_keys().collect(),
-        queues: 0,
-    };
-    let mut facts = cluster.topology().read(|topology| ClusterFacts {
-        nodes: topology
-            .members()
-            .nodes()
-            .map(|node| ClusterMember {
-                id: node.id,
-                name: node.name.clone(),
-                response: member_facts(node.id),
-            })
-            .collect(),
-        sets: topology
-            .members()
-            .sets()
-            .map(|set| SetFacts {
-                id: set.id,
-                members: voters_from_leader(set.id).unwrap_or_else(|| set.members.clone()),
-                voters_needed: layout.voters_needed(set.id, &storage),
-                queues: leveret_cluster::listed_queues_in(topology, set.id),
-            })
-            .collect(),
-        level: topology.level(),
-        starting,
-        stalled: stalled.clone(),
-        excluded: cluster.excluded_nodes(),
-    });
-    facts.sets.insert(0, topology);
+    let Survey {
+        facts,
+        reports,
+        nodes,
+        layout,
+    } = survey::take(api, threshold).await;
     let mut found = findings::cluster_findings(&facts);
     let watch = &api.doctor.placement;
     found.extend(watch.findings(cluster, nodes, layout, &facts.sets, threshold));
@@ -249,6 +205,14 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
             .flatten()
             .filter_map(|one| Finding::deserialize(one).ok()),
     );
+    // A node's own finding about a replica has more detail.
+    let mut voters = findings::unusable_voters(&facts);
+    voters.retain(|voter| {
+        !found
+            .iter()
+            .any(|one| (one.kind, &one.subject) == (voter.kind, &voter.subject))
+    });
+    found.extend(voters);
     found.sort();
     Report {
         nodes: facts.nodes.len(),
@@ -260,23 +224,6 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     }
 }
 
-/// Parses a node's report. Returns `None` if the node's release does not support the request.
-fn parse_member_facts(report: &Value) -> Option<MemberFacts> {
-    let leader = |(set, leader): (&String, &Value)| {
-        let set = SetId(set.parse().ok()?);
-        Some((set, leader.as_u64().map(NodeId)))
-    };
-    Some(MemberFacts::Reachable {
-        release: report["release"].as_str()?.to_owned(),
-        max_level: ClusterLevel(u8::try_from(report["knows"].as_u64()?).ok()?),
-        leaders: report["leaders"]
-            .as_object()?
-            .iter()
-            .filter_map(leader)
-            .collect(),
-    })
-}
-
 /// Builds this node's report: its release, feature level, leaders, voters, checksums and findings.
 pub async fn local_report(api: &Api, threshold: Duration) -> Value {
     let cluster = &api.node.cluster;
@@ -285,7 +232,13 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
         _ => ClusterLevel::FIRST,
     };
     let (mut leaders, mut voters) = (serde_json::Map::new(), serde_json::Map::new());
+    let (mut lagging, mut changing) = (Vec::new(), Vec::new());
     for replica in cluster.replicas() {
+        let is_current = replica.has_caught_up_once
+            && replica.lag < catching_up::LAG_MIN
+            && !replica.is_receiving;
+        lagging.extend((!is_current).then_some(replica.set.0));
+        changing.extend((replica.leading && !replica.members_settled).then_some(replica.set.0));
         let (set, leader) = (replica.set.to_string(), replica.leader);
         if replica.leading {
             let ids = replica.voters.iter().map(|node| node.0);
@@ -307,6 +260,8 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
         access_keys::key_findings(api),
         tier::tier_findings(api),
         catching_up::findings(api),
+        credentials::findings(api),
+        links::relay_findings(api),
     ]
     .concat();
     json!({
@@ -314,6 +269,10 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
         "knows": supported_level.0,
         "leaders": leaders,
         "voters": voters,
+        "lagging": lagging,
+        "changing": changing,
+        "relayed": Vec::from_iter(cluster.health().relayed().keys().map(|node| node.0)),
+        "holds_level": cluster.holds_level(),
         "checksums": divergence::local_checksums(cluster),
         "findings": findings,
         "held": scheduling::held_queues(cluster),

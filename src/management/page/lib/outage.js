@@ -107,9 +107,7 @@ function effect(found, queues) {
     topology && 'Queues, exchanges, users and policies cannot be changed.',
     setsKnown && !lacksLeader(found) && 'Every broker set has a leader, so replicated queues are available.',
     down.length > 0 && 'Queues that exist only on an unreachable node are unavailable.',
-    down.length > 0 &&
-      setsKnown &&
-      'Totals and rate charts leave out unreachable nodes. Backlog charts omit the times that they cannot total.',
+    down.length > 0 && setsKnown && 'Totals and rate charts leave out unreachable nodes.',
   ];
   return [h('p', sentences.filter(Boolean).join(' ')), affectedQueues(queues)];
 }
@@ -178,6 +176,23 @@ export const outageEntry = (found, doctor, queues = []) =>
 /** Renders nothing while the cluster is healthy. @param {any[]} [nodes] @param {any[] | null} [sets] */
 export const outage = (nodes, sets) => outageEntry(findOutage(nodes, sets));
 
+/** Renders the line above every page, or nothing while the cluster is healthy. @param {any} summary the response of `leveret/outage` */
+export function outageBanner(summary) {
+  const { unreachable_nodes: nodes, sets_without_leader: sets, topology_has_leader: topology } = summary;
+  const lacksLeaders = sets > 0 || !topology;
+  const sentences = [
+    nodes > 0 && `${plural(nodes, 'node is', 'nodes are')} unreachable.`,
+    sets > 0 && `${plural(sets, 'broker set has', 'broker sets have')} no leader, so some queues may be unavailable.`,
+    !topology && 'Queues, exchanges, users and policies cannot be changed.',
+  ];
+  return (
+    (nodes > 0 || lacksLeaders) && [
+      h('p', h('strong', lacksLeaders ? 'Outage.' : 'The cluster is degraded.'), ' ', sentences.filter(Boolean).join(' ')),
+      link('#/', 'Open the overview'),
+    ]
+  );
+}
+
 /** Names the nodes that the page's list lacks. Call it after the list has loaded. @param {import('./page.js').Page} page */
 export function incompleteList(page) {
   const nodes = [...new Set([...page.api.unreachableNodes.values()].flat())];
@@ -198,13 +213,16 @@ export const staleNotice = (warning, reason) => h('p', { role: 'status', 'data-t
 export const isUnavailable = (queue) => ['down', 'minority'].includes(queue.state);
 
 /** Whether totals would leave out messages. Only the leader of a broker set counts them. @param {Outage | null} found */
-export const hidesMessages = (found) => found !== null && found.sets.some((set) => set.queues > 0);
+const hidesMessages = (found) => found !== null && found.sets.some((set) => set.queues > 0);
 
 /** @param {any} object @param {RegExp} names @returns {any} */
 const withoutFields = (object, names) => Object.fromEntries(Object.entries(object).filter(([name]) => !names.test(name)));
 
-/** Removes a virtual host's message counts if the outage makes them unknown. @param {any} vhost @param {Outage | null} found */
-export const knownVhostFields = (vhost, found) => (hidesMessages(found) ? withoutFields(vhost, /^messages/) : vhost);
+/**
+ * Removes the present message counts of a virtual host or the cluster if the outage makes them unknown. Their history stays.
+ * @param {any} totals @param {Outage | null} found
+ */
+export const knownTotals = (totals, found) => (hidesMessages(found) ? withoutFields(totals, /^messages(?!.*_details$)/) : totals);
 
 /**
  * Removes the placeholders from a queue. The API reports zeros for a queue that is down, and names a node even if the queue has no leader.
@@ -227,5 +245,5 @@ export const loadOutage = async (page) =>
  */
 export async function loadVhost(page, at, query) {
   const [vhost, outage] = await Promise.all([page.api.get(at, query), loadOutage(page)]);
-  return knownVhostFields(vhost, outage);
+  return knownTotals(vhost, outage);
 }

@@ -6,6 +6,7 @@ import { form } from './form.js';
 import { time } from './format.js';
 import { showShortcuts, installShortcuts } from './keys.js';
 import { beginLogin, finishLogin, loadLoginOptions, loginOptions, providerLogoutUrl } from './oauth.js';
+import { outageBanner } from './outage.js';
 import { userOf } from './page.js';
 import { find } from './router.js';
 import { secondaryRequests } from './secondary.js';
@@ -22,6 +23,7 @@ const PERIODS = [
 ];
 const main = element(h('main', { id: 'main', tabindex: -1 }));
 const notice = element(h('div', { class: 'notice', role: 'alert', 'data-testid': 'notice' }));
+const banner = element(h('div', { class: 'notice banner', role: 'status', 'data-testid': 'outage-banner' }));
 const refreshed = element(h('p', { class: 'refreshed', 'data-testid': 'refreshed' }));
 const content = element(h('div', { class: 'page' }));
 const top = element(h('header', { class: 'top' }));
@@ -46,7 +48,7 @@ let timer = 0;
 export async function start(nav) {
   entries = nav.sort((a, b) => a.order - b.order);
   applyTheme(recall('theme', 'system'));
-  main.append(refreshed, notice, content);
+  main.append(refreshed, banner, notice, content);
   login.onLoggedOut(endSession);
   window.addEventListener('hashchange', () => visit());
   document.addEventListener('visibilitychange', () => !document.hidden && period > 0 && refresh());
@@ -350,6 +352,12 @@ function applyTheme(name) {
   document.documentElement.dataset.theme = name;
 }
 
+/** If the request fails, the banner stays as it is, and the page reports its own error. @param {Api} api */
+async function updateBanner(api) {
+  const summary = await api.maybe('leveret/outage').catch(() => null);
+  if (summary) render(banner, outageBanner(summary));
+}
+
 /** Shows the page for the current URL. */
 async function visit() {
   if (!session) return;
@@ -377,6 +385,7 @@ async function visit() {
   render(refreshed, 'Loading…');
   refresh = () => {
     secondary.expire();
+    if (leveret) updateBanner(api);
     return draw();
   };
 

@@ -9,9 +9,9 @@ import { age, bytes, number, plural, rate, singular } from '../lib/format.js';
 import {
   covers,
   findOutage,
-  hidesMessages,
   isUnavailable,
   knownQueueFields,
+  knownTotals,
   loadVhost,
   outageEntry,
   queueOutageEntry,
@@ -107,7 +107,7 @@ function overview(page) {
     const queues = outage && watched ? withoutUnavailable(watched) : watched;
     const healthy = !outage && ![members, sets, doctor, watched, slow].includes(undefined);
     const { queue_totals: totals = {}, message_stats: stats = {}, churn_rates: churn = {} } = now;
-    const backlog = hidesMessages(down) ? {} : totals;
+    const backlog = knownTotals(totals, down);
     return [
       h('div', { class: 'title' }, h('h1', 'Overview'), chart.selector()),
       outage,

@@ -7,7 +7,7 @@ import { form } from '../lib/form.js';
 import { bytes, countOf, number, plural, rate, storedMessages } from '../lib/format.js';
 import { describeLimits, limitsForm } from '../lib/limits.js';
 import { badge, facts, link, section } from '../lib/components.js';
-import { knownVhostFields, loadOutage, loadVhost } from '../lib/outage.js';
+import { knownTotals, loadOutage, loadVhost } from '../lib/outage.js';
 import { permissionsEditor } from '../lib/permissions.js';
 import { table } from '../lib/table.js';
 
@@ -79,7 +79,7 @@ function list(page) {
     id: 'vhosts',
     label: 'virtual hosts',
     path: () => 'vhosts',
-    prepare: (vhost) => knownVhostFields(vhost, outage),
+    prepare: (vhost) => knownTotals(vhost, outage),
     key: (vhost) => vhost.name,
     columns: [
       { id: 'name', label: 'Name', show: (vhost) => link(address(vhost.name), vhost.name) },

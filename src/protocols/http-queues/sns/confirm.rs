@@ -30,15 +30,34 @@ pub fn subscription_name_in(token: &str) -> Option<String> {
     valid.then(|| parts.map(|part| &digits[part]).join("-"))
 }
 
+/// Returns the text that a subscription's token seals.
+fn sealed_text(vhost: &str, subscription: &Subscription) -> String {
+    format!(
+        "confirm\0{vhost}\0{}\0{}",
+        subscription.key(),
+        subscription.confirmation_requested_at().0
+    )
+}
+
 impl SnsCall {
     fn token(&self, vhost: &str, subscription: &Subscription) -> String {
-        let payload = format!(
-            "confirm\0{vhost}\0{}\0{}",
-            subscription.key(),
-            subscription.confirmation_requested_at().0
-        );
-        let seal = self.queues.node.seal(payload.as_bytes());
+        let seal = self
+            .queues
+            .node
+            .seal(sealed_text(vhost, subscription).as_bytes());
         HEXLOWER.encode(&seal) + &subscription.name.replace('-', "")
+    }
+
+    /// The caller has found the subscription by the name in the token.
+    fn is_valid_token(&self, vhost: &str, subscription: &Subscription, token: &str) -> bool {
+        let seal = token
+            .get(..SEAL_DIGITS)
+            .and_then(|digits| HEXLOWER.decode(digits.as_bytes()).ok());
+        seal.is_some_and(|seal| {
+            self.queues
+                .node
+                .is_valid_seal(sealed_text(vhost, subscription).as_bytes(), &seal)
+        })
     }
 
     /// Sends a subscription confirmation request, or an unsubscribe confirmation if the endpoint has unsubscribed.
@@ -96,7 +115,7 @@ impl SnsCall {
         let subscription = service
             .any_subscription(&topic.name, &name)
             .map_err(|_| invalid())?;
-        if self.token(&vhost, &subscription) != token {
+        if !self.is_valid_token(&vhost, &subscription, token) {
             return Err(invalid());
         }
         if subscription.pending {

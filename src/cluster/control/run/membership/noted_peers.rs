@@ -8,9 +8,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::run::options::replica_dir;
 use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
-use leveret_log::{Disk, LogError, read_note, write_note};
+use leveret_log::{Disk, LogError, OsDisk, read_note, write_note};
 use leveret_topology::{Formation, TOPOLOGY_VOTERS};
 
 const FILE: &str = "peers";
@@ -60,6 +61,12 @@ pub(crate) fn load(disk: &dyn Disk, topology_dir: &Path, formation: &Formation) 
         address: node.address.clone(),
     });
     peers.collect()
+}
+
+/// Returns whether the node in this data directory has last known of other members.
+#[must_use]
+pub fn has_noted_peers(data_dir: &Path, formation: &Formation) -> bool {
+    load(&OsDisk, &replica_dir(data_dir, SetId::TOPOLOGY), formation).len() > 1
 }
 
 fn current(cluster: &Cluster) -> Vec<NotedPeer> {

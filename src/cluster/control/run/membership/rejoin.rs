@@ -18,7 +18,9 @@ use tokio::time::Instant;
 
 use crate::run::membership::MemberRegistry;
 use crate::run::sets::lifecycle::LeaveReason;
+use crate::run::sets::node_report::NodeReport;
 use crate::run::sets::records::MembershipStatus;
+use leveret_base::SetId;
 use leveret_log::directory;
 use leveret_replication::peer::PeerLinks;
 use leveret_replication::peer::control::{ControlError, PeerRequest, PeerResponse};
@@ -115,6 +117,12 @@ pub enum MembershipError {
     /// The join request cannot be written.
     #[error("cannot save the join request in the data directory: {0}")]
     Save(io::Error),
+    /// The topology needs the node for its quorum.
+    #[error(
+        "the other nodes have no quorum without this one, so they cannot remove it. Run `leveret ctl start_app`, and then start the nodes \
+         that are down, or remove this one with `leveret cluster forget NAME`"
+    )]
+    NeededForQuorum,
     /// The other members still list the node, for this reason.
     #[error("the other nodes have not removed this node from the cluster yet: {0}")]
     NotRemoved(String),
@@ -151,17 +159,21 @@ pub async fn request_join(
     data_dir: &Path,
     member: String,
 ) -> Result<JoinRequest, MembershipError> {
+    let theirs = fetch_formation(links, &member).await;
+    if status.token != 0
+        && theirs
+            .as_ref()
+            .is_ok_and(|theirs| has_member(theirs, status.token))
+    {
+        return Err(MembershipError::OwnCluster(member));
+    }
     if !status.others.is_empty() {
         return Err(MembershipError::AlreadyClustered);
     }
     if status.queues > 0 {
         return Err(MembershipError::HasQueues(status.queues));
     }
-    let theirs = fetch_formation(links, &member).await;
-    let theirs = theirs.map_err(MembershipError::NoCluster)?;
-    if status.token != 0 && has_member(&theirs, status.token) {
-        return Err(MembershipError::OwnCluster(member));
-    }
+    theirs.map_err(MembershipError::NoCluster)?;
     let old_token = status.token;
     let request_join = JoinRequest { member, old_token };
     let saved = request_join.write(data_dir);
@@ -169,16 +181,46 @@ pub async fn request_join(
     Ok(request_join)
 }
 
+/// Returns whether those of these members that respond lack a quorum of the topology's voters.
+async fn lack_quorum(links: &PeerLinks, addresses: &[String]) -> bool {
+    let reports = addresses
+        .iter()
+        .map(|address| links.ask(address, PeerRequest::Report, RESPONSE_TIMEOUT));
+    let reports = futures_util::future::join_all(reports).await.into_iter();
+    let replicas = reports.filter_map(|report| match report {
+        Ok(PeerResponse::Text(text)) => NodeReport(text)
+            .replicas()
+            .into_iter()
+            .find(|replica| replica.set == SetId::TOPOLOGY),
+        _ => None,
+    });
+    let replicas = Vec::from_iter(replicas);
+    let newest = replicas.iter().max_by_key(|replica| replica.applied);
+    newest
+        .and_then(|replica| replica.voters.as_ref())
+        .is_some_and(|(voters, _)| {
+            replicas
+                .iter()
+                .filter(|replica| voters.contains(&replica.node))
+                .count()
+                * 2
+                <= voters.len()
+        })
+}
+
 /// Asks the other members to remove a node that is not running, and waits until a majority of them no longer lists it. `links` must have no
 /// cluster identity.
 ///
 /// # Errors
-/// Returns the reason if that does not happen within `limit`.
+/// Returns the reason if that cannot happen, or does not within `limit`.
 pub async fn leave(
     links: &PeerLinks,
     status: &MembershipStatus,
     limit: Duration,
 ) -> Result<(), MembershipError> {
+    if lack_quorum(links, &status.others).await {
+        return Err(MembershipError::NeededForQuorum);
+    }
     let end = Instant::now() + limit;
     let mut accepted = false;
     loop {

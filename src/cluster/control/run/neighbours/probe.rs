@@ -4,7 +4,7 @@ use futures_util::future::OptionFuture;
 use rand::seq::IteratorRandom;
 use tokio::time::{Instant, timeout};
 
-use super::{Neighbours, ProbeResult, REPLACED, RESPONSE_TIMEOUT, STALLED, advice};
+use super::{CUT_LINK, Neighbours, ProbeResult, REPLACED, RESPONSE_TIMEOUT, STALLED, advice};
 use leveret_base::NodeId;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::peer::{NODE_STARTING, NodeCondition, NodeIdentity, RelayRoute};
@@ -43,15 +43,17 @@ impl Neighbours {
         }
         // As with other problems, a second probe must confirm this one.
         let is_relayed = current.is_some() && relayed.is_some();
+        let relay_advice = is_relayed.then(|| advice(&reason).unwrap_or(CUT_LINK));
         let was_relayed = std::mem::replace(
-            &mut self.known.lock().entry(node.id).or_default().is_relayed,
-            is_relayed,
-        );
+            &mut self.known.lock().entry(node.id).or_default().relay_advice,
+            relay_advice,
+        )
+        .is_some();
         if is_relayed && !was_relayed {
             tracing::warn!(
                 node = node.name,
                 reason,
-                "the link to a node is cut; another node relays its traffic. Check the network"
+                "the link to a node is cut; another node relays its traffic"
             );
         } else if was_relayed && !has_failed(&direct) {
             tracing::info!(node = node.name, "the link to a node works again");

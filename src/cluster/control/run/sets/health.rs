@@ -1,5 +1,6 @@
 //! Gathers the observations for the [view of health](crate::run::health), and tests this node's own disk.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,6 +14,7 @@ use crate::run::sets::Cluster;
 use leveret_base::{Feature, NodeId, SetId};
 use leveret_raft::Group;
 use leveret_replication::peer::NodeCondition;
+use leveret_topology::NodeState;
 
 const TEST_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const HUNG_AFTER: Duration = Duration::from_secs(10);
@@ -27,7 +29,7 @@ pub(super) fn lag_max(heartbeat: Duration) -> Duration {
     LAG_MAX.max(heartbeat * LAG_HEARTBEATS)
 }
 
-/// The reason why a running node cannot serve its clients.
+/// The reason why a running node cannot serve its clients, or is not ready for the next node to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceProblem {
     /// Its disk has stalled.
@@ -36,6 +38,9 @@ pub enum ServiceProblem {
     /// Its replica of this set lags, and no other member serves its clients instead.
     #[error("the node's replica of {} is catching up", .0.title())]
     LaggingReplica(SetId),
+    /// It has started with an empty disk, and a set lacks a voter until its replicas have been filled.
+    #[error("the node is new or its disk was replaced, and its replicas are still being filled")]
+    Rebuilding,
 }
 
 impl Cluster {
@@ -132,21 +137,60 @@ impl Cluster {
         group.lag() < self.lag_max / 4
     }
 
-    /// Returns a set whose replica here is catching up, unless all replicas have caught up once since the start. The next node of a rolling
-    /// restart must wait for that. A later lag does not count, because an overload would then make every node unready.
+    /// Returns what this node has still to catch up on, unless it has caught up once since the start. The next node of a rolling restart
+    /// must wait for that. A later lag does not count, because an overload would then make every node unready.
     #[must_use]
-    pub fn set_behind_since_start(&self) -> Option<SetId> {
+    pub fn problem_since_start(&self) -> Option<ServiceProblem> {
         if self.has_caught_up_once.load(Ordering::Relaxed) {
             return None;
         }
+
         let behind = self
             .all_groups()
             .find(|(_, group)| !(group.has_caught_up_once() && self.has_caught_up(group)));
+        let problem = self
+            .is_needed_as_voter()
+            .then_some(ServiceProblem::Rebuilding);
+        let problem = problem.or(behind.map(|(set, _)| ServiceProblem::LaggingReplica(set)));
         self.has_caught_up_once.store(
-            behind.is_none() && self.lifecycle.is_serving(),
+            problem.is_none() && self.lifecycle.is_serving(),
             Ordering::Relaxed,
         );
-        behind.map(|(set, _)| set)
+        problem
+    }
+
+    /// Returns whether a former member of this node's name remains, or a set has too few voters and this node could be one.
+    fn is_needed_as_voter(&self) -> bool {
+        let ((nodes, sets), own) = (self.records(), self.pipe.node);
+        let layout = self
+            .topology
+            .read(|topology| topology.members().layout().clone());
+        let mut storage = layout.storage_nodes(&nodes);
+        // As in the planner, another node that is just joining does not change the size of a set yet.
+        storage.retain(|node| *node == own || !layout.awaits_profile(*node));
+        let may_vote = storage.contains(&own)
+            && nodes
+                .iter()
+                .any(|node| node.id == own && node.state == NodeState::Active);
+        // A set's record names a new member before it votes.
+        let recorded = sets.iter().map(|set| {
+            (
+                set.id,
+                Vec::from_iter(set.members.iter().copied().filter(|node| *node != own)),
+            )
+        });
+        let mut voters = BTreeMap::from_iter(recorded);
+        voters.extend(
+            self.all_groups()
+                .map(|(set, group)| (set, group.members().voters.into_keys().collect())),
+        );
+        let lacks_voter = |(set, voters): (&SetId, &Vec<NodeId>)| {
+            !voters.contains(&own) && voters.len() < layout.voters_needed(*set, &storage)
+        };
+        nodes
+            .iter()
+            .any(|node| node.name == self.options.name && node.id < own)
+            || (may_vote && voters.iter().any(lacks_voter))
     }
 
     /// Returns the broker sets whose replica here serves this node's clients and does not lag.
@@ -249,7 +293,7 @@ pub async fn watch_disk(cluster: Arc<Cluster>) {
     let links = &cluster.options.links;
     loop {
         sleep(TEST_WRITE_INTERVAL).await;
-        _ = cluster.set_behind_since_start();
+        _ = cluster.problem_since_start();
         if cluster
             .topology
             .read(|topology| topology.members().nodes().count())

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::run::sets::Cluster;
+use leveret_replication::peer::PeerSecurity;
 use leveret_topology::{AccessKey, KeyCommand, TopologyCommand};
 
 /// An access key with its secret in plain text. It must not be displayed or logged.
@@ -32,6 +33,42 @@ impl Cluster {
             vhost: key.vhost,
             secret,
         })
+    }
+
+    /// Returns the credentials with which this node authenticates itself and its peers.
+    #[must_use]
+    pub fn peer_security(&self) -> &PeerSecurity {
+        self.options.links.security()
+    }
+
+    /// Returns the number of access keys that are not encrypted with this node's present secret.
+    #[must_use]
+    pub fn keys_with_another_secret(&self) -> usize {
+        let vault = self.options.links.vault();
+        let is_current = |key: &AccessKey| {
+            vault
+                .open(&key.id, &key.sealed)
+                .is_some_and(|opened| opened.current)
+        };
+        self.topology.read(|topology| {
+            topology
+                .user_table()
+                .keys()
+                .filter(|key| !is_current(key))
+                .count()
+        })
+    }
+
+    /// Returns a message authentication code for `bytes` that only members of this cluster can compute.
+    #[must_use]
+    pub fn seal(&self, bytes: &[u8]) -> [u8; 16] {
+        self.options.links.seal(bytes)
+    }
+
+    /// Returns whether a member of this cluster has computed this [`Self::seal`].
+    #[must_use]
+    pub fn is_valid_seal(&self, bytes: &[u8], seal: &[u8]) -> bool {
+        self.options.links.is_valid_seal(bytes, seal)
     }
 
     /// Encrypts a secret for the record of the access key `id`. Returns `None` if encryption fails.

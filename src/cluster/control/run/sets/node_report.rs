@@ -11,6 +11,7 @@ pub(crate) struct NodeReport(pub String);
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReportedReplica {
     pub set: SetId,
+    pub node: NodeId,
     pub is_leader: bool,
     pub term: u64,
     pub applied: u64,
@@ -33,7 +34,7 @@ impl NodeReport {
             .map(|line| line.split('\t').collect())
             .collect();
         let replica = |(at, row): (usize, &Vec<&str>)| {
-            let ["replica", set, _, role, term, _, _, applied, members] = row[..] else {
+            let ["replica", set, node, role, term, _, _, applied, members] = row[..] else {
                 return None;
             };
             let voters = match rows.get(at + 1).map(Vec::as_slice) {
@@ -44,6 +45,7 @@ impl NodeReport {
             };
             Some(ReportedReplica {
                 set: SetId(set.parse().ok()?),
+                node: NodeId(node.parse().ok()?),
                 is_leader: role == "leader",
                 term: term.parse().ok()?,
                 applied: applied.parse().ok()?,

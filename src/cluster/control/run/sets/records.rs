@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::join_all;
+
 use crate::run::planner::{self, ClusterState, NodeHealth};
 use crate::run::sets::Cluster;
 use leveret_base::{ClusterLevel, NodeId, QueueId, SetId};
@@ -71,6 +73,27 @@ impl Cluster {
             Ok(_) | Err(ControlError::UnknownResponse) => Some(ClusterLevel::FIRST),
             Err(_) => None,
         }
+    }
+
+    /// Returns whether this node's configuration holds the feature level.
+    #[must_use]
+    pub fn holds_level(&self) -> bool {
+        self.options.upgrades.holds_level
+    }
+
+    /// Returns whether a member holds the feature level. One that does not respond may do so.
+    pub(crate) async fn is_level_held(&self) -> bool {
+        let others = self.other_nodes().into_iter();
+        let responses = others.map(|(node, ..)| {
+            self.options
+                .links
+                .ask(node, PeerRequest::HoldsLevel, RESPONSE_TIMEOUT)
+        });
+        self.holds_level()
+            || !join_all(responses)
+                .await
+                .iter()
+                .all(|response| matches!(response, Ok(PeerResponse::Refused(_))))
     }
 
     /// Returns whether a set's feature level is still below the topology's. Callers then postpone ending leases, so that the new level's

@@ -48,6 +48,10 @@ pub struct ReplicaReport {
     pub progress: Vec<MemberProgress>,
     /// The time since it was last up to date.
     pub lag: Duration,
+    /// The committed entries that it has still to apply.
+    pub entries_left: u64,
+    /// Whether it has applied what was committed when it first heard from a leader.
+    pub has_caught_up_once: bool,
     /// The time for which its present write has been waiting for the disk.
     pub write_pending_for: Duration,
     /// Whether it is receiving a snapshot.
@@ -89,6 +93,8 @@ impl ReplicaReport {
             learners: members.learners.into_keys().collect(),
             members_settled: group.members_settled(),
             lag: group.lag(),
+            entries_left: group.entries_left(),
+            has_caught_up_once: group.has_caught_up_once(),
             write_pending_for: group.log().busy_for().unwrap_or_default(),
             is_receiving: group.log().staged_from().is_some(),
             transfers: group.snapshot_transfers(),
@@ -226,6 +232,8 @@ mod test {
             members_settled: true,
             progress: Vec::new(),
             lag: Duration::ZERO,
+            entries_left: 0,
+            has_caught_up_once: true,
             write_pending_for: Duration::ZERO,
             is_receiving: false,
             transfers: BTreeMap::new(),

@@ -73,6 +73,18 @@ impl Cluster {
         self.health().reported_unreachable()
     }
 
+    /// Returns the other nodes by name, each with the time for which it has been unreachable. A member whose disk was replaced is left
+    /// out, because its successor has its name.
+    #[must_use]
+    pub fn peers_by_name(&self) -> BTreeMap<String, Option<Duration>> {
+        let (others, unreachable) = (self.other_nodes().into_iter(), self.unreachable_nodes());
+        // The IDs ascend, so a successor replaces its predecessor.
+        let peers = others.filter(|(_, name, _)| *name != self.options.name);
+        peers
+            .map(|(node, name, _)| (name, unreachable.get(&node).copied()))
+            .collect()
+    }
+
     /// Sends a statistics request to all other members, or only to those in `only`.
     pub async fn request_stats(
         &self,

@@ -2,68 +2,80 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::time::Duration;
 
-use parking_lot::Mutex;
-
-use super::READ_INTERVAL;
-use super::list::{FileLists, RevocationList};
-use crate::tls::reloaded::{Reloaded, files_in};
+use super::file::read_lists;
+use super::list::FileLists;
+use crate::tls::watched::{FileStamp, SharedValues, Watched, files_in};
 use crate::tls::{TlsError, files};
 
-/// Only the node's configuration names directories.
-static DIRECTORIES: Mutex<BTreeMap<PathBuf, Arc<ListDirectory>>> = Mutex::new(BTreeMap::new());
+type ListFiles = BTreeMap<PathBuf, ListFile>;
 
-/// The lists of a file stay in use while it cannot be read.
-#[derive(Debug, Default)]
-pub(super) struct ListDirectory {
-    path: PathBuf,
-    files: Mutex<BTreeMap<PathBuf, FileLists>>,
-    reload: Reloaded<()>,
+static DIRECTORIES: SharedValues<PathBuf, ListFiles> = SharedValues::new();
+
+#[derive(Clone, Default)]
+struct ListFile {
+    /// The stamp of the content that was parsed last.
+    stamp: Option<FileStamp>,
+    /// The lists of the last content that was wholly readable. They stay in use while the file is not.
+    lists: FileLists,
+    /// The readable lists of the present content, and the reason why the rest is not.
+    damaged: Option<(FileLists, &'static str)>,
 }
 
-impl ListDirectory {
-    pub fn open(path: &Path) -> Result<Arc<Self>, TlsError> {
-        let new = || {
-            Arc::new(Self {
-                path: path.to_owned(),
-                ..Self::default()
-            })
-        };
-        let directory = Arc::clone(
-            DIRECTORIES
-                .lock()
-                .entry(path.to_owned())
-                .or_insert_with(new),
-        );
-        directory.read().map(|()| directory)
-    }
-
-    fn read(&self) -> Result<(), TlsError> {
-        let paths = files_in(&self.path)?;
-        for path in &paths {
-            let bytes = files::read(path).map_err(|error| error.to_string());
-            match bytes.and_then(|bytes| RevocationList::parse_all(&bytes)) {
+impl ListFile {
+    /// Parses the file if it has changed.
+    fn update(&mut self, path: &Path) -> Result<(), TlsError> {
+        let stamp = FileStamp::of(path);
+        if stamp.is_none() || stamp != self.stamp {
+            let (lists, problem) = read_lists(&files::read(path)?);
+            (self.stamp, self.damaged) = (stamp, None);
+            match problem {
+                Some(why) => self.damaged = Some((lists.into(), why)),
                 // A directory may also hold certificates.
-                Ok(lists) if lists.is_empty() => {}
-                Ok(lists) => drop(self.files.lock().insert(path.clone(), lists.into())),
-                Err(error) => {
-                    tracing::warn!(source = %path.display(), error, "failed to load a certificate revocation list")
-                }
+                None if lists.is_empty() => {}
+                None => self.lists = lists.into(),
             }
         }
-        self.files.lock().retain(|path, _| paths.contains(path));
-        Ok(())
+        self.damaged
+            .as_ref()
+            .map_or(Ok(()), |(_, why)| Err(files::content_error(path, why)))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct ListDirectory(Watched<ListFiles>);
+
+impl ListDirectory {
+    pub fn open(path: &Path) -> Result<Self, TlsError> {
+        // The shared lists would hide that the directory has become unreadable.
+        files_in(path)?;
+        let directory = path.to_owned();
+        let load = move |previous: Option<&ListFiles>, skipped: &mut Vec<TlsError>| {
+            let update = |path: PathBuf| {
+                let mut file = previous
+                    .and_then(|files| files.get(&path))
+                    .cloned()
+                    .unwrap_or_default();
+                skipped.extend(file.update(&path).err());
+                (path, file)
+            };
+            Ok(files_in(&directory)?.into_iter().map(update).collect())
+        };
+        let open = || Watched::open(vec![path.to_owned()], Duration::ZERO, Box::new(load));
+        DIRECTORIES.get(&path.to_owned(), open).map(Self)
     }
 
-    pub async fn current_lists(self: &Arc<Self>) -> Vec<FileLists> {
-        let directory = Arc::clone(self);
-        let read = move || {
-            if let Err(error) = directory.read() {
-                tracing::warn!(%error, "failed to read the certificate revocation lists");
-            }
-        };
-        self.reload.get(READ_INTERVAL, read).await;
-        self.files.lock().values().cloned().collect()
+    pub fn lists(&self) -> Vec<FileLists> {
+        let files = self.0.current();
+        let damaged = files
+            .values()
+            .filter_map(|file| Some(&file.damaged.as_ref()?.0));
+        files
+            .values()
+            .map(|file| &file.lists)
+            .chain(damaged)
+            .cloned()
+            .collect()
     }
 }

@@ -13,14 +13,15 @@ use ring::digest::{SHA256, digest};
 
 use leveret_runtime::Supervisor;
 
-use super::READ_INTERVAL;
 use super::deferred::DEFERRED;
+use super::file::read_lists;
 use super::list::{FileLists, ListIssuer, RevocationList, has_list};
 use super::received::ReceivedRevocations;
+use super::reloaded::Reloaded;
 use crate::http_client::{HttpClient, connect_tcp};
-use crate::tls::reloaded::Reloaded;
 
 const DOWNLOAD_INTERVAL: Duration = Duration::from_secs(60);
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A handshake waits this long for any download but the first. This leaves it time to go on with the previous list.
 const DOWNLOAD_WAIT: Duration = Duration::from_secs(3);
 const DOWNLOAD_BYTES_MAX: usize = 32 << 20;
@@ -80,7 +81,7 @@ impl DownloadedLists {
     pub async fn current(url: String, issuer: &ListIssuer, timeout: Duration) -> Arc<Self> {
         let entry = Self::cached(url, issuer);
         let age_max = if entry.downloads.lock().is_empty() {
-            READ_INTERVAL
+            FIRST_RETRY_DELAY
         } else {
             DOWNLOAD_INTERVAL
         };
@@ -140,7 +141,17 @@ impl DownloadedLists {
         if *self.last_digest.lock() == digest {
             return Ok(());
         }
-        let lists = RevocationList::parse_all(bytes)?;
+        let lists = match read_lists(bytes) {
+            // Some servers pad a list in DER.
+            (lists, Some(problem))
+                if !lists
+                    .first()
+                    .is_some_and(|first| bytes.starts_with(&first.der)) =>
+            {
+                return Err(problem.to_owned());
+            }
+            (lists, _) => lists,
+        };
         *self.last_digest.lock() = digest;
 
         let concerns_ca = |list: &RevocationList| list.serials_of(&self.issuer).is_some();

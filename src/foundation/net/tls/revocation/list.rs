@@ -3,8 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use rustls::pki_types::CertificateRevocationListDer;
-use rustls::pki_types::pem::PemObject;
 use x509_parser::oid_registry::OID_X509_EXT_ISSUER;
 use x509_parser::prelude::{
     CRLDistributionPoint, CertificateRevocationList, DistributionPointName, FromDer, GeneralName,
@@ -146,23 +144,7 @@ pub(super) fn distribution_points(certificate: &X509Certificate<'_>) -> Vec<Stri
 }
 
 impl RevocationList {
-    /// Parses one list in DER, or any number in PEM. Fails if one is malformed, or the bytes are in neither format.
-    pub fn parse_all(bytes: &[u8]) -> Result<Vec<Self>, String> {
-        let lists = Self::parse(bytes)
-            .map(|list| vec![list])
-            .or_else(|| Self::parse_pem(bytes));
-        lists.ok_or_else(|| "it is not a list in PEM or DER".to_owned())
-    }
-
-    fn parse_pem(bytes: &[u8]) -> Option<Vec<Self>> {
-        let text = String::from_utf8_lossy(bytes);
-        let blocks = CertificateRevocationListDer::pem_slice_iter(
-            text.get(text.find("-----BEGIN ")?..)?.as_bytes(),
-        );
-        blocks.map(|der| Self::parse(&der.ok()?)).collect()
-    }
-
-    /// Parses one list in DER.
+    /// Parses the list in DER at the start of `der`.
     pub fn parse(der: &[u8]) -> Option<Self> {
         let (rest, parsed) = x509_parser::parse_x509_crl(der).ok()?;
         let mut list = Self {

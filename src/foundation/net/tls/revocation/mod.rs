@@ -5,8 +5,10 @@
 mod deferred;
 mod directory;
 mod download;
+mod file;
 mod list;
 mod received;
+mod reloaded;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -27,8 +29,6 @@ use super::name::comparable_name;
 
 /// The most distribution points of one certificate that are used.
 const URLS_MAX: usize = 8;
-/// The age at which a directory is read again, and a failed first download is repeated.
-const READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The certificates of a chain that are checked (`crl_check`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub(super) struct RevocationChecker {
     check: RevocationCheck,
     authorities: Vec<CertificateDer<'static>>,
     trusted_keys: KeysByName,
-    directories: Vec<Arc<ListDirectory>>,
+    directories: Vec<ListDirectory>,
     download_timeout: Option<Duration>,
 }
 
@@ -193,10 +193,11 @@ impl RevocationChecker {
             ))
         }))
         .await;
-        let mut files = Vec::new();
-        for directory in &self.directories {
-            files.extend(directory.current_lists().await);
-        }
+        let files = self
+            .directories
+            .iter()
+            .flat_map(ListDirectory::lists)
+            .collect();
         match is_revoked(
             &certificate,
             &issuer,

@@ -21,6 +21,8 @@ pub enum MemberFacts {
         max_level: ClusterLevel,
         /// Its replicas, each with the leader that it knows of.
         leaders: BTreeMap<SetId, Option<NodeId>>,
+        /// Those of its replicas that are catching up. A node of a release before 0.5.0 responds only once it has caught up.
+        lagging: BTreeSet<SetId>,
     },
 }
 
@@ -44,6 +46,8 @@ pub struct SetFacts {
     pub members: Vec<NodeId>,
     /// The number of voters that the cluster's nodes and settings call for.
     pub voters_needed: usize,
+    /// Whether its leader is changing its voters.
+    pub is_changing: bool,
     /// The number of queues in it.
     pub queues: u64,
 }
@@ -63,6 +67,12 @@ pub struct ClusterFacts {
     pub stalled: BTreeSet<NodeId>,
     /// The nodes that a recovery has declared permanently lost.
     pub excluded: BTreeSet<NodeId>,
+    /// The likely cause and its remedy, for the unreachable members whose probes show one.
+    pub advice: BTreeMap<NodeId, &'static str>,
+    /// The pairs of members that need another to relay their calls, with the lower ID first.
+    pub cut_links: BTreeSet<(NodeId, NodeId)>,
+    /// The names of the members that hold the feature level.
+    pub level_holders: Vec<String>,
 }
 
 /// Returns the findings that concern the whole cluster.
@@ -88,6 +98,13 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
             problem.to_owned(),
         )
     };
+    if facts.is_replaced(member) {
+        let action = "Do not stop another node yet. To follow the progress: leveret cluster status";
+        return Some(
+            finding("its disk was replaced, and its replicas are still being rebuilt")
+                .with_action(action),
+        );
+    }
     if facts.stalled.contains(&member.id) {
         let action = "Check the volume of its data directory. The node returns by itself when the disk works. Do not stop another node";
         return Some(
@@ -110,6 +127,8 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
     let check = "Check that the node is running and that its inter-node port is reachable, and read its log";
     let action = if facts.excluded.contains(&member.id) {
         "A recovery has declared it lost, so do not start it. The cluster removes it once all its sets have a leader".to_owned()
+    } else if let Some(advice) = facts.advice.get(&member.id) {
+        format!("The likely cause: {advice}")
     } else if findings.any(|finding| finding.severity == Severity::Critical) {
         check.to_owned()
     } else {
@@ -122,6 +141,13 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
 }
 
 impl ClusterFacts {
+    /// Returns whether a node with an empty data directory has joined under this member's name.
+    pub(super) fn is_replaced(&self, member: &ClusterMember) -> bool {
+        self.nodes
+            .iter()
+            .any(|other| other.name == member.name && other.id > member.id)
+    }
+
     fn is_reachable(&self, node: NodeId) -> bool {
         let mut members = self.nodes.iter();
         members.any(|one| one.id == node && !matches!(one.response, MemberFacts::Unreachable(_)))
@@ -129,7 +155,7 @@ impl ClusterFacts {
 
     /// Returns whether a reachable node reports a reachable leader. Older releases do not report leaders, so if only they have replicas, a
     /// reachable majority is assumed to have one.
-    fn has_leader(&self, set: &SetFacts) -> bool {
+    pub(super) fn has_leader(&self, set: &SetFacts) -> bool {
         let mut reported = false;
         for member in &self.nodes {
             if let MemberFacts::Reachable { leaders, .. } = &member.response
@@ -353,6 +379,14 @@ fn release(facts: &ClusterFacts) -> Option<Finding> {
     }
     let problem =
         format!("it is at feature level {level}, although all its nodes support level {lowest}");
+    if !facts.level_holders.is_empty() {
+        let problem = format!(
+            "{problem}: leveret.cluster.feature_level holds it on {}",
+            facts.level_holders.join(", ")
+        );
+        let action = "The upgrade can still be undone. To finish it, which is irreversible: leveret ctl enable_feature_flag all";
+        return Some(finding(problem).with_action(action));
+    }
     let action = "The level increases automatically within minutes. To increase it now: leveret ctl enable_feature_flag all";
     Some(finding(problem).with_action(action))
 }

@@ -203,6 +203,7 @@ mod test {
     fn a_crowded_zone_is_reported_only_if_there_are_three_zones() {
         let find = |nodes, members: [u64; 3]| {
             let set = SetFacts {
+                is_changing: false,
                 id: SetId(1),
                 members: members.map(NodeId).into(),
                 voters_needed: 3,

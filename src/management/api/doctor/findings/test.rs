@@ -90,17 +90,14 @@ fn certificate_is_reported_a_month_before_expiry_with_advice() {
         soon.problem,
         "the certificate CN=a (amqp/ssl) expires in 29 days"
     );
-    assert_eq!(
-        soon.action,
-        "Replace the certificate in /tls/a.pem, then send the process a SIGHUP"
-    );
+    assert_eq!(soon.action, "Replace the certificate in /tls/a.pem");
     let expired = finding_for_expiry("clustering", -2).unwrap();
     assert_eq!(expired.severity, Severity::Critical);
     assert_eq!(
         expired.problem,
         "the certificate CN=a (between nodes) expired 2 days ago"
     );
-    assert!(expired.action.ends_with("SIGHUP"), "{}", expired.action);
+    assert!(expired.action.ends_with("/tls/a.pem"), "{}", expired.action);
 }
 
 #[test]
@@ -159,6 +156,7 @@ fn reachable(release: &str, supported_level: ClusterLevel, leader: Option<u64>) 
         release: release.to_owned(),
         max_level: supported_level,
         leaders: BTreeMap::from([(SetId::TOPOLOGY, leader), (SetId(1), leader)]),
+        lagging: Default::default(),
     }
 }
 
@@ -168,6 +166,7 @@ fn cluster(statuses: Vec<MemberFacts>) -> ClusterFacts {
     let set = |id, queues| SetFacts {
         id,
         members: ids.clone(),
+        is_changing: false,
         voters_needed: leveret_topology::Layout::default().voters_needed(id, &ids),
         queues,
     };
@@ -186,6 +185,9 @@ fn cluster(statuses: Vec<MemberFacts>) -> ClusterFacts {
         excluded: Default::default(),
         starting: Default::default(),
         stalled: Default::default(),
+        advice: Default::default(),
+        cut_links: Default::default(),
+        level_holders: Vec::new(),
     }
 }
 
@@ -354,4 +356,99 @@ fn a_set_with_fewer_voters_than_the_cluster_allows_is_reported() {
     assert!(findings[0].problem.starts_with("it has 2 of 3 voters"));
     facts.sets[1].voters_needed = 2;
     assert_eq!(cluster_findings(&facts), []);
+}
+
+/// Returns what node 1 must wait for in broker set 1.
+fn reasons_to_wait(facts: &ClusterFacts) -> Vec<String> {
+    let obstacles = stop_obstacles(facts, NodeId(1)).into_iter();
+    obstacles
+        .filter(|one| one.set == SetId(1))
+        .flat_map(|one| one.reasons)
+        .collect()
+}
+
+#[test]
+fn node_may_stop_only_if_a_quorum_of_other_voters_could_serve() {
+    let healthy = || reachable("1", NEWEST, Some(1));
+    let with = |leaders: &[(SetId, Option<NodeId>)], lagging: &[SetId]| MemberFacts::Reachable {
+        release: "1".to_owned(),
+        max_level: NEWEST,
+        leaders: leaders
+            .iter()
+            .copied()
+            .chain([(SetId::TOPOLOGY, Some(NodeId(1)))])
+            .collect(),
+        lagging: lagging.iter().copied().collect(),
+    };
+    for (third, reason) in [
+        (MemberFacts::Unreachable(None), "n3 is unreachable"),
+        (with(&[], &[]), "n3 has not started its replica"),
+        (
+            with(&[(SetId(1), None)], &[]),
+            "n3 has no contact with the leader",
+        ),
+        (
+            with(&[(SetId(1), Some(NodeId(1)))], &[SetId(1)]),
+            "n3 is catching up",
+        ),
+    ] {
+        let facts = cluster(vec![healthy(), healthy(), third.clone()]);
+        assert_eq!(reasons_to_wait(&facts), [reason]);
+        assert_eq!(
+            stop_obstacles(&facts, NodeId(3)),
+            [],
+            "the node that cannot serve may stop"
+        );
+        assert_eq!(
+            cluster_findings(&facts).len() + unusable_voters(&facts).len(),
+            1,
+            "the doctor agrees"
+        );
+        let five = cluster(vec![healthy(), healthy(), third, healthy(), healthy()]);
+        assert_eq!(stop_obstacles(&five, NodeId(1)), []);
+    }
+    let mut facts = cluster(vec![healthy(); 3]);
+    assert_eq!(
+        (stop_obstacles(&facts, NodeId(1)), unusable_voters(&facts)),
+        (vec![], vec![])
+    );
+    facts.cut_links.insert((NodeId(2), NodeId(3)));
+    assert_eq!(
+        reasons_to_wait(&facts),
+        ["n3 has no direct link to another voter"]
+    );
+    assert_eq!(stop_obstacles(&facts, NodeId(2)), []);
+    facts.cut_links.clear();
+    facts.sets[1].is_changing = true;
+    assert_eq!(reasons_to_wait(&facts), ["the voters are being changed"]);
+    assert_eq!(
+        reasons_to_wait(&cluster(vec![healthy(); 2])),
+        ["there are fewer than three voters"]
+    );
+}
+
+#[test]
+fn replaced_disk_counts_only_once_its_node_votes() {
+    let healthy = || reachable("1", NEWEST, Some(1));
+    let mut facts = cluster(vec![
+        healthy(),
+        healthy(),
+        MemberFacts::Unreachable(None),
+        healthy(),
+    ]);
+    facts.nodes[3].name = "n3".to_owned();
+    for set in &mut facts.sets {
+        (set.members, set.voters_needed) = ([1, 2, 3].map(NodeId).into(), 3);
+    }
+    assert_eq!(
+        reasons_to_wait(&facts),
+        ["n3 is being rebuilt on a new disk"]
+    );
+    let findings = cluster_findings(&facts);
+    assert!(
+        findings[0].problem.contains("rebuilt") && !findings[0].action.contains("forget"),
+        "{findings:?}"
+    );
+    facts.sets[1].members[2] = NodeId(4);
+    assert_eq!(reasons_to_wait(&facts), [""; 0]);
 }

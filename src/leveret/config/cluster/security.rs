@@ -1,0 +1,72 @@
+//! The keys for the shared secret and for TLS between nodes.
+
+use crate::config::keys::{ConfigKey, set, text};
+use leveret_net::tls::InterNodeTlsMode;
+
+pub(in crate::config) static KEYS: &[ConfigKey] = &[
+    set(
+        "leveret.cluster.secret",
+        "text",
+        "",
+        "shared secret of the cluster; alternatively `RABBITMQ_ERLANG_COOKIE` or `~/.erlang.cookie`",
+        |d, _, v| text(&mut d.cluster.config.secret, v),
+    ),
+    set(
+        "leveret.cluster.accepted_secret",
+        "text",
+        "",
+        "a second secret that this node accepts but does not use, while the shared secret is being changed",
+        |d, _, v| text(&mut d.config.auth.peers.accepted_secret, v),
+    ),
+    set(
+        "leveret.cluster.former_secret",
+        "text",
+        "",
+        "a secret that only decrypts access keys, such as those in the backup of another cluster",
+        |d, _, v| text(&mut d.cluster.config.former_secret, v),
+    ),
+    set(
+        "leveret.cluster.tls.cacertfile",
+        "file",
+        "",
+        "CA certificate for inter-node TLS; set all three TLS keys or none",
+        |d, _, v| {
+            d.cluster.config.tls[0] = Some(v.into());
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.cluster.tls.certfile",
+        "file",
+        "",
+        "this node's certificate",
+        |d, _, v| {
+            d.cluster.config.tls[1] = Some(v.into());
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.cluster.tls.keyfile",
+        "file",
+        "",
+        "private key of this node's certificate",
+        |d, _, v| {
+            d.cluster.config.tls[2] = Some(v.into());
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.cluster.tls.mode",
+        "accept, connect or require",
+        "require",
+        "while TLS is being turned on: `accept` also accepts it, and `connect` uses it but still accepts connections without it",
+        |d, _, v| {
+            let mode = InterNodeTlsMode::ALL
+                .into_iter()
+                .find(|mode| mode.name() == v);
+            d.config.auth.peers.tls_mode = mode.ok_or("accept, connect or require")?;
+            d.cluster.has_tls_mode = true;
+            Ok(None)
+        },
+    ),
+];

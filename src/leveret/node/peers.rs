@@ -1,0 +1,103 @@
+//! The node's inter-node listener and credentials.
+
+use std::path::PathBuf;
+
+use tokio::net::TcpListener;
+
+use super::NodeError;
+use super::identity::StoredIdentity;
+use super::listeners::bind;
+use crate::config::Config;
+use leveret_cluster::peer::{PeerSecurity, PeerTls};
+use leveret_net::socket::SocketOptions;
+use leveret_net::tls::{InterNodeTls, TlsError};
+
+/// Returns the credentials with which the node and its commands reach other nodes.
+///
+/// # Errors
+/// [`NodeError::PeerTls`], [`NodeError::Tls`].
+pub fn peer_security(config: &Config) -> Result<PeerSecurity, NodeError> {
+    let (cluster, admission) = (config.cluster_with_default_listener(), &config.auth.peers);
+    let tls = match cluster.tls {
+        [Some(authorities), Some(certificate), Some(key)] => {
+            Some(InterNodeTls::watch([authorities, certificate, key]))
+        }
+        _ => None,
+    };
+    let tls = tls.transpose().map_err(|error| match error {
+        TlsError::Read { path, error } => NodeError::PeerTls { path, error },
+        error => NodeError::Tls {
+            what: "leveret.cluster.tls",
+            error,
+        },
+    })?;
+    Ok(
+        PeerSecurity::new(&cluster.secret, tls.map(|tls| (tls, admission.tls_mode)))
+            .with_accepted_secret(&admission.accepted_secret)
+            .with_previous_secret(&cluster.former_secret),
+    )
+}
+
+/// Binds the inter-node listener, if the node has one, and completes `config` with it.
+///
+/// A node that is alone and has no configured listener must start wherever it would without a cookie. It therefore does without a port that
+/// is in use, and its access keys do not depend on the cookie file. If it takes only local clients, it opens no port for other hosts.
+pub(super) fn open(
+    config: &mut Config,
+    identity: &StoredIdentity,
+) -> Result<(Option<TcpListener>, PeerSecurity), NodeError> {
+    let membership = identity.membership.as_ref();
+    let is_alone = config.cluster.listener.is_none()
+        && config.cluster.join.is_none()
+        && !membership.is_some_and(|membership| {
+            leveret_cluster::has_noted_peers(&config.data_dir, &membership.formation)
+        });
+    let mut security = peer_security(config)?;
+    if is_alone {
+        security = security.encrypting_with(&config.cluster.secret);
+        if config
+            .listeners
+            .iter()
+            .chain(&config.tls_listeners)
+            .all(|address| address.ip().is_loopback())
+        {
+            return Ok((None, security));
+        }
+    }
+    let cluster = config.cluster_with_default_listener();
+    match cluster
+        .listener
+        .map(|address| bind(address, &SocketOptions::default()))
+        .transpose()
+    {
+        Err(error) if is_alone => {
+            tracing::info!(%error, "no other node can join this one; set leveret.cluster.listener to a free port to allow that");
+            Ok((None, security))
+        }
+        socket => {
+            config.cluster = cluster;
+            Ok((socket?, security))
+        }
+    }
+}
+
+/// Reads the inter-node TLS files, if they are configured.
+///
+/// # Errors
+/// [`NodeError::PeerTls`].
+pub fn peer_tls(files: &[Option<PathBuf>; 3]) -> Result<Option<PeerTls>, NodeError> {
+    let [Some(ca), Some(certificate), Some(key)] = files else {
+        return Ok(None);
+    };
+    let read = |path: &PathBuf| {
+        std::fs::read(path).map_err(|error| NodeError::PeerTls {
+            path: path.clone(),
+            error,
+        })
+    };
+    Ok(Some(PeerTls {
+        ca: read(ca)?,
+        certificate: read(certificate)?,
+        key: read(key)?,
+    }))
+}
