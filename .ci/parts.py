@@ -114,6 +114,11 @@ PARTS = {
         [Command(f"sh compat-tests/site/run.sh {BROKER}", "compat-tests/site/run.sh")],
         [tools.latest_release, tools.site_tools],
     ),
+    "maintenance": Part(
+        "The same site, with a rollback, replaced disks, a new secret and TLS",
+        [Command(f"sh compat-tests/site/run.sh {BROKER} --calendar maintenance")],
+        [tools.latest_release, tools.site_tools],
+    ),
     "web-ui": Part("The web UI in a browser", [Suites("monitoring::page::")]),
     "rabbitmq": Part(
         "Comparison with RabbitMQ, migration and federation",

@@ -75,8 +75,8 @@ def peers() -> Variables:
 
 
 def site_tools() -> Variables:
-    install_packages(haproxy="haproxy", ip="iproute2")
-    return {}
+    install_packages(haproxy="haproxy", ip="iproute2", openssl="openssl")
+    return prometheus()
 
 
 def image_tools() -> Variables:

@@ -12,7 +12,8 @@ from pathlib import Path
 from processes import DEADLINE, Server, wait_for
 
 NETWORK, NOBODY = "10.92.0", 65534
-STORAGE_NODES, ACCESS_NODE = [1, 2, 3], 4
+STORAGE_NODES, ACCESS_NODE, SPARE_NODE = [1, 2, 3], 4, 5
+SECRET = "a secret for tests only"
 PORTS = {"amqp": 5672, "mqtt": 1883, "stream": 5552, "sqs": 9324}
 PLUGINS = "rabbitmq_management,rabbitmq_prometheus,rabbitmq_mqtt,rabbitmq_stream"
 
@@ -22,11 +23,12 @@ def shell(script):
 
 
 def settings(number):
-    lines = ["leveret.cluster.secret = a secret for tests only"]
+    if number == SPARE_NODE:
+        return {}
     if number == ACCESS_NODE:
-        return [*lines, "leveret.cluster.role = access", "leveret.cluster.join = host1:25672"]
-    peers = [f"cluster_formation.classic_config.nodes.{peer} = rabbit@host{peer}" for peer in STORAGE_NODES]
-    return [*lines, "cluster_formation.peer_discovery_backend = classic_config", *peers]
+        return {"leveret.cluster.secret": SECRET, "leveret.cluster.role": "access", "leveret.cluster.join": "host1:25672"}
+    peers = {f"cluster_formation.classic_config.nodes.{peer}": f"rabbit@host{peer}" for peer in STORAGE_NODES}
+    return {"leveret.cluster.secret": SECRET, "cluster_formation.peer_discovery_backend": "classic_config", **peers}
 
 
 class Host:
@@ -36,7 +38,8 @@ class Host:
         self.data, self.log, self.configuration = self.home / "data", self.home / "log", self.home / "rabbitmq.conf"
         (self.home / "bin").mkdir(parents=True)
         os.chown(self.home, NOBODY, NOBODY)
-        self.configuration.write_text("\n".join(settings(number)) + "\n")
+        self.settings = {}
+        self.configure(settings(number))
         self.environment = {
             "PATH": f"{self.home}/bin:/usr/bin:/bin",
             "HOME": str(self.home),
@@ -56,6 +59,11 @@ class Host:
     def inside(self, words):
         user = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
         return ["nsenter", "--net", "--uts", "--target", str(self.holder.pid), *user, *words]
+
+    def configure(self, changes):
+        """Changes keys of the configuration file. `None` removes one."""
+        self.settings = {key: value for key, value in (self.settings | changes).items() if value is not None}
+        self.configuration.write_text("".join(f"{key} = {value}\n" for key, value in self.settings.items()))
 
     def install(self, binary):
         (self.home / "bin/leveret").unlink(missing_ok=True)
@@ -102,8 +110,8 @@ class Host:
 
 
 def create_hosts(directory):
-    """Creates the network. The name `viaN` is an address of the load balancer that prefers host N."""
-    numbers = [*STORAGE_NODES, ACCESS_NODE]
+    """Creates the network and the hosts, of which the last is spare. `viaN` is an address of the load balancer that prefers host N."""
+    numbers = [*STORAGE_NODES, ACCESS_NODE, SPARE_NODE]
     (directory / "hosts").touch()
     shell(f"cc -O -shared -fPIC -o {directory}/hanging_disk.so {Path(__file__).parent}/programs/hanging_disk.c")
     addresses = "".join(f"ip address add {NETWORK}.{100 + number}/24 dev site\n" for number in numbers)

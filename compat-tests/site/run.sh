@@ -1,7 +1,8 @@
 #!/bin/sh
-# Runs the production site: stock frameworks on four hosts behind HAProxy, with an operator's calendar. It needs root and `haproxy`.
+# Runs the production site: stock frameworks on four hosts behind HAProxy, with an operator's calendar.
+# It needs root, `haproxy` and `prometheus`.
 #
-#   sh compat-tests/site/run.sh PATH-OF-LEVERET [--minutes N] [--keep]
+#   sh compat-tests/site/run.sh PATH-OF-LEVERET [--calendar maintenance] [--minutes N] [--keep]
 #
 # COMPAT_RELEASED must have the latest release, with which the site starts.
 set -eu

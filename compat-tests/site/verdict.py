@@ -2,9 +2,12 @@
 
 While nodes stop or fail, a job may fail, wait or run twice, and the nodes may warn. A confirmed job of a reliable application must be
 done all the same. At any other time, nothing of this may happen.
+A routine task pages nobody, and pauses an application only for a reconnect.
 """
 
 import contextlib
+import enum
+import itertools
 import os
 import re
 import time
@@ -13,6 +16,8 @@ from pathlib import Path
 
 # Seconds from the submission of a job to its result. Some jobs have a delay of two seconds.
 WAIT_MAX, BURST_WAIT_MAX = 10, 45
+# Seconds without any result. rstream needs ten to notice each failed attempt to reconnect, and the nodes restart in quick succession.
+PAUSE_MAX = 45
 MIB = 1 << 20
 # What a node may keep beyond its first level: a share of that, and an amount. A broker set frees its log in whole segments.
 SLACK = {"memory": (0.25, 32 * MIB), "disk": (0.1, 192 * MIB), "descriptors": (0.1, 16)}
@@ -21,8 +26,17 @@ COMPLAINT = re.compile(r"\[(warning|error|critical)\]|panicked|repair|completing
 EXAMPLES_MAX = 3
 
 
+class Cause(enum.Enum):
+    TASK = enum.auto()
+    # A task during which the latest release serves clients. That release has faults of its own.
+    RELEASE_CHANGE = enum.auto()
+    INCIDENT = enum.auto()
+
+
 @dataclass
 class Disturbance:
+    name: str
+    cause: Cause
     start: float
     # The length of each node's log at the start and at the end.
     log_offsets: dict
@@ -43,13 +57,20 @@ def exceeded(first, now):
     return [name for name, (share, amount) in SLACK.items() if now[name] > first[name] * (1 + share) + amount]
 
 
+def longest_pause(application, disturbance):
+    results = [at for job in application.jobs for at in job.done_at if disturbance.start < at < disturbance.end]
+    start = max([disturbance.start, *(job.sent_at for job in application.jobs[:1])])
+    times = [start, *sorted(results), min(disturbance.end, time.monotonic())]
+    return max(later - earlier for earlier, later in itertools.pairwise(times))
+
+
 class Verdict:
     def __init__(self, hosts):
         self.hosts, self.disturbances, self.problems, self.levels = hosts, [], [], {}
 
-    def begin_disturbance(self):
+    def begin_disturbance(self, name, cause):
         offsets = {host: [host.log.stat().st_size if host.log.exists() else 0, None] for host in self.hosts}
-        self.disturbances.append(Disturbance(time.monotonic(), offsets))
+        self.disturbances.append(Disturbance(name, cause, time.monotonic(), offsets))
 
     def end_disturbance(self):
         disturbance = self.disturbances[-1]
@@ -68,10 +89,17 @@ class Verdict:
         if examples:
             self.fail(f"{subject}: {len(examples)} {problem}, such as {', '.join(map(str, examples[:EXAMPLES_MAX]))}")
 
-    def check_doctor(self, host):
-        status, output = host.attempt("leveret doctor")
-        if status != 0:
-            self.fail(f"doctor on {host.name}: {' '.join(output.split())}")
+    def check_disturbances(self, applications, fired):
+        for one in self.disturbances:
+            pause, name = max(((longest_pause(each, one), each.kind.name) for each in applications), default=(0, "no application"))
+            alerts = sorted({alert for at, alert, _ in fired if one.start <= at <= one.end})
+            print(f"    {one.name}: longest pause {pause:.1f} s ({name}); alerts: {', '.join(alerts) or 'none'}")
+            if one.cause == Cause.TASK and pause > PAUSE_MAX:
+                self.fail(f"{one.name}: {name} has paused for {pause:.0f} s")
+        incidents = [one for one in self.disturbances if one.cause == Cause.INCIDENT]
+        critical = [(at, alert) for at, alert, severity in fired if severity == "critical"]
+        pages = {alert for at, alert in critical if not any(one.start <= at <= one.end for one in incidents)}
+        self.report("Prometheus", "critical alerts without an incident", sorted(pages))
 
     def check_resources(self):
         """Compares each node with the first time of this call. Call it after a silence."""

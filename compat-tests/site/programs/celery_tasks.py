@@ -3,7 +3,9 @@
 import concurrent.futures
 import sys
 
+from amqp import RecoverableConnectionError
 from celery import Celery, signals
+from kombu.exceptions import OperationalError
 
 from events import amqp_url, jobs, report
 
@@ -29,6 +31,9 @@ def call(number):
         report("done", number)
     except Exception as error:
         report("failed", number, repr(error))
+        # If the result backend's connection breaks during a wait, Celery never replaces it.
+        if isinstance(error, (RecoverableConnectionError, OperationalError)):
+            app.backend.result_consumer.on_after_fork()
 
 
 if ROLE == "worker":
