@@ -86,7 +86,7 @@ tests:
             exp_annotations:
               runbook_url: docs/operations/alerts.md#leveretclusterdown
               summary: "No node is responding to scrapes"
-      # A reboot of nine minutes pages nobody.
+      # A reboot of nine minutes raises no critical alert.
       - { eval_time: 12m, alertname: LeveretNodeDown }
       - eval_time: 15m
         alertname: LeveretNodeDown

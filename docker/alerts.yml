@@ -1,4 +1,4 @@
-# Prometheus alert rules. Page somebody only for the severity `critical`; a restart or a reboot raises at most a warning.
+# Prometheus alert rules. Page an operator only for the severity `critical`; a restart or a reboot raises at most a warning.
 # Each `runbook_url` is a path in Leveret's repository. docs/operations/alerts.md shows how to make them URLs.
 # Job names match prometheus.yml. The tests are in alerts.test.yml.
 groups:
