@@ -192,7 +192,7 @@ async fn standalone_node_joins_a_running_cluster_by_command() {
         .unwrap();
     assert_eq!(got.expect("a message").delivery.data, b"by the new one");
     let refused = cluster.run_cluster_command(2, &["join", &own]).unwrap_err();
-    assert!(refused.contains("a cluster with other nodes"), "{refused}");
+    assert!(refused.contains("own cluster"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -504,7 +504,12 @@ async fn nodes_join_and_leave_with_rabbitmqctl() {
     eventually(RESPONSE_TIMEOUT, || {
         (running_nodes(&first).len() == 2).then_some(())
     });
-    refused(&third, &join, "a cluster with other nodes");
+    ok(&third, &join);
+    refused(
+        &third,
+        "rabbitmqctl join_cluster rabbit@127.0.0.0",
+        "a cluster with other nodes",
+    );
     ok(&third, "rabbitmqctl start_app");
     eventually(RESPONSE_TIMEOUT, || {
         (running_nodes(&first) == all()).then_some(())
