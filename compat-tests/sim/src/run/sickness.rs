@@ -100,12 +100,17 @@ impl Run<'_> {
         self.run_until(DEADLINE, placement::settled)?;
         self.run_for(WAIT_MAX / 2)?;
         let (began, terms_before) = (world.now(), terms(&world));
+        let snapshots_before = topology_snapshots(&world);
         for at in world.present() {
             self.faults
                 .throttle_disk(at, 2500, WAIT_MAX.as_millis() as u64);
         }
         while world.now() < began + WAIT_MAX {
             self.round()?;
+            // The simulation cannot delay the blocking sync of a snapshot. That completes a test write at once, so the disk looks fast.
+            if topology_snapshots(&world) != snapshots_before {
+                return self.await_progress(DEADLINE);
+            }
             if let Some((at, _)) = world
                 .serving()
                 .iter()
@@ -167,4 +172,13 @@ fn terms(world: &World) -> BTreeMap<SetId, u64> {
         }
     }
     terms
+}
+
+/// Returns the index of the topology's snapshot on each node.
+fn topology_snapshots(world: &World) -> Vec<Option<u64>> {
+    let serving = world.serving();
+    serving
+        .iter()
+        .map(|(_, cluster)| cluster.topology_group().metrics().snapshot)
+        .collect()
 }
