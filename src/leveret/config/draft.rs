@@ -174,7 +174,8 @@ impl ConfigDraft {
             cluster.map_err(|expected| ("leveret.cluster.secret", expected))?;
         let accepted = &self.config.auth.peers.accepted_secret;
         if !accepted.is_empty() && *accepted == self.config.cluster_with_default_listener().secret {
-            let expected = "a secret that differs from the node's own; if RABBITMQ_ERLANG_COOKIE is set, it overrides leveret.cluster.secret";
+            let expected = "a secret that differs from the node's own; \
+                            if RABBITMQ_ERLANG_COOKIE is set, it overrides leveret.cluster.secret";
             return Err(("leveret.cluster.accepted_secret", expected.to_owned()));
         }
         let role = self.config.cluster.check_role();

@@ -51,8 +51,8 @@ const ADVICE: &[(&str, &str)] = &[
     ),
     (
         TLS_REQUIRED,
-        "it requires TLS between nodes, which this node does not use. Give both nodes the keys leveret.cluster.tls.*. While some nodes lack \
-         them, the others need leveret.cluster.tls.mode = accept",
+        "it requires TLS between nodes, which this node does not use. Give both nodes the keys leveret.cluster.tls.*. While some nodes \
+         lack them, the others need leveret.cluster.tls.mode = accept",
     ),
     (
         PEER_WITHOUT_TLS,
