@@ -65,6 +65,9 @@ pub fn serve<S: ProtocolSession>(
                         session.confirm(channel, number..=number);
                     }
                 }
+                SessionRequest::Commit(channel, ..) => {
+                    session.answer_channel(channel, ChannelAnswer::Done)
+                }
                 SessionRequest::ContinueRun(..) => {
                     session.continue_run(&mut input, &mut |_, _| true)
                 }

@@ -20,7 +20,7 @@ const MODULE_LAYERS: [(&str, &str, &str); 4] = [
     (
         "broker/core/",
         "crate",
-        "observe rules node publish definitions dead_letter direct work consume connection",
+        "observe rules node publish definitions forward direct work consume connection",
     ),
     (
         "state/queue/set/",

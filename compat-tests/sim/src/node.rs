@@ -138,7 +138,7 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
         Some(options) => leveret::cluster::start(options, &supervisor).await,
         None => return Ok(()),
     };
-    let (cluster, effects) = match started {
+    let cluster = match started {
         Ok(started) => started,
         Err(error) => {
             let exit = match error {
@@ -160,8 +160,8 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     let mqtt = MqttServer::new(Arc::clone(&node), MqttSettings::default());
     supervisor.spawn_cancellable("MQTT sessions", Arc::clone(&mqtt).maintain_sessions());
     supervisor.spawn("lost queues", broker::watch_lost_queues(Arc::clone(&node)));
-    let dead_letters = broker::run_set_effects(Arc::clone(&node), effects);
-    supervisor.spawn_cancellable("dead letters", dead_letters);
+    let forwarder = broker::run_set_effects(Arc::clone(&node));
+    supervisor.spawn_cancellable("forwarder", forwarder);
     let shovels = leveret::shovel::run(Shovels::new(Arc::clone(&node), false));
     supervisor.spawn("shovels", shovels);
     let federation = leveret_federation::run(Federation::new(Arc::clone(&node)));

@@ -40,6 +40,12 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
+/// The error text of a commit that a queue has refused. It is RabbitMQ's, although nothing of the transaction has taken effect.
+pub const COMMIT_REFUSED: &str = "partial tx completion";
+/// The error text of a commit that may or may not have taken effect.
+pub const COMMIT_OUTCOME_UNKNOWN: &str =
+    "partial tx completion: the outcome of the commit is unknown";
+
 /// A request on a channel. The comments name the equivalent AMQP 0-9-1 methods.
 #[derive(Clone, Debug)]
 pub enum ChannelRequest {
@@ -52,14 +58,17 @@ pub enum ChannelRequest {
     /// Checks only that the exchange exists and the user may publish to it, for a publish that is invalid or part of a transaction. Answer:
     /// `Done` or `Failed` (403, 404).
     CheckPublish(Box<PublishRequest>),
-    /// tx.commit: publish all in order, then settle all, wait until every queue has confirmed.
-    /// Answer: `Done`, or `Failed` (406 `partial tx completion`).
+    /// tx.commit: applies all settlements and publishes, or none. A publish that has passed `CheckPublish`, with its index as
+    /// `confirm`, keeps that route. Answer: `Done` once every queue has stored its messages, or `Failed`, after which the channel still has
+    /// the leases.
     Commit {
         publishes: Vec<PublishRequest>,
         settlements: Vec<Settlement>,
     },
     /// No answer. The front end has already removed the leases from the channel's unacknowledged deliveries.
     Settle(Vec<Settlement>),
+    /// Like `Settle`. Answer: `Done` once the broker sets have applied the settlements, or `Failed` if that is unknown.
+    SettleAndWait(Vec<Settlement>),
     /// No answer. Adds headers to a leased message, for its later deliveries and its dead letter. It precedes the settlement.
     Annotate(crate::Lease, std::sync::Arc<FieldTable>),
     /// Answer: `Done` or `Failed`. The core answers even if the client asked for no response.

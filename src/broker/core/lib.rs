@@ -9,7 +9,7 @@
 //! | `consume` | A connection's consumers and gets |
 //! | `work` | A connection's queue of deliveries and results, and its tasks |
 //! | `direct` | [`DirectClient`], which serves a protocol with independent requests, such as HTTP |
-//! | `dead_letter` | The worker that publishes dead letters and delayed messages |
+//! | `forward` | The forwarder, which takes dead letters, delayed messages and committed publishes to their queues |
 //! | `definitions` | Declares, changes and deletes queues and exchanges |
 //! | `publish` | Admits, routes, traces and stores a message, and follows its outcome |
 //! | `node` | [`Broker`]: the state that all clients of a node share |
@@ -19,9 +19,9 @@
 
 mod connection;
 mod consume;
-mod dead_letter;
 mod definitions;
 mod direct;
+mod forward;
 mod node;
 mod observe;
 mod publish;
@@ -30,7 +30,6 @@ mod work;
 
 pub use connection::authorization::CREDENTIAL_EXPIRED;
 pub use connection::handle::ClientHandle;
-pub use dead_letter::run as run_set_effects;
 pub use direct::bindings::BindingChange;
 pub use direct::message_keys::KeyOutcome;
 pub use direct::peek::{PeekPage, PeekQuery, PeekedMessage, peek_local};
@@ -38,6 +37,7 @@ pub use direct::pick::{MOVED_COUNT, MessageLocation, PickAction, PickOutcome};
 pub use direct::receive::{ReceiptResult, ReceiveRequest, ReceivedMessage};
 pub use direct::send::{LONG_CONFIRM_TIMEOUT, PendingPublishes};
 pub use direct::{DirectClient, FetchedMessage, PublishFailure};
+pub use forward::run as run_set_effects;
 pub use leveret_client::{Frontend, SettleOutcome};
 pub use leveret_cluster::LeaseStatus;
 pub use leveret_cluster::{DecryptedAccessKey, RunnerAssignments};
@@ -56,6 +56,7 @@ pub use node::access::login::{
 };
 pub use node::attempts::ReceiveAttempts;
 pub use node::events::BrokerEvent;
+pub use node::forwarding::{HeldUpList, Obstacle};
 pub use node::limits::alarm;
 pub use node::limits::descriptors::{
     ConnectionSlot, descriptor_limit, open_descriptors, raise_descriptor_limit,

@@ -13,7 +13,7 @@ pub use leveret_replication::outbox::{Outbox, Pushed, ReroutedPublish, SetUnavai
 pub use leveret_replication::peer;
 pub use leveret_replication::queue_uses::QueueUse;
 pub use leveret_replication::registry::{Registry, ReplyReceiver};
-pub use leveret_replication::replica::{SetEffect, SetEffects, SetReplica};
+pub use leveret_replication::replica::{SetEffects, SetReplica};
 pub use leveret_replication::rescue::PageRescue;
 pub use leveret_replication::set_handle::{PendingReply, ReadError, SetHandle};
 pub use leveret_replication::topology_replica::SharedTopology;

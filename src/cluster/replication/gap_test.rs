@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::sync::{mpsc, oneshot};
 
 use super::outbox::Outbox;
 use super::registry::Registry;
-use super::replica::{SetEffect, SetEffects, SetReplica};
+use super::replica::{SetEffects, SetReplica};
 use super::ring::{EventRing, PipeEvent};
 use super::topology_replica::{SharedTopology, TopologyReplica};
 use leveret_base::{NodeId, PipeId, QueueId, SetId, Timestamp};
@@ -49,7 +49,7 @@ fn apply_with_gap<R>(
 #[test]
 fn batch_after_a_gap_is_resent_and_not_confirmed() {
     let outbox = Arc::new(Outbox::new(SetId(1), PIPE));
-    let (effects, _receiver) = SetEffects::channel(8);
+    let effects = SetEffects::default();
     let mut replica = SetReplica::new(
         SetMachine::new(Box::new(MemoryPages::default())),
         Arc::clone(&outbox),
@@ -81,7 +81,7 @@ fn node_without_a_replica_is_notified_of_a_gap() {
         incarnation: 1,
     };
     let ring = Arc::new(EventRing::for_all(remote_pipe.node));
-    let (effects, _receiver) = SetEffects::channel(8);
+    let effects = SetEffects::default();
     let mut replica = SetReplica::new(
         SetMachine::new(Box::new(MemoryPages::default())),
         Arc::new(Outbox::new(SetId(1), remote_pipe)),
@@ -166,11 +166,11 @@ fn versions_of_the_topology_do_not_repeat_after_a_snapshot() {
     );
 }
 
-type ReplicaFixture = (Arc<Outbox<Reply>>, SetReplica, mpsc::Receiver<SetEffect>);
+type ReplicaFixture = (Arc<Outbox<Reply>>, SetReplica);
 
 fn replica(own: NodeId) -> ReplicaFixture {
     let outbox = Arc::new(Outbox::new(SetId(1), PIPE));
-    let (effects, receiver) = SetEffects::channel(8);
+    let effects = SetEffects::default();
     let replica = SetReplica::new(
         SetMachine::new(Box::new(MemoryPages::default())),
         Arc::clone(&outbox),
@@ -178,12 +178,12 @@ fn replica(own: NodeId) -> ReplicaFixture {
         effects,
         Arc::new(EventRing::for_all(own)),
     );
-    (outbox, replica, receiver)
+    (outbox, replica)
 }
 
 #[test]
 fn pipe_reopens_when_the_set_loses_applied_commands() {
-    let (outbox, mut replica, _effects) = replica(NodeId(9));
+    let (outbox, mut replica) = replica(NodeId(9));
     let inspect = Command::Inspect {
         queue: QueueId(1),
         touch: false,
@@ -217,14 +217,14 @@ fn request_and_snapshot(outbox: &Outbox<Reply>) -> (oneshot::Receiver<Reply>, Ve
         touch: false,
     });
     let payload = outbox.seal(Timestamp(1)).unwrap();
-    let (_, mut ahead, _effects) = replica(NodeId(9));
+    let (_, mut ahead) = replica(NodeId(9));
     ahead.apply(10, 1, &payload);
     (answer, ahead.snapshot())
 }
 
 #[test]
 fn snapshot_install_fails_requests_in_skipped_entries() {
-    let (outbox, mut behind, _effects) = replica(NodeId(9));
+    let (outbox, mut behind) = replica(NodeId(9));
     let (mut answer, state) = request_and_snapshot(&outbox);
     assert_eq!(answer.try_recv(), Err(TryRecvError::Empty));
     behind.restore(&state).unwrap();
@@ -234,7 +234,7 @@ fn snapshot_install_fails_requests_in_skipped_entries() {
 
 #[test]
 fn takeover_after_a_snapshot_fails_requests_in_skipped_entries() {
-    let (outbox, behind, _effects) = replica(PIPE.node);
+    let (outbox, behind) = replica(PIPE.node);
     let mut behind = behind.muted();
     let (mut answer, state) = request_and_snapshot(&outbox);
     behind.restore(&state).unwrap();

@@ -312,7 +312,7 @@ mod test {
             incarnation: 1,
         };
         let outbox = Arc::new(Outbox::new(SetId::local(node), pipe));
-        let (effects, _receiver) = SetEffects::channel(8);
+        let effects = SetEffects::default();
         let (registry, ring) = (
             Arc::new(Registry::new(pipe)),
             Arc::new(EventRing::for_all(node)),

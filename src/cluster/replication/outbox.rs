@@ -106,6 +106,21 @@ impl<R> LockedOutbox<'_, R> {
         self.inner.builder.publish(queues, options, parts);
         self.outbox.pushed(&mut self.inner, Some(self.from))
     }
+
+    /// Appends a command that carries a message.
+    pub fn push_with_message(&mut self, command: &Command, parts: &MessageParts<'_>) {
+        if self.inner.builder.should_close_before(parts) {
+            self.inner.close(self.outbox.pipe);
+        }
+        self.inner.builder.command_with_message(command, parts);
+        self.outbox.pushed(&mut self.inner, Some(self.from));
+    }
+
+    /// See [`Outbox::enqueue_request_with_seq`].
+    pub fn request(&mut self, command: &Command) -> (u64, oneshot::Receiver<R>) {
+        self.inner.builder.command(command);
+        self.outbox.await_reply(&mut self.inner)
+    }
 }
 
 impl<R> Outbox<R> {
@@ -268,10 +283,15 @@ impl<R> Outbox<R> {
         &self,
         write: impl FnOnce(&mut BatchBuilder),
     ) -> (u64, oneshot::Receiver<R>) {
-        let (tx, rx) = oneshot::channel();
         let mut inner = self.inner.lock();
         write(&mut inner.builder);
-        let pushed = self.pushed(&mut inner, None);
+        self.await_reply(&mut inner)
+    }
+
+    /// Numbers the command that was just written, and returns the receiver of its reply.
+    fn await_reply(&self, inner: &mut Batches<R>) -> (u64, oneshot::Receiver<R>) {
+        let (tx, rx) = oneshot::channel();
+        let pushed = self.pushed(inner, None);
         inner.replies.push_back((pushed.seq, tx));
         (pushed.seq, rx)
     }

@@ -29,7 +29,7 @@ use leveret_queue::set::{
 };
 use leveret_raft::{Machine, MachineError, PageStore, SnapshotPages, SnapshotReader};
 
-pub use self::leader_effects::{SetEffect, SetEffects};
+pub use self::leader_effects::SetEffects;
 use super::local_set::LocalEntries;
 use super::mailbox::{Event, Mailbox, SkippedEntries};
 use super::outbox::Outbox;
@@ -114,12 +114,13 @@ struct OpenRun {
 impl SetReplica {
     /// Creates a replica whose state machine is empty or about to be restored.
     pub fn new(
-        machine: SetMachine,
+        mut machine: SetMachine,
         outbox: Arc<Outbox<Reply>>,
         registry: Arc<Registry>,
         leader_effects: SetEffects,
         ring: Arc<EventRing>,
     ) -> Self {
+        machine.assign_set(outbox.set());
         Self {
             ring,
             acknowledger: Acknowledger::default(),
@@ -247,9 +248,8 @@ impl SetReplica {
     pub fn set_leadership(&mut self, leading: bool) {
         self.leading = leading;
         if leading {
-            for (queue, id) in self.machine.queues_with_dead_letters() {
-                self.leader_effects
-                    .send(SetEffect::DeadLetters(self.set, queue, id));
+            for (list, _) in self.machine.outgoing() {
+                self.leader_effects.outgoing.report(self.set, list.queue);
             }
         }
         self.deadline.set(self.machine.next_deadline());
@@ -545,6 +545,7 @@ impl Machine for SetReplica {
         };
         self.machine = SetMachine::restore(bytes, pages)
             .map_err(|error| MachineError::new(error.to_string()))?;
+        self.machine.assign_set(self.set);
         self.ring.reset(self.machine.applied_index());
         self.report_skipped();
         if let Some(pages) = &self.pages {

@@ -44,7 +44,7 @@ impl TestSet {
             SetMachine::new(Box::new(MemoryPages::default())),
             Arc::clone(&own),
             Arc::new(Registry::new(OWN)),
-            SetEffects::channel(8).0,
+            SetEffects::default(),
             Arc::clone(&ring),
         );
         let mut set = Self {

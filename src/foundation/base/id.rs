@@ -32,6 +32,22 @@ id!(
 impl QueueId {
     /// The target of a direct reply that is published to its requester's local set. No queue has this ID.
     pub const DIRECT_REPLIES: Self = Self(u64::MAX);
+
+    /// The IDs from this one on name the lists of [`Self::committed_for`].
+    const FIRST_COMMITTED: u64 = 1 << 62;
+
+    /// Returns the ID under which a broker set keeps the publishes of committed transactions for the set `target`. No queue has it.
+    #[must_use]
+    pub fn committed_for(target: SetId) -> Self {
+        Self(Self::FIRST_COMMITTED + u64::from(target.0))
+    }
+
+    /// The reverse of [`Self::committed_for`]. Returns `None` for the ID of a queue.
+    #[must_use]
+    pub fn committed_target(self) -> Option<SetId> {
+        let target = self.0.checked_sub(Self::FIRST_COMMITTED)?;
+        u32::try_from(target).ok().map(SetId)
+    }
 }
 
 id!(
@@ -198,3 +214,5 @@ pub struct SourceSequence {
     /// The message's number in it.
     pub number: u64,
 }
+
+crate::fields!(SourceSequence { source, number });

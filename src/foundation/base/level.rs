@@ -243,6 +243,8 @@ features! {
         WatchesForLaggingReplicas = "service through other replicas while a node's own lags",
         /// A member that starts under another name is renamed.
         RenamingOfNodes,
+        /// A broker set numbers the messages that it forwards, keeps a list for each target that holds them up, and decides transactions.
+        Forwarding = "atomic transactions; dead-lettering without duplicates",
     }
 }
 

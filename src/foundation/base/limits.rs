@@ -80,10 +80,6 @@ pub const TTL_MS_MAX: u64 = 315_360_000_000;
 /// Maximum delay from `x-delay` or `x-deliver-at`, in milliseconds: ten years. A publish with a longer delay is refused.
 pub const MESSAGE_DELAY_MS_MAX: u64 = TTL_MS_MAX;
 /// Maximum number of dead-letter and queue-removal notifications waiting for the worker. After an overflow, the worker queries the state
-/// machine instead.
-pub const SET_EFFECTS_MAX: usize = 16 * 1024;
-/// Maximum number of dead letters in flight from one queue with `x-dead-letter-strategy: at-least-once`. The rest wait in the queue.
-pub const RETAINED_IN_FLIGHT_MAX: usize = 32;
 
 /// Maximum number of partitions of one queue.
 pub const PARTS_MAX: u64 = 64;

@@ -201,7 +201,7 @@ impl Running {
         if let Err(leveret_cluster::StartError::Outdated(missed)) = started {
             identity.mark_outdated(missed)?;
         }
-        let (cluster, effects) = started?;
+        let cluster = started?;
         core.spawn(
             "feature level",
             persist_feature_level(identity, Arc::clone(&cluster), core.clone()),
@@ -256,8 +256,8 @@ impl Running {
             "moves of traced queues",
             broker::trace_queue_moves(Arc::clone(&node)),
         );
-        let dead_letters = broker::run_set_effects(Arc::clone(&node), effects);
-        core.spawn_cancellable("dead letters", dead_letters);
+        let forwarder = broker::run_set_effects(Arc::clone(&node));
+        core.spawn_cancellable("forwarder", forwarder);
         start_event_exchange(&node, &config, &core);
         let shovels = Shovels::with_static(
             Arc::clone(&node),

@@ -8,9 +8,10 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::history::{self, SampleRanges};
 use super::node_query::NodeQuery;
+use super::queue_stats::{self, QueueLocation};
 use super::samples::{EXCHANGE, SampledObject};
 use super::{Api, ApiResponse, Context, HandlerResult, json as values, list, peers, put_response};
-use leveret_topology::Exchange;
+use leveret_topology::{Exchange, ExchangeKind, delayed_queue};
 
 /// Converts a path segment to an exchange name. `amq.default` means the default exchange.
 pub fn name_from_path(segment: &str) -> &str {
@@ -76,6 +77,7 @@ async fn render_rows(context: &Context, exchanges: &[Exchange]) -> Vec<Value> {
     if context.request.is_set("disable_stats") {
         return rows;
     }
+    add_delayed_counts(context, exchanges, &mut rows).await;
     let wanted = exchanges
         .iter()
         .map(|one| (one.vhost.to_string(), one.name.to_string()));
@@ -95,6 +97,36 @@ async fn render_rows(context: &Context, exchanges: &[Exchange]) -> Vec<Value> {
         }
     }
     rows
+}
+
+/// Adds `messages_delayed` to the rows of delayed exchanges, as RabbitMQ's plugin does. It includes the due messages that wait for a queue.
+async fn add_delayed_counts(context: &Context, exchanges: &[Exchange], rows: &mut [Value]) {
+    let (rows, locations): (Vec<&mut Value>, Vec<QueueLocation>) =
+        context.node().topology().read(|topology| {
+            let delayed = rows
+                .iter_mut()
+                .zip(exchanges)
+                .filter(|(_, exchange)| exchange.kind == ExchangeKind::Delayed);
+            let holding_queue = |exchange: &Exchange| {
+                topology.queue(&exchange.vhost, &delayed_queue(&exchange.name))
+            };
+            delayed
+                .filter_map(|(row, exchange)| {
+                    Some((row, QueueLocation::from_record(holding_queue(exchange)?)))
+                })
+                .unzip()
+        });
+    if locations.is_empty() {
+        return;
+    }
+    for (row, summary) in rows
+        .into_iter()
+        .zip(queue_stats::collect(context, &locations).await)
+    {
+        if !summary.unreachable {
+            row["messages_delayed"] = json!(summary.stats.delayed + summary.stats.dead_letters);
+        }
+    }
 }
 
 /// Returns this node's message statistics for these exchanges.

@@ -73,11 +73,25 @@ struct QueueKey {
     name: String,
 }
 
+/// Returns whether a list includes the holding queues of delayed exchanges. A script that purges or deletes every listed queue must not
+/// meet them, so the request has to ask for them by their name or by the column that they are about.
+fn asks_for_holding_queues(context: &Context) -> bool {
+    let parameter = |name| context.request.parameter(name).unwrap_or_default();
+    parameter("name").replace('\\', "").contains("amq.delayed")
+        || parameter("columns")
+            .split(',')
+            .any(|column| column == "messages_delayed")
+        || context.request.is_set("holding_queues")
+}
+
 pub async fn list_all(context: &Context) -> HandlerResult {
     let wanted = context.vhost_filter();
     let topology = &context.node().cluster.topology();
+    let shows_holding_queues = asks_for_holding_queues(context);
     let mut queues: Vec<QueueKey> = topology.read(|topology| {
-        let queues = topology.listed_queues();
+        let queues = topology
+            .listed_queues()
+            .filter(|queue| shows_holding_queues || !queue.is_delayed_queue());
         let queues =
             queues.filter(|queue| wanted.as_ref().is_none_or(|vhost| **vhost == *queue.vhost));
         queues

@@ -225,6 +225,7 @@ fn add_part(row: &mut QueueMetricsRow, is_leader: bool, stats: &QueueStats, flow
     row.is_leader = true;
     row.stats.ready += stats.ready;
     row.stats.delayed += stats.delayed;
+    row.stats.dead_letters += stats.dead_letters;
     row.stats.reached_limit = row.stats.reached_limit.or(stats.reached_limit);
     row.stats.unsettled += stats.unsettled;
     row.stats.ready_bytes += stats.ready_bytes;
@@ -285,6 +286,11 @@ const DELAYED: &[Metric<QueueMetricsRow, u64>] = &[
         "queue_messages_delayed",
         "Messages that are waiting for their delay to end; they do not count as ready",
         |row| row.stats.delayed,
+    ),
+    (
+        "queue_messages_outgoing",
+        "Dead letters, or due messages of a delayed exchange, that their target queues have not stored yet",
+        |row| row.stats.dead_letters,
     ),
     (
         "queue_delivery_limited",

@@ -33,11 +33,19 @@ pub(crate) enum SessionStep {
     Request(Box<(ChannelRequest, StepAnswer)>),
     Send(Box<PendingSend>),
     Acknowledge(Acknowledgement),
-    Settle(Vec<Settlement>),
-    /// Waits until every SEND is confirmed, so that the receipt of a COMMIT covers its messages.
-    FinishCommit,
+    /// The SEND, ACK and NACK frames of a transaction.
+    Commit(Vec<SessionStep>),
     /// Waits until every SEND is confirmed.
     Disconnect,
+}
+
+impl SessionStep {
+    pub fn publishes(&self) -> bool {
+        match self {
+            Self::Commit(steps) => steps.iter().any(Self::publishes),
+            step => matches!(step, Self::Send(_)),
+        }
+    }
 }
 
 /// The use of a request's answer.
@@ -47,6 +55,8 @@ pub(crate) enum StepAnswer {
     ReplyQueue(Bytes),
     Subscribed(Box<StompSubscription>),
     Cancelled(ConsumerId),
+    /// The receipts of a transaction's SEND frames.
+    Committed(Vec<Bytes>),
 }
 
 pub(crate) struct PendingSend {
@@ -424,9 +434,11 @@ impl StompSession {
         )
     }
 
+    /// Removes the deliveries that an ACK or NACK covers, and adds their leases to `settlements`.
     pub(crate) fn acknowledge(
         &mut self,
         Acknowledgement { tag, outcome }: Acknowledgement,
+        settlements: &mut Vec<Settlement>,
     ) -> Result<(), StompError> {
         let unknown = || {
             BrokerError::new(
@@ -443,15 +455,13 @@ impl StompSession {
             .unacked
             .range(if is_cumulative { 0 } else { tag }..=tag)
             .filter(|(_, (of, _))| *of == consumer);
-        let mut settlements: Vec<Settlement> = Vec::new();
         for (tag, lease) in covered
             .map(|(tag, (_, lease))| (*tag, *lease))
             .collect::<Vec<_>>()
         {
             self.unacked.remove(&tag);
-            Settlement::append(&mut settlements, lease, outcome);
+            Settlement::append(settlements, lease, outcome);
         }
-        self.steps.run_first([SessionStep::Settle(settlements)]);
         Ok(())
     }
 
@@ -527,16 +537,8 @@ impl StompSession {
             .filter(|_| command == "COMMIT")
             .unwrap_or_default()
             .steps;
-        let has_receipt = self.receipt.is_some()
-            && steps
-                .iter()
-                .any(|step| matches!(step, SessionStep::Send(_)));
-        self.committing_after = has_receipt.then_some(self.published);
-        self.steps.extend(
-            steps
-                .into_iter()
-                .chain(has_receipt.then_some(SessionStep::FinishCommit)),
-        );
+        self.steps
+            .extend((!steps.is_empty()).then_some(SessionStep::Commit(steps)));
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode};
 use leveret_client::{
-    ChannelAnswer, ChannelState, FailedOperation, Frontend, Lease, OutgoingMessage,
+    COMMIT_REFUSED, ChannelAnswer, ChannelState, FailedOperation, Frontend, Lease, OutgoingMessage,
 };
 
 use crate::commands::{AckMode, SessionStep, StepAnswer, StompSubscription};
@@ -14,6 +14,11 @@ use crate::frame::FrameWriter;
 use crate::message::write_properties;
 use crate::session::{CHANNEL, ConnectState, StompSession};
 
+fn not_confirmed() -> StompError {
+    let detail = "A queue refused the message, or it may not have been stored.\n";
+    StompError::new("Message not confirmed", detail).fatal()
+}
+
 impl Frontend for StompSession {
     fn has_room(&mut self) -> bool {
         self.io.output.has_room()
@@ -21,6 +26,16 @@ impl Frontend for StompSession {
 
     fn answer_channel(&mut self, _: ChannelId, answer: ChannelAnswer) {
         match (self.steps.take_continuation(), answer) {
+            (Some(StepAnswer::Committed(receipts)), ChannelAnswer::Failed(error)) => {
+                self.receipt = self.receipt.take().or(receipts.into_iter().next());
+                self.fail(&match error.text.starts_with(COMMIT_REFUSED) {
+                    true => not_confirmed(),
+                    false => StompError::from(error).fatal(),
+                });
+            }
+            (Some(StepAnswer::Committed(receipts)), _) => receipts
+                .iter()
+                .for_each(|receipt| self.send_receipt(receipt)),
             (_, ChannelAnswer::Failed(error)) => self.fail(&error.into()),
             (Some(StepAnswer::ReplyQueue(name)), ChannelAnswer::QueueDeclared { queue, .. }) => {
                 self.on_reply_queue_declared(name, queue)
@@ -103,16 +118,8 @@ impl Frontend for StompSession {
     /// A client that asked for no receipt is not told, like an AMQP publisher without confirms.
     fn nack_publish(&mut self, _: ChannelId, number: u64) {
         self.unconfirmed = self.unconfirmed.saturating_sub(1);
-        let of_commit = self
-            .receipt
-            .clone()
-            .filter(|_| self.committing_after.is_some_and(|before| number > before));
-        if let Some(receipt) = self.receipts.remove(&number).or(of_commit) {
-            let error = StompError::new(
-                "Message not confirmed",
-                "A queue refused the message, or it may not have been stored.\n",
-            );
-            self.send_error(&error.fatal(), Some(("receipt-id", &receipt)));
+        if let Some(receipt) = self.receipts.remove(&number) {
+            self.send_error(&not_confirmed(), Some(("receipt-id", &receipt)));
         }
     }
 
@@ -152,7 +159,12 @@ impl Frontend for StompSession {
     }
 
     fn is_blocked(&self) -> bool {
-        self.is_blocked && matches!(self.steps.waiting().front(), Some(SessionStep::Send(_)))
+        self.is_blocked
+            && self
+                .steps
+                .waiting()
+                .front()
+                .is_some_and(SessionStep::publishes)
     }
 
     fn channel_states(&self) -> Vec<ChannelState> {

@@ -25,6 +25,7 @@ use crate::StompSettings;
 use crate::commands::{PendingSend, SessionStep, StepAnswer, StompSubscription, StompTransaction};
 use crate::error::StompError;
 use crate::frame::{FrameWriter, StompFrame, StompParser};
+use leveret_core::Publication;
 
 pub(crate) const CHANNEL: ChannelId = ChannelId(1);
 const VERSIONS: [&str; 3] = ["1.0", "1.1", "1.2"];
@@ -72,8 +73,6 @@ pub struct StompSession {
     pub(crate) is_blocked: bool,
     /// The queues that it has declared, and whether each is auto-delete.
     pub(crate) declared: BTreeMap<String, bool>,
-    /// While a COMMIT with a receipt runs: the number of publishes before it.
-    pub(crate) committing_after: Option<u64>,
     /// The queue of each `/temp-queue` name.
     pub(crate) reply_queues: BTreeMap<Bytes, String>,
     pub(crate) subscriptions: BTreeMap<ConsumerId, StompSubscription>,
@@ -109,7 +108,6 @@ impl StompSession {
             awaiting_receipt: Vec::new(),
             is_blocked: false,
             declared: BTreeMap::new(),
-            committing_after: None,
             reply_queues: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
             prefetch: 0,
@@ -166,7 +164,6 @@ impl StompSession {
     pub(crate) fn fail(&mut self, error: &StompError) {
         let receipt = self.receipt.take();
         self.steps.clear();
-        self.committing_after = None;
         self.send_error(error, receipt.as_deref().map(|id| ("receipt-id", id)));
     }
 
@@ -314,16 +311,17 @@ impl StompSession {
                 self.steps.await_answer(request.1);
                 return Some(SessionRequest::Channel(CHANNEL, request.0));
             }
-            SessionStep::Settle(settlements) => {
-                return Some(SessionRequest::Channel(
-                    CHANNEL,
-                    ChannelRequest::Settle(settlements),
-                ));
-            }
             SessionStep::Send(send) => return Some(self.publish(*send)),
             SessionStep::Acknowledge(acknowledgement) => {
-                if let Err(error) = self.acknowledge(acknowledgement) {
-                    self.fail(&error);
+                let mut settlements = Vec::new();
+                match self.acknowledge(acknowledgement, &mut settlements) {
+                    Ok(()) => {
+                        return Some(SessionRequest::Channel(
+                            CHANNEL,
+                            ChannelRequest::Settle(settlements),
+                        ));
+                    }
+                    Err(error) => self.fail(&error),
                 }
             }
             SessionStep::Frame(frame) => {
@@ -332,7 +330,10 @@ impl StompSession {
                 }
             }
             SessionStep::Connected => self.send_connected(),
-            SessionStep::FinishCommit => self.committing_after = None,
+            SessionStep::Commit(steps) => match self.commit(steps) {
+                Ok(request) => return Some(request),
+                Err(error) => self.fail(&error),
+            },
             SessionStep::Disconnect => {
                 self.receipt
                     .take()
@@ -344,17 +345,43 @@ impl StompSession {
         None
     }
 
-    fn publish(
+    fn commit(
         &mut self,
+        steps: Vec<SessionStep>,
+    ) -> Result<SessionRequest<Infallible>, StompError> {
+        let (mut messages, mut settlements, mut receipts) = (Vec::new(), Vec::new(), Vec::new());
+        for step in steps {
+            match step {
+                SessionStep::Send(mut send) => {
+                    receipts.extend(send.receipt.take());
+                    messages.push((self.message_of(*send), false));
+                }
+                SessionStep::Acknowledge(acknowledgement) => {
+                    self.acknowledge(acknowledgement, &mut settlements)?
+                }
+                _ => {}
+            }
+        }
+        self.steps.await_answer(StepAnswer::Committed(receipts));
+        Ok(SessionRequest::Commit(CHANNEL, messages, settlements))
+    }
+
+    fn message_of(
+        &self,
         PendingSend {
             mut message,
             temp_queue,
-            receipt,
+            ..
         }: PendingSend,
-    ) -> SessionRequest<Infallible> {
+    ) -> Publication {
         if let Some(queue) = temp_queue.and_then(|name| self.reply_queues.get(&name)) {
             message.properties = message.properties.with_reply_to(queue.as_bytes());
         }
+        message
+    }
+
+    fn publish(&mut self, mut send: PendingSend) -> SessionRequest<Infallible> {
+        let (receipt, message) = (send.receipt.take(), self.message_of(send));
         self.published += 1;
         self.unconfirmed += 1;
         self.receipts.extend(receipt.map(|id| (self.published, id)));
@@ -397,9 +424,8 @@ impl ProtocolSession for StompSession {
         (self.io.needs_input, self.io.is_settled) = (false, false);
         while self.io.closed.is_none() {
             let must_wait = |step: &SessionStep| match step {
-                SessionStep::Send(_) => self.is_blocked,
-                SessionStep::Disconnect | SessionStep::FinishCommit => self.unconfirmed > 0,
-                _ => false,
+                SessionStep::Disconnect => self.unconfirmed > 0,
+                _ => self.is_blocked && step.publishes(),
             };
             if let Some(step) = self.steps.next_unless(must_wait) {
                 match self.run_step(step) {

@@ -70,6 +70,12 @@ pub enum SessionRequest<T> {
     Channel(ChannelId, ChannelRequest),
     /// A publish. A message that is refused at once is reported to [`Frontend::fail_channel`] before the next request is polled.
     Publish(ChannelId, SessionPublish),
+    /// Commits a transaction's messages and settlements. A message with the flag `true` must have a queue. Answer: as for a channel's request.
+    Commit(
+        ChannelId,
+        Vec<(leveret_core::Publication, bool)>,
+        Vec<leveret_client::Settlement>,
+    ),
     /// Announces that more messages may have the exchange and routing key of the last publish. No answer, but the loop calls
     /// [`ProtocolSession::continue_run`] if their route allows it.
     ContinueRun(ChannelId, bytes::Bytes, bytes::Bytes),

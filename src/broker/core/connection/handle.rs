@@ -5,7 +5,10 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use leveret_base::{BrokerError, ChannelId, ConsumerId};
-use leveret_client::{Body, ChannelRequest, Frontend, LinkOptions, PublishRequest, SourceSequence};
+use leveret_client::{
+    Body, ChannelAnswer, ChannelRequest, Frontend, LinkOptions, PublishRequest, Settlement,
+    SourceSequence,
+};
 use leveret_cluster::LeaseStatus;
 use leveret_topology::Principal;
 
@@ -208,14 +211,53 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         }
     }
 
+    /// Commits a transaction whose messages have not been checked. Answer: as for [`ChannelRequest::Commit`]. The commit fails if a message
+    /// is invalid or not allowed, or has the flag `true` and no queue.
+    pub fn commit(
+        &mut self,
+        channel: ChannelId,
+        messages: Vec<(Publication, bool)>,
+        settlements: Vec<Settlement>,
+    ) {
+        let admitted = messages.into_iter().map(|(message, mandatory)| {
+            self.admit((message, MessageOrigin::Client), mandatory, None, None)
+        });
+        match admitted.collect() {
+            Ok(publishes) => self.request(
+                channel,
+                ChannelRequest::Commit {
+                    publishes,
+                    settlements,
+                },
+            ),
+            Err(error) => self
+                .connection
+                .io
+                .frontend
+                .answer_channel(channel, ChannelAnswer::Failed(error)),
+        }
+    }
+
     fn admit_and_publish(
         &mut self,
         channel: ChannelId,
-        (message, origin): (Publication, MessageOrigin),
+        message: (Publication, MessageOrigin),
         mandatory: bool,
         confirm: Option<u64>,
         link: Option<Box<LinkOptions>>,
     ) -> Result<(), BrokerError> {
+        let publish = self.admit(message, mandatory, confirm, link)?;
+        self.request(channel, ChannelRequest::Publish(publish));
+        Ok(())
+    }
+
+    fn admit(
+        &self,
+        (message, origin): (Publication, MessageOrigin),
+        mandatory: bool,
+        confirm: Option<u64>,
+        link: Option<Box<LinkOptions>>,
+    ) -> Result<PublishRequest, BrokerError> {
         let size = message.body.len();
         let caller = &self.connection.io.context.caller;
         let (admitted, properties) = admit(caller, origin, &message.properties, size)?;
@@ -234,8 +276,7 @@ impl<F: Frontend + 'static> ClientHandle<F> {
             confirm,
             link,
         };
-        self.request(channel, ChannelRequest::Publish(publish));
-        Ok(())
+        Ok(publish)
     }
 
     /// Allows `count` more deliveries to a consumer that subscribed with [`leveret_client::ConsumeRequest::credit`]. They are sent by the

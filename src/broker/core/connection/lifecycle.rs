@@ -89,7 +89,8 @@ impl Connection {
     }
 
     pub(super) fn close_channel(&mut self, channel: ChannelId) {
-        self.publisher.forget(&mut self.io, channel);
+        self.io.context.publisher.forget(channel);
+        self.transactions.forget(channel);
         let replies = self
             .receivers
             .begin_close(&mut self.io, ChannelScope::One(channel));
@@ -134,6 +135,7 @@ impl Connection {
     fn release(&mut self) -> impl Future<Output = ()> + Send + 'static {
         // The client has no confirm for these.
         self.unrouted.take();
+        self.transactions.forget_all();
         let replies = self.receivers.begin_close(&mut self.io, ChannelScope::All);
         let (caller, exclusive) = (self.io.caller(), std::mem::take(&mut self.exclusive));
         async move {
@@ -150,6 +152,7 @@ impl Connection {
     /// Cleans up after the socket has closed. The requests in progress finish, unless they cannot do so soon.
     pub(super) async fn clean_up(&mut self) {
         Box::pin(self.await_end_of_suspension()).await;
+        self.transactions.forget_all();
         let (cluster, context) = (&self.io.node.cluster, &mut self.io.context);
         for (set, seqs) in context.publisher.confirms().unconfirmed() {
             // The client has no confirm for these, so it will publish them again elsewhere.

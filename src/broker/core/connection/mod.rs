@@ -4,7 +4,8 @@
 //!
 //! | Part | Job |
 //! | --- | --- |
-//! | [`ChannelPublisher`] | Publishes, confirms and transactions |
+//! | [`ChannelPublisher`] | Publishes and confirms |
+//! | [`Transactions`] | Transactions, whose commits use both of the parts around them |
 //! | [`Receivers`] | Consumers and gets |
 //! | [`Gate`], [`UnroutedPublishes`] | Hold back requests that have to wait |
 //! | [`Registration`] | Limits, statistics and events |
@@ -21,6 +22,7 @@ mod publisher;
 mod registration;
 mod requests;
 mod signals;
+mod transactions;
 mod unrouted;
 
 use std::future::poll_fn;
@@ -46,11 +48,13 @@ use gate::Gate;
 use publisher::ChannelPublisher;
 use registration::Registration;
 use signals::NodeSignals;
+use transactions::Transactions;
 use unrouted::UnroutedPublishes;
 
 /// One client connection. Its methods are implemented for `dyn Frontend`, so they are compiled once for all protocols.
 pub(crate) struct Connection<F: ?Sized = dyn Frontend> {
     publisher: ChannelPublisher,
+    transactions: Transactions,
     receivers: Receivers,
     gate: Gate,
     unrouted: UnroutedPublishes,
@@ -78,7 +82,8 @@ impl<F> Connection<F> {
         let waker = Waker::from(Arc::clone(&context.mailbox));
         let stopping = Box::pin(node.supervisor.stopped());
         Self {
-            publisher: ChannelPublisher::default(),
+            publisher: ChannelPublisher::new(false),
+            transactions: Transactions::default(),
             receivers: Receivers::new(node),
             gate: Gate::default(),
             unrouted: UnroutedPublishes::default(),
@@ -210,13 +215,9 @@ impl Connection {
                 self.exclusive.extend(exclusive);
                 io.frontend.answer_channel(channel, answer);
             }
-            Posted::Committed {
-                channel,
-                first_number,
-                is_applied,
-            } => self
-                .publisher
-                .on_commit_applied(io, channel, first_number, is_applied),
+            Posted::Commit(channel, number, progress) => {
+                self.on_commit_progress(channel, number, progress)
+            }
             Posted::ChannelClosed(channel) => self.on_channel_closed(channel),
             Posted::LeaseRenewed => self.on_lease_renewed(),
             Posted::AllClosed => io.frontend.released(),

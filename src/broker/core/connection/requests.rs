@@ -68,7 +68,7 @@ impl Connection {
             }
             ChannelRequest::CheckPublish(publish) => {
                 let request = ChannelRequest::CheckPublish;
-                match self.publisher.check(io, channel, &publish, self.lease) {
+                match self.transactions.check(io, channel, &publish, self.lease) {
                     Ok(true) => {}
                     Ok(false) => match self.wait_for_lease() {
                         Ok(when) => self.retry(channel, request(publish), when),
@@ -85,6 +85,9 @@ impl Connection {
                 settlements,
             } => self.commit(channel, publishes, settlements),
             ChannelRequest::Settle(settlements) => receivers.settle(io, &settlements),
+            ChannelRequest::SettleAndWait(settlements) => {
+                self.settle_and_wait(channel, settlements)
+            }
             ChannelRequest::Annotate(lease, headers) => receivers.annotate(io, lease, &headers),
             ChannelRequest::SetCredit {
                 consumer,
@@ -264,30 +267,28 @@ impl Connection {
         }
     }
 
+    /// Begins a commit, unless it has to wait.
     fn commit(
         &mut self,
         channel: ChannelId,
         publishes: Vec<PublishRequest>,
         settlements: Vec<Settlement>,
     ) {
-        self.io
-            .context
-            .publisher
-            .require_queue(self.lease != LeaseStatus::Held);
-        match self
-            .publisher
-            .begin_commit(&mut self.io, channel, &publishes)
+        let cause = match self
+            .transactions
+            .place(&mut self.io, channel, &publishes, self.lease)
         {
-            Ok(commit) => {
-                self.receivers.settle(&mut self.io, &settlements);
-                commit.await_sets(&mut self.io);
-            }
-            Err(wait) => {
-                let mut paused = PausedRequest::new(channel, publishes);
-                paused.settlements = Some(settlements);
-                // Only a wait for the lease can fail, and a commit's routes are known.
-                drop(self.pause(paused, Ok(wait)));
-            }
+            Ok(Ok(routes)) => return self.begin_commit(channel, &routes, publishes, settlements),
+            Ok(Err(wait)) => Ok(wait),
+            Err(error) => Err(error),
+        };
+        let mut paused = PausedRequest::new(channel, publishes);
+        paused.settlements = Some(settlements);
+        if let Err(error) = self.pause(paused, cause) {
+            self.transactions.forget(channel);
+            self.io
+                .frontend
+                .answer_channel(channel, ChannelAnswer::Failed(error));
         }
     }
 

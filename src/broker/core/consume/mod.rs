@@ -22,10 +22,11 @@ use leveret_amqp::FieldTable;
 use leveret_base::{ChannelId, ConsumerId, Feature, QueueId, SetId};
 use leveret_client::{ChannelAnswer, Lease, SettleOutcome, Settlement};
 use leveret_cluster::{PendingReply, SkippedEntries};
-use leveret_queue::set::{Command, TimedOut};
+use leveret_queue::set::{Command, LeaseSettlement, TimedOut};
 
 use crate::node::{Broker, random_name};
 use crate::observe::stats::QueueType;
+use crate::rules::answers::{outcome_of, requeues};
 use crate::work::ClientIo;
 use consumers::Consumers;
 use gets::Gets;
@@ -46,6 +47,15 @@ impl ChannelScope {
             Self::All => true,
         }
     }
+}
+
+/// The place of a settlement's leases.
+pub(crate) enum LeasePlace {
+    Set(SetId, LeaseSettlement),
+    /// The consumer reads a stream by its cursor.
+    Nowhere,
+    /// The broker set has ended all leases of their holder.
+    Ended,
 }
 
 /// All consumers and gets of a connection.
@@ -80,16 +90,52 @@ impl Receivers {
 
     /// Sends the client's settlements to the broker sets.
     pub fn settle(&mut self, io: &mut ClientIo, settlements: &[Settlement]) {
-        for settlement in settlements {
-            let is_reject = settlement.outcome == SettleOutcome::Reject;
-            if is_reject && let Some(leases) = self.leases_of(settlement.consumer) {
-                let (channel, set, queue) = (leases.channel(), leases.set(), leases.queue());
-                self.gets.expect_dead_letters(channel, set, queue);
-            }
-            if !self.consumers.settle(io, settlement) {
-                self.gets.settle(io, settlement);
-            }
+        settlements
+            .iter()
+            .for_each(|settlement| self.settle_one(io, settlement, false));
+    }
+
+    /// Accounts for a settlement, and sends it to its broker set unless a commit has applied it.
+    #[inline]
+    pub fn settle_one(&mut self, io: &mut ClientIo, settlement: &Settlement, is_applied: bool) {
+        let is_reject = settlement.outcome == SettleOutcome::Reject;
+        if is_reject && let Some(leases) = self.leases_of(settlement.consumer) {
+            let (channel, set, queue) = (leases.channel(), leases.set(), leases.queue());
+            self.gets.expect_dead_letters(channel, set, queue);
         }
+        if !self.consumers.settle(io, settlement, is_applied) {
+            self.gets.settle(io, settlement, is_applied);
+        }
+    }
+
+    /// Returns the place of the leases that a transaction is about to settle.
+    pub fn locate(&self, node: &Broker, settlement: &Settlement) -> LeasePlace {
+        let Some(leases) = self.leases_of(settlement.consumer) else {
+            return if self.consumers.contains(settlement.consumer) {
+                LeasePlace::Nowhere
+            } else {
+                LeasePlace::Ended
+            };
+        };
+        if requeues(settlement.outcome) {
+            leases.close_pool(node);
+        }
+        let Settlement {
+            consumer,
+            first,
+            last,
+            outcome,
+        } = *settlement;
+        LeasePlace::Set(
+            leases.set(),
+            LeaseSettlement {
+                queue: leases.queue(),
+                consumer,
+                first,
+                last,
+                outcome: outcome_of(outcome),
+            },
+        )
     }
 
     /// Returns the leases of a consumer or a get holder. A consumer that reads a stream by its cursor has none.

@@ -1,4 +1,4 @@
-//! Creates and deletes the holding queues of `x-delayed-message` exchanges. [`crate::dead_letter::delayed_routing`] routes the messages
+//! Creates and deletes the holding queues of `x-delayed-message` exchanges. [`crate::forward`] routes the messages
 //! that leave them.
 //!
 //! Declaring an exchange creates its holding queue. The topology's leader creates those that are missing, for example after an upgrade or

@@ -5,6 +5,7 @@ pub(crate) mod attempts;
 pub(crate) mod caller;
 pub mod deadline;
 pub(crate) mod events;
+pub(crate) mod forwarding;
 pub(crate) mod inbox;
 pub(crate) mod lease_pool;
 pub(crate) mod limits;
@@ -152,6 +153,7 @@ pub struct Broker {
     pub(crate) timeouts_logged: LogLimit,
     /// Limits the log lines about messages that are too large for a bound queue.
     pub(crate) oversized_logged: LogLimit,
+    pub(crate) forwarding: forwarding::Forwarding,
     /// The names of the unknown arguments that have been logged.
     pub(crate) arguments_logged: parking_lot::Mutex<std::collections::BTreeSet<String>>,
     /// Serialises reads of exchange histories, because a reader briefly leases every message in one.
@@ -240,6 +242,7 @@ impl Broker {
             back_pressure: BackPressure::default(),
             timeouts_logged: LogLimit::default(),
             oversized_logged: LogLimit::default(),
+            forwarding: forwarding::Forwarding::default(),
             arguments_logged: parking_lot::Mutex::default(),
             history_lock: tokio::sync::Mutex::new(()),
             postponed: parking_lot::Mutex::default(),

@@ -1,4 +1,4 @@
-//! Tracks the publishes that wait for their outcome, for a connection, an HTTP request or the dead-letter worker.
+//! Tracks the publishes that wait for their outcome, for a connection, an HTTP request or the forwarder.
 //!
 //! There is one deque per set, in sequence order. When the pipe has been applied up to a number, all publishes up to it are confirmed.
 //! Consecutive publishes of one channel in one batch share an item, so a streaming publisher costs one item per batch. Rejected publishes
@@ -34,8 +34,6 @@ pub(crate) struct ConfirmOutcome {
     /// Their numbers on the channel.
     pub numbers: RangeInclusive<u64>,
     pub result: PublishResult,
-    /// Whether they belong to a transaction instead of a channel in confirm mode.
-    pub tx: bool,
 }
 
 #[derive(Debug)]
@@ -47,7 +45,6 @@ struct PendingRun {
     batch: u64,
     first_number: u64,
     shared: bool,
-    tx: bool,
     needs_queue: bool,
 }
 
@@ -130,7 +127,6 @@ impl PendingConfirms {
         channel: ChannelId,
         number: u64,
         shared: bool,
-        tx: bool,
     ) {
         let index = match self.sets.iter().position(|known| known.set == set) {
             Some(index) => index,
@@ -154,7 +150,7 @@ impl PendingConfirms {
                 && last.first_number + count == number
                 && !last.shared
                 && !shared
-                && (last.tx, last.needs_queue) == (tx, self.needs_queue)
+                && last.needs_queue == self.needs_queue
             {
                 last.last_seq = pushed.seq;
                 return;
@@ -167,7 +163,6 @@ impl PendingConfirms {
             batch: pushed.batch,
             first_number: number,
             shared,
-            tx,
             needs_queue: self.needs_queue,
         });
     }
@@ -219,7 +214,6 @@ impl PendingConfirms {
                     numbers: item.first_number
                         ..=item.first_number + (item.last_seq - item.first_seq),
                     result: PublishResult::Stored,
-                    tx: item.tx,
                 });
                 continue;
             }
@@ -241,7 +235,6 @@ impl PendingConfirms {
                     channel,
                     numbers: number..=number,
                     result,
-                    tx: item.tx,
                 });
             }
         }
@@ -252,7 +245,7 @@ impl PendingConfirms {
     }
 
     /// Makes publishes to `set` wait for their new positions. Reports those whose outcome is unknown, and returns their
-    /// sequence numbers. A transaction cannot follow its publishes, so they count as unknown.
+    /// sequence numbers.
     fn reroute(
         &mut self,
         set: SetId,
@@ -279,12 +272,11 @@ impl PendingConfirms {
                         channel,
                         number,
                         item.shared,
-                        item.tx,
                     );
                     continue;
                 };
                 let to = &publishes[at].to;
-                if to.is_empty() || item.tx {
+                if to.is_empty() {
                     failed.push(seq);
                     // The results from other sets cannot change this outcome.
                     if !item.shared || self.shared.remove(&(channel, number)).is_some() {
@@ -292,7 +284,6 @@ impl PendingConfirms {
                             channel,
                             numbers: number..=number,
                             result: PublishResult::Unknown,
-                            tx: item.tx,
                         });
                     }
                     continue;
@@ -305,14 +296,7 @@ impl PendingConfirms {
                     _ => {}
                 }
                 for (set, pushed) in to {
-                    self.add(
-                        *set,
-                        *pushed,
-                        channel,
-                        number,
-                        item.shared || to.len() > 1,
-                        false,
-                    );
+                    self.add(*set, *pushed, channel, number, item.shared || to.len() > 1);
                 }
             }
         }
@@ -406,9 +390,9 @@ mod test {
     fn a_batch_confirms_what_it_carried_and_nothing_later() {
         let mut confirms = PendingConfirms::default();
         for number in 1..=3 {
-            confirms.add(SET, pushed(10 + number, 1), ONE, number, false, false);
+            confirms.add(SET, pushed(10 + number, 1), ONE, number, false);
         }
-        confirms.add(SET, pushed(20, 2), ONE, 4, false, false);
+        confirms.add(SET, pushed(20, 2), ONE, 4, false);
         assert_eq!(
             settle(&mut confirms, SET, 13),
             [(1, true), (2, true), (3, true)]
@@ -421,9 +405,9 @@ mod test {
     fn rerouted_publishes_wait_for_their_new_positions() {
         let mut confirms = PendingConfirms::default();
         for number in 1..=4 {
-            confirms.add(SET, pushed(number, 1), ONE, number, false, false);
+            confirms.add(SET, pushed(number, 1), ONE, number, false);
         }
-        confirms.add(OTHER, pushed(9, 2), ONE, 5, false, false);
+        confirms.add(OTHER, pushed(9, 2), ONE, 5, false);
         let rerouted = [
             (1, vec![]),
             (2, vec![(OTHER, pushed(7, 1))]),
@@ -451,7 +435,7 @@ mod test {
     fn a_refused_publish_is_the_only_one_refused() {
         let mut confirms = PendingConfirms::default();
         for number in 1..=3 {
-            confirms.add(SET, pushed(number, 1), ONE, number, false, false);
+            confirms.add(SET, pushed(number, 1), ONE, number, false);
         }
         confirms.refused(SET, 2, Refusal::ByQueue);
         assert_eq!(
@@ -465,8 +449,8 @@ mod test {
     fn a_publish_to_two_sets_waits_for_both_and_one_refusal_refuses_it() {
         let mut confirms = PendingConfirms::default();
         confirms.expect_sets(ONE, 1, 2);
-        confirms.add(SET, pushed(1, 1), ONE, 1, true, false);
-        confirms.add(OTHER, pushed(9, 4), ONE, 1, true, false);
+        confirms.add(SET, pushed(1, 1), ONE, 1, true);
+        confirms.add(OTHER, pushed(9, 4), ONE, 1, true);
         confirms.refused(OTHER, 9, Refusal::ByQueue);
         assert_eq!(settle(&mut confirms, OTHER, 9), []);
         assert_eq!(settle(&mut confirms, SET, 1), [(1, false)]);
@@ -476,7 +460,7 @@ mod test {
     fn a_lost_reply_is_not_a_refusal() {
         let (mut confirms, mut results) = (PendingConfirms::default(), Vec::new());
         for number in 1..=2 {
-            confirms.add(SET, pushed(number, number), ONE, number, false, false);
+            confirms.add(SET, pushed(number, number), ONE, number, false);
         }
         confirms.fail_up_to(SET, 1);
         confirms.refused(SET, 2, Refusal::ByQueue);
@@ -490,7 +474,7 @@ mod test {
     #[test]
     fn a_full_queue_does_not_hide_that_another_one_has_moved() {
         let (mut confirms, mut results) = (PendingConfirms::default(), Vec::new());
-        confirms.add(SET, pushed(1, 1), ONE, 1, false, false);
+        confirms.add(SET, pushed(1, 1), ONE, 1, false);
         confirms.refused(SET, 1, Refusal::Misrouted);
         confirms.refused(SET, 1, Refusal::ByQueue);
         confirms.applied(SET, 1, |outcome| results.push(outcome.result));
@@ -500,9 +484,9 @@ mod test {
     #[test]
     fn closed_channel_gets_no_confirm_after_its_number_is_reused() {
         let mut confirms = PendingConfirms::default();
-        confirms.add(SET, pushed(1, 1), ONE, 1, false, false);
+        confirms.add(SET, pushed(1, 1), ONE, 1, false);
         confirms.forget(ONE);
-        confirms.add(SET, pushed(2, 1), ONE, 1, false, false);
+        confirms.add(SET, pushed(2, 1), ONE, 1, false);
         assert_eq!(settle(&mut confirms, SET, 2), [(1, true)]);
     }
 
@@ -517,7 +501,7 @@ mod test {
             };
             confirms.expect_sets(ONE, 1, 2);
             for set in [SET, OTHER] {
-                confirms.add(set, pushed(1, 1), ONE, 1, true, false);
+                confirms.add(set, pushed(1, 1), ONE, 1, true);
             }
             confirms.needs_queue = !needs_queue;
             for set in &[SET, OTHER][..deleted] {

@@ -19,20 +19,6 @@ impl UnflushedSets {
         self.deferred.retain(|(other, _)| *other != set);
         self.deferred.push((set, batch));
     }
-
-    /// Leaves the deferred commands to the timers of their outboxes.
-    pub(crate) fn forget_deferred(&mut self) {
-        self.deferred.clear();
-    }
-
-    /// Returns all broker sets with unflushed commands.
-    pub(crate) fn sets(&self) -> impl Iterator<Item = SetId> {
-        let deferred = self.deferred.iter().map(|(set, _)| *set);
-        self.immediate
-            .iter()
-            .copied()
-            .chain(deferred.filter(|set| !self.immediate.contains(set)))
-    }
 }
 
 impl ClientContext {

@@ -12,11 +12,13 @@ use leveret_client::{LinkOptions, PublishRequest};
 use leveret_cluster::{Event, LeaseStatus};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{KeyRole, Refusal};
+use leveret_trace::Uid;
 
 use crate::node::replies::{ADDRESS_PREFIX, ReplyMessage};
 use crate::observe::tally::Tally;
 use crate::publish::confirms::ConfirmOutcome;
 use crate::publish::context::ClientContext;
+use crate::publish::outgoing::{Envelope, OwnedMessage, TransactionPublish};
 use crate::publish::publish_options::{
     check_delay, link_identity, partition_selector, publish_options,
 };
@@ -61,6 +63,33 @@ impl<Part> MessageRef<'_, Part> {
     fn direct_queue(&self) -> Option<&Bytes> {
         self.link?.queue.as_ref()
     }
+
+    #[inline]
+    fn reply_addresses(&self) -> impl Iterator<Item = &Bytes> {
+        let keys = std::iter::once(self.routing_key).chain(self.extra_keys);
+        keys.filter(|key| key.starts_with(ADDRESS_PREFIX))
+    }
+
+    /// Returns whether one of its routing keys looks like a direct reply-to address.
+    #[inline]
+    pub fn is_reply(&self) -> bool {
+        self.exchange.is_empty() && self.link.is_none() && self.reply_addresses().next().is_some()
+    }
+
+    #[inline]
+    fn bcc_keys(&self) -> &[Bytes] {
+        &self.extra_keys[self.extra_keys.len() - self.bcc_count..]
+    }
+
+    #[inline]
+    fn flags(&self, traced: bool) -> MessageFlags {
+        let dead_lettered = self.link.is_some_and(|link| link.is_dead_letter);
+        MessageFlags {
+            traced,
+            dead_lettered,
+            ..MessageFlags::default()
+        }
+    }
 }
 
 impl<Part: AsRef<[u8]>> MessageRef<'_, Part> {
@@ -77,6 +106,23 @@ pub(crate) struct PublishPlan<'a> {
     /// Whether each target gets its queues' own delay. All queues of a target then have the same one.
     uses_queue_delays: bool,
     pub targets: Cow<'a, [(SetId, Vec<QueueId>)]>,
+}
+
+impl PublishPlan<'_> {
+    /// Returns the options of the publish to one of its targets.
+    #[inline]
+    fn options_for(&self, properties: &RawProperties, queues: &[QueueId]) -> PublishOptions {
+        let mut options = self.options;
+        self.route
+            .keys
+            .select_cache(&mut options.identity, properties, queues);
+        if self.uses_queue_delays {
+            options.delay = queues
+                .first()
+                .and_then(|queue| self.route.limits.delay_of(*queue));
+        }
+        options
+    }
 }
 
 impl ClientContext {
@@ -218,30 +264,18 @@ impl ClientContext {
         ticket: Option<ConfirmTicket>,
     ) -> bool {
         let route = plan.route;
-        self.has_published = true;
-        self.tally.record_routed(&route.meter, route.queues);
         // This follows the check of the write permission, which direct replies need too.
-        let replied = message.exchange.is_empty()
-            && message.link.is_none()
-            && self.reply_to_requester(message);
-        let routed = replied || !route.unroutable;
-        if self.firehose_enabled() {
-            self.firehose_publish(channel, message, route);
-        }
-        let uid = self.record_publish(channel, message, route, !routed);
+        let routed = self.reply_to_requester(message) || !route.unroutable;
+        let uid = self.announce(channel, message, route, routed);
         if plan.targets.is_empty() {
             return routed;
         }
         let mut id_writer = std::mem::take(&mut self.trace_events.id_writer);
         let parts = MessageParts {
-            flags: MessageFlags {
-                traced: uid.is_some(),
-                dead_lettered: message.link.is_some_and(|link| link.is_dead_letter),
-                ..MessageFlags::default()
-            },
+            flags: message.flags(uid.is_some()),
             exchange: message.exchange,
             routing_key: message.routing_key,
-            bcc_keys: &message.extra_keys[message.extra_keys.len() - message.bcc_count..],
+            bcc_keys: message.bcc_keys(),
             properties: match &uid {
                 Some(uid) => id_writer.with_trace_id(&plan.properties, uid),
                 None => &plan.properties.0,
@@ -250,15 +284,7 @@ impl ClientContext {
         };
         let ticket = ticket.map(|ticket| self.publisher.share(ticket, plan.targets.len()));
         for (set, queues) in &*plan.targets {
-            let mut options = plan.options;
-            route
-                .keys
-                .select_cache(&mut options.identity, message.properties, queues);
-            if plan.uses_queue_delays {
-                options.delay = queues
-                    .first()
-                    .and_then(|queue| route.limits.delay_of(*queue));
-            }
+            let options = plan.options_for(message.properties, queues);
             let seq = self.store(*set, queues, options, &parts, ticket);
             if let Some((seq, uid)) = seq.zip(uid) {
                 self.track_traced_publish(*set, seq, uid);
@@ -268,14 +294,83 @@ impl ClientContext {
         routed
     }
 
+    /// Counts and traces a publish, and returns its ID in the message trace.
+    #[inline]
+    fn announce<Part: AsRef<[u8]>>(
+        &mut self,
+        channel: ChannelId,
+        message: &MessageRef<'_, Part>,
+        route: &Route,
+        is_routed: bool,
+    ) -> Option<Uid> {
+        self.has_published = true;
+        self.tally.record_routed(&route.meter, route.queues);
+        if self.firehose_enabled() {
+            self.firehose_publish(channel, message, route);
+        }
+        self.record_publish(channel, message, route, !is_routed)
+    }
+
+    /// Like [`Self::append`], but adds the publishes to a transaction's, and sends no direct reply. Returns the message's ID in the trace.
+    pub(crate) fn add_to_commit(
+        &mut self,
+        channel: ChannelId,
+        publish: &PublishRequest,
+        plan: &PublishPlan<'_>,
+        commit: &mut Vec<TransactionPublish>,
+    ) -> Option<Uid> {
+        let (message, route) = (MessageRef::from(publish), plan.route);
+        let uid = self.announce(
+            channel,
+            &message,
+            route,
+            !route.unroutable || message.is_reply(),
+        );
+        let properties = match &uid {
+            Some(uid) => RawProperties(Bytes::copy_from_slice(
+                self.trace_events
+                    .id_writer
+                    .with_trace_id(&plan.properties, uid),
+            )),
+            None => RawProperties::clone(&plan.properties),
+        };
+        commit.extend(plan.targets.iter().map(|(set, queues)| {
+            TransactionPublish {
+                envelope: Envelope {
+                    set: *set,
+                    queues: queues.clone(),
+                    held: route
+                        .held
+                        .iter()
+                        .copied()
+                        .filter(|(holding, _)| queues.contains(holding))
+                        .collect(),
+                    options: plan.options_for(message.properties, queues),
+                },
+                message: OwnedMessage {
+                    flags: message.flags(uid.is_some()),
+                    exchange: publish.exchange.clone(),
+                    routing_key: publish.routing_key.clone(),
+                    bcc_keys: message.bcc_keys().to_vec(),
+                    properties: properties.clone(),
+                    body: publish.body.parts.clone(),
+                },
+            }
+        }));
+        uid
+    }
+
     /// Sends the message to any direct reply-to addresses among its routing keys. Returns whether there was one, even if its requester is
     /// gone.
-    fn reply_to_requester(&mut self, message: &MessageRef<'_, impl AsRef<[u8]>>) -> bool {
-        let first = std::iter::once(message.routing_key);
-        let mut addresses: Vec<&Bytes> = first
-            .chain(message.extra_keys)
-            .filter(|key| key.starts_with(ADDRESS_PREFIX))
-            .collect();
+    #[inline]
+    pub(crate) fn reply_to_requester(
+        &mut self,
+        message: &MessageRef<'_, impl AsRef<[u8]>>,
+    ) -> bool {
+        if !message.is_reply() {
+            return false;
+        }
+        let mut addresses: Vec<&Bytes> = message.reply_addresses().collect();
         addresses.sort_unstable();
         addresses.dedup();
         let mut replied = false;

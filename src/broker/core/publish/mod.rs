@@ -7,6 +7,7 @@ pub(crate) mod events;
 pub(crate) mod flush;
 pub(crate) mod message;
 pub(crate) mod message_keys;
+pub(crate) mod outgoing;
 pub(crate) mod own_messages;
 pub(crate) mod publish_options;
 pub(crate) mod publish_run;

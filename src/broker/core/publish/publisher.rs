@@ -1,7 +1,7 @@
 //! Appends messages to outboxes, and is the one place that follows them to their outcome, also through a failover. A
 //! [run](super::publish_run) is appended by its caller, and then tracked here.
 //!
-//! Connections, HTTP requests, the dead-letter worker and the broker's own messages differ only in how they route, wait and report.
+//! Connections, HTTP requests, the forwarder and the broker's own messages differ only in how they route, wait and report.
 
 use std::sync::Arc;
 
@@ -17,8 +17,6 @@ use crate::publish::confirms::{ConfirmOutcome, PendingConfirms};
 pub(crate) struct ConfirmTicket {
     pub channel: ChannelId,
     pub number: u64,
-    /// Whether a commit waits for the outcome, rather than the publisher.
-    pub tx: bool,
     /// Whether the message goes to several broker sets ([`Publisher::share`]).
     is_shared: bool,
 }
@@ -29,15 +27,7 @@ impl ConfirmTicket {
         Self {
             channel,
             number,
-            tx: false,
             is_shared: false,
-        }
-    }
-
-    pub fn of_commit(channel: ChannelId, number: u64) -> Self {
-        Self {
-            tx: true,
-            ..Self::new(channel, number)
         }
     }
 }
@@ -138,12 +128,10 @@ impl Publisher {
         if let Some(ConfirmTicket {
             channel,
             number,
-            tx,
             is_shared,
         }) = ticket
         {
-            self.confirms
-                .add(set, pushed, channel, number, is_shared, tx);
+            self.confirms.add(set, pushed, channel, number, is_shared);
         }
     }
 

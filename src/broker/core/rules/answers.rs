@@ -13,12 +13,7 @@ pub(crate) fn settle_command(
     outcome: SettleOutcome,
 ) -> Command {
     let (first, last) = leases.into_inner();
-    let outcome = match outcome {
-        SettleOutcome::Ack => Outcome::Ack,
-        SettleOutcome::Requeue => Outcome::Requeue { failed: false },
-        SettleOutcome::RequeueFailed => Outcome::Requeue { failed: true },
-        SettleOutcome::Reject => Outcome::Reject,
-    };
+    let outcome = outcome_of(outcome);
     Command::Settle {
         consumer,
         first,
@@ -56,4 +51,13 @@ pub(crate) fn answer_or_failure(result: Result<ChannelAnswer, BrokerError>) -> C
 /// Returns whether a settlement returns its messages to their queue.
 pub(crate) fn requeues(outcome: SettleOutcome) -> bool {
     !matches!(outcome, SettleOutcome::Ack | SettleOutcome::Reject)
+}
+
+pub(crate) fn outcome_of(outcome: SettleOutcome) -> Outcome {
+    match outcome {
+        SettleOutcome::Ack => Outcome::Ack,
+        SettleOutcome::Requeue => Outcome::Requeue { failed: false },
+        SettleOutcome::RequeueFailed => Outcome::Requeue { failed: true },
+        SettleOutcome::Reject => Outcome::Reject,
+    }
 }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
 use leveret_client::{ChannelAnswer, CreditReport, Frontend, SettleOutcome};
 use leveret_cluster::PendingReply;
-use leveret_queue::set::{Command, Delivery, StreamView};
+use leveret_queue::set::{Command, CommitRefusal, CommittedNumbers, Delivery, StreamView};
 
 use crate::node::Broker;
 use crate::node::caller::Caller;
@@ -44,12 +44,8 @@ pub(crate) enum Posted {
         answer: ChannelAnswer,
         exclusive: Option<QueueId>,
     },
-    /// The broker sets have applied the commands of a commit, or their reply was lost.
-    Committed {
-        channel: ChannelId,
-        first_number: u64,
-        is_applied: bool,
-    },
+    /// The current step of the channel's commit with this number has ended.
+    Commit(ChannelId, u64, CommitProgress),
     /// The channel's resources have been released.
     ChannelClosed(ChannelId),
     /// The connection's resources have been released.
@@ -60,6 +56,21 @@ pub(crate) enum Posted {
     Consumer(ConsumerId, ConsumerResult),
     /// A direct reply.
     Reply(DirectReply),
+}
+
+/// The end of a step of a commit.
+#[derive(Debug)]
+pub(crate) enum CommitProgress {
+    /// The broker sets that do not decide it would accept their parts.
+    Checked,
+    /// It has taken effect in the deciding set, which has given these numbers to the publishes for others.
+    Decided(Vec<CommittedNumbers>),
+    /// Nothing of it has taken effect.
+    Refused(CommitRefusal),
+    /// A queue or a broker set has not confirmed its part.
+    Unknown,
+    /// Everything has been stored.
+    Complete,
 }
 
 /// The result of a consumer's wait.

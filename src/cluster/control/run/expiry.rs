@@ -66,7 +66,7 @@ pub async fn run(cluster: Arc<Cluster>) {
 /// A queue that this skips is reported again.
 async fn expire_queues(cluster: &Cluster, disruption: &Mutex<Disruption>) {
     loop {
-        let overdue = cluster.effects().take_overdue_queues().await;
+        let overdue = cluster.effects().overdue.take().await;
         let (mut nodes, health) = (cluster.records().0, cluster.health());
         let (failed, stopped) = (health.failed(), health.stopped());
         nodes.retain(|node| !failed.contains_key(&node.id) && !stopped.contains(&node.id));

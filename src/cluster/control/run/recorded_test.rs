@@ -45,7 +45,7 @@ fn replay_topology(dir: &Path, out: &mut String) {
 }
 
 fn replay_set(dir: &Path, name: &str, out: &mut String) {
-    let (effects, _receiver) = SetEffects::channel(1);
+    let effects = SetEffects::default();
     let mut replica = SetReplica::new(
         SetMachine::new(Box::new(MemoryPages::default())),
         Arc::new(Outbox::new(SetId(1), UNUSED_PIPE)),

@@ -9,11 +9,9 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
 
 use crate::run::load_reports;
 use leveret_base::SetId;
-use leveret_base::limits::SET_EFFECTS_MAX;
 use leveret_raft::{Group, Machine};
 use leveret_runtime::Supervisor;
 use leveret_topology::{SetRecord, TopologyReply};
@@ -41,7 +39,7 @@ use crate::run::start::recovery::Startup;
 use leveret_replication::outbox::Outbox;
 use leveret_replication::peer::{HostedSet, StartupStage};
 use leveret_replication::proposer::Proposer;
-use leveret_replication::replica::{SetEffect, SetEffects};
+use leveret_replication::replica::SetEffects;
 use leveret_replication::ring::EventRing;
 use leveret_replication::topology_replica::{SharedTopology, TopologyReplica};
 use leveret_replication::waits;
@@ -61,7 +59,7 @@ const REACHED_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(5
 pub fn start(
     options: ClusterOptions,
     supervisor: &Supervisor,
-) -> BoxFuture<'_, Result<(Arc<Cluster>, mpsc::Receiver<SetEffect>), StartError>> {
+) -> BoxFuture<'_, Result<Arc<Cluster>, StartError>> {
     let links = options.links.clone();
     Box::pin(async move {
         tokio::select! {
@@ -75,13 +73,13 @@ pub fn start(
 async fn start_groups(
     options: ClusterOptions,
     supervisor: &Supervisor,
-) -> Result<(Arc<Cluster>, mpsc::Receiver<SetEffect>), StartError> {
+) -> Result<Arc<Cluster>, StartError> {
     let pipe = options.pipe;
 
     for node in &options.membership.formation.nodes {
         options.links.set_address(node.id, &node.address);
     }
-    let (effects, receiver) = SetEffects::channel(SET_EFFECTS_MAX);
+    let effects = SetEffects::default();
     let topology = Arc::new(SharedTopology::default());
     let outbox = Outbox::new(SetId::TOPOLOGY, pipe);
     let topology_outbox = Arc::new(outbox);
@@ -192,7 +190,7 @@ async fn start_groups(
     );
     supervisor.spawn_cancellable("replaced", leave_when_replaced(shared()));
     supervisor.spawn_cancellable("level", level::run(levels));
-    Ok((cluster, receiver))
+    Ok(cluster)
 }
 
 /// The other members already refuse this process's new calls. Its shutdown also ends the streams that are open.

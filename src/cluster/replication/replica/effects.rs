@@ -1,6 +1,6 @@
 //! Runs the effects of an entry: posts them to this node's connections, or buffers them for the nodes that they concern.
 
-use leveret_queue::set::PageError;
+use leveret_queue::set::{DeadLetter, PageError};
 
 use super::*;
 
@@ -125,21 +125,21 @@ impl SetReplica {
                 Effect::Available(pipe, queue) => {
                     self.buffer_for_pipe(pipe, index, PipeEvent::Available(queue));
                 }
-                Effect::DeadLetter(letter) if self.leading => {
-                    self.leader_effects.send(SetEffect::DeadLetters(
-                        self.set,
-                        letter.queue,
-                        letter.id,
-                    ));
+                Effect::DeadLetter(DeadLetter { queue, .. }) | Effect::Outgoing(queue)
+                    if self.leading =>
+                {
+                    self.leader_effects.outgoing.report(self.set, queue);
                 }
                 Effect::QueueDeleted(queue) if self.leading => {
-                    self.leader_effects
-                        .send(SetEffect::QueueGone(self.set, queue));
+                    self.leader_effects.deleted.report(self.set, queue)
                 }
                 Effect::ExpiryDue(queue) if self.leading => {
-                    self.leader_effects.report_overdue(self.set, queue)
+                    self.leader_effects.overdue.report(self.set, queue)
                 }
-                Effect::DeadLetter(_) | Effect::QueueDeleted(_) | Effect::ExpiryDue(_) => {}
+                Effect::DeadLetter(_)
+                | Effect::Outgoing(_)
+                | Effect::QueueDeleted(_)
+                | Effect::ExpiryDue(_) => {}
             }
         }
         self.effects = effects;

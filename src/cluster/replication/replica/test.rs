@@ -35,7 +35,7 @@ impl TestSet {
             SetMachine::new(Box::new(MemoryPages::default())),
             Arc::clone(&own),
             Arc::clone(&registry),
-            SetEffects::channel(8).0,
+            SetEffects::default(),
             Arc::new(EventRing::for_all(OWN.node)),
         );
         own.push(&Command::OpenPipe);

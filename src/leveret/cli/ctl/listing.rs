@@ -192,6 +192,7 @@ pub fn running_nodes(call: &Invocation) -> Result<Vec<Value>, CommandFailure> {
 fn queue_rows(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>, CommandFailure> {
     let without_stats = wanted.iter().all(|name| QUEUE_COLUMNS.contains(name));
     let query = match without_stats {
+        _ if wanted.contains(&"messages_delayed") => "?holding_queues=true",
         true => "?disable_stats=true&enable_queue_totals=true",
         false => "",
     };

@@ -14,6 +14,7 @@ mod divergence;
 mod expiries;
 mod filled_limits;
 mod findings;
+mod forwarding;
 mod links;
 mod placement;
 mod scheduling;
@@ -254,6 +255,7 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
             .trends
             .filled_limits
             .findings(cluster, threshold, WallClock.now()),
+        forwarding::findings(&api.node, threshold),
         links::link_findings(api),
         links::configuration_findings(api),
         links::backend_findings(api),

@@ -259,6 +259,10 @@ function exchangePage(page) {
           ['Features', features(exchange)],
           ['Arguments', args(exchange.arguments)],
           ['Policy', exchange.policy && link(to.policy(vhost, exchange.policy), exchange.policy)],
+          [
+            'Messages delayed',
+            exchange.messages_delayed !== undefined && link(to.queue(vhost, `amq.delayed.${name}`), number(exchange.messages_delayed)),
+          ],
           ['Virtual host', vhost],
         ]),
       ),

@@ -98,7 +98,7 @@ impl Amqp10Connection {
         };
         let login = SessionRequest::Authenticate(Box::new((mechanism.to_owned(), credentials)));
         self.start_job(
-            [JobStep::Request(login)],
+            [JobStep(login)],
             JobEnd::Authenticated(mechanism.to_owned()),
         );
         Ok(())
@@ -182,7 +182,7 @@ impl Amqp10Connection {
             tls: None,
         };
         self.start_job(
-            [JobStep::Request(SessionRequest::Open(Box::new((
+            [JobStep(SessionRequest::Open(Box::new((
                 vhost.clone(),
                 info,
             ))))],

@@ -278,13 +278,9 @@ impl IncomingLink {
     }
 }
 
-/// The party that waits for a publish's outcome.
+/// The handle and the delivery ID of a transfer that waits for its publish's outcome.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum UnconfirmedTransfer {
-    /// A handle and a delivery ID.
-    Link(u32, u32),
-    Transaction(u64),
-}
+pub(super) struct UnconfirmedTransfer(pub u32, pub u32);
 
 /// Consecutive deliveries that have the same outcome.
 pub(super) struct OutcomeRange {
@@ -429,8 +425,7 @@ impl Amqp10Connection {
         delivery: &IncomingDelivery,
         message: Result<Publication, Amqp10Error>,
     ) -> Result<(), Amqp10Error> {
-        let waiting =
-            (!delivery.is_settled).then_some(UnconfirmedTransfer::Link(handle, delivery.id));
+        let waiting = (!delivery.is_settled).then_some(UnconfirmedTransfer(handle, delivery.id));
         let state = match message {
             Ok(message) if delivery.state.code() == Some(descriptor::TRANSACTIONAL_STATE) => {
                 self.publish_later(&delivery.state, message)?
@@ -475,9 +470,8 @@ impl Amqp10Connection {
             || link
                 .as_ref()
                 .is_some_and(|link| matches!(link.target, LinkTarget::Fixed(.., true)));
-        link.into_iter().for_each(|link| {
-            link.unconfirmed += u32::from(matches!(waiting, Some(UnconfirmedTransfer::Link(..))))
-        });
+        link.into_iter()
+            .for_each(|link| link.unconfirmed += u32::from(waiting.is_some()));
         self.requests.push_back(SessionRequest::Publish(
             channel_of(number),
             SessionPublish {
@@ -503,17 +497,11 @@ impl Amqp10Connection {
         while let Some((session, _)) = self.open_session(number)
             && let Some(run) = session.unconfirmed.take_run(publishes.clone())
         {
-            match run.first {
-                UnconfirmedTransfer::Link(handle, id) => {
-                    if let Some(link) = session.incoming(handle) {
-                        link.unconfirmed -= run.count as u32;
-                    }
-                    session.add_outcomes(id, id + (run.count - 1) as u32, state.clone());
-                }
-                UnconfirmedTransfer::Transaction(id) => {
-                    run.for_each(|_| self.on_transactional_outcome(id, state))
-                }
+            let UnconfirmedTransfer(handle, id) = run.first;
+            if let Some(link) = session.incoming(handle) {
+                link.unconfirmed -= run.count as u32;
             }
+            session.add_outcomes(id, id + (run.count - 1) as u32, state.clone());
         }
     }
 
@@ -549,9 +537,6 @@ impl Amqp10Connection {
         let concerns_message = cause.condition == "precondition-failed"
             || (is_anonymous && cause.condition == "not-found");
         match session.unconfirmed.get(publish) {
-            Some(UnconfirmedTransfer::Transaction(_)) => {
-                return self.answer_publish(number, publish, rejected(cause));
-            }
             Some(_) if concerns_message => {
                 return self.answer_publish(number, publish, rejected(cause));
             }

@@ -7,26 +7,21 @@ use leveret_transport::{CloseCode, LoginFailure, RequestQueue, SessionRequest};
 
 use super::attach::PendingAttach;
 use super::management::PendingManagement;
-use super::transaction::PendingDischarge;
+use super::transaction::{PendingDischarge, commit_error};
 use super::{Amqp10Connection, Amqp10Request, channel_of};
 use crate::tasks::{Amqp10Task, FoundQueue};
 use crate::types::{Value, descriptor};
 
-#[expect(clippy::large_enum_variant, reason = "nearly every step is a request")]
-pub(super) enum JobStep {
-    /// A request whose answer the next step waits for.
-    Request(Amqp10Request),
-    /// Waits until a transaction's publishes have their outcomes.
-    AwaitPublishes(u64),
-}
+/// A request whose answer the next step waits for.
+pub(super) struct JobStep(pub Amqp10Request);
 
 impl JobStep {
     pub fn channel(session: u16, request: ChannelRequest) -> Self {
-        Self::Request(SessionRequest::Channel(channel_of(session), request))
+        Self(SessionRequest::Channel(channel_of(session), request))
     }
 
     pub fn task(task: Amqp10Task) -> Self {
-        Self::Request(SessionRequest::Task(task))
+        Self(SessionRequest::Task(task))
     }
 }
 
@@ -63,8 +58,8 @@ pub(super) enum JobEnd {
     /// Sends a frame on a session, behind its transfers.
     Send(u16, Value),
     Management(Box<PendingManagement>),
-    Published(PendingDischarge),
-    Discharged(PendingDischarge, Vec<(u16, Value)>),
+    Committed(PendingDischarge),
+    RolledBack(PendingDischarge),
     /// Sends these frames on a session if the settlements were committed.
     Settled(u16, Vec<Value>),
 }
@@ -122,25 +117,13 @@ impl Amqp10Connection {
     pub(super) fn next_job_request(&mut self) -> Option<Amqp10Request> {
         while self.requests.is_empty() && self.io.closed.is_none() {
             let steps = &mut self.jobs.front_mut()?.steps;
-            let mut unfinished = None;
-            let next = steps.next_unless(|step| {
-                if let JobStep::AwaitPublishes(id) = step {
-                    let transaction = self.transactions.get(id);
-                    unfinished = transaction.filter(|one| one.unconfirmed > 0).map(|_| *id);
-                }
-                unfinished.is_some()
-            });
-            match next {
-                Some(JobStep::Request(request)) => {
+            match steps.next_unless(|_| false) {
+                Some(JobStep(request)) => {
                     steps.await_answer(());
                     return Some(request);
                 }
-                Some(JobStep::AwaitPublishes(_)) => {}
                 None if steps.is_idle() => self.finish_job(),
-                None => {
-                    self.publish_next_of(unfinished?);
-                    return None;
-                }
+                None => return None,
             }
         }
         None
@@ -166,9 +149,11 @@ impl Amqp10Connection {
             JobEnd::Resumed(number, handle) => self.on_resumed(number, handle, results),
             JobEnd::Send(number, frame) => self.send_in_order(number, frame),
             JobEnd::Management(request) => self.on_management_done(request, results),
-            JobEnd::Published(discharge) => self.on_transaction_published(discharge),
-            JobEnd::Discharged(discharge, frames) => {
-                self.on_discharged(&discharge, frames, results.error.map(Into::into))
+            JobEnd::Committed(discharge) => {
+                self.on_committed(discharge, results.error.map(commit_error))
+            }
+            JobEnd::RolledBack(discharge) => {
+                self.on_discharged(&discharge, results.error.map(Into::into))
             }
             JobEnd::Settled(number, frames) => match results.error {
                 Some(cause) => self.end_session(number, Some(&cause.into())),

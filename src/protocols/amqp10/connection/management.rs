@@ -261,7 +261,7 @@ fn plan(
                     .or_else(|| Some(body.text()?.to_owned().into()))
                     .ok_or_else(|| bad_request("the token must be binary"))?;
                 (
-                    vec![JobStep::Request(SessionRequest::Renew(token))],
+                    vec![JobStep(SessionRequest::Renew(token))],
                     ManagementOperation::RefreshToken,
                 )
             }

@@ -140,7 +140,7 @@ impl Amqp10Connection {
             (Some(descriptor::CLOSE), HandshakePhase::Open) => {
                 // The answer follows the release of the connection's messages and exclusive queues.
                 self.pass_on_changes();
-                self.start_job([JobStep::Request(SessionRequest::Release)], JobEnd::Closed);
+                self.start_job([JobStep(SessionRequest::Release)], JobEnd::Closed);
                 Ok(())
             }
             (Some(descriptor::ATTACH..=descriptor::END), HandshakePhase::Open) => {

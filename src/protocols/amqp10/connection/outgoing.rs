@@ -444,10 +444,7 @@ impl Amqp10Connection {
             .filter(|session| !session.to_commit.1.is_empty())
         {
             let (settlements, frames) = std::mem::take(&mut session.to_commit);
-            let commit = ChannelRequest::Commit {
-                publishes: Vec::new(),
-                settlements,
-            };
+            let commit = ChannelRequest::SettleAndWait(settlements);
             self.start_job(
                 [JobStep::channel(number, commit)],
                 JobEnd::Settled(number, frames),

@@ -56,10 +56,9 @@ impl Amqp10Connection {
                 (link.credit - 1, link.delivery_count.wrapping_add(1));
             if let Some(number) = confirm {
                 link.unconfirmed += 1;
-                session.unconfirmed.push(
-                    number,
-                    UnconfirmedTransfer::Link(transfer.handle, transfer.id),
-                );
+                session
+                    .unconfirmed
+                    .push(number, UnconfirmedTransfer(transfer.handle, transfer.id));
             }
             session.published += 1;
             session.count_incoming_transfer();

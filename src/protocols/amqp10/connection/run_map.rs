@@ -24,12 +24,8 @@ impl Consecutive for (u32, Lease) {
 /// A run ends where the delivery IDs wrap around.
 impl Consecutive for UnconfirmedTransfer {
     fn after(self, steps: u64) -> Option<Self> {
-        match self {
-            Self::Link(handle, id) => {
-                Some(Self::Link(handle, id.checked_add(steps.try_into().ok()?)?))
-            }
-            Self::Transaction(_) => Some(self),
-        }
+        let Self(handle, id) = self;
+        Some(Self(handle, id.checked_add(steps.try_into().ok()?)?))
     }
 }
 
@@ -158,7 +154,7 @@ mod test {
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
-    use super::UnconfirmedTransfer::Link;
+    use super::UnconfirmedTransfer as Link;
     use super::*;
 
     proptest! {

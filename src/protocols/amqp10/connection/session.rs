@@ -406,7 +406,7 @@ impl Amqp10Connection {
             LinkEnd::Detached => return,
             LinkEnd::Incoming(link) => {
                 let is_own =
-                    |transfer| matches!(transfer, UnconfirmedTransfer::Link(of, _) if of == handle);
+                    |transfer| matches!(transfer, UnconfirmedTransfer(of, _) if of == handle);
                 session.unconfirmed.remove_runs(is_own, drop);
                 self.roll_back_transactions(|coordinator| coordinator == (number, handle));
                 link.temporary_queue
@@ -425,10 +425,9 @@ impl Amqp10Connection {
                 {
                     requests.push(ChannelRequest::Cancel { consumer });
                 }
-                requests.extend((!settlements.is_empty()).then(|| ChannelRequest::Commit {
-                    publishes: Vec::new(),
-                    settlements,
-                }));
+                requests.extend(
+                    (!settlements.is_empty()).then(|| ChannelRequest::SettleAndWait(settlements)),
+                );
                 link.temporary_queue
             }
         };

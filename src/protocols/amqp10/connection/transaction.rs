@@ -1,23 +1,23 @@
 //! Local transactions. The connection buffers their messages and settlements until they are discharged.
 //!
-//! A commit publishes the messages, and settles only after every queue has confirmed them. As with `tx.commit`, it is not atomic across
-//! queues: if it fails, some of its messages may have been stored, but none of its settlements is applied.
+//! The core commits them atomically. A commit that it refuses is rolled back.
 
-use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use leveret_amqp10_codec::fields::{
-    DeclareField, DischargeField, ErrorField, RejectedField, TransactionField,
+use leveret_amqp10_codec::fields::{DeclareField, DischargeField, TransactionField};
+use leveret_base::BrokerError;
+use leveret_client::{
+    COMMIT_OUTCOME_UNKNOWN, COMMIT_REFUSED, ChannelRequest, Lease, SettleOutcome, Settlement,
 };
-use leveret_client::{ChannelRequest, Lease, SettleOutcome, Settlement};
 use leveret_core::Publication;
+use leveret_transport::SessionRequest;
 
-use super::Amqp10Connection;
-use super::incoming::{IncomingDelivery, UnconfirmedTransfer, rejected};
+use super::incoming::{IncomingDelivery, rejected};
 use super::jobs::{JobEnd, JobStep};
 use super::outgoing::{settle_outcome, settled_by_sender};
+use super::{Amqp10Connection, channel_of};
 use crate::frame::{Amqp10Error, error};
 use crate::message::sections;
 use crate::types::{Value, descriptor};
@@ -40,12 +40,9 @@ struct TransactionalSettlement {
 pub(super) struct OpenTransaction {
     /// The session and the handle of the link that declared it.
     coordinator: (u16, u32),
-    messages: VecDeque<Publication>,
+    messages: Vec<Publication>,
     settlements: Vec<TransactionalSettlement>,
     bytes: usize,
-    pub unconfirmed: usize,
-    /// Whether the last message that was published names a queue. If it has no route, the queue is missing.
-    is_last_for_queue: bool,
     failure: Option<String>,
 }
 
@@ -58,6 +55,15 @@ pub(super) struct PendingDischarge {
 
 fn unknown_id() -> Amqp10Error {
     error("transaction:unknown-id", "the transaction does not exist")
+}
+
+/// Returns the error of a commit that the core has failed.
+pub(super) fn commit_error(cause: BrokerError) -> Amqp10Error {
+    match &*cause.text {
+        COMMIT_OUTCOME_UNKNOWN => error("internal-error", "the outcome of the commit is unknown"),
+        COMMIT_REFUSED => error("transaction:rollback", "a queue is full"),
+        _ => error("transaction:rollback", cause.text),
+    }
 }
 
 fn transaction_id(value: &Value) -> Result<u64, Amqp10Error> {
@@ -106,7 +112,7 @@ impl Amqp10Connection {
         )?;
         // A buffered message must not keep the whole read buffer alive.
         message.body = Bytes::copy_from_slice(&message.body);
-        transaction.messages.push_back(message);
+        transaction.messages.push(message);
         Ok(Value::composite(
             descriptor::TRANSACTIONAL_STATE,
             [
@@ -234,122 +240,77 @@ impl Amqp10Connection {
     }
 
     fn commit(&mut self, discharge: PendingDischarge) {
-        if let Some(transaction) = self
-            .transactions
-            .get_mut(&discharge.id)
-            .filter(|transaction| transaction.failure.is_none())
-        {
-            transaction.unconfirmed = transaction.messages.len();
-        }
-        self.start_job(
-            [JobStep::AwaitPublishes(discharge.id)],
-            JobEnd::Published(discharge),
-        );
-    }
-
-    /// Starts the next publish of a transaction that is being committed. They go one at a time, so that a refusal finds its message.
-    pub(super) fn publish_next_of(&mut self, id: u64) {
-        let Some(transaction) = self.transactions.get_mut(&id) else {
+        let Some(transaction) = self.transactions.get_mut(&discharge.id) else {
             return;
         };
-        if let Some(message) = transaction.messages.pop_front() {
-            let coordinator = transaction.coordinator;
-            transaction.is_last_for_queue = message.exchange.is_empty();
-            self.start_publish(
-                coordinator,
-                message,
-                Some(UnconfirmedTransfer::Transaction(id)),
-            );
+        if let Some(reason) = transaction.failure.take() {
+            return self.on_committed(discharge, Some(error("transaction:rollback", reason)));
         }
-    }
-
-    pub(super) fn on_transactional_outcome(&mut self, id: u64, state: &Value) {
-        if let Some(transaction) = self.transactions.get_mut(&id) {
-            transaction.unconfirmed -= 1;
-            if state.code() == Some(descriptor::RELEASED) && transaction.is_last_for_queue {
-                transaction.failure = Some("the queue of a message does not exist".to_owned());
-            } else if state.code() == Some(descriptor::REJECTED) {
-                transaction.failure = Some(
-                    state
-                        .field(RejectedField::Error)
-                        .field(ErrorField::Description)
-                        .text()
-                        .unwrap_or_default()
-                        .to_owned(),
-                );
-            }
+        // The client may have settled a delivery outside the transaction since.
+        transaction.settlements.retain(|one| {
+            let unsettled = self
+                .sessions
+                .get(&one.session)
+                .and_then(|session| session.unsettled.get(one.delivery));
+            one.unsettled_state.is_none() || unsettled.is_some_and(|(_, lease)| lease == one.lease)
+        });
+        let mut settlements = Vec::new();
+        for one in &transaction.settlements {
+            Settlement::append(&mut settlements, one.lease, one.outcome);
         }
-    }
-
-    pub(super) fn on_transaction_published(&mut self, discharge: PendingDischarge) {
-        let Some(transaction) = self.transactions.get(&discharge.id) else {
-            return;
+        let needs_queue = |message: Publication| {
+            let names_queue = message.exchange.is_empty();
+            (message, names_queue)
         };
-        if let Some(reason) = transaction.failure.clone() {
+        let messages = std::mem::take(&mut transaction.messages)
+            .into_iter()
+            .map(needs_queue)
+            .collect();
+        let commit = SessionRequest::Commit(channel_of(discharge.session), messages, settlements);
+        self.start_job([JobStep(commit)], JobEnd::Committed(discharge));
+    }
+
+    pub(super) fn on_committed(
+        &mut self,
+        discharge: PendingDischarge,
+        failure: Option<Amqp10Error>,
+    ) {
+        if failure.is_some() {
             self.abandon_transaction(discharge.id);
-            return self.on_discharged(
-                &discharge,
-                Vec::new(),
-                Some(error("transaction:rollback", reason)),
-            );
         }
-        let (mut settlements, mut frames) = (Vec::new(), Vec::new());
-        for one in self
+        let settlements = self
             .transactions
             .remove(&discharge.id)
             .unwrap_or_default()
-            .settlements
-        {
-            if let Some(state) = one.unsettled_state {
-                // The client may have settled the delivery outside the transaction since.
-                let session = self.sessions.get_mut(&one.session).filter(|session| {
-                    session
-                        .unsettled
-                        .get(one.delivery)
-                        .is_some_and(|(_, lease)| lease == one.lease)
-                });
-                let Some(session) = session else { continue };
+            .settlements;
+        for one in settlements {
+            if let Some((state, session)) =
+                one.unsettled_state.zip(self.sessions.get_mut(&one.session))
+            {
                 session.unsettled.remove(one.delivery);
-                frames.push((
+                self.send_in_order(
                     one.session,
                     settled_by_sender(one.delivery as u32, one.delivery as u32, state),
-                ));
+                );
             }
-            Settlement::append(&mut settlements, one.lease, one.outcome);
         }
-        let commit = (!settlements.is_empty()).then(|| {
-            JobStep::channel(
-                discharge.session,
-                ChannelRequest::Commit {
-                    publishes: Vec::new(),
-                    settlements,
-                },
-            )
-        });
-        self.start_job(commit, JobEnd::Discharged(discharge, frames));
+        self.on_discharged(&discharge, failure);
     }
 
     fn roll_back(&mut self, discharge: PendingDischarge) {
         self.abandon_transaction(discharge.id);
-        let commit = ChannelRequest::Commit {
-            publishes: Vec::new(),
-            settlements: std::mem::take(&mut self.settlements),
-        };
+        let requeue = ChannelRequest::SettleAndWait(std::mem::take(&mut self.settlements));
         self.start_job(
-            [JobStep::channel(discharge.session, commit)],
-            JobEnd::Discharged(discharge, Vec::new()),
+            [JobStep::channel(discharge.session, requeue)],
+            JobEnd::RolledBack(discharge),
         );
     }
 
     pub(super) fn on_discharged(
         &mut self,
         discharge: &PendingDischarge,
-        frames: Vec<(u16, Value)>,
         failure: Option<Amqp10Error>,
     ) {
-        frames
-            .into_iter()
-            .for_each(|(number, frame)| self.send_in_order(number, frame));
         if let Some((session, _)) = self.open_session(discharge.session) {
             session.add_outcome(
                 discharge.delivery,

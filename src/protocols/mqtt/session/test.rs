@@ -159,7 +159,7 @@ fn message_to_the_client_is_resent_with_its_identifier_and_never_after_pubrec() 
         third.feed(b"")[..],
         [SessionRequest::Channel(
             COMMITS,
-            ChannelRequest::Commit { .. }
+            ChannelRequest::SettleAndWait(_)
         )]
     ));
     assert_eq!(third.output(), b"\x62\x02\x00\x01");

@@ -344,6 +344,9 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                             .fail_channel(channel, error, FailedOperation::Publish);
                     }
                 }
+                SessionRequest::Commit(channel, messages, settlements) => {
+                    self.client.commit(channel, messages, settlements)
+                }
                 SessionRequest::ContinueRun(channel, exchange, routing_key) => {
                     self.client.continue_run(
                         channel,

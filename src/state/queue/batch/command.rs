@@ -73,6 +73,11 @@ variants!(ByOpcode for Command {
     53 => DelayRequeue { consumer, no, delay },
     55 => PurgeWaiting { queue },
     56 => AcknowledgeResults { index },
+    58 => Forwarded(report),
+    59 => CountOutgoing,
+    60 => Stage(publish),
+    61 => Commit(commit),
+    62 => CheckCommit(conditions),
 } + {
     24 => [SettleByReceipt { consumer, no, outcome, claim: None }] (consumer, no, outcome),
     26 => [SettleByReceipt { consumer, no, outcome, claim: Some(claim) }] (consumer, no, outcome, claim as Fixed),

@@ -41,6 +41,7 @@ mod tier;
 mod transfer;
 mod writer;
 
+pub use crate::set::PublishOptions;
 pub use extract::{extract, extract_by_reading, message_count};
 pub use merge::{is_deferrable, mark_deferrable, merge};
 pub use message::{
@@ -52,8 +53,8 @@ pub use transfer::{
     FirstPlace, TransferEntry, first_place, published_at, reference_entry, transfer_step,
 };
 pub use writer::{
-    BatchBuilder, PublishOptions, detach_payload, leader_entry, restamp, restamped, resumption,
-    rewrite, set_epoch, withdraw,
+    BatchBuilder, detach_payload, leader_entry, restamp, restamped, resumption, rewrite, set_epoch,
+    withdraw,
 };
 
 const MAGIC_BATCH: u8 = 0xB1;

@@ -3,7 +3,6 @@
 use crate::set::{Command, DeduplicationKey, OriginalPublish, PublishIdentity};
 use leveret_base::coding::Stored;
 use leveret_base::coding::{CodecError, Reader, Truncated};
-use leveret_base::coding::{Format, Nested};
 use leveret_base::{Millis, NodeId, PipeId, QueueId, SourceSequence, Timestamp};
 
 use super::{HEADER_SIZE, MAGIC_BATCH, VERSION, command};
@@ -228,9 +227,7 @@ impl<'a> ChunkItems<'_, 'a> {
                     CodecError::Truncated(_) => BatchError::Truncated,
                     _ => BatchError::Command(opcode),
                 })?;
-                if let Some(slot) = command.message_slot() {
-                    *slot = self.skip_message()?.0;
-                }
+                command.find_message(|| self.skip_message())?;
                 BatchItem::Command(command)
             }
         }))
@@ -257,7 +254,11 @@ impl<'a> ChunkItems<'_, 'a> {
         let flags = reader.u8()?;
         let (mut queue_count, mut identity) = (reader.varint()?, PublishIdentity::default());
         if queue_count == 0 {
-            (identity.message_key, identity.cached) = Nested::get(reader)?;
+            let fields = &mut Reader::new(reader.blob()?);
+            (identity.message_key, identity.cached) = Stored::get(fields)?;
+            if !fields.is_empty() {
+                identity.forwarding = Some(Stored::get(fields)?);
+            }
             queue_count = reader.varint()?;
         }
         let queues = *reader;

@@ -6,11 +6,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::set::{Command, PublishIdentity, Source};
-#[cfg(doc)]
-use leveret_base::ClusterLevel;
+use crate::set::{Command, PublishIdentity, PublishOptions, Source};
 use leveret_base::coding::{Reader, Stored, Writer};
-use leveret_base::{Millis, PipeId, QueueId, Timestamp};
+use leveret_base::{PipeId, QueueId, Timestamp};
 
 use super::message::{self, MessageParts};
 use super::reader::{Batch, BatchError, BatchItem};
@@ -23,23 +21,6 @@ const COPY_BELOW: usize = 4096;
 const MOVED_MAX: usize = 64 * 1024;
 /// Space left free in a slab for a message's framing and for later commands. If they need more, the batch is moved.
 const SLACK_BYTES: usize = 4096;
-
-/// The options of a publish command.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PublishOptions {
-    /// Per-message TTL, ms.
-    pub ttl: Option<Millis>,
-    /// Priority property.
-    pub priority: Option<u8>,
-    /// Delay, ms.
-    pub delay: Option<Millis>,
-    /// The values by which duplicates are recognised.
-    pub identity: PublishIdentity,
-    /// The key of its message group, 0 for none (from [`ClusterLevel::FIFTH`] on).
-    pub group: u32,
-    /// The publisher requests fair queuing (from [`ClusterLevel::SIXTH`] on).
-    pub fair: bool,
-}
 
 /// Collects commands of one pipe.
 #[derive(Debug)]
@@ -124,6 +105,7 @@ impl BatchBuilder {
             sequence,
             message_key,
             cached,
+            forwarding,
         } = &options.identity;
         let flags = u8::from(options.ttl.is_some())
             | u8::from(options.priority.is_some()) << 1
@@ -134,10 +116,15 @@ impl BatchBuilder {
             | u8::from(options.fair) << 6
             | u8::from(sequence.is_some()) << 7;
         out.put_u8(flags);
-        if message_key.is_some() || cached.is_some() {
+        if message_key.is_some() || cached.is_some() || forwarding.is_some() {
             // All flags are taken, and a publish never has 0 queues.
             out.put_varint(0);
-            out.put_blob(&(*message_key, *cached).to_bytes());
+            self.encoded.clear();
+            (*message_key, *cached).put(&mut self.encoded);
+            forwarding
+                .iter()
+                .for_each(|forwarding| forwarding.put(&mut self.encoded));
+            out.put_blob(&self.encoded);
         }
         out.put_varint(queues.len() as u64);
         for queue in queues {

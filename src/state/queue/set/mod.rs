@@ -34,14 +34,16 @@ pub use machine::{
     StreamRun, StreamView, TransferPlan, TransferStep,
 };
 pub use model::{
-    Annotations, AnnotationsFormat, CachedKey, Command, ConsumerChannel, ConsumerConfig, Credit,
-    DeadLetter, DeathReason, DeduplicationKey, DelayedRetry, Delivery, DeliveryLimit,
-    DeliveryLimits, DeliveryRate, Effect, Effects, EndedLease, Enqueue, ExchangeCache,
-    ExportedKeys, Gaps, IfMissing, KeyChange, KeyCursor, KeyMode, KeyRole, LateReason, MessageKey,
-    NodeFailure, OriginalPublish, Outcome, Overflow, PartChange, PartStatus, PartSurvey,
-    PauseState, PublishIdentity, QueueConfig, QueueCounters, QueueLoss, QueueStats, ReachedLimit,
-    ReceiptClaim, ReceiveOptions, ReceivedRun, Refusal, Reply, RetainConfig, Rewind, Rewound,
-    SendState, SetTotals, Source, StreamRules, StreamStart, TimedOut, TimeoutAction,
-    TrackingAction, TransferAction, WindowEntry, partition_of_group,
+    Annotations, AnnotationsFormat, CachedKey, Command, Commit, CommitConditions, CommitRefusal,
+    CommittedNumbers, ConsumerChannel, ConsumerConfig, Credit, DeadLetter, DeathReason,
+    DeduplicationKey, DelayedRetry, Delivery, DeliveryLimit, DeliveryLimits, DeliveryRate, Effect,
+    Effects, EndedLease, Enqueue, ExchangeCache, ExportedKeys, ForwardReport, ForwardResult,
+    Forwarding, Gaps, IfMissing, KeyChange, KeyCursor, KeyMode, KeyRole, LateReason,
+    LeaseSettlement, MessageKey, NodeFailure, OriginalPublish, Outcome, OutgoingBatch,
+    OutgoingList, Overflow, PartChange, PartStatus, PartSurvey, PauseState, PublishIdentity,
+    PublishOptions, QueueConfig, QueueCounters, QueueLoss, QueueStats, ReachedLimit, ReceiptClaim,
+    ReceiveOptions, ReceivedRun, Refusal, Reply, RequiredRoom, RetainConfig, Rewind, Rewound,
+    SendState, SetTotals, Source, StagedPublish, StagedTarget, StreamRules, StreamStart, TimedOut,
+    TimeoutAction, TrackingAction, TransferAction, WindowEntry, partition_of_group,
 };
 pub use queue::{stream_publisher_source, turn_signal};

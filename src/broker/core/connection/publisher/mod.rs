@@ -1,18 +1,12 @@
-//! A connection's publishes and transactions: returns, confirms and commits. [`crate::publish::message`] routes and appends the messages.
+//! A connection's publishes outside transactions: their returns and confirms. [`crate::publish::message`] routes and appends the messages.
 
 mod key_changes;
 mod receipts;
-mod transactions;
 
-use std::convert::Infallible;
-use std::sync::Arc;
-
-use tokio::sync::oneshot;
-
-use leveret_base::{BrokerError, ChannelId, ErrorCode, QueueId};
-use leveret_client::{ChannelAnswer, Frontend, OutgoingMessage, PublishRequest};
+use leveret_base::{BrokerError, ChannelId};
+use leveret_client::{Frontend, OutgoingMessage, PublishRequest};
 use leveret_cluster::{Event, LeaseStatus};
-use leveret_queue::set::{Command, KeyRole};
+use leveret_queue::set::KeyRole;
 
 use crate::node::Broker;
 use crate::node::receipt::RECEIPTS_EXCHANGE;
@@ -23,8 +17,7 @@ use crate::publish::message::MessageRef;
 use crate::publish::message_keys::KEYS_EXCHANGE;
 use crate::publish::publisher::ConfirmTicket;
 use crate::publish::routes::Route;
-use crate::work::{ClientIo, Posted};
-use transactions::Transactions;
+use crate::work::ClientIo;
 
 /// The reason why a publish must wait.
 #[derive(Clone, Copy)]
@@ -40,7 +33,7 @@ pub(super) enum PublishWait {
 impl PublishWait {
     /// A node that is shutting down does not wait.
     #[inline]
-    fn of(node: &Broker, route: &Route) -> Option<Self> {
+    pub fn of(node: &Broker, route: &Route) -> Option<Self> {
         let version = route.switching.or(route.full)?;
         let wait = if route.full.is_some() {
             Self::Disk(version)
@@ -51,27 +44,15 @@ impl PublishWait {
     }
 }
 
-/// A commit whose messages have been appended. Its settlements follow.
-pub(super) struct StartedCommit {
-    channel: ChannelId,
-    first_number: u64,
-    ended: oneshot::Receiver<Infallible>,
-}
-
 /// The publishing side of a connection's channels.
-#[derive(Default)]
 pub(super) struct ChannelPublisher {
-    transactions: Transactions,
     /// Whether the client is a shovel, a federation link or a migration ([`crate::LINK_PRODUCT`]).
-    is_link: bool,
+    pub is_link: bool,
 }
 
 impl ChannelPublisher {
     pub fn new(is_link: bool) -> Self {
-        Self {
-            is_link,
-            ..Self::default()
-        }
+        Self { is_link }
     }
 
     /// Publishes one message outside a transaction, unless it has to wait.
@@ -159,12 +140,11 @@ impl ChannelPublisher {
             channel: ticket.channel,
             numbers: ticket.number..=ticket.number,
             result,
-            tx: ticket.tx,
         };
         self.pass_on(&io.node, &mut io.frontend, &mut io.context.tally, outcome);
     }
 
-    /// Passes an outcome on to the publisher or to its transaction.
+    /// Passes an outcome on to the publisher.
     #[inline]
     fn pass_on(
         &mut self,
@@ -175,10 +155,7 @@ impl ChannelPublisher {
     ) {
         let (channel, numbers) = (outcome.channel, outcome.numbers);
         let is_stored = outcome.result == PublishResult::Stored;
-        if outcome.tx {
-            self.transactions
-                .record_outcome(channel, numbers, is_stored);
-        } else if is_stored {
+        if is_stored {
             tally.count(
                 channel,
                 MessageCounter::Confirm,
@@ -200,156 +177,16 @@ impl ChannelPublisher {
         }
     }
 
-    /// Sends the confirms and answers the commits that an event decides.
+    /// Sends the confirms that an event decides.
     pub fn on_event(&mut self, io: &mut ClientIo, event: &Event) {
         io.context.on_publish_event(event, |tally, outcome| {
             self.pass_on(&io.node, &mut io.frontend, tally, outcome)
         });
-        self.answer_commits(io);
-    }
-
-    /// Checks whether a transactional publish would be accepted, and remembers its route. Returns `false` if it needs a better lease.
-    ///
-    /// # Errors
-    /// The error that closes the channel.
-    pub fn check(
-        &mut self,
-        io: &mut ClientIo,
-        channel: ChannelId,
-        publish: &PublishRequest,
-        lease: LeaseStatus,
-    ) -> Result<bool, BrokerError> {
-        let Some(route) = io.context.route_under(lease, &MessageRef::from(publish))? else {
-            return Ok(false);
-        };
-        if let Some(index) = publish.confirm {
-            self.transactions.remember_route(channel, index, route);
-        }
-        io.frontend.answer_channel(channel, ChannelAnswer::Done);
-        Ok(true)
-    }
-
-    /// Sends a transaction's messages in order, along the routes chosen when they were published.
-    ///
-    /// # Errors
-    /// Nothing was sent, because one of the messages has to wait.
-    pub fn begin_commit(
-        &mut self,
-        io: &mut ClientIo,
-        channel: ChannelId,
-        publishes: &[PublishRequest],
-    ) -> Result<StartedCommit, PublishWait> {
-        // Consecutive messages usually have the same route.
-        let runs = self.transactions.routes(channel).chunk_by(Arc::ptr_eq);
-        let runs: Vec<(Route, usize)> = runs
-            .map(|run| (run[0].with_current_placement(&io.node), run.len()))
-            .collect();
-        if let Some(wait) = runs
-            .iter()
-            .find_map(|(route, _)| PublishWait::of(&io.node, route))
-        {
-            return Err(wait);
-        }
-        let (first_number, ended) = self
-            .transactions
-            .begin_commit(channel, publishes.len() as u64);
-        let mut routes = runs
-            .iter()
-            .flat_map(|(route, count)| std::iter::repeat_n(route, *count));
-        for (number, publish) in (first_number..).zip(publishes) {
-            let Some(route) = routes.next() else {
-                self.transactions
-                    .record_outcome(channel, number..=number, false);
-                break;
-            };
-            io.context.tally.received(channel, publish.body.size, false);
-            self.send(
-                io,
-                channel,
-                publish,
-                route,
-                Some(ConfirmTicket::of_commit(channel, number)),
-            );
-        }
-        // The commit must not wait for the broker sets of earlier acknowledgements.
-        io.context.pushed.forget_deferred();
-        Ok(StartedCommit {
-            channel,
-            first_number,
-            ended,
-        })
-    }
-
-    /// Handles the end of a commit's wait for its broker sets. The outcomes of its publishes may arrive before or after that.
-    pub fn on_commit_applied(
-        &mut self,
-        io: &mut ClientIo,
-        channel: ChannelId,
-        first_number: u64,
-        is_applied: bool,
-    ) {
-        self.transactions
-            .record_applied(channel, first_number, is_applied);
-        self.answer_commits(io);
-    }
-
-    /// Answers the commits whose result is known.
-    fn answer_commits(&mut self, io: &mut ClientIo) {
-        while let Some((channel, has_succeeded)) = self.transactions.take_decided() {
-            let answer = if has_succeeded {
-                ChannelAnswer::Done
-            } else {
-                let text = "partial tx completion";
-                ChannelAnswer::Failed(BrokerError::new(ErrorCode::PreconditionFailed, text))
-            };
-            io.frontend.answer_channel(channel, answer);
-        }
-    }
-
-    pub fn forget(&mut self, io: &mut ClientIo, channel: ChannelId) {
-        io.context.publisher.forget(channel);
-        self.transactions.forget(channel);
     }
 }
 
-impl StartedCommit {
-    /// Waits until every broker set has applied the commit's messages and settlements.
-    pub fn await_sets(self, io: &mut ClientIo) {
-        // A no-op command serves as a barrier: its reply arrives once all earlier commands are applied.
-        let barrier = Command::Inspect {
-            queue: QueueId(0),
-            touch: false,
-        };
-        let sets = io.context.pushed.sets();
-        let answers: Vec<_> = sets
-            .filter_map(|set| io.send_request(set, &barrier))
-            .collect();
-        let Self {
-            channel,
-            first_number,
-            ended,
-        } = self;
-        io.tasks.wait_for(async move {
-            let applied = async {
-                for answer in answers {
-                    answer.reply().await.ok()?;
-                }
-                Some(())
-            };
-            tokio::select! {
-                biased;
-                _ = ended => None,
-                applied = applied => Some(Posted::Committed {
-                    channel,
-                    first_number,
-                    is_applied: applied.is_some(),
-                }),
-            }
-        });
-    }
-}
-
-fn handle_unroutable(io: &mut ClientIo, channel: ChannelId, publish: &PublishRequest) {
+/// Returns a message that no queue takes to its publisher, if that has asked for it.
+pub(super) fn handle_unroutable(io: &mut ClientIo, channel: ChannelId, publish: &PublishRequest) {
     io.context.tally.unroutable(channel, publish.mandatory);
     if publish.mandatory {
         let message = OutgoingMessage {

@@ -286,7 +286,13 @@ impl LocalConsumer {
 
     /// Sends a settlement to the broker set. Unless `is_urgent`, it may wait for others while the consumer has enough to do.
     #[inline]
-    pub fn settle(&mut self, io: &mut ClientIo, settlement: &Settlement, is_urgent: bool) {
+    pub fn settle(
+        &mut self,
+        io: &mut ClientIo,
+        settlement: &Settlement,
+        is_urgent: bool,
+        is_applied: bool,
+    ) {
         let count = settlement.last - settlement.first + 1;
         self.unsettled = self.unsettled.saturating_sub(count);
         let (set, command) = (self.leases.set(), self.leases.settle(io, settlement));
@@ -298,6 +304,9 @@ impl LocalConsumer {
             return;
         }
         if requeues(settlement.outcome) {
+            if is_applied {
+                return;
+            }
             // A requeued message must be delivered next, before the pooled ones.
             self.leases.close_pool(&io.node);
             io.context.push(set, &command);
@@ -311,10 +320,10 @@ impl LocalConsumer {
         if let Flow::Prefetch(flow) = &mut self.flow {
             is_urgent = flow.is_urgent(io, &self.leases, (count, self.unsettled), is_urgent);
         }
-        if is_urgent {
-            io.context.push(set, &command);
-        } else {
-            io.context.push_deferred(set, &command);
+        match (is_applied, is_urgent) {
+            (true, _) => {}
+            (false, true) => _ = io.context.push(set, &command),
+            (false, false) => _ = io.context.push_deferred(set, &command),
         }
         if let (Flow::Prefetch(flow), ConsumerStage::Open) = (&mut self.flow, self.stage) {
             flow.on_settled(io, &self.leases, count);

@@ -199,11 +199,16 @@ impl Consumers {
 
     /// Returns whether the settlement was for one of these consumers.
     #[inline]
-    pub(super) fn settle(&mut self, io: &mut ClientIo, settlement: &Settlement) -> bool {
+    pub(super) fn settle(
+        &mut self,
+        io: &mut ClientIo,
+        settlement: &Settlement,
+        is_applied: bool,
+    ) -> bool {
         let Some(consumer) = self.all.get_mut(&settlement.consumer) else {
             return false;
         };
-        consumer.settle(io, settlement, !self.channel_limits.is_empty());
+        consumer.settle(io, settlement, !self.channel_limits.is_empty(), is_applied);
         if consumer.is_finished() {
             self.forget(io, settlement.consumer);
         }

@@ -117,8 +117,11 @@ impl GetHolder {
         }
     }
 
-    pub fn settle(&mut self, io: &mut ClientIo, settlement: &Settlement) {
+    pub fn settle(&mut self, io: &mut ClientIo, settlement: &Settlement, is_applied: bool) {
         let (set, command) = (self.leases.set(), self.leases.settle(io, settlement));
+        if is_applied {
+            return;
+        }
         if requeues(settlement.outcome) {
             self.leases.close_pool(&io.node);
         } else if self.pool.refresh(&io.node.pools, &self.leases).is_some() {

@@ -328,9 +328,9 @@ impl Gets {
         self.rejected.record(channel, set, queue);
     }
 
-    pub(super) fn settle(&mut self, io: &mut ClientIo, settlement: &Settlement) {
+    pub(super) fn settle(&mut self, io: &mut ClientIo, settlement: &Settlement, is_applied: bool) {
         if let Some(holder) = self.holders.get_mut(&settlement.consumer) {
-            holder.settle(io, settlement);
+            holder.settle(io, settlement, is_applied);
         }
     }
 

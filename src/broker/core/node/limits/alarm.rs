@@ -144,6 +144,12 @@ impl Alarms {
         self.full_sets.load()
     }
 
+    /// Returns whether a disk alarm blocks the publishers to every broker set.
+    #[must_use]
+    pub fn are_all_disks_full(&self) -> bool {
+        self.combined.borrow().disk
+    }
+
     /// Replaces the alarms of the other nodes. A node that is not listed has no alarm or is unreachable.
     pub fn set_remote(&self, mut others: BTreeMap<String, Alarm>) {
         others.retain(|_, alarm| *alarm != Alarm::default());

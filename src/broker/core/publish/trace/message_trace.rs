@@ -332,15 +332,19 @@ impl ClientContext {
             Some(row.slice(nth, 1).uid)
         });
         if let Some(uid) = found {
-            let client = self.client_fields();
-            self.caller
-                .node
-                .trace
-                .record(Kind::Refused, Some(&uid), |fields| {
-                    fields
-                        .append_encoded(&client)
-                        .text(Field::Reason, "queue full");
-                });
+            self.record_refusal(&uid, "queue full");
         }
+    }
+
+    pub(crate) fn record_refusal(&mut self, uid: &Uid, reason: &str) {
+        // The event of the publish may still be buffered.
+        self.flush_trace();
+        let client = self.client_fields();
+        self.caller
+            .node
+            .trace
+            .record(Kind::Refused, Some(uid), |fields| {
+                fields.append_encoded(&client).text(Field::Reason, reason);
+            });
     }
 }

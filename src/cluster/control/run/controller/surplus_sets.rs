@@ -21,10 +21,15 @@ use leveret_topology::{
 };
 
 use crate::run::controller::Controller;
+use crate::run::sets::Cluster;
+use leveret_queue::set::{Command, Reply};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A retiring set is removed after it has had no queue for this long, so that the deletion of its last queue can complete.
 const EMPTY_MIN: Duration = Duration::from_secs(10);
+
+/// A set that does not respond within this time is asked again at the next check.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A broker set, as the decision sees it.
 #[derive(Clone, Copy, Debug)]
@@ -90,6 +95,18 @@ fn plan(
     steps
 }
 
+/// Returns whether a set is known to have no outgoing messages. Those of a transaction stay when its queues move away.
+async fn has_forwarded_all(cluster: &Cluster, set: SetId) -> bool {
+    let has_forwarding = cluster
+        .topology()
+        .read(|topology| topology.has(Feature::Forwarding));
+    let Some(handle) = cluster.set(set).filter(|_| has_forwarding) else {
+        return !has_forwarding;
+    };
+    let count = tokio::time::timeout(COUNT_TIMEOUT, handle.request(&Command::CountOutgoing)).await;
+    matches!(count, Ok(Ok(Reply::Count(0))))
+}
+
 /// Runs until the node stops.
 pub async fn run(controller: Arc<Controller>) {
     let cluster = &controller.cluster;
@@ -102,7 +119,9 @@ pub async fn run(controller: Arc<Controller>) {
         };
         let delay = cluster.options().timeouts.replicas;
         for request in plan(&sets, keep, &mut waiting, Instant::now(), delay) {
-            if request.step == RetirementStep::Remove && !cluster.has_left_bucket(request.set).await
+            if request.step == RetirementStep::Remove
+                && !(cluster.has_left_bucket(request.set).await
+                    && has_forwarded_all(cluster, request.set).await)
             {
                 continue;
             }

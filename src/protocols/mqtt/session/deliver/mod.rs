@@ -92,10 +92,7 @@ impl OutboundState {
             }
             return Some(SessionRequest::Channel(
                 COMMITS,
-                ChannelRequest::Commit {
-                    publishes: Vec::new(),
-                    settlements,
-                },
+                ChannelRequest::SettleAndWait(settlements),
             ));
         }
         self.next_retained_request()

@@ -31,6 +31,21 @@ pub(crate) struct Leases {
 }
 
 impl Leases {
+    /// Returns whether all the numbers `first..=last` are leased.
+    pub fn has_all(&self, mut first: u64, last: u64) -> bool {
+        while first <= last {
+            let Some((no, lease)) = self
+                .plain
+                .holding(first)
+                .or_else(|| self.extended.holding(first))
+            else {
+                return false;
+            };
+            first = no + u64::from(lease.piece.run.count);
+        }
+        true
+    }
+
     pub fn is_empty(&self) -> bool {
         self.plain.is_empty() && self.extended.is_empty()
     }

@@ -2,16 +2,19 @@
 //!
 //! - [`window`] remembers the application's keys for a time, in queues with `x-deduplication`.
 //! - [`sequences`] remembers the transport's recent numbers, for every queue.
+//! - [`sources`] remembers the numbers of the messages that broker sets forward.
 //! - [`caches`] remembers the keys of deduplicating exchanges.
 //! - A stream remembers only the last number of each of its named publishers, because clients can ask for it
 //!   ([`crate::set::queue::stream::tracking`]).
 
 mod caches;
 mod sequences;
+mod sources;
 mod window;
 
 pub(crate) use self::caches::{CACHE_WEIGHT, ExchangeCaches, SET_KEYS_MAX, expire};
 pub(crate) use self::sequences::ForwardedMessages;
+pub(crate) use self::sources::ForwardingSources;
 pub(crate) use self::window::{DeduplicationWindow, PublishOutcome};
 #[cfg(doc)]
 use crate::set::model::PublishIdentity;

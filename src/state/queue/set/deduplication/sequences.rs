@@ -108,7 +108,7 @@ impl ForwardedMessages {
     }
 
     pub fn import(&mut self, queue: QueueId, entries: &[WindowEntry], now: Timestamp) {
-        for entry in entries {
+        for entry in entries.iter().filter(|entry| entry.gaps.is_empty()) {
             let sequence = SourceSequence {
                 source: entry.name,
                 number: entry.last,

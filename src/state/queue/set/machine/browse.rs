@@ -339,10 +339,18 @@ impl SetMachine {
             (MessageState::Leased, _) => self.browse_leased(queue, &mut page),
             (MessageState::Delayed, _) => page.delayed(queue, store),
             (MessageState::Dead, Queue::Work(queue)) => {
-                page.sorted(queue.dead_letters().runs(), store, |_, piece| BrowsedRun {
-                    death: Some(reason_of(piece)),
-                    ..BrowsedRun::from_piece(piece, NEVER)
-                })
+                for (_, runs) in queue.dead_letters().lists() {
+                    page.sorted(runs, store, |_, piece| BrowsedRun {
+                        death: Some(reason_of(piece)),
+                        ..BrowsedRun::from_piece(
+                            &Piece {
+                                acquired: 0,
+                                ..*piece
+                            },
+                            NEVER,
+                        )
+                    });
+                }
             }
             (MessageState::Rewindable(time), Queue::Work(queue)) => {
                 let mut outstanding =

@@ -2,8 +2,8 @@
 
 use super::SetMachine;
 use crate::set::model::{
-    Effect, Effects, Enqueue, KeyChange, MessageKey, OldRule, PublishIdentity, Refusal, Reply,
-    Source,
+    Effect, Effects, Enqueue, Forwarding, KeyChange, MessageKey, OldRule, PublishIdentity, Refusal,
+    Reply, Source,
 };
 use leveret_base::{Position, QueueId, SourceSequence};
 
@@ -82,6 +82,50 @@ impl SetMachine {
         &mut self,
         source: Source,
         run: Enqueue,
+        mut identity: PublishIdentity,
+        effects: &mut Effects,
+    ) {
+        let Some(Forwarding {
+            floor,
+            is_committed,
+        }) = identity.forwarding
+        else {
+            return self.enqueue_unless_duplicate(source, run, identity, effects);
+        };
+        let (sequence, before) = (identity.sequence.take(), effects.len());
+        let sources = self
+            .queues
+            .get(&run.queue)
+            .and_then(|queue| queue.header().sources());
+        if sources
+            .zip(sequence)
+            .is_some_and(|(sources, sequence)| sources.contains(sequence))
+        {
+            return;
+        }
+        self.context.is_committing = is_committed;
+        self.enqueue_unless_duplicate(source, run, identity, effects);
+        self.context.is_committing = false;
+        let Some((queue, sequence)) = self.queues.get_mut(&run.queue).zip(sequence) else {
+            return;
+        };
+        let may_return = |effect: &Effect| match effect {
+            Effect::Refused(_, Refusal::Full(_)) => !queue.config().dead_letters_refused(),
+            Effect::Refused(_, why) => *why != Refusal::Duplicate,
+            _ => false,
+        };
+        if !effects[before..].iter().any(may_return) {
+            queue
+                .header_mut()
+                .sources_mut()
+                .insert(sequence, floor, self.context.now);
+        }
+    }
+
+    fn enqueue_unless_duplicate(
+        &mut self,
+        source: Source,
+        run: Enqueue,
         identity: PublishIdentity,
         effects: &mut Effects,
     ) {
@@ -134,9 +178,16 @@ impl SetMachine {
     }
 
     pub(super) fn export_forwarded(&self, queue: QueueId) -> Reply {
-        match self.queues.contains_key(&queue) {
-            true => Reply::Window(self.forwarded.export(queue)),
-            false => Reply::NoQueue,
-        }
+        let Some(header) = self.queues.get(&queue).map(|queue| queue.header()) else {
+            return Reply::NoQueue;
+        };
+        let mut entries = self.forwarded.export(queue);
+        entries.extend(
+            header
+                .sources()
+                .into_iter()
+                .flat_map(|sources| sources.export(self.context.now)),
+        );
+        Reply::Window(entries)
     }
 }

@@ -83,11 +83,8 @@ impl SetMachine {
         for (id, queue) in &self.queues {
             queue.memory_use(|index, runs| add(*id, index, runs));
         }
-        for (id, letters) in &self.orphaned {
-            letters
-                .runs()
-                .memory_use()
-                .for_each(|(region, runs)| add(*id, QueueIndex::DeadLetters(region), runs));
+        for (id, letters) in &self.detached {
+            letters.memory_use(|index, runs| add(*id, index, runs));
         }
         candidates.sort_unstable();
         for (Reverse(bytes), id, index) in candidates {
@@ -98,10 +95,8 @@ impl SetMachine {
             self.queues
                 .get_mut(&id)
                 .and_then(|queue| queue.page_out(index, store));
-            if let (Some(letters), QueueIndex::DeadLetters(region)) =
-                (self.orphaned.get_mut(&id), index)
-            {
-                letters.runs_mut().page_out(region, store);
+            if let Some(letters) = self.detached.get_mut(&id) {
+                letters.page_out(index, store);
             }
             if store.next_id - first_id >= budget.pages_per_entry {
                 // The timer makes sure that there is a next entry.
@@ -120,11 +115,11 @@ impl IndexBudget {
             QueueIndex::Returned(_, None)
             | QueueIndex::Skipped(_, None)
             | QueueIndex::Delayed(None)
-            | QueueIndex::DeadLetters(None) => (24, self.new_page_runs_min),
+            | QueueIndex::Outgoing(_, None) => (24, self.new_page_runs_min),
             QueueIndex::Returned(_, Some(_))
             | QueueIndex::Skipped(_, Some(_))
             | QueueIndex::Delayed(Some(_))
-            | QueueIndex::DeadLetters(Some(_)) => (24, self.added_runs_min),
+            | QueueIndex::Outgoing(_, Some(_)) => (24, self.added_runs_min),
             QueueIndex::Keys | QueueIndex::GroupBuckets | QueueIndex::ExchangeCache(_) => {
                 (32, self.new_page_runs_min)
             }

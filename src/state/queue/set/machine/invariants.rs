@@ -113,21 +113,26 @@ impl SetMachine {
             .iter()
             .map(|retained| retained.size().0)
             .sum::<u64>();
-        for (id, letters) in self.all_dead_letters() {
+        for (id, letters) in self.all_outgoing() {
             let sum = |(count, bytes), piece: Piece| (count + 1, bytes + piece.run.bytes());
             assert_eq!(
-                self.pieces(letters.runs()).fold((0, 0), sum),
+                letters
+                    .lists()
+                    .flat_map(|(_, runs)| self.pieces(runs))
+                    .fold((0, 0), sum),
                 (letters.count(), letters.bytes()),
                 "queue {id}"
             );
         }
-        for (id, letters) in &self.orphaned {
+        for (id, letters) in &self.detached {
             assert!(
-                !letters.is_empty() && super::work_queue(&self.queues, *id).is_none(),
+                (!letters.is_empty() || id.committed_target().is_some())
+                    && super::work_queue(&self.queues, *id).is_none(),
                 "queue {id}"
             );
             live += letters.count();
         }
+        live += self.staged.messages().count() as u64;
         let purged = self.context.garbage.purged_pages();
         live += purged.iter().map(|page| page.messages).sum::<u64>();
         assert!(purged.is_empty() || self.context.garbage.deadline().is_some());
@@ -218,7 +223,10 @@ impl SetMachine {
                 .iter()
                 .all(|level| level.history.is_none())
         {
-            self.pieces(queue.dead_letters().runs())
+            queue
+                .dead_letters()
+                .lists()
+                .flat_map(|(_, runs)| self.pieces(runs))
                 .for_each(|piece| add(piece.run.first, 1));
         } else {
             // A rewind may have restored a message that is also a pending dead letter.

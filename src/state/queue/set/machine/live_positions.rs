@@ -9,7 +9,7 @@ use std::collections::BinaryHeap;
 use super::SetMachine;
 use crate::set::consumers::Consumer;
 use crate::set::index::{LiveMap, PageContext, PageError, Run, SortedRuns};
-use crate::set::queue::Queue;
+use crate::set::queue::{OutgoingMessages, Queue};
 use leveret_base::{LiveRun, Position, PositionRun, QueueId};
 
 /// The reason why the live messages are unknown. Any message may then be live.
@@ -124,6 +124,12 @@ impl LiveSearch<'_> {
             |_, page| page.overlaps(self.from, self.to),
             |piece| add(&piece.run),
         );
+    }
+
+    fn add_outgoing(&mut self, lane: u64, messages: &OutgoingMessages) {
+        messages
+            .lists()
+            .for_each(|(_, runs)| self.add_sorted(lane, runs));
     }
 
     fn add_consumer(&mut self, consumer: &Consumer) {
@@ -259,8 +265,8 @@ impl SetMachine {
         };
         for state in self.transfers.frozen_states().chain([self]) {
             state
-                .all_dead_letters()
-                .for_each(|(id, letters)| search.add_sorted(lane(id, 0), letters.runs()));
+                .all_outgoing()
+                .for_each(|(id, letters)| search.add_outgoing(lane(id, 0), letters));
             state
                 .context
                 .consumers
@@ -270,6 +276,9 @@ impl SetMachine {
                 .queues
                 .values()
                 .for_each(|queue| search.add_waiting(queue));
+        }
+        for (position, size) in self.staged.messages() {
+            (search.each)(0, PositionRun::single(position), size);
         }
         for (id, arrival) in &self.transfers.arrivals {
             for page in arrival.copied.iter().filter(|page| page.overlaps(from, to)) {
@@ -297,7 +306,7 @@ impl SetMachine {
             each,
         };
         if let Some(letters) = queue.dead_letters() {
-            search.add_sorted(0, letters.runs());
+            search.add_outgoing(0, letters);
         }
         let consumers = self.context.consumers.iter();
         let own = consumers

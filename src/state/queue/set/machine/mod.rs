@@ -13,7 +13,6 @@
 mod annotations;
 mod browse;
 mod capacity;
-mod dead_letters;
 mod deleted;
 mod enqueue;
 mod get;
@@ -27,6 +26,7 @@ mod live_positions;
 mod mqtt;
 pub(super) mod no_ack;
 pub(super) mod node_failure;
+mod outgoing;
 mod part;
 mod perform;
 pub(super) mod pick;
@@ -42,6 +42,7 @@ mod stream_view;
 mod tier;
 mod tier_fetch;
 mod totals;
+mod transaction;
 pub(super) mod transfer;
 mod turns;
 pub(super) mod unfinished;
@@ -56,6 +57,7 @@ pub use self::live_positions::LiveSearchError;
 use self::pipes::Pipes;
 pub use self::rescue::RescuedState;
 pub use self::stream_view::{ReadFrom, StreamQuery, StreamRun, StreamView};
+use self::transaction::StagedPublishes;
 use self::transfer::Transfers;
 pub use self::transfer::{CopyProgress, PendingTransfer, TransferPlan, TransferStep};
 use crate::Meta;
@@ -65,8 +67,10 @@ use crate::set::model::{
     Command, Effect, Effects, Enqueue, OldRule, PublishIdentity, QueueConfig, QueueCounters,
     QueueStats, ReachedLimit, SetTotals, Source,
 };
-use crate::set::queue::{Abandonment, DeadLetters, Queue, QueueContext, QueueTimer, WorkQueue};
-use leveret_base::{ConsumerId, Digest, PipeId, QueueId, Timestamp, limits};
+use crate::set::queue::{
+    Abandonment, OutgoingMessages, Queue, QueueContext, QueueTimer, WorkQueue,
+};
+use leveret_base::{ConsumerId, Digest, PipeId, QueueId, SetId, Timestamp, limits};
 
 /// The result of applying a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,13 +125,15 @@ pub struct SetMachine {
     pub(super) required_epoch: u64,
     /// See [`Command::ShareIndexBudget`].
     pub(super) budget_shares: u32,
-    /// The pending dead letters of deleted queues (from feature level 7 on). No entry is empty.
-    pub(super) orphaned: BTreeMap<QueueId, DeadLetters>,
+    /// The outgoing messages that belong to no queue. Those of a deleted queue (from feature level 7 on) are removed when none is left.
+    /// Those of committed transactions stay, so that they keep their source.
+    pub(super) detached: BTreeMap<QueueId, OutgoingMessages>,
 
     pub(super) forwarded: ForwardedMessages,
     /// The last entry of the replay after a [rescue].
     pub(super) rescued_until: Option<u64>,
     pub(super) transfers: Transfers,
+    staged: StagedPublishes,
     pub(super) context: QueueContext,
     /// Set by a restore and by a handover, until the simulation has checked the result. This is not replicated state.
     #[cfg(any(test, feature = "sim"))]
@@ -148,11 +154,12 @@ impl SetMachine {
             deleted: RecentDeletions::default(),
             required_epoch: 0,
             budget_shares: IndexBudget::SHARES_MIN,
-            orphaned: BTreeMap::new(),
+            detached: BTreeMap::new(),
 
             forwarded: ForwardedMessages::default(),
             rescued_until: None,
             transfers: Transfers::default(),
+            staged: StagedPublishes::default(),
             context: QueueContext::new(pages),
             #[cfg(any(test, feature = "sim"))]
             needs_check: true.into(),
@@ -168,6 +175,11 @@ impl SetMachine {
         }
     }
 
+    /// Tells the state machine its broker set. Call this before it applies an entry, also after a restore.
+    pub fn assign_set(&mut self, set: SetId) {
+        self.context.set = set;
+    }
+
     /// Restarts the expiry of queues and MQTT sessions, which no client could use during an outage. Call it before [`Self::begin`] for a
     /// [`resumption`](crate::batch::resumption). O(queues).
     pub fn resume(&mut self, now: Timestamp) {
@@ -175,6 +187,8 @@ impl SetMachine {
             return;
         }
         self.context.now = self.context.now.max(now);
+        // A recovery may have undone entries, and targets must not take the next messages for those that had their IDs.
+        self.renew_sources();
         for queue in self.queues.values_mut() {
             if let Some(shard) = queue.as_shard_mut() {
                 shard.resume(self.context.now);
@@ -321,9 +335,7 @@ impl SetMachine {
             .values()
             .flat_map(|queue| queue.pages())
             .map(|page| page.id);
-        let dead = self
-            .all_dead_letters()
-            .flat_map(|(_, letters)| letters.runs().pages());
+        let dead = self.all_outgoing().flat_map(|(_, letters)| letters.pages());
         of_queues
             .chain(dead.map(|page| page.id))
             .chain(self.context.garbage.page_ids())

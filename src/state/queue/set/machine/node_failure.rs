@@ -56,6 +56,7 @@ impl SetMachine {
         if known > returns {
             return Reply::Returned(known);
         }
+        self.drop_staged(pipe);
         // A node of a restored backup counts as one that has left.
         if pipe.incarnation != Command::ALL_INCARNATIONS {
             self.release_node(pipe, AutoDeletion::Now, effects);

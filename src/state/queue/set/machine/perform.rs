@@ -106,7 +106,15 @@ impl SetMachine {
                 return self.accept_dead_letter(queue, id, target);
             }
             Command::DeadLettered { queue, id } => return self.remove_dead_letter(queue, id),
+            Command::Forwarded(report) => return self.apply_forward_report(&report, effects),
+            Command::CountOutgoing => Reply::Count(self.outgoing().map(|(_, count)| count).sum()),
+            Command::Stage(publish) => return self.stage(source.pipe, *publish),
+            Command::Commit(commit) => self.commit(source, &commit, effects),
+            Command::CheckCommit(conditions) => self
+                .check_commit(&conditions)
+                .map_or_else(Reply::CommitRefused, |()| Reply::Done),
             Command::OpenPipe => {
+                self.drop_staged(source.pipe);
                 self.release_older(source.pipe, effects);
                 return;
             }
@@ -311,7 +319,7 @@ impl SetMachine {
             let mut queue = Queue::new(id, self.shared_config(id, config), self.context.now);
             // A move can bring a queue back.
             if let Some(letters) = queue.dead_letters_mut() {
-                *letters = self.orphaned.remove(&id).unwrap_or_default();
+                *letters = self.detached.remove(&id).unwrap_or_default();
             }
             queue.header_mut().touch(&mut self.context);
             self.queues.insert(id, Box::new(queue));

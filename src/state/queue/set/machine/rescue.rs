@@ -42,7 +42,7 @@ impl SetMachine {
         for (id, queue) in &mut self.queues {
             losses.insert(*id, queue.give_up_pages(&lost, context));
         }
-        self.orphaned.retain(|id, letters| {
+        self.detached.retain(|id, letters| {
             let messages = letters.give_up_pages(&lost, context.store.get_mut());
             losses.insert(
                 *id,
@@ -77,6 +77,10 @@ impl SetMachine {
                     .queues
                     .get(queue)
                     .is_none_or(|queue| queue.header().is_rescued()),
+                Command::Forwarded(report) => self
+                    .queues
+                    .get(&report.list.queue)
+                    .is_none_or(|queue| queue.header().is_rescued()),
                 _ => false,
             }
     }
@@ -88,6 +92,7 @@ impl SetMachine {
             .take_if(|until| *until < self.index)
             .is_some()
         {
+            self.replace_sources();
             for queue in self
                 .queues
                 .values_mut()

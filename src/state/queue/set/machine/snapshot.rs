@@ -21,7 +21,8 @@
 //! | | | Per queue, its groups and skipped messages, its delivery limits, its message keys and the caches of its exchanges |
 //! | | | The frozen and the arriving queues; per queue, the receipts from before a transfer, and the size of older partitions |
 //! | | | The MQTT shards |
-//! | From version 13 | | Per queue, its movers |
+//! | From version 13 | | Per queue, its movers and the sources that forward to it; the sources and waiting lists of outgoing messages |
+//! | | | The staged publishes of transactions |
 //! | Only after a [rescue](crate::set::machine::rescue) | | The last entry of its replay, and the queues that have lost messages |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
@@ -117,7 +118,7 @@ impl SetMachine {
             self.put_seventh(&mut out);
         }
         if self.level() >= ClusterLevel::EIGHTH {
-            self.put_queues(QueueSection::Movers, &mut out);
+            self.put_eighth(&mut out);
         }
         if self.rescued_until.is_some()
             || self
@@ -188,8 +189,8 @@ impl SetMachine {
             seventh.map_err(|_| SnapshotError::Damaged)?;
         }
         if version > SEVENTH {
-            let movers = machine.get_queues(QueueSection::Movers, &mut from);
-            movers.map_err(|_| SnapshotError::Damaged)?;
+            let eighth = machine.get_eighth(&mut from);
+            eighth.map_err(|_| SnapshotError::Damaged)?;
         }
         if !from.is_empty() {
             let rescued = machine.get_rescued(&mut from);
@@ -375,7 +376,7 @@ impl SetMachine {
         let announced = announced.filter(|(_, until)| *until > 0);
         announced.collect::<Vec<_>>().put(out);
         self.deleted.put(out);
-        self.orphaned.put(out);
+        self.detached.put(out);
         self.put_dead_letter_details(out);
         self.put_queues(QueueSection::PoolTerms, out);
         self.put_queues(QueueSection::SortedPages, out);
@@ -402,7 +403,7 @@ impl SetMachine {
             consumer.ok_or(CodecError::Inconsistent)?.announced = Stored::get(from)?;
         }
         self.deleted = Stored::get(from)?;
-        self.orphaned = Stored::get(from)?;
+        self.detached = Stored::get(from)?;
         self.get_dead_letter_details(from)?;
         self.get_queues(QueueSection::PoolTerms, from)?;
         self.get_queues(QueueSection::SortedPages, from)?;
@@ -421,6 +422,21 @@ impl SetMachine {
         self.context.tier = Stored::get(from)?;
         self.get_queues(QueueSection::Moved, from)?;
         self.get_queues(QueueSection::Mqtt, from)
+    }
+
+    fn put_eighth(&self, out: &mut Vec<u8>) {
+        self.put_queues(QueueSection::Movers, out);
+        self.put_queues(QueueSection::Sources, out);
+        self.put_sources(out);
+        self.staged.put(out);
+    }
+
+    fn get_eighth(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
+        self.get_queues(QueueSection::Movers, from)?;
+        self.get_queues(QueueSection::Sources, from)?;
+        self.get_sources(from)?;
+        self.staged = Stored::get(from)?;
+        Ok(())
     }
 
     fn get_rescued(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {

@@ -8,9 +8,11 @@ use super::config::{ConsumerConfig, QueueConfig};
 use super::deduplication::PublishIdentity;
 #[cfg(doc)]
 use super::effect::Reply;
+use super::forward::ForwardReport;
 use super::keys::{KeyChange, MessageKey};
 use super::mqtt::MqttAction;
 use super::part::PartChange;
+use super::transaction::{Commit, CommitConditions, StagedPublish};
 use super::transfer::TransferAction;
 use leveret_base::coding::{Map, Plain, Raw};
 #[cfg(doc)]
@@ -271,6 +273,18 @@ pub enum Command {
         id: u64,
         target: QueueId,
     },
+    /// Reports the result of forwarding some messages. It replaces the two commands above from [`ClusterLevel::EIGHTH`] on.
+    Forwarded(Box<ForwardReport>),
+    /// Counts the messages that wait to be forwarded. [`Reply::Count`]. From [`ClusterLevel::EIGHTH`] on.
+    CountOutgoing,
+    /// Keeps a publish for the next [`Command::Commit`] of this pipe. From [`ClusterLevel::EIGHTH`] on.
+    Stage(Box<StagedPublish>),
+    /// Applies the settlements and then the staged publishes, or none of them. [`Reply::Committed`] or [`Reply::CommitRefused`]. From
+    /// [`ClusterLevel::EIGHTH`] on.
+    Commit(Box<Commit>),
+    /// Checks the part of a transaction that another set decides. [`Reply::Done`] or [`Reply::CommitRefused`]. From
+    /// [`ClusterLevel::EIGHTH`] on.
+    CheckCommit(Box<CommitConditions>),
     /// Only advances the time, so that deadlines fire.
     Tick,
     /// Reports that this pipe's node has received its results of all entries up to `index`. The replicas may then drop the copies that
@@ -283,6 +297,12 @@ pub enum Command {
 impl Command {
     /// The incarnation in [`Self::CloseNode`] for a node that has left the cluster. From feature level 6 on, the set then forgets its pipe.
     pub const ALL_INCARNATIONS: u64 = u64::MAX;
+
+    /// A command that changes nothing. Its reply shows that the pipe's earlier commands have been applied.
+    pub const BARRIER: Self = Self::Inspect {
+        queue: QueueId(0),
+        touch: false,
+    };
 
     /// Whether the command is withdrawn when its caller stops waiting for the reply. These commands would harm messages that
     /// arrive in the meantime. All others are harmless when late, or release resources and must run.
@@ -306,15 +326,21 @@ impl Command {
         ) || matches!(self, Self::Mqtt(_, action) if action.is_withdrawable())
     }
 
-    /// Returns the slot of the message that follows the command in its entry, if it has one.
-    pub(crate) fn message_slot(&mut self) -> Option<&mut u32> {
-        let Self::Mqtt(_, action) = self else {
-            return None;
-        };
-        match &mut **action {
-            MqttAction::Retain(retain) => Some(&mut retain.slot),
-            _ => None,
+    /// Notes the message that follows the command in its entry, if it has one. `read` returns that message's slot and size.
+    pub(crate) fn find_message<E>(
+        &mut self,
+        read: impl FnOnce() -> Result<(u32, u32), E>,
+    ) -> Result<(), E> {
+        match self {
+            Self::Stage(publish) => (publish.slot, publish.whole_size) = read()?,
+            Self::Mqtt(_, action) => {
+                if let MqttAction::Retain(retain) = &mut **action {
+                    retain.slot = read()?.0;
+                }
+            }
+            _ => {}
         }
+        Ok(())
     }
 
     /// Creates the command for a run, or for one message with an identity.

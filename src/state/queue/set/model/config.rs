@@ -187,6 +187,12 @@ pub enum Credit {
 }
 
 impl QueueConfig {
+    /// Returns whether a message that the full queue refuses becomes its dead letter.
+    #[must_use]
+    pub fn dead_letters_refused(&self) -> bool {
+        self.overflow == Overflow::RejectPublishDlx && self.dead_letters
+    }
+
     /// Whether a message of this priority may be pooled, given that one with a higher priority may arrive meanwhile. In quorum queues
     /// that is so rare that only priorities below the default are excluded.
     pub(crate) fn allows_reserving(&self, level: u8) -> bool {

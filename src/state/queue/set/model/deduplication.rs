@@ -1,5 +1,6 @@
 //! The values by which a queue [recognises duplicates](crate::set::deduplication).
 
+use super::forward::Forwarding;
 use super::keys::MessageKey;
 #[cfg(doc)]
 use leveret_base::ClusterLevel;
@@ -42,7 +43,7 @@ pub struct WindowEntry {
     pub age: Millis,
     /// The publisher's highest sequence number; 0 for a message id.
     pub last: u64,
-    /// Sequence numbers that were not stored.
+    /// Sequence numbers that were not stored. For a broker set's source, these are instead the stored ones, and `last` is the floor.
     pub gaps: Gaps,
 }
 
@@ -81,7 +82,22 @@ pub struct PublishIdentity {
     pub message_key: Option<MessageKey>,
     /// Its key in a deduplicating exchange that it has passed (from [`ClusterLevel::SEVENTH`] on).
     pub cached: Option<CachedKey>,
+    /// Set if a broker set forwards it (from [`ClusterLevel::EIGHTH`] on).
+    pub forwarding: Option<Forwarding>,
 }
+
+fields!(PublishIdentity {
+    key,
+    sequence,
+    message_key,
+    cached,
+    forwarding
+});
+fields!(DeduplicationKey {
+    name,
+    number,
+    first
+});
 
 impl PublishIdentity {
     /// Returns whether nothing identifies the publish.
@@ -92,6 +108,7 @@ impl PublishIdentity {
             && self.sequence.is_none()
             && self.message_key.is_none()
             && self.cached.is_none()
+            && self.forwarding.is_none()
     }
 }
 

@@ -6,6 +6,7 @@
 use super::command::Source;
 use super::deduplication::{ExportedKeys, OriginalPublish, WindowEntry};
 use super::part::{PartStatus, PartSurvey};
+use super::transaction::{CommitRefusal, CommittedNumbers};
 use leveret_base::coding::{Bits, DefaultIsNone, Fixed, PlusOne};
 use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{
@@ -50,8 +51,10 @@ pub enum Effect {
     Recalled(ConsumerId),
     /// Pipe: a queue that this node is waiting on has messages, or was deleted.
     Available(PipeId, QueueId),
-    /// Set: a dead letter must be routed and published, and then reported with `DeadLettered`.
+    /// Set: a dead letter must be forwarded.
     DeadLetter(DeadLetter),
+    /// Set: other messages have joined the [lists](super::OutgoingList) with this ID.
+    Outgoing(QueueId),
     /// Set: the queue deleted itself (auto-delete or expiry), so its topology record must be removed.
     QueueDeleted(QueueId),
     /// Set: the queue's `x-expires` has passed. This is repeated until the leader sends `Command::Expire`, or a client uses the queue.
@@ -130,7 +133,8 @@ pub struct TimedOut {
     pub timeout: Option<Millis>,
 }
 
-/// A message that must move to the dead-letter exchange.
+/// A message that must move to the dead-letter exchange. A committed transaction's publish waits in the same form, and its reason means
+/// nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
     /// The source queue.
@@ -143,6 +147,10 @@ pub struct DeadLetter {
     pub reason: DeathReason,
     /// When the message's TTL ended. It is 0 for any other reason, and may be 0 if that was below feature level 7.
     pub expired_at: Timestamp,
+    /// The size of its body.
+    pub size: u32,
+    /// Whether it waits for one target, and another has stored it.
+    pub is_stored_elsewhere: bool,
 }
 
 /// x-death's `reason`.
@@ -220,6 +228,10 @@ pub enum Reply {
     Keys(Box<ExportedKeys>),
     /// ExportWindow: the next keys, in the order of their names; none after the last. ExportForwarded: one entry for each message.
     Window(Vec<WindowEntry>),
+    /// The transaction has taken effect. Its publishes for other sets have these numbers.
+    Committed(Vec<CommittedNumbers>),
+    /// Nothing of the transaction has taken effect.
+    CommitRefused(CommitRefusal),
 }
 
 /// A run of messages that were received.
@@ -286,6 +298,8 @@ variants!(Reply {
     22 => Survey(survey),
     23 => Keys(keys),
     24 => PartlyChanged { count, next },
+    25 => Committed(numbers),
+    26 => CommitRefused(why),
 });
 
 /// The reason for [`Reply::Late`].

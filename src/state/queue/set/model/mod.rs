@@ -5,12 +5,15 @@ mod config;
 mod deduplication;
 pub(super) mod delivery_limits;
 mod effect;
+mod forward;
 pub(super) mod keys;
 pub(super) mod legacy;
 mod mqtt;
 pub(super) mod part;
 mod pause;
+mod publish;
 mod totals;
+mod transaction;
 mod transfer;
 
 pub use self::command::{
@@ -31,6 +34,7 @@ pub use self::effect::{
     DeadLetter, DeathReason, Delivery, Effect, Effects, EndedLease, LateReason, ReceivedRun,
     Refusal, Reply, Rewound, TimedOut,
 };
+pub use self::forward::{ForwardReport, ForwardResult, Forwarding, OutgoingBatch, OutgoingList};
 pub use self::keys::{KeyChange, KeyMode, KeyRole, MessageKey};
 pub(crate) use self::legacy::{OldRule, Rules};
 pub use self::mqtt::{
@@ -39,5 +43,10 @@ pub use self::mqtt::{
 };
 pub use self::part::{ConsumerChannel, PartChange, PartStatus, PartSurvey, partition_of_group};
 pub use self::pause::PauseState;
+pub use self::publish::PublishOptions;
 pub use self::totals::{QueueCounters, QueueLoss, QueueStats, SetTotals};
+pub use self::transaction::{
+    Commit, CommitConditions, CommitRefusal, CommittedNumbers, LeaseSettlement, RequiredRoom,
+    StagedPublish, StagedTarget,
+};
 pub use self::transfer::TransferAction;

@@ -10,7 +10,7 @@ use crate::set::index::{
 
 use crate::set::model::{Rules, SetTotals};
 use crate::set::tier::TierState;
-use leveret_base::{QueueId, Timestamp};
+use leveret_base::{QueueId, SetId, Timestamp};
 
 /// The state shared by all queues of a broker set.
 pub(crate) struct QueueContext {
@@ -29,6 +29,10 @@ pub(crate) struct QueueContext {
     pub annotations: AnnotatedMessages,
     /// The streams whose readers must be woken. This is not replicated state.
     pub appended_streams: BTreeSet<QueueId>,
+    /// The broker set. Every replica is told it, so snapshots do not store it.
+    pub set: SetId,
+    /// Set while a committed transaction's publish is stored, which no length limit refuses.
+    pub is_committing: bool,
 }
 
 impl QueueContext {
@@ -47,6 +51,8 @@ impl QueueContext {
             unfinished: UnfinishedSettlements::default(),
             annotations: AnnotatedMessages::default(),
             appended_streams: BTreeSet::new(),
+            set: SetId(0),
+            is_committing: false,
         }
     }
 

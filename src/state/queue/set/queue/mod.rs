@@ -24,7 +24,7 @@ use std::sync::Arc;
 pub(crate) use self::context::QueueContext;
 pub use self::context::turn_signal;
 use self::delays::Delays;
-pub(crate) use self::work::dead_letters::{DeadLetters, reason_of};
+pub(crate) use self::work::outgoing::{OutgoingMessages, reason_of};
 
 use self::header::QueueHeader;
 pub(crate) use self::header::expiry::Abandonment;
@@ -172,11 +172,11 @@ impl Queue {
         }
     }
 
-    pub fn dead_letters(&self) -> Option<&DeadLetters> {
+    pub fn dead_letters(&self) -> Option<&OutgoingMessages> {
         self.as_work().map(WorkQueue::dead_letters)
     }
 
-    pub fn dead_letters_mut(&mut self) -> Option<&mut DeadLetters> {
+    pub fn dead_letters_mut(&mut self) -> Option<&mut OutgoingMessages> {
         self.as_work_mut().map(WorkQueue::dead_letters_mut)
     }
 

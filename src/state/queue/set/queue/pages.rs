@@ -56,7 +56,7 @@ impl Queue {
         let dead = self
             .dead_letters()
             .into_iter()
-            .flat_map(|letters| letters.runs().pages());
+            .flat_map(|letters| letters.pages());
         self.pages().chain(dead.copied())
     }
 

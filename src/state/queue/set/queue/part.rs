@@ -40,7 +40,10 @@ impl Queue {
             }
             PartChange::Import(entries) => header.import_window(&entries, context.now),
             PartChange::ImportForwarded(entries) => {
-                forwarded.import(header.id, &entries, context.now)
+                forwarded.import(header.id, &entries, context.now);
+                for entry in entries.iter().filter(|entry| !entry.gaps.is_empty()) {
+                    header.sources_mut().import(entry, context.now);
+                }
             }
             PartChange::CountOthers { size } => self.count_others(size, context, effects),
             PartChange::Release { active } => self.release_holds(u64::MAX, active, context),

@@ -1,6 +1,7 @@
 //! The names of a queue's indexes, for the [budget](crate::set::index::budget).
 
 use crate::set::index::DueKey;
+use leveret_base::QueueId;
 
 /// An index of a queue, or a region of one. Those of the backlog have the index of their priority level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,5 +15,6 @@ pub(crate) enum QueueIndex {
     Retained(u8),
     Delayed(Option<DueKey>),
     Stream,
-    DeadLetters(Option<DueKey>),
+    /// A list of dead letters, by its target.
+    Outgoing(Option<QueueId>, Option<DueKey>),
 }

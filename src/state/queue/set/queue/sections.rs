@@ -13,7 +13,7 @@ use super::header::sections::QueueSection;
 use super::message_count::MessageCount;
 use super::stream::StreamQueue;
 use super::work::WorkQueue;
-use super::work::dead_letters::DeadLetters;
+use super::work::outgoing::OutgoingMessages;
 use crate::set::backlog::{Backlog, PriorityLevel};
 use crate::set::deduplication::DeduplicationWindow;
 use crate::set::index::StreamIndex;
@@ -42,7 +42,7 @@ impl Stored for Queue {
         header.unsettled.put(out);
         self.delayed().unwrap_or(&Delays::default()).put(out);
         self.dead_letters()
-            .unwrap_or(&DeadLetters::default())
+            .unwrap_or(&OutgoingMessages::default())
             .put(out);
         header.subscribers.put(out);
         header.holders.put(out);
@@ -54,7 +54,7 @@ impl Stored for Queue {
         let (id, config) = Stored::get(from)?;
         let (levels, index, stored): (Vec<PriorityLevel>, Option<StreamIndex>, MessageCount) =
             Stored::get(from)?;
-        let (unsettled, delayed, dead_letters): (_, _, DeadLetters) = Stored::get(from)?;
+        let (unsettled, delayed, dead_letters): (_, _, OutgoingMessages) = Stored::get(from)?;
         let header = QueueHeader {
             unsettled,
             subscribers: Stored::get(from)?,

@@ -168,9 +168,17 @@ fn at_least_once_dead_letters_count_towards_the_limit_until_forwarded() {
         consumer: ConsumerId(1),
     });
     assert_eq!(refused(set.publish(2)), 1, "two dead, one ready");
-    let first = set.machine.dead_letters_after(Q, 0, 1).unwrap();
+    let first = set
+        .machine
+        .outgoing_batch(crate::set::OutgoingList::of(Q), 0, 1)
+        .unwrap()
+        .messages;
     assert_eq!(first.len(), 1);
-    let rest = set.machine.dead_letters_after(Q, first[0].id, 9).unwrap();
+    let rest = set
+        .machine
+        .outgoing_batch(crate::set::OutgoingList::of(Q), first[0].id, 9)
+        .unwrap()
+        .messages;
     assert_eq!(rest.len(), 1);
     set.run(Command::DeadLettered {
         queue: Q,

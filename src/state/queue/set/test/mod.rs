@@ -2,6 +2,7 @@
 
 mod capacity;
 mod fair;
+mod forwarding;
 mod groups;
 mod held;
 mod history;

@@ -220,8 +220,9 @@ fn paged_dead_letters_keep_their_details_and_are_removed_in_any_order() {
         assert_eq!(set.machine.pending_dead_letters(), expected);
         assert!(
             set.machine
-                .dead_letters_after(Q, id, 4)
+                .outgoing_batch(crate::set::OutgoingList::of(Q), id, 4)
                 .unwrap()
+                .messages
                 .iter()
                 .eq(expected[at..].iter().take(4))
         );

@@ -25,6 +25,7 @@ mod queue;
 mod read_ahead;
 mod strategies;
 mod tracking;
+mod transactions;
 pub(super) mod transfers;
 
 use observed::ObservedEffects;
@@ -223,6 +224,12 @@ struct ReferenceModel {
     eighth: bool,
     /// Set while a queue delivers to its movers.
     serves_movers: bool,
+    /// The staged publishes, by node and incarnation.
+    staged: BTreeMap<(NodeId, u64), Vec<(Position, crate::set::StagedPublish)>>,
+    /// The number of committed publishes for other sets.
+    committed: u64,
+    /// Set while a commit stores its publishes.
+    is_committing: bool,
     required_epoch: u64,
     /// The read-only consumers that got messages in this step.
     readers: BTreeSet<ConsumerId>,
@@ -237,7 +244,7 @@ struct ReferenceModel {
     /// Each pending dead letter that a target has accepted: its queue, its ID and the target.
     accepted: BTreeSet<(QueueId, u64, QueueId)>,
     /// The dead letters of those queues.
-    orphaned: BTreeMap<QueueId, Vec<(Message, DeathReason)>>,
+    detached: BTreeMap<QueueId, Vec<(Message, DeathReason)>>,
     /// For each node, its incarnation and how often that has returned.
     returns: BTreeMap<NodeId, (u64, u64)>,
     seen: ObservedEffects,
@@ -462,7 +469,7 @@ impl ReferenceModel {
             return 0;
         };
         if self.seventh {
-            self.orphaned.insert(queue, q.dead);
+            self.detached.insert(queue, q.dead);
         }
         self.seen.cancelled.extend(&q.attached);
         let notified = q.waiting_nodes.values();

@@ -1,5 +1,5 @@
 //! Runs in the order of their due time and position, with their delivery state. These are a queue's delayed messages, the returned
-//! messages of a priority level, whose due time is [`AT_ONCE`], and a queue's [dead letters](crate::set::queue::work::dead_letters).
+//! messages of a priority level, whose due time is [`AT_ONCE`], and a queue's [dead letters](crate::set::queue::work::outgoing).
 //!
 //! The keys are divided into regions. The first is entirely in memory, and is empty only if there is no other. Each later one has a page
 //! that begins with the region's key, and holds in memory the runs that were inserted since that page was written. An insertion therefore

@@ -14,12 +14,17 @@ impl SetMachine {
     /// Rewrites a command to one that the state machine's level has, or breaks after it has produced the command's whole effect.
     #[inline]
     pub(crate) fn adapt_to_level(
-        &self,
+        &mut self,
         source: Source,
         command: &mut Command,
         effects: &mut Effects,
     ) -> ControlFlow<()> {
         if self.level() >= ClusterLevel::EIGHTH {
+            return ControlFlow::Continue(());
+        }
+        if is_of_forwarding(command) {
+            // The sender knows that all nodes support level 8, and this set may not have been told yet.
+            self.enable_level(ClusterLevel::EIGHTH);
             return ControlFlow::Continue(());
         }
         remove_later_options(command, self.level());
@@ -187,4 +192,17 @@ fn remove_later_settings(config: &mut QueueConfig, level: ClusterLevel) {
     }
     config.pause = PauseState::INITIAL;
     config.fair = false;
+}
+
+/// Returns whether a command needs [`Feature::Forwarding`](leveret_base::Feature::Forwarding).
+fn is_of_forwarding(command: &Command) -> bool {
+    match command {
+        Command::Stage(_) | Command::Commit(_) => true,
+        Command::EnqueueDeduplicated(publish) => publish.1.forwarding.is_some(),
+        Command::ChangePart {
+            change: PartChange::ImportForwarded(entries),
+            ..
+        } => entries.iter().any(|entry| !entry.gaps.is_empty()),
+        _ => false,
+    }
 }

@@ -45,6 +45,10 @@ impl SetMachine {
             // The next entry checks the budget.
             self.context.store.get_mut().growth = u64::from(u32::MAX);
         }
+        let names_sources = self.level() < ClusterLevel::EIGHTH && level >= ClusterLevel::EIGHTH;
         self.context.rules = Rules(self.level().max(level));
+        if names_sources {
+            self.renew_sources();
+        }
     }
 }

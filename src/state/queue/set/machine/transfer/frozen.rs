@@ -167,12 +167,15 @@ impl SetMachine {
             self.moved.remove(&id);
             self.deleted.remove(id);
             self.recount_channels(&channels, effects);
-            effects.extend(
-                self.dead_letters_after(id, 0, 1)
-                    .into_iter()
-                    .flatten()
-                    .map(Effect::DeadLetter),
-            );
+            if let Some(letters) = self
+                .queues
+                .get_mut(&id)
+                .and_then(|queue| queue.dead_letters_mut())
+            {
+                // After a recovery, two broker sets can have copies of this queue.
+                letters.renew_source(id, self.index, &self.context);
+                effects.extend((!letters.is_empty()).then_some(Effect::Outgoing(id)));
+            }
         }
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;

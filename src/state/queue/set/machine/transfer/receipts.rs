@@ -3,7 +3,7 @@
 use crate::set::consumers::{queue_of, receiver_of};
 use crate::set::machine::SetMachine;
 use crate::set::machine::work_queue_mut;
-use crate::set::model::{DeadLetter, ReceiptClaim};
+use crate::set::model::ReceiptClaim;
 use crate::set::queue::EarlierReceipt;
 use leveret_base::{ConsumerId, Position, QueueId, SetId};
 
@@ -84,18 +84,6 @@ impl SetMachine {
         ReceiptClaim {
             position: earlier.map_or(Position(0), |earlier| earlier.current),
             ..claim
-        }
-    }
-
-    /// Returns whether a transfer has taken a dead letter out of service since it was read, or has given it another position.
-    #[must_use]
-    pub fn has_moved(&self, letter: &DeadLetter) -> bool {
-        match self.queues.get(&letter.queue) {
-            Some(queue) => queue
-                .header()
-                .transfer_history()
-                .is_some_and(|history| letter.position.index() < history.first_index),
-            None => !self.orphaned.contains_key(&letter.queue),
         }
     }
 }

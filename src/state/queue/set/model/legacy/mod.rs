@@ -66,6 +66,8 @@ pub(crate) enum OldRule {
     FullCacheDropsFirstToExpire,
     /// A transfer takes a duration of over 31 years for a time, and shifts it to the clock of the target.
     LongDurationsAreShifted,
+    /// A dead letter has no source, so its target cannot recognise a repeat.
+    DeadLettersMayRepeat,
 }
 
 impl OldRule {
@@ -98,7 +100,8 @@ impl OldRule {
             | Self::DeclarationRevivesDeletedQueue => ClusterLevel::SEVENTH,
             Self::FreeSlotGoesToNextInTurn
             | Self::FullCacheDropsFirstToExpire
-            | Self::LongDurationsAreShifted => ClusterLevel::EIGHTH,
+            | Self::LongDurationsAreShifted
+            | Self::DeadLettersMayRepeat => ClusterLevel::EIGHTH,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::QueueHeader;
 use crate::set::deduplication::{
-    DeduplicationWindow, EXPIRED_KEYS_MAX, ExchangeCaches, PublishOutcome,
+    DeduplicationWindow, EXPIRED_KEYS_MAX, ExchangeCaches, ForwardingSources, PublishOutcome,
 };
 use crate::set::index::TimedTable;
 use crate::set::model::{
@@ -15,6 +15,14 @@ use leveret_base::{Millis, Timestamp};
 impl QueueHeader {
     pub fn deduplication(&self) -> Option<&DeduplicationWindow> {
         self.deduplication.as_deref()
+    }
+
+    pub fn sources(&self) -> Option<&ForwardingSources> {
+        self.sources.as_deref()
+    }
+
+    pub fn sources_mut(&mut self) -> &mut ForwardingSources {
+        self.sources.get_or_insert_default()
     }
 
     pub fn forget_deduplication_keys(&mut self) {

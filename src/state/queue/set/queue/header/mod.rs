@@ -21,7 +21,7 @@ use self::timers::{QueueTimer, QueueTimers};
 use self::transfer_history::TransferHistory;
 use super::context::QueueContext;
 use super::message_count::MessageCount;
-use crate::set::deduplication::{DeduplicationWindow, ExchangeCaches};
+use crate::set::deduplication::{DeduplicationWindow, ExchangeCaches, ForwardingSources};
 use crate::set::index::{LostPages, Piece};
 use crate::set::model::{Enqueue, OldRule, QueueConfig, QueueCounters, QueueStats, Rules};
 use leveret_base::{ConsumerId, QueueId, Timestamp};
@@ -46,6 +46,7 @@ pub(crate) struct QueueHeader {
     pub(super) is_rescued: bool,
     pub(super) deduplication: Option<Box<DeduplicationWindow>>,
     pub(super) exchange_caches: Option<Box<ExchangeCaches>>,
+    pub(super) sources: Option<Box<ForwardingSources>>,
     pub(super) part: Partition,
     pub(super) transfer_history: Option<Box<TransferHistory>>,
 }
@@ -66,6 +67,7 @@ impl QueueHeader {
             is_rescued: false,
             deduplication: None,
             exchange_caches: None,
+            sources: None,
             part: Partition::default(),
             transfer_history: None,
         }

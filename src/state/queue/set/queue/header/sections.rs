@@ -37,6 +37,8 @@ pub(crate) enum QueueSection {
     Moved,
     Mqtt,
     Movers,
+    /// The sources that have forwarded messages to it.
+    Sources,
     Rescued,
 }
 
@@ -59,6 +61,7 @@ impl QueueHeader {
             QueueSection::Overhead => self.overhead != RecentOverhead::default(),
             QueueSection::Rescued => self.is_rescued,
             QueueSection::ExchangeCaches => self.exchange_caches.is_some(),
+            QueueSection::Sources => self.sources.is_some(),
             _ => false,
         }
     }
@@ -88,6 +91,7 @@ impl QueueHeader {
             QueueSection::DeliveryLimits => config.limits.put(out),
             QueueSection::MessageKeys => config.keys.put(out),
             QueueSection::ExchangeCaches => self.exchange_caches.put(out),
+            QueueSection::Sources => self.sources.put(out),
             _ => {}
         }
     }
@@ -125,6 +129,7 @@ impl QueueHeader {
             QueueSection::DeliveryLimits => self.config_mut().limits = Stored::get(from)?,
             QueueSection::MessageKeys => self.config_mut().keys = Stored::get(from)?,
             QueueSection::ExchangeCaches => self.exchange_caches = Stored::get(from)?,
+            QueueSection::Sources => self.sources = Stored::get(from)?,
             _ => {}
         }
         Ok(())

@@ -92,7 +92,7 @@ impl WorkQueue {
 
     /// No held message is dropped to make room, because the consumers have had no chance to receive it.
     fn refuses_when_full(&mut self, context: &mut QueueContext) -> bool {
-        !self.header.is_rescued
+        !(self.header.is_rescued || context.is_committing)
             && (self.header.config.overflow != Overflow::DropHead
                 || self.would_drop_held_message(context))
     }
@@ -173,9 +173,7 @@ fn refuse(
             Refusal::Full(queue.header.id),
         ));
     }
-    if queue.header.config.overflow == Overflow::RejectPublishDlx
-        && queue.header.config.dead_letters
-    {
+    if queue.header.config.dead_letters_refused() {
         context.live.add(piece.run.first, u64::from(count));
         queue.dead_letter(piece, DeathReason::MaxLen, context, effects);
     } else {

@@ -2,7 +2,7 @@
 
 use super::WorkQueue;
 use crate::set::index::Piece;
-use crate::set::model::{DeadLetter, DeathReason, Delivery, Effect, Effects, OldRule, SendState};
+use crate::set::model::{DeathReason, Delivery, Effect, Effects, OldRule, SendState};
 use crate::set::queue::context::QueueContext;
 use crate::set::queue::header::holders::{Recipient, push_delivery};
 use leveret_base::{ConsumerId, Millis, Timestamp};
@@ -103,21 +103,11 @@ impl WorkQueue {
             _ => Timestamp(0),
         };
         for slot in 0..piece.run.count {
-            let position = piece.run.first.plus(slot);
-            let id = self.dead_letters.push(
-                position,
-                reason,
-                piece.run.size,
-                expired_at,
-                context.store.get_mut(),
-            );
-            effects.push(Effect::DeadLetter(DeadLetter {
-                queue: self.header.id,
-                id,
-                position,
-                reason,
-                expired_at,
-            }));
+            let message = (piece.run.first.plus(slot), piece.run.size);
+            let letter =
+                self.dead_letters
+                    .push(self.header.id, message, (reason, expired_at), context);
+            effects.push(Effect::DeadLetter(letter));
         }
     }
 

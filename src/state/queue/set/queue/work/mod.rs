@@ -2,7 +2,6 @@
 //!
 //! After every command, no eligible consumer has capacity while a message is ready.
 
-pub(crate) mod dead_letters;
 mod deliver;
 mod enqueue;
 pub(crate) mod holds;
@@ -10,6 +9,7 @@ mod keyed;
 mod leases;
 mod limiter;
 mod movers;
+pub(crate) mod outgoing;
 mod overflow;
 mod paging;
 pub(super) mod pick;
@@ -24,7 +24,7 @@ mod sections;
 mod tracked;
 mod waiting_nodes;
 
-use self::dead_letters::DeadLetters;
+use self::outgoing::OutgoingMessages;
 use super::context::QueueContext;
 use super::delays::Delays;
 
@@ -47,7 +47,7 @@ pub(crate) struct WorkQueue {
     pub(super) header: QueueHeader,
     backlog: Backlog,
     delayed: Delays,
-    dead_letters: DeadLetters,
+    dead_letters: OutgoingMessages,
     /// Its length and size after a rescue. They raise its limits until it is within them again, because consumed messages have returned.
     rescued_size: (u64, u64),
     keys: Option<Box<KeyTable>>,
@@ -68,7 +68,7 @@ impl WorkQueue {
             limiter: header.config.limits.is_set().then(Box::default),
             header,
             delayed: Delays::default(),
-            dead_letters: DeadLetters::default(),
+            dead_letters: OutgoingMessages::default(),
             rescued_size: (0, 0),
             keys: None,
             movers: None,
@@ -223,7 +223,7 @@ impl WorkQueue {
         &self.delayed
     }
 
-    pub fn dead_letters(&self) -> &DeadLetters {
+    pub fn dead_letters(&self) -> &OutgoingMessages {
         &self.dead_letters
     }
 
@@ -248,7 +248,7 @@ impl WorkQueue {
         &self.pools
     }
 
-    pub fn dead_letters_mut(&mut self) -> &mut DeadLetters {
+    pub fn dead_letters_mut(&mut self) -> &mut OutgoingMessages {
         &mut self.dead_letters
     }
 

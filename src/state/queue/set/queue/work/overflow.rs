@@ -1,7 +1,7 @@
 //! A work queue's length limits, and the messages that it drops to keep them.
 
 use super::WorkQueue;
-use crate::set::model::{DeathReason, Effects, Overflow};
+use crate::set::model::{DeathReason, Effects, Overflow, RequiredRoom};
 use crate::set::queue::context::QueueContext;
 use crate::set::queue::header::timers::QueueTimer;
 use leveret_base::Millis;
@@ -100,14 +100,54 @@ impl WorkQueue {
         (count + self.delayed.count(), bytes + self.delayed.bytes())
     }
 
-    /// Number of messages of `size` bytes that fit within the length limits. Pooled messages do not count, because clients may have them.
-    pub fn remaining_capacity(&self, size: u32) -> u64 {
+    /// Returns the number and the size of the messages that a publish finds in the queue. Pooled ones do not count, because clients may
+    /// have them.
+    fn occupied(&self) -> (u64, u64) {
         let (own, others) = (self.limited_size(), self.header.part.others_size());
         let (mut length, mut bytes) = (own.0 + others.0, own.1 + others.1);
         if self.header.config.at_least_once {
             length += self.dead_letters.count();
             bytes += self.dead_letters.bytes();
         }
+        (length, bytes)
+    }
+
+    /// Returns whether the queue would accept all these messages. Those that its consumers can take at once need no room.
+    pub fn has_room_for(
+        &self,
+        RequiredRoom { count, bytes }: RequiredRoom,
+        context: &QueueContext,
+    ) -> bool {
+        let config = &self.header.config;
+        if config.overflow == Overflow::DropHead || self.header.is_rescued || count == 0 {
+            return true;
+        }
+        let occupied = self.occupied();
+        let fits = |staying: u64| {
+            let bytes = (u128::from(bytes) * u128::from(staying) / u128::from(count)) as u64;
+            config
+                .max_length
+                .is_none_or(|max| occupied.0.saturating_add(staying) <= max)
+                && config
+                    .max_length_bytes
+                    .is_none_or(|max| occupied.1.saturating_add(bytes) <= max)
+        };
+        let credit = || {
+            let serving = self.header.subscribers.serving(config).iter();
+            let consumers = serving.filter_map(|id| context.consumers.get(id));
+            consumers
+                .map(|one| context.consumers.capacity(one))
+                .fold(0, u64::saturating_add)
+        };
+        fits(count)
+            || (self.backlog.is_empty()
+                && !self.header.is_stopped()
+                && fits(count.saturating_sub(credit()).max(1)))
+    }
+
+    /// Number of messages of `size` bytes that fit within the length limits.
+    pub fn remaining_capacity(&self, size: u32) -> u64 {
+        let (length, bytes) = self.occupied();
         let count = self
             .header
             .config

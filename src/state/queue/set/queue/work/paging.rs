@@ -26,9 +26,7 @@ impl WorkQueue {
             }
         }
 
-        for (region, runs) in self.dead_letters.runs().memory_use() {
-            each(QueueIndex::DeadLetters(region), runs);
-        }
+        self.dead_letters.memory_use(&mut each);
         if let Some(keys) = &self.keys {
             each(QueueIndex::Keys, keys.changes_in_memory());
         }
@@ -62,7 +60,7 @@ impl WorkQueue {
                 .retained
                 .page_out(store),
 
-            QueueIndex::DeadLetters(region) => self.dead_letters.runs_mut().page_out(region, store),
+            QueueIndex::Outgoing(..) => self.dead_letters.page_out(index, store),
             QueueIndex::Delayed(_) | QueueIndex::ExchangeCache(_) | QueueIndex::Stream => {
                 return None;
             }

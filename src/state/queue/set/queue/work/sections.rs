@@ -1,7 +1,7 @@
 //! A work queue's parts of the [sections](crate::set::queue::sections) of a snapshot.
 
 use super::WorkQueue;
-use super::dead_letters::DeadLetters;
+use super::outgoing::OutgoingMessages;
 use crate::set::backlog::Backlog;
 use crate::set::deduplication::DeduplicationWindow;
 use crate::set::queue::context::QueueContext;
@@ -16,7 +16,7 @@ impl WorkQueue {
         header: QueueHeader,
         backlog: Backlog,
         delayed: Delays,
-        dead_letters: DeadLetters,
+        dead_letters: OutgoingMessages,
     ) -> Self {
         Self {
             backlog,

@@ -171,7 +171,14 @@ impl ReferenceModel {
             Command::TrackStream { queue, change } => self.track_stream(queue, change.0, change.1),
             Command::ReadAhead { consumer, count } => return self.set_read_ahead(consumer, count),
             Command::Recall { consumer, first } => return self.recall(consumer, first),
+            Command::Stage(publish) => return self.stage(source.pipe, *publish),
+            Command::Commit(commit) => self.commit(source, &commit),
+            Command::CheckCommit(conditions) => self
+                .check_commit(&conditions)
+                .map_or_else(Reply::CommitRefused, |()| Reply::Done),
+            Command::CountOutgoing => Reply::Count(self.count_outgoing()),
             Command::DeadLettered { .. }
+            | Command::Forwarded(_)
             | Command::DeadLetterAccepted { .. }
             | Command::AcknowledgeResults { .. }
             | Command::Tick => {
@@ -198,6 +205,7 @@ impl ReferenceModel {
                 return;
             }
             Command::OpenPipe => {
+                self.drop_staged(source.pipe);
                 let pipe = source.pipe;
                 let older = |p: &PipeId| p.node == pipe.node && p.incarnation < pipe.incarnation;
                 self.stop_waiting(older, false);
@@ -212,6 +220,7 @@ impl ReferenceModel {
                     Reply::Returned(times)
                 }
                 _ => {
+                    self.drop_staged(PipeId { node, incarnation });
                     let gone = |p: &PipeId| p.node == node && p.incarnation <= incarnation;
                     self.stop_waiting(gone, true);
                     if incarnation == Command::ALL_INCARNATIONS {
@@ -279,7 +288,7 @@ impl ReferenceModel {
                     ];
                     ModelQueue {
                         never_used,
-                        dead: self.orphaned.remove(&queue).unwrap_or_default(),
+                        dead: self.detached.remove(&queue).unwrap_or_default(),
                         ..ModelQueue::new(supported_config(*config, levels), now)
                     }
                 });

@@ -49,7 +49,7 @@ impl ReferenceModel {
                 purged: false,
                 annotations: Annotations::new(),
             };
-            let refuses = q.refuses_when_full();
+            let refuses = q.refuses_when_full() && !self.is_committing;
             if refuses && q.refuses(run.size) {
                 let dlx = q.config.overflow == Overflow::RejectPublishDlx;
                 let seq = source.seq + u64::from(slot);

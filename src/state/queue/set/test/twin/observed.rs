@@ -50,7 +50,7 @@ impl ObservedEffects {
                 Effect::SettledByReceipt(id, no) => seen.settled_by_receipt.push((id, no)),
                 Effect::Recalled(id) => drop(seen.recalled.insert(id)),
                 Effect::DeadLetter(d) => seen.dead.push((d.queue, d.position, d.reason as u8)),
-                Effect::ExpiryDue(_) => {}
+                Effect::ExpiryDue(_) | Effect::Outgoing(_) => {}
                 Effect::QueueDeleted(id) => drop(seen.deleted.insert(id)),
             }
         }
@@ -70,6 +70,9 @@ impl ObservedEffects {
 
 /// Splits the runs in a reply into single messages, and removes what the model does not know.
 pub fn split_runs(mut reply: Reply) -> Reply {
+    if let Reply::Committed(numbers) = &mut reply {
+        numbers.clear();
+    }
     if let Reply::Window(entries) = &mut reply {
         entries.iter_mut().for_each(|entry| entry.gaps.clear());
     }

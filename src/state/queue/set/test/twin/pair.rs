@@ -6,6 +6,7 @@ use super::super::paged::TinyPages;
 use super::super::random::config;
 use super::strategies::{backlog_step, extra, job_config, job_step, pool_step};
 use super::*;
+use crate::set::{ForwardResult, OutgoingList};
 
 /// A wait of this length counts as an outage.
 const OUTAGE_MS: u64 = 12;
@@ -104,9 +105,11 @@ impl Pair {
                 .queues
                 .get(queue)
                 .filter(|q| !q.limiter.is_sorted)
-            && !(q.delayed.is_empty() && q.ready.is_sorted_by_key(|m| m.position))
+            && !(q.delayed.is_empty()
+                && self.model.staged.is_empty()
+                && q.ready.is_sorted_by_key(|m| m.position))
         {
-            // Messages that were delayed earlier have no specified place in the publish order.
+            // Messages that were delayed or staged earlier have no specified place in the publish order.
             (config.limits.group, config.keys) = Default::default();
         }
         let is_sorted = |queue| {
@@ -127,19 +130,7 @@ impl Pair {
         {
             self.model.accepted.insert((queue, id, target));
         }
-        if let Command::DeadLettered { queue, id } = &command {
-            let pending = self.machine.pending_dead_letters();
-            if let Some(letter) = pending.iter().find(|d| (d.queue, d.id) == (*queue, *id)) {
-                let dead = match self.model.queues.get_mut(queue) {
-                    Some(q) => &mut q.dead,
-                    None => self.model.orphaned.get_mut(queue).unwrap(),
-                };
-                let same = |d: &(Message, DeathReason)| {
-                    (d.0.position, d.1) == (self.second.first(letter.position), letter.reason)
-                };
-                dead.remove(dead.iter().position(same).unwrap());
-            }
-        }
+        self.forward(&mut command);
         assert_eq!(
             self.machine.apply(
                 source,
@@ -163,9 +154,60 @@ impl Pair {
         self.machine.check();
     }
 
+    /// Points a report at a pending dead letter, and gives the model that dead letter's new number of copies.
+    fn forward(&mut self, command: &mut Command) {
+        let (letter, copies) = match command {
+            Command::DeadLettered { queue, id } => {
+                let pending = self.machine.outgoing_after(OutgoingList::of(*queue), 0);
+                (pending.into_iter().find(|letter| letter.id == *id), 0)
+            }
+            Command::Forwarded(report) => {
+                let lists: Vec<_> = self.machine.outgoing_of(report.list.queue).collect();
+                report.list = lists
+                    .get(report.first as usize % lists.len().max(1))
+                    .map_or(report.list, |(list, _)| *list);
+                let batch = self
+                    .machine
+                    .outgoing_batch(report.list, report.first, 1)
+                    .unwrap();
+                let letter = batch.source.and(batch.messages.first().copied());
+                (report.source, report.first) = (
+                    batch.source.unwrap_or(0),
+                    letter.map_or(0, |letter| letter.id),
+                );
+                let copies = match (&report.result, report.list.target) {
+                    (ForwardResult::Finished, _) => 0,
+                    (ForwardResult::Waits { targets, .. }, None) => targets.len(),
+                    _ => 1,
+                };
+                (letter, copies)
+            }
+            _ => return,
+        };
+        let Some(letter) = letter else { return };
+        self.model
+            .accepted
+            .retain(|(queue, id, _)| (*queue, *id) != (letter.queue, letter.id));
+        let dead = match self.model.queues.get_mut(&letter.queue) {
+            Some(q) => &mut q.dead,
+            None => self.model.detached.get_mut(&letter.queue).unwrap(),
+        };
+        let same = |d: &(Message, DeathReason)| {
+            (d.0.position, d.1) == (self.second.first(letter.position), letter.reason)
+        };
+        let removed = dead.remove(dead.iter().position(same).unwrap());
+        dead.extend(std::iter::repeat_n(removed, copies));
+    }
+
     /// The model does not number dead letters, so the state machine says which ones are pending.
     fn compare_acceptances(&mut self) {
-        let pending = self.machine.pending_dead_letters();
+        let lists = self
+            .machine
+            .outgoing()
+            .filter(|(list, _)| list.target.is_none());
+        let pending: Vec<_> = lists
+            .flat_map(|(list, _)| self.machine.outgoing_after(list, 0))
+            .collect();
         self.model.accepted.retain(|(queue, id, _)| {
             pending
                 .iter()
@@ -237,12 +279,13 @@ impl Pair {
                 .collect::<Vec<_>>(),
             self.model.stats()
         );
-        for (queue, dead) in &self.model.orphaned {
+        for (queue, dead) in &self.model.detached {
             let kept = self
                 .machine
-                .dead_letters_after(*queue, 0, usize::MAX)
-                .unwrap();
-            assert_eq!(kept.len(), dead.len(), "deleted queue {queue}");
+                .outgoing_of(*queue)
+                .map(|(_, count)| count)
+                .sum::<u64>();
+            assert_eq!(kept, dead.len() as u64, "deleted queue {queue}");
         }
         for ModelLease { queue, message, .. } in &self.model.leases {
             let position = self.second.current(*queue, message.position);
@@ -351,7 +394,8 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
     }
     let has_transfers = level >= ClusterLevel::SEVENTH && !steps.len().is_multiple_of(3);
     for (mut command, wait, roll, node, other) in steps {
-        if has_transfers && roll % 3 == 1 {
+        // A transfer waits for the commands that nodes have sent, so it never interrupts a transaction.
+        if has_transfers && roll % 3 == 1 && pair.model.staged.is_empty() {
             pair.second
                 .interfere(&mut pair.machine, QueueId(other), wait);
             pair.index = pair.machine.index;
@@ -403,6 +447,7 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
             run.count = 1;
         }
         let source = pair.source(node);
+        pair.model.complete(source.pipe, &mut command, roll == 4);
         pair.apply(node, command.clone());
         if let Command::Enqueue(run) = command
             && roll > 11

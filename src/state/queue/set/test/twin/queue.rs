@@ -255,12 +255,16 @@ impl ModelQueue {
 
     /// Whether one more message exceeds a length limit, counting pending at-least-once dead letters.
     pub(super) fn refuses(&self, size: u32) -> bool {
+        self.refuses_all(1, size.into())
+    }
+
+    pub(super) fn refuses_all(&self, count: u64, size: u64) -> bool {
         let dead = self.dead.iter().filter(|_| self.config.at_least_once);
         let bytes: u64 = dead.clone().map(|(m, _)| u64::from(m.size)).sum();
         let older = self.older.unwrap_or_default();
         self.over(
-            1 + dead.count() as u64 + older.0,
-            bytes + u64::from(size) + older.1,
+            count + dead.count() as u64 + older.0,
+            bytes + size + older.1,
         )
     }
 

@@ -41,7 +41,7 @@ fn act(machine: &mut SetMachine, queue: QueueId, action: TransferAction) -> Repl
     assert!(
         effects
             .iter()
-            .all(|effect| matches!(effect, Effect::DeadLetter(_))),
+            .all(|effect| matches!(effect, Effect::Outgoing(_))),
         "{effects:?}"
     );
     reply

@@ -1,8 +1,7 @@
 //! Asks a target's broker set whether it takes publishes for the queue, in the same batch as a dead letter.
 //!
-//! The result of a publish does not always show that. A broker set confirms a publish to a queue that it has just deleted, which a queue
-//! with `at-least-once` must not take as stored. A replica of an earlier release also confirms one to a queue that it has not created
-//! yet, and reports a sealed partition as the queue's own refusal.
+//! Below feature level 7, the result of a publish does not always show that. A broker set confirms a publish to a queue that it has just
+//! deleted or has not created yet, and reports a sealed partition as the queue's own refusal.
 
 use tokio::sync::oneshot;
 
@@ -13,7 +12,7 @@ use crate::publish::confirms::PublishResult;
 
 /// Returns the request that checks a queue. Only at level 6 can a partition be sealed without a refusal that says so.
 pub(super) fn request(level: ClusterLevel, queue: QueueId) -> Command {
-    if level.has(Feature::OrderedMoves) && !level.has(Feature::ReportsOfMissedQueues) {
+    if level.has(Feature::OrderedMoves) {
         return Command::InspectPart { queue };
     }
     let touch = false;

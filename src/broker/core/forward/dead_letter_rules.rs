@@ -5,7 +5,8 @@
 use tokio::time::Instant;
 
 use leveret_amqp::value::as_int;
-use leveret_base::Timestamp;
+use leveret_base::{QueueId, Timestamp};
+use leveret_cluster::SetHandle;
 use leveret_queue::set::DeathReason;
 use leveret_topology::{DeadLetterTarget, QueueRecord};
 
@@ -19,6 +20,16 @@ fn has_dead_letter_queue(record: &QueueRecord) -> bool {
 /// Returns whether a queue keeps each dead letter until its target has accepted it.
 pub(super) fn retains(record: &QueueRecord) -> bool {
     record.retains_dead_letters() || has_dead_letter_queue(record)
+}
+
+/// Returns whether a queue has `at-least-once` in its broker set, which may have a newer policy than this node's copy of the topology.
+pub(super) fn is_at_least_once(handle: &SetHandle, queue: QueueId) -> bool {
+    handle.with(|replica| {
+        replica
+            .machine()
+            .queue_config(queue)
+            .is_some_and(|config| config.at_least_once)
+    }) == Some(true)
 }
 
 /// Returns whether a dead letter may enter a queue that it has been in before. A message that passes the receive limit was received

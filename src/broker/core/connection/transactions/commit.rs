@@ -1,0 +1,328 @@
+//! Takes a commit through its steps, and answers it.
+
+use std::sync::Arc;
+
+use leveret_base::{BrokerError, ChannelId, ErrorCode, Feature, QueueId, SetId};
+use leveret_client::{
+    COMMIT_OUTCOME_UNKNOWN, COMMIT_REFUSED, ChannelAnswer, ChannelRequest, PublishRequest,
+    Settlement,
+};
+use leveret_cluster::LeaseStatus;
+use leveret_queue::set::{Command, CommitRefusal, CommittedNumbers, KeyRole};
+use leveret_trace::Uid;
+
+use super::PlacedRoutes;
+use super::decision::decide;
+use super::plan::CommitParts;
+use crate::connection::Connection;
+use crate::connection::publisher::handle_unroutable;
+use crate::consume::LeasePlace;
+use crate::forward::committed;
+use crate::publish::message::MessageRef;
+use crate::publish::outgoing::TransactionPublish;
+use crate::work::CommitProgress;
+
+/// What a commit waits for.
+pub(super) enum CommitStage {
+    /// The checks in other broker sets. The request is then run again, because queues may have moved meanwhile.
+    Checking(Vec<PublishRequest>, Vec<Settlement>),
+    /// That second run.
+    Checked,
+    Deciding(Box<AfterDecision>),
+    Completing,
+}
+
+/// The work that remains if a transaction takes effect.
+#[derive(Default)]
+pub(super) struct AfterDecision {
+    deciding_set: Option<SetId>,
+    /// Each with whether the decision applies it.
+    settlements: Vec<(Settlement, bool)>,
+    /// The publishes for other sets.
+    publishes: Vec<TransactionPublish>,
+    /// The direct replies and the messages without a queue, each with whether it has none.
+    unqueued: Vec<(PublishRequest, bool)>,
+    traced: Vec<Uid>,
+}
+
+impl Connection {
+    /// Begins a commit along these routes. The caller holds the topology's `publishing` guard.
+    pub(in crate::connection) fn begin_commit(
+        &mut self,
+        channel: ChannelId,
+        routes: &PlacedRoutes,
+        publishes: Vec<PublishRequest>,
+        settlements: Vec<Settlement>,
+    ) {
+        let (node, io) = (Arc::clone(&self.io.node), &mut self.io);
+        let (is_link, is_atomic) = (self.publisher.is_link, node.has(Feature::Forwarding));
+        // A link's message is settled by its other queues.
+        if routes
+            .iter()
+            .any(|(route, _)| !route.limits.is_complete() && (!is_link || route.unroutable))
+        {
+            return self.answer_commit(channel, Err(COMMIT_REFUSED.to_owned()));
+        }
+        let (mut parts, mut places) = (
+            CommitParts::default(),
+            Vec::with_capacity(settlements.len()),
+        );
+        for settlement in &settlements {
+            places.push(match self.receivers.locate(&node, settlement) {
+                LeasePlace::Set(set, leases) => {
+                    parts.of(set).settlements.push(leases);
+                    Some(set)
+                }
+                LeasePlace::Ended if is_atomic => {
+                    return self.answer_commit(channel, Err(lease_ended(None)));
+                }
+                LeasePlace::Ended | LeasePlace::Nowhere => None,
+            });
+        }
+        if is_link {
+            io.context.key_role = KeyRole::Forwarded;
+        }
+        let each_route = || {
+            routes
+                .iter()
+                .flat_map(|(route, count)| std::iter::repeat_n(route, *count))
+        };
+        let plans = publishes
+            .iter()
+            .zip(each_route())
+            .map(|(publish, route)| io.context.plan(&MessageRef::from(publish), route));
+        let plans: Vec<_> = plans.collect();
+        for (publish, plan) in publishes.iter().zip(&plans) {
+            for (set, queues) in &*plan.targets {
+                let room = &mut parts.of(*set).room;
+                queues.iter().for_each(|queue| {
+                    room.entry(*queue)
+                        .or_default()
+                        .add(publish.body.size as u64)
+                });
+            }
+        }
+        let needs_queues = self.lease != LeaseStatus::Held;
+        parts.require_queues(needs_queues);
+        let deciding = parts.take_deciding().filter(|_| is_atomic);
+        let is_checked = self
+            .transactions
+            .commits
+            .get(&channel)
+            .is_some_and(|commit| matches!(commit.stage, CommitStage::Checked));
+        if is_atomic
+            && !is_checked
+            && let Some(check) = parts.check(&node)
+        {
+            drop(plans);
+            return self.transactions.run_step(
+                io,
+                channel,
+                CommitStage::Checking(publishes, settlements),
+                check,
+            );
+        }
+
+        self.transactions.routes.remove(&channel);
+        let deciding_set = deciding.as_ref().map(|(set, _)| *set);
+        let is_applied = places
+            .into_iter()
+            .map(|set| set.is_some() && set == deciding_set);
+        let settlements = settlements.into_iter().zip(is_applied).collect();
+        let mut after = Box::new(AfterDecision {
+            deciding_set,
+            settlements,
+            ..AfterDecision::default()
+        });
+        let mut all = Vec::with_capacity(publishes.len());
+        for ((publish, plan), route) in publishes.iter().zip(&plans).zip(each_route()) {
+            io.context.tally.received(channel, publish.body.size, false);
+            after
+                .traced
+                .extend(io.context.add_to_commit(channel, publish, plan, &mut all));
+            if route.unroutable || MessageRef::from(publish).is_reply() {
+                after.unqueued.push((publish.clone(), route.unroutable));
+            }
+        }
+        keep_retries(&mut all, &parts);
+        match deciding.map(|(set, conditions)| (node.cluster.set(set), conditions)) {
+            Some((Some(handle), conditions)) => {
+                let decision = decide(io, handle.clone(), conditions, &all);
+                all.retain(|publish| Some(publish.envelope.set) != deciding_set);
+                after.publishes = all;
+                self.transactions
+                    .run_step(io, channel, CommitStage::Deciding(after), decision);
+            }
+            Some((None, _)) => self.answer_commit(channel, Err(interrupted())),
+            None => {
+                self.transactions
+                    .run_step(io, channel, CommitStage::Deciding(after), async move {
+                        match committed::send(&node, all, needs_queues).await.is_empty() {
+                            true => CommitProgress::Decided(Vec::new()),
+                            false => CommitProgress::Refused(CommitRefusal::Full(QueueId(0))),
+                        }
+                    })
+            }
+        }
+    }
+
+    pub(in crate::connection) fn settle_and_wait(
+        &mut self,
+        channel: ChannelId,
+        settlements: Vec<Settlement>,
+    ) {
+        let settlements = settlements
+            .into_iter()
+            .map(|settlement| (settlement, false))
+            .collect();
+        self.complete_commit(
+            channel,
+            AfterDecision {
+                settlements,
+                ..AfterDecision::default()
+            },
+            Vec::new(),
+        );
+    }
+
+    pub(in crate::connection) fn on_commit_progress(
+        &mut self,
+        channel: ChannelId,
+        number: u64,
+        progress: CommitProgress,
+    ) {
+        let Some(commit) = self
+            .transactions
+            .commits
+            .get_mut(&channel)
+            .filter(|commit| commit.number == number)
+        else {
+            return;
+        };
+        let result = match (
+            std::mem::replace(&mut commit.stage, CommitStage::Checked),
+            progress,
+        ) {
+            (CommitStage::Checking(publishes, settlements), CommitProgress::Checked) => {
+                let node = Arc::clone(&self.io.node);
+                return self.request(
+                    &node,
+                    channel,
+                    ChannelRequest::Commit {
+                        publishes,
+                        settlements,
+                    },
+                );
+            }
+            (CommitStage::Deciding(after), CommitProgress::Decided(numbers)) => {
+                return self.complete_commit(channel, *after, numbers);
+            }
+            (stage, CommitProgress::Refused(why)) => {
+                if let CommitStage::Deciding(after) = stage {
+                    after
+                        .traced
+                        .iter()
+                        .for_each(|uid| self.io.context.record_refusal(uid, "transaction failed"));
+                }
+                Err(match why {
+                    CommitRefusal::Full(_) => COMMIT_REFUSED.to_owned(),
+                    CommitRefusal::LeaseEnded(queue) => {
+                        lease_ended(self.io.node.record_of(queue).map(|record| record.title()))
+                    }
+                    CommitRefusal::Misrouted(_) | CommitRefusal::Incomplete => interrupted(),
+                })
+            }
+            (_, CommitProgress::Complete) => Ok(()),
+            _ => Err(COMMIT_OUTCOME_UNKNOWN.to_owned()),
+        };
+        self.answer_commit(channel, result);
+    }
+
+    /// Sends what follows the decision, and answers the commit when its broker sets have applied that.
+    fn complete_commit(
+        &mut self,
+        channel: ChannelId,
+        after: AfterDecision,
+        numbers: Vec<CommittedNumbers>,
+    ) {
+        let (node, io, mut sets) = (Arc::clone(&self.io.node), &mut self.io, Vec::new());
+        for (settlement, is_applied) in &after.settlements {
+            if !is_applied
+                && let LeasePlace::Set(set, _) = self.receivers.locate(&node, settlement)
+                && !sets.contains(&set)
+            {
+                sets.push(set);
+            }
+            self.receivers.settle_one(io, settlement, *is_applied);
+        }
+        for (publish, is_unroutable) in &after.unqueued {
+            if !io.context.reply_to_requester(&MessageRef::from(publish)) && *is_unroutable {
+                handle_unroutable(io, channel, publish);
+            }
+        }
+        let AfterDecision {
+            deciding_set,
+            publishes,
+            ..
+        } = after;
+        if sets.is_empty() && publishes.is_empty() {
+            return self.answer_commit(channel, Ok(()));
+        }
+        let barriers: Vec<_> = sets
+            .into_iter()
+            .filter_map(|set| io.send_request(set, &Command::BARRIER))
+            .collect();
+        self.transactions
+            .run_step(io, channel, CommitStage::Completing, async move {
+                let mut is_complete = true;
+                if let Some(set) = deciding_set.filter(|_| !publishes.is_empty()) {
+                    is_complete = committed::send_decided(&node, set, &numbers, publishes).await;
+                }
+                for barrier in barriers {
+                    is_complete &= barrier.reply().await.is_ok();
+                }
+                // The loss of a queue that is not durable, or of a settlement in a further set, does not undo a durable decision.
+                match is_complete || deciding_set.is_some_and(|set| !set.is_local()) {
+                    true => CommitProgress::Complete,
+                    false => CommitProgress::Unknown,
+                }
+            });
+    }
+
+    fn answer_commit(&mut self, channel: ChannelId, result: Result<(), String>) {
+        self.transactions.forget(channel);
+        let failure =
+            |text| ChannelAnswer::Failed(BrokerError::new(ErrorCode::PreconditionFailed, text));
+        self.io.frontend.answer_channel(
+            channel,
+            result.map_or_else(failure, |()| ChannelAnswer::Done),
+        );
+    }
+}
+
+/// Keeps a retry from counting as a duplicate of its original, if that is settled in a further set. The forwarder may be first there.
+fn keep_retries(publishes: &mut [TransactionPublish], further: &CommitParts) {
+    let settled: std::collections::BTreeSet<QueueId> = further
+        .settlements()
+        .map(|settlement| settlement.queue)
+        .collect();
+    for TransactionPublish { envelope, .. } in publishes {
+        if let Some(key) = &mut envelope.options.identity.message_key
+            && envelope.queues.iter().any(|queue| settled.contains(queue))
+        {
+            key.role = KeyRole::Forwarded;
+        }
+    }
+}
+
+fn lease_ended(queue: Option<String>) -> String {
+    let from = queue
+        .map(|title| format!(" from {title}"))
+        .unwrap_or_default();
+    format!("the transaction was rolled back, because the lease of a delivery{from} has ended")
+}
+
+fn interrupted() -> String {
+    "the transaction was rolled back, because one of its queues has moved or was unreachable"
+        .to_owned()
+}

@@ -1,0 +1,85 @@
+//! Divides a transaction among its broker sets, and checks its parts in those that do not decide it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use leveret_base::SetId;
+use leveret_queue::set::{Command, CommitConditions, LeaseSettlement, Outcome, Overflow, Reply};
+
+use crate::node::Broker;
+use crate::work::CommitProgress;
+
+/// A transaction's part in each of its broker sets.
+#[derive(Default)]
+pub(super) struct CommitParts {
+    parts: BTreeMap<SetId, CommitConditions>,
+}
+
+fn removes_messages(settlement: &LeaseSettlement) -> bool {
+    !matches!(settlement.outcome, Outcome::Requeue { .. })
+}
+
+impl CommitParts {
+    pub fn of(&mut self, set: SetId) -> &mut CommitConditions {
+        self.parts.entry(set).or_default()
+    }
+
+    pub fn require_queues(&mut self, needs_queues: bool) {
+        self.parts
+            .values_mut()
+            .for_each(|part| part.needs_queues = needs_queues);
+    }
+
+    /// Removes the part of the deciding set. Only that set checks its leases exactly, so it is that of the acknowledged messages if it can
+    /// be. It must be durable if any is, because it keeps the publishes for the others.
+    pub fn take_deciding(&mut self) -> Option<(SetId, CommitConditions)> {
+        let rank = |(set, part): &(&SetId, &CommitConditions)| {
+            let bytes: u64 = part.room.values().map(|room| room.bytes + room.count).sum();
+            (
+                !set.is_local(),
+                part.settlements.iter().any(removes_messages),
+                bytes,
+            )
+        };
+        let set = *self.parts.iter().max_by_key(rank)?.0;
+        self.parts.remove_entry(&set)
+    }
+
+    pub fn settlements(&self) -> impl Iterator<Item = &LeaseSettlement> {
+        self.parts.values().flat_map(|part| &part.settlements)
+    }
+
+    /// Returns the check of the parts that may be refused, if there are any. This node's own replica is trusted only if it would accept its
+    /// part, because it may not have applied the latest commands.
+    pub fn check(
+        &self,
+        node: &Arc<Broker>,
+    ) -> Option<impl Future<Output = CommitProgress> + use<>> {
+        let may_refuse = |queue| {
+            node.record_of(queue)
+                .is_some_and(|record| node.queue_config(&record).overflow != Overflow::DropHead)
+        };
+        let requests = self.parts.iter().filter_map(|(set, part)| {
+            let handle = node.cluster.set(*set)?;
+            let is_accepted = handle
+                .with(|replica| replica.machine().check_commit(part).is_ok())
+                .unwrap_or_else(|| {
+                    !(part.needs_queues
+                        || part.settlements.iter().any(removes_messages)
+                        || part.room.keys().copied().any(may_refuse))
+                });
+            (!is_accepted)
+                .then(|| handle.send_request(&Command::CheckCommit(Box::new(part.clone()))))
+        });
+        let requests: Vec<_> = requests.collect();
+        (!requests.is_empty()).then_some(async {
+            for request in requests {
+                // A set that is lost is no reason to refuse, because the forwarder finds the new places of its queues.
+                if let Ok(Reply::CommitRefused(why)) = request.reply().await {
+                    return CommitProgress::Refused(why);
+                }
+            }
+            CommitProgress::Checked
+        })
+    }
+}

@@ -1,0 +1,173 @@
+//! Sends a transaction's publishes from its client's node, which has them in memory and must answer the commit when they are stored.
+//!
+//! Those for durable queues have been committed in the deciding set, and have its numbers. If this node or the client's connection fails,
+//! that set's leader forwards them. Both may send a message, because its target recognises the repeat.
+
+use std::time::Duration;
+
+use leveret_base::{QueueId, SetId, SourceSequence};
+use leveret_queue::set::{
+    Command, CommittedNumbers, ForwardReport, ForwardResult, Forwarding, OutgoingList,
+};
+use leveret_topology::Topology;
+
+use super::sender::{Sender, place};
+use crate::node::Broker;
+use crate::publish::confirms::PublishResult;
+use crate::publish::outgoing::{Envelope, TransactionPublish};
+use crate::publish::routes::group_by_set;
+
+/// The pause before a publish is repeated, usually because its queue has just moved or failed over.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+impl Envelope {
+    /// Returns the queues that get the message now. The holding queue of a migration may have been deleted.
+    pub(super) fn current_queues<'a>(
+        &'a self,
+        topology: &'a Topology,
+    ) -> impl Iterator<Item = QueueId> + 'a {
+        self.queues.iter().map(|&queue| {
+            let ended = self
+                .held
+                .iter()
+                .find(|(holding, _)| *holding == queue && topology.queue_by_id(queue).is_none());
+            ended.map_or(queue, |(_, held)| *held)
+        })
+    }
+}
+
+/// Sends the publishes that remain after `set` has decided a transaction, and completes when they are stored. Returns false if one
+/// without a number may not be, because its queue is not durable and has been lost or deleted.
+pub(crate) async fn send_decided(
+    node: &Broker,
+    set: SetId,
+    numbers: &[CommittedNumbers],
+    mut publishes: Vec<TransactionPublish>,
+) -> bool {
+    let mut counts = vec![0; numbers.len()];
+    for TransactionPublish { envelope, .. } in &mut publishes {
+        let (identity, mut floor) = (&mut envelope.options.identity, 0);
+        if let Some(at) = numbers
+            .iter()
+            .position(|numbers| numbers.target == envelope.set)
+        {
+            let (source, number) = (numbers[at].source, numbers[at].first + counts[at]);
+            (identity.sequence, floor) =
+                (Some(SourceSequence { source, number }), numbers[at].floor);
+            counts[at] += 1;
+        }
+        identity.forwarding = Some(Forwarding {
+            floor,
+            is_committed: true,
+        });
+    }
+    let mut is_complete = true;
+    loop {
+        publishes = send(node, publishes, false).await;
+        let has_number = |publish: &TransactionPublish| !publish.envelope.set.is_local();
+        is_complete &= publishes.iter().all(has_number);
+        publishes.retain(has_number);
+        if publishes.is_empty() {
+            break;
+        }
+        tokio::time::sleep(RETRY_AFTER).await;
+    }
+    if let Some(handle) = node.cluster.set(set) {
+        for (numbers, count) in numbers.iter().zip(counts) {
+            let (list, end) = (
+                OutgoingList::of(QueueId::committed_for(numbers.target)),
+                numbers.first + count,
+            );
+            for first in (numbers.first..end).step_by(u16::MAX.into()) {
+                let count = u16::try_from(end - first).unwrap_or(u16::MAX);
+                let report = ForwardReport {
+                    list,
+                    source: numbers.source,
+                    first,
+                    count,
+                    result: ForwardResult::Finished,
+                };
+                handle
+                    .outbox()
+                    .push_deferred(&Command::Forwarded(Box::new(report)));
+            }
+        }
+    }
+    is_complete
+}
+
+/// Sends each publish once, and returns those that may not have been stored. It appends them at its first poll, unless one of their
+/// queues is being switched to another broker set.
+pub(crate) async fn send(
+    node: &Broker,
+    publishes: Vec<TransactionPublish>,
+    needs_queue: bool,
+) -> Vec<TransactionPublish> {
+    let mut sender = Sender::new(node, needs_queue);
+    let is_switching = |topology: &Topology| {
+        let mut queues = publishes
+            .iter()
+            .flat_map(|publish| publish.envelope.current_queues(topology));
+        queues.any(|queue| topology.queue_table().is_switching(queue))
+    };
+    let sent = loop {
+        if let Some(sent) = append_unless(node, &mut sender, &publishes, is_switching) {
+            break sent;
+        }
+        node.topology()
+            .until(|topology| !is_switching(topology))
+            .await;
+    };
+    sender.await_results().await;
+    let mut has_failed = vec![false; publishes.len()];
+    for (publish, index) in sent {
+        has_failed[publish] |= !matches!(
+            sender.result(index),
+            PublishResult::Stored | PublishResult::Duplicate
+        );
+    }
+    let failed = publishes
+        .into_iter()
+        .zip(has_failed)
+        .filter(|(_, has_failed)| *has_failed);
+    failed.map(|(publish, _)| publish).collect()
+}
+
+/// Appends the publishes, and returns the index of each with the index of its result.
+fn append_unless(
+    node: &Broker,
+    sender: &mut Sender<'_>,
+    publishes: &[TransactionPublish],
+    must_wait: impl Fn(&Topology) -> bool,
+) -> Option<Vec<(usize, usize)>> {
+    let _publishing = node.topology().publishing();
+    let placed: Vec<_> = node.topology().read(|topology| {
+        let placed = publishes.iter().map(|TransactionPublish { envelope, .. }| {
+            place(
+                node,
+                topology,
+                envelope.current_queues(topology),
+                Some(envelope.set),
+                (0, &envelope.options),
+            )
+        });
+        (!must_wait(topology)).then(|| placed.collect())
+    })?;
+    node.cluster.reroute_publishes();
+    let mut sent = Vec::new();
+    for (at, (publish, targets)) in publishes.iter().zip(placed).enumerate() {
+        for (set, queues) in group_by_set(&targets) {
+            sent.push((
+                at,
+                sender.send(
+                    set,
+                    &queues,
+                    publish.envelope.options,
+                    &publish.message.parts(),
+                ),
+            ));
+        }
+    }
+    sender.flush();
+    Some(sent)
+}

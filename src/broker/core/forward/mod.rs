@@ -1,0 +1,118 @@
+//! The forwarder. It takes dead letters, the due messages of delayed exchanges and the publishes of committed transactions from the
+//! broker sets that this node leads to their queues. `docs/decisions/2027-01-04-forwarder.md` explains the design.
+//!
+//! The messages wait in their set's [lists](OutgoingList). Each list that has some gets a task, so no list waits for another.
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | [`list`] | One list's task: chooses the next batch, and when to retry |
+//! | [`routing`] | Reads a batch, and finds each message's queues by the rules in [`dead_letters`] and [`delayed`] |
+//! | [`attempt`] | Sends a routed batch, and reports the results to its set |
+//! | [`sender`] | Appends messages to the outboxes of their queues, and collects the results |
+//! | [`committed`] | Sends a transaction's publishes from its client's node |
+
+mod attempt;
+pub(crate) mod committed;
+mod dead_letter_rules;
+mod dead_letters;
+mod delayed;
+mod list;
+mod routing;
+mod sender;
+mod target_check;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+
+use leveret_base::{Feature, QueueId, SetId};
+use leveret_queue::set::OutgoingList;
+use leveret_runtime::BoxedTask;
+use leveret_topology::Principal;
+
+use crate::definitions::delayed_queues::maintain_delayed_queues;
+use crate::node::Broker;
+use crate::node::caller::Caller;
+use list::ListForwarder;
+
+/// Runs the effects of the sets that this node leads, until the node stops.
+///
+/// The future is boxed, so that this crate compiles it at its own optimisation level.
+#[must_use]
+pub fn run(node: Arc<Broker>) -> BoxedTask {
+    Box::pin(async move {
+        tokio::select! {
+            () = forward_lists(&node) => {}
+            () = forget_deleted_queues(&node) => {}
+            () = maintain_delayed_queues(Arc::clone(&node)) => {}
+        }
+    })
+}
+
+/// Keeps a task running for each list that has messages.
+async fn forward_lists(node: &Arc<Broker>) {
+    let mut running: BTreeMap<(SetId, OutgoingList), Arc<Notify>> = BTreeMap::new();
+    let mut tasks: JoinSet<(SetId, OutgoingList)> = JoinSet::new();
+    loop {
+        let changed = tokio::select! {
+            changed = node.cluster.effects().outgoing.take() => changed,
+            Some(ended) = tasks.join_next() => match ended.map_err(tokio::task::JoinError::try_into_panic) {
+                // A message may have arrived after the task's last look at the list.
+                Ok(key @ (set, list)) => running.remove(&key).map(|_| (set, list.queue)).into_iter().collect(),
+                Err(Ok(panic)) => std::panic::resume_unwind(panic),
+                Err(Err(_cancelled)) => return,
+            },
+        };
+        for (set, queue) in changed {
+            for list in led_lists(node, set, queue) {
+                let added = running.entry((set, list)).or_insert_with(|| {
+                    let added = Arc::default();
+                    let forwarder =
+                        ListForwarder::new(Arc::clone(node), set, list, Arc::clone(&added));
+                    tasks.spawn(async move {
+                        forwarder.run().await;
+                        (set, list)
+                    });
+                    added
+                });
+                added.notify_one();
+            }
+        }
+    }
+}
+
+/// Returns the lists with this ID that have messages, if this node leads their set.
+fn led_lists(node: &Broker, set: SetId, queue: QueueId) -> Vec<OutgoingList> {
+    let lists = node.cluster.set(set).and_then(|handle| {
+        handle.with(|replica| {
+            let lists = replica.machine().outgoing_of(queue);
+            lists
+                .filter(|_| replica.is_leader())
+                .map(|(list, _)| list)
+                .collect()
+        })
+    });
+    lists.unwrap_or_default()
+}
+
+/// Removes the queues that have expired or were auto-deleted from the topology.
+async fn forget_deleted_queues(node: &Arc<Broker>) {
+    loop {
+        for (set, queue) in node.cluster.effects().deleted.take().await {
+            // An interrupted move or a recovery may have left a partition behind. Its expiry says nothing about the queue.
+            if node.record_of(queue).is_some_and(|record| {
+                !record.has_part_in(set)
+                    || (node.has(Feature::HomeSetDeletesQueue) && record.home != set)
+            }) {
+                continue;
+            }
+            let caller = Caller::new(node, Principal::operator(), "");
+            node.supervisor
+                .spawn_cancellable("forget queue", async move {
+                    caller.forget_queues([queue]).await
+                });
+        }
+    }
+}

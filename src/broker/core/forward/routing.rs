@@ -1,0 +1,291 @@
+//! Reads the messages of a batch, and finds the queues of each.
+//!
+//! Messages are routed under the topology's lease, like publishes. That covers only the changes that have been answered, and a queue can
+//! have dead letters before its declaration or policy has been. A message is therefore dropped only with a *proof* that this node's copy of
+//! the topology is newer than the message. Below feature level 7, every message needs that proof.
+
+use std::sync::Arc;
+
+use leveret_base::{Feature, PositionRun, QueueId, SetId};
+use leveret_cluster::{ReadError, SetHandle};
+use leveret_queue::batch::{self, Message, PublishOptions};
+use leveret_queue::set::{DeadLetter, OutgoingList};
+use leveret_topology::route::{QueueTarget, RouteInput};
+use leveret_topology::{QueueRecord, Topology};
+
+use super::dead_letter_rules::retains;
+use crate::node::Broker;
+use crate::node::forwarding::Obstacle;
+use crate::publish::message_keys::KeyUsage;
+use crate::publish::outgoing::{OwnedMessage, TransactionPublish, copy_message};
+use crate::publish::trace::message_trace::TracedDeath;
+
+/// The steps in one slice of a route, which take about a millisecond.
+const SLICE_STEPS: usize = 50_000;
+
+/// A message with its queues.
+pub(super) struct RoutedMessage {
+    pub message: OwnedMessage,
+    pub queues: Vec<QueueId>,
+    /// The set whose partitions a transaction has chosen.
+    pub preferred_set: Option<SetId>,
+    pub options: PublishOptions,
+    pub keys: KeyUsage,
+    /// Whether it is retried after a queue has refused it.
+    pub retains: bool,
+    /// Whether a migration makes the publishers of one of its queues wait.
+    pub is_postponed: bool,
+    pub trace: Option<TracedDeath>,
+}
+
+/// The result of reading and routing a message.
+pub(super) enum Routed {
+    /// It has no queue, or no copy of it exists any more.
+    Discard,
+    /// It is retried, while later messages go ahead.
+    Retry(Obstacle),
+    /// It waits, with the later messages of its list.
+    Wait(Obstacle),
+    /// It is for a direct reply-to address in this vhost.
+    Reply(Arc<str>, Box<OwnedMessage>),
+    /// It is not for the queue that it has waited for.
+    Elsewhere,
+    Queues(Box<RoutedMessage>),
+}
+
+/// Routes one batch.
+pub(super) struct BatchRouter<'a> {
+    pub node: &'a Arc<Broker>,
+    pub handle: &'a SetHandle,
+    pub list: OutgoingList,
+    /// The last ID for which there is a proof.
+    pub proven_id: u64,
+}
+
+impl BatchRouter<'_> {
+    /// Routes the messages up to the first that must wait.
+    ///
+    /// # Errors
+    /// The very first message must wait.
+    pub async fn route(&self, letters: &[DeadLetter]) -> Result<Vec<Routed>, Obstacle> {
+        let runs: Vec<_> = letters
+            .iter()
+            .map(|letter| PositionRun::single(letter.position))
+            .collect();
+        let source = self.node.topology().read(|topology| {
+            topology
+                .queue_table()
+                .governing_queue(self.list.queue)
+                .cloned()
+        });
+        let (mut all, mut payloads) = (Vec::new(), Vec::new().into_iter());
+        for (at, letter) in letters.iter().enumerate() {
+            let payload = match payloads.next() {
+                Some(payload) => Ok(payload),
+                None => self.handle.load_many(&runs[at..]).await.and_then(|loaded| {
+                    payloads = loaded.into_iter();
+                    payloads.next().ok_or(ReadError::NoReplica)
+                }),
+            };
+            let routed = match payload {
+                _ if !self.has_proof(letter) && !self.node.has(Feature::TopologyLeases) => {
+                    Routed::Wait(Obstacle::Topology)
+                }
+                Ok(payload) => match batch::view(&payload, letter.position.slot())
+                    .map(|view| copy_message(&view))
+                {
+                    Ok(message) => {
+                        self.route_one(source.as_ref(), letter, (&payload, message))
+                            .await
+                    }
+                    Err(error) => self.damaged(&error),
+                },
+                Err(ReadError::Gone | ReadError::Discarded) => Routed::Discard,
+                Err(ReadError::Tiered) => Routed::Wait(Obstacle::Unreadable),
+                Err(error) if error.may_pass() => self.unreadable(&error),
+                Err(error) => self.damaged(&error),
+            };
+            match self.restrict(letter, routed) {
+                Routed::Wait(obstacle) if all.is_empty() => return Err(obstacle),
+                Routed::Wait(_) => break,
+                routed => all.push(routed),
+            }
+        }
+        Ok(all)
+    }
+
+    fn has_proof(&self, letter: &DeadLetter) -> bool {
+        letter.id <= self.proven_id
+    }
+
+    /// Returns `routed` if the topology is known to be newer than the message, so that a missing queue or binding proves that there is none.
+    pub(super) fn if_proven(&self, letter: &DeadLetter, routed: impl FnOnce() -> Routed) -> Routed {
+        match self.has_proof(letter) {
+            true => routed(),
+            false => Routed::Wait(Obstacle::Topology),
+        }
+    }
+
+    async fn route_one(
+        &self,
+        source: Option<&QueueRecord>,
+        letter: &DeadLetter,
+        (payload, message): (&[u8], Message),
+    ) -> Routed {
+        let published_at = batch::published_at(payload, letter.position.slot());
+        match source {
+            _ if letter.queue.committed_target().is_some() => self.route_committed(letter, message),
+            Some(record) if record.is_delayed_queue() => {
+                self.route_delayed(record, letter, message).await
+            }
+            Some(record) => {
+                self.route_dead_letter((record, retains(record)), letter, (message, published_at))
+                    .await
+            }
+            None => {
+                let set = self.handle.outbox().set();
+                let deleted = self.node.topology().read(|topology| {
+                    topology
+                        .deleted_queues()
+                        .source_of(letter.queue, set, letter.expired_at)
+                        .cloned()
+                });
+                match deleted {
+                    // Nobody could purge the dead letters of a deleted queue, so they do not wait for a missing or full target.
+                    Some(record) => {
+                        self.route_dead_letter((&record, false), letter, (message, published_at))
+                            .await
+                    }
+                    None => self.if_proven(letter, || Routed::Discard),
+                }
+            }
+        }
+    }
+
+    fn route_committed(&self, letter: &DeadLetter, message: Message) -> Routed {
+        let TransactionPublish { envelope, message } =
+            match TransactionPublish::from_stored(message.into()) {
+                Ok(publish) => publish,
+                Err(error) => return self.damaged(&error),
+            };
+        let mut queues = Vec::new();
+        self.node.topology().read(|topology| {
+            queues.extend(
+                envelope
+                    .current_queues(topology)
+                    .filter(|queue| topology.queue_by_id(*queue).is_some()),
+            );
+        });
+        let is_complete = queues.len() == envelope.queues.len();
+        let routed = Routed::Queues(Box::new(RoutedMessage {
+            message,
+            queues,
+            preferred_set: Some(envelope.set),
+            options: envelope.options,
+            keys: KeyUsage::default(),
+            retains: true,
+            is_postponed: false,
+            trace: None,
+        }));
+        if is_complete {
+            routed
+        } else {
+            self.if_proven(letter, || routed)
+        }
+    }
+
+    /// Keeps only the target that the list waits for, and makes a message wait if one of its queues may have ended behind a partition.
+    fn restrict(&self, letter: &DeadLetter, routed: Routed) -> Routed {
+        let mut routed = match (routed, self.list.target) {
+            (Routed::Queues(routed), _) => routed,
+            (Routed::Retry(Obstacle::NoRoute) | Routed::Reply(..), Some(_)) => {
+                return self.if_proven(letter, || Routed::Elsewhere);
+            }
+            (other, _) => return other,
+        };
+        if let Some(target) = self.list.target {
+            self.node.topology().read(|topology| {
+                routed
+                    .queues
+                    .retain(|queue| list_target(topology, *queue) == target)
+            });
+            if routed.queues.is_empty() {
+                return self.if_proven(letter, || Routed::Elsewhere);
+            }
+        }
+        match self
+            .node
+            .may_have_ended(self.node.lease_status(), routed.queues.iter().copied())
+        {
+            true => Routed::Wait(Obstacle::Topology),
+            false => Routed::Queues(routed),
+        }
+    }
+
+    /// Finds the queues of a message. A publish that takes too many steps is refused, but this message has been accepted. One with
+    /// thousands of keys can take many seconds, so other tasks run between its slices.
+    pub(super) async fn find_queues(
+        &self,
+        vhost: &Arc<str>,
+        input: &RouteInput<'_>,
+    ) -> Vec<QueueTarget> {
+        let topology = self.node.topology();
+        if let Some(targets) =
+            topology.read(|topology| topology.router().route_within(input, SLICE_STEPS))
+        {
+            return targets;
+        }
+        let lock = self.node.forwarding.costly_route_lock(vhost);
+        let _turn = lock.lock().await;
+        let mut route =
+            Box::new(topology.read(|topology| topology.router().begin_sliced_route(input.vhost)));
+        loop {
+            tokio::task::yield_now().await;
+            if let Some(targets) = topology.read(|topology| {
+                topology
+                    .router()
+                    .route_slice(input, &mut route, SLICE_STEPS)
+            }) {
+                return targets;
+            }
+        }
+    }
+
+    /// Handles a message without an intact copy. An operator gets rid of a dead letter by deleting its queue.
+    fn damaged(&self, error: &dyn std::fmt::Display) -> Routed {
+        if self.node.record_of(self.list.queue).is_some() {
+            return self.unreadable(error);
+        }
+        let set = self.handle.outbox().set();
+        tracing::error!(%set, %error, "a damaged message of a deleted queue or a transaction was dropped");
+        Routed::Discard
+    }
+
+    fn unreadable(&self, error: &dyn std::fmt::Display) -> Routed {
+        let (set, queue) = (
+            self.handle.outbox().set(),
+            self.node
+                .record_of(self.list.queue)
+                .map(|record| record.name),
+        );
+        tracing::error!(%set, queue, %error, "failed to read a dead letter or a committed publish; it will be retried");
+        self.node.stats.unreadable.inc();
+        Routed::Retry(Obstacle::Unreadable)
+    }
+}
+
+/// Returns the queue in whose list a message for `queue` waits. A migration's holding queue stands in for another only for a while.
+pub(super) fn list_target(topology: &Topology, queue: QueueId) -> QueueId {
+    topology
+        .queue_table()
+        .governing_queue(queue)
+        .map_or(queue, |record| record.id)
+}
+
+/// Returns the number by which an exchange chooses a random queue. It is the same for every attempt, so that a repeat takes the same route.
+pub(super) fn random_of(letter: &DeadLetter) -> u64 {
+    let spread = (letter.id ^ letter.queue.0.rotate_left(32)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    (spread ^ (spread >> 32))
+        .wrapping_mul(0xBF58_476D_1CE4_E5B9)
+        .rotate_left(32)
+}

@@ -1,0 +1,154 @@
+//! The state that a node's [forwarding tasks](crate::forward) share: their limits, and what holds each of them up.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+use leveret_base::{QueueId, SetId};
+use leveret_cluster::SetHandle;
+use leveret_queue::set::OutgoingList;
+
+use crate::node::Broker;
+use crate::observe::log_limit::LogLimit;
+
+/// The most bytes of messages that have been read from the disk and not yet sent. Those from the bucket have the same limit of their own,
+/// so that they hold up no others.
+const READ_BYTES_MAX: u32 = 16 << 20;
+
+/// The reason why messages cannot be forwarded now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// This queue is at its length limit.
+    Full(QueueId),
+    /// This queue's broker set does not respond.
+    Unresponsive(QueueId),
+    /// This queue is moving, or a migration makes its publishers wait.
+    Paused(QueueId),
+    /// A node of this queue's broker set has a disk alarm. Without a queue, that is true of every set.
+    DiskAlarm(Option<QueueId>),
+    /// The dead-letter exchange routes them to no queue.
+    NoRoute,
+    /// They cannot be read from the disk or from the bucket.
+    Unreadable,
+    /// This node cannot prove its definitions current.
+    Topology,
+}
+
+/// A list whose messages cannot be forwarded now.
+#[derive(Clone, Copy, Debug)]
+pub struct HeldUpList {
+    /// The broker set that has the list.
+    pub set: SetId,
+    /// The list.
+    pub list: OutgoingList,
+    /// The number of its messages.
+    pub messages: u64,
+    /// The latest reason.
+    pub obstacle: Obstacle,
+    /// The time since which the list has had one.
+    pub since: Instant,
+}
+
+/// See the module's description.
+pub(crate) struct Forwarding {
+    disk_reads: Semaphore,
+    bucket_reads: Semaphore,
+    /// For each set that has not stored a message in time, how far it had applied this node's pipe then.
+    slow_sets: Mutex<BTreeMap<SetId, u64>>,
+    costly_routes: Mutex<BTreeMap<Arc<str>, Weak<tokio::sync::Mutex<()>>>>,
+    obstacles: Mutex<BTreeMap<(SetId, OutgoingList), (Obstacle, Instant)>>,
+    pub missing_logged: LogLimit,
+    pub dropped_logged: LogLimit,
+    pub refused_logged: LogLimit,
+}
+
+impl Default for Forwarding {
+    fn default() -> Self {
+        Self {
+            disk_reads: Semaphore::new(READ_BYTES_MAX as usize),
+            bucket_reads: Semaphore::new(READ_BYTES_MAX as usize),
+            slow_sets: Mutex::default(),
+            costly_routes: Mutex::default(),
+            obstacles: Mutex::default(),
+            missing_logged: LogLimit::default(),
+            dropped_logged: LogLimit::default(),
+            refused_logged: LogLimit::default(),
+        }
+    }
+}
+
+impl Forwarding {
+    /// Waits until this many bytes may be read. A larger message than the limit is read alone.
+    pub async fn reserve(&self, bytes: u32, is_tiered: bool) -> Option<SemaphorePermit<'_>> {
+        let reads = if is_tiered {
+            &self.bucket_reads
+        } else {
+            &self.disk_reads
+        };
+        reads.acquire_many(bytes.min(READ_BYTES_MAX)).await.ok()
+    }
+
+    /// Notes that a set has left this node's commands unanswered for too long.
+    pub fn mark_slow(&self, handle: &SetHandle) {
+        let outbox = handle.outbox();
+        self.slow_sets
+            .lock()
+            .insert(outbox.set(), outbox.applied_seq());
+    }
+
+    /// Returns whether a set has applied nothing since it was marked, so that nothing need wait for it again.
+    pub fn is_stalled(&self, handle: &SetHandle) -> bool {
+        let outbox = handle.outbox();
+        self.slow_sets.lock().get(&outbox.set()) == Some(&outbox.applied_seq()) && outbox.is_busy()
+    }
+
+    /// Returns the lock that a route in slices holds. It keeps the bindings with which it began, so a vhost has one such route at a time.
+    pub fn costly_route_lock(&self, vhost: &Arc<str>) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.costly_routes.lock();
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(vhost).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(Arc::clone(vhost), Arc::downgrade(&lock));
+        lock
+    }
+
+    pub fn report(&self, list: (SetId, OutgoingList), obstacle: Option<Obstacle>) {
+        let mut obstacles = self.obstacles.lock();
+        match obstacle {
+            Some(obstacle) => {
+                obstacles
+                    .entry(list)
+                    .or_insert((obstacle, Instant::now()))
+                    .0 = obstacle
+            }
+            None => _ = obstacles.remove(&list),
+        }
+    }
+}
+
+impl Broker {
+    /// Returns the lists that this node cannot forward now, in the sets that it leads.
+    #[must_use]
+    pub fn held_up_lists(&self) -> Vec<HeldUpList> {
+        let obstacles = self.forwarding.obstacles.lock().clone();
+        let held_up = obstacles
+            .into_iter()
+            .filter_map(|((set, list), (obstacle, since))| {
+                let found = self.cluster.set(set)?.with(|replica| {
+                    let mut lists = replica.machine().outgoing_of(list.queue);
+                    lists.find(|(one, _)| *one == list && replica.is_leader())
+                });
+                let (_, messages) = found??;
+                Some(HeldUpList {
+                    set,
+                    list,
+                    messages,
+                    obstacle,
+                    since,
+                })
+            });
+        held_up.collect()
+    }
+}

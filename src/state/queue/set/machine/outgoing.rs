@@ -1,0 +1,251 @@
+//! The commands and queries of [outgoing messages](crate::set::queue::work::outgoing), including those that belong to no queue.
+
+use super::SetMachine;
+use super::work_queue_mut;
+use crate::set::index::PageError;
+use crate::set::model::{
+    DeadLetter, Effect, Effects, ForwardReport, ForwardResult, OldRule, OutgoingBatch, OutgoingList,
+};
+use crate::set::queue::{OutgoingMessages, QueueContext};
+use leveret_base::coding::{CodecError, Reader, Stored};
+use leveret_base::{QueueId, Timestamp};
+
+impl SetMachine {
+    fn all_lists(&self) -> impl Iterator<Item = (QueueId, &OutgoingMessages)> + Clone {
+        let of_queues = self
+            .queues
+            .iter()
+            .filter_map(|(id, queue)| Some((*id, queue.dead_letters()?)));
+        of_queues.chain(self.detached.iter().map(|(id, letters)| (*id, letters)))
+    }
+
+    /// Returns the lists of each ID that has outgoing messages.
+    pub(super) fn all_outgoing(
+        &self,
+    ) -> impl Iterator<Item = (QueueId, &OutgoingMessages)> + Clone {
+        self.all_lists().filter(|(_, letters)| !letters.is_empty())
+    }
+
+    /// Returns every list that has messages, with their number. O(queues).
+    pub fn outgoing(&self) -> impl Iterator<Item = (OutgoingList, u64)> + '_ {
+        self.all_outgoing()
+            .flat_map(|(queue, _)| self.outgoing_of(queue))
+    }
+
+    /// Like [`Self::outgoing`], for the lists with one ID.
+    pub fn outgoing_of(&self, queue: QueueId) -> impl Iterator<Item = (OutgoingList, u64)> + '_ {
+        let lists = self
+            .dead_letters_of(queue)
+            .into_iter()
+            .flat_map(OutgoingMessages::lists);
+        let lists = lists.filter(|(_, runs)| !runs.is_empty());
+        lists.map(move |(target, runs)| (OutgoingList { queue, target }, runs.messages()))
+    }
+
+    /// Returns the first ID of a list that has messages, and an ID that none of them exceeds.
+    #[must_use]
+    pub fn outgoing_ids(&self, list: OutgoingList) -> Option<(u64, u64)> {
+        let letters = self.dead_letters_of(list.queue)?;
+        let (_, first) = letters.heads().find(|(target, _)| *target == list.target)?;
+        Some((first, letters.last_id()))
+    }
+
+    /// Returns up to `max` messages of a list that follow the ID `after`.
+    ///
+    /// # Errors
+    /// [`PageError`] if a page cannot be read.
+    pub fn outgoing_batch(
+        &self,
+        list: OutgoingList,
+        after: u64,
+        max: usize,
+    ) -> Result<OutgoingBatch, PageError> {
+        let Some(letters) = self.dead_letters_of(list.queue) else {
+            return Ok(OutgoingBatch::default());
+        };
+        self.context
+            .store
+            .query(|store| letters.batch(list, after, max, store))
+    }
+
+    /// Whether this broker set has neither the queue nor any of its dead letters.
+    #[must_use]
+    pub fn has_nothing_of(&self, queue: QueueId) -> bool {
+        !(self.has_queue(queue)
+            || self.transfers.frozen.contains_key(&queue)
+            || self.detached.contains_key(&queue))
+    }
+
+    /// The dead letters of a frozen queue wait until a set has adopted it.
+    fn dead_letters_of(&self, queue: QueueId) -> Option<&OutgoingMessages> {
+        let existing = self
+            .queues
+            .get(&queue)
+            .and_then(|queue| queue.dead_letters());
+        existing.or_else(|| self.detached.get(&queue))
+    }
+
+    fn dead_letters_mut(
+        &mut self,
+        queue: QueueId,
+    ) -> Option<(&mut OutgoingMessages, &mut QueueContext)> {
+        let existing = self
+            .queues
+            .get_mut(&queue)
+            .and_then(|queue| queue.dead_letters_mut());
+        Some((
+            existing.or(self.detached.get_mut(&queue))?,
+            &mut self.context,
+        ))
+    }
+
+    /// See [`OutgoingMessages::renew_source`].
+    pub(super) fn renew_sources(&mut self) {
+        let index = self.index;
+        self.change_all_lists(|id, letters, context| letters.renew_source(id, index, context));
+    }
+
+    /// Gives all messages a new source.
+    pub(super) fn replace_sources(&mut self) {
+        self.change_all_lists(|_, letters, _| letters.forget_sources());
+        self.renew_sources();
+    }
+
+    fn change_all_lists(&mut self, change: impl Fn(QueueId, &mut OutgoingMessages, &QueueContext)) {
+        let of_queues = self
+            .queues
+            .iter_mut()
+            .filter_map(|(id, queue)| Some((id, queue.dead_letters_mut()?)));
+        for (id, letters) in of_queues.chain(&mut self.detached) {
+            change(*id, letters, &self.context);
+        }
+    }
+
+    /// Encodes the sources, and the messages that wait for one target.
+    pub(super) fn put_sources(&self, out: &mut Vec<u8>) {
+        let named = self
+            .all_lists()
+            .filter(|(_, letters)| letters.has_sources());
+        named.clone().count().put(out);
+        for (queue, letters) in named {
+            queue.put(out);
+            letters.put_eighth(out);
+        }
+    }
+
+    pub(super) fn get_sources(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
+        for _ in 0..from.varint()? {
+            let found = self.dead_letters_mut(QueueId::get(from)?);
+            found.ok_or(CodecError::Inconsistent)?.0.get_eighth(from)?;
+        }
+        Ok(())
+    }
+
+    /// Encodes the expiry times and the pages of all dead letters.
+    pub(super) fn put_dead_letter_details(&self, out: &mut Vec<u8>) {
+        self.all_outgoing().count().put(out);
+        for (queue, letters) in self.all_outgoing() {
+            queue.put(out);
+            letters.put_seventh(out);
+        }
+    }
+
+    pub(super) fn get_dead_letter_details(
+        &mut self,
+        from: &mut Reader<'_>,
+    ) -> Result<(), CodecError> {
+        for _ in 0..from.varint()? {
+            let found = self.dead_letters_mut(QueueId::get(from)?);
+            found.ok_or(CodecError::Inconsistent)?.0.get_seventh(from)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn forget_expiry_times(&mut self) {
+        self.change_all_lists(|_, letters, _| {
+            letters.set_expiry_times(std::iter::repeat(Timestamp(0)))
+        });
+    }
+
+    /// Returns the targets that a retry of a dead letter must leave out.
+    #[must_use]
+    pub fn dead_letter_accepted_by(&self, letter: &DeadLetter) -> Vec<QueueId> {
+        self.dead_letters_of(letter.queue)
+            .map_or_else(Vec::new, |letters| letters.accepted_by(letter.id))
+    }
+
+    pub(super) fn accept_dead_letter(&mut self, queue: QueueId, id: u64, target: QueueId) {
+        if let Some(queue) = work_queue_mut(&mut self.queues, queue) {
+            queue
+                .dead_letters_mut()
+                .accept(id, target, self.context.store.get_mut());
+        }
+    }
+
+    /// Removes a dead letter that has been published.
+    pub(super) fn remove_dead_letter(&mut self, queue: QueueId, id: u64) {
+        self.change_outgoing(queue, |letters, context| {
+            _ = letters.remove(None, id, context)
+        });
+    }
+
+    pub(super) fn apply_forward_report(&mut self, report: &ForwardReport, effects: &mut Effects) {
+        self.change_outgoing(report.list.queue, |letters, context| {
+            letters.apply(report, context)
+        });
+        if report.result != ForwardResult::Finished {
+            effects.push(Effect::Outgoing(report.list.queue));
+        }
+    }
+
+    fn change_outgoing(
+        &mut self,
+        queue: QueueId,
+        change: impl FnOnce(&mut OutgoingMessages, &mut QueueContext),
+    ) {
+        let Some((letters, context)) = self.dead_letters_mut(queue) else {
+            return;
+        };
+        change(letters, context);
+        if letters.is_empty() && queue.committed_target().is_none() {
+            self.detached.remove(&queue);
+        }
+    }
+
+    /// Takes over the dead letters of a queue that is being deleted.
+    pub(super) fn orphan_dead_letters(&mut self, queue: QueueId, mut letters: OutgoingMessages) {
+        if self
+            .context
+            .rules
+            .include(OldRule::DeadLettersGoWithTheirQueue)
+        {
+            letters.clear(&mut self.context);
+        }
+        if !letters.is_empty() {
+            self.detached.insert(queue, letters);
+        }
+    }
+
+    /// Returns all pending dead letters.
+    #[cfg(test)]
+    pub(crate) fn pending_dead_letters(&self) -> Vec<DeadLetter> {
+        self.outgoing()
+            .flat_map(|(list, _)| self.outgoing_after(list, 0))
+            .collect()
+    }
+
+    /// Returns the messages of a list that follow the ID `after`, whatever their source.
+    #[cfg(test)]
+    pub(crate) fn outgoing_after(&self, list: OutgoingList, mut after: u64) -> Vec<DeadLetter> {
+        let mut all = Vec::new();
+        while let next @ [.., last] = &self
+            .outgoing_batch(list, after, usize::MAX)
+            .unwrap()
+            .messages[..]
+        {
+            after = last.id;
+            all.extend_from_slice(next);
+        }
+        all
+    }
+}

@@ -1,0 +1,107 @@
+//! The command and the queries by which a broker set's leader forwards dead letters and the publishes of committed transactions.
+
+use super::effect::DeadLetter;
+use leveret_base::{QueueId, fields, variants};
+
+/// One list of messages that wait to be forwarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OutgoingList {
+    /// The queue whose dead letters they are, or an ID from [`QueueId::committed_for`].
+    pub queue: QueueId,
+    /// The one queue that they wait for. Without it, they are for all their targets.
+    pub target: Option<QueueId>,
+}
+
+impl OutgoingList {
+    /// Returns the list in which a queue's new messages arrive.
+    #[must_use]
+    pub fn of(queue: QueueId) -> Self {
+        let target = None;
+        Self { queue, target }
+    }
+}
+
+/// The next messages of a list.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OutgoingBatch {
+    /// The messages, by rising ID.
+    pub messages: Vec<DeadLetter>,
+    /// The name under which targets know their IDs. There is none below feature level 8.
+    pub source: Option<u128>,
+    /// The first ID of each of the queue's lists, by its target.
+    pub heads: Vec<(Option<QueueId>, u64)>,
+}
+
+impl OutgoingBatch {
+    /// Returns the lowest ID that one of these queues may still need.
+    #[must_use]
+    pub fn floor(&self, targets: &[QueueId]) -> u64 {
+        let heads = targets.iter().copied().map(Some).chain([None]);
+        heads
+            .filter_map(|target| self.head(target))
+            .min()
+            .unwrap_or(0)
+    }
+
+    /// Returns the first ID in the list for this target.
+    #[must_use]
+    pub fn head(&self, target: Option<QueueId>) -> Option<u64> {
+        let at = self.heads.binary_search_by_key(&target, |(of, _)| *of);
+        Some(self.heads[at.ok()?].1)
+    }
+}
+
+/// What has become of `count` messages of a list, from the ID `first` on. A message that is not in the list, or has another source, is
+/// left alone, so a former leader's report is harmless.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ForwardReport {
+    /// The list.
+    pub list: OutgoingList,
+    /// See [`OutgoingBatch::source`].
+    pub source: u128,
+    /// The first ID.
+    pub first: u64,
+    /// The number of consecutive IDs.
+    pub count: u16,
+    /// The result of each.
+    pub result: ForwardResult,
+}
+
+/// The result of forwarding one message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ForwardResult {
+    /// Its targets have stored it, or it has none.
+    Finished,
+    /// It moves to the lists of these targets.
+    Waits {
+        /// The queues that have not stored it.
+        targets: Vec<QueueId>,
+        /// See [`DeadLetter::is_stored_elsewhere`].
+        is_stored_elsewhere: bool,
+    },
+    /// It is no longer routed to the target that it waited for, so it is forwarded again under a new ID.
+    Rerouted,
+}
+
+/// The part of a publish's identity that only the broker's own forwarding has (from feature level 8 on).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Forwarding {
+    /// The source has finished all lower numbers for the queues of this publish.
+    pub floor: u64,
+    /// Whether it belongs to a committed transaction, so that no length limit refuses it.
+    pub is_committed: bool,
+}
+
+fields!(OutgoingList { queue, target });
+fields!(ForwardReport {
+    list,
+    source,
+    first,
+    count,
+    result
+});
+variants!(ForwardResult { 0 => Finished, 1 => Waits { targets, is_stored_elsewhere }, 2 => Rerouted });
+fields!(Forwarding {
+    floor,
+    is_committed
+});

@@ -1,0 +1,375 @@
+//! The numbers of outgoing messages, the lists of their targets, and transactions.
+
+use super::paged::TinyPages;
+use super::script::{Q, TestSet, plain};
+use crate::set::*;
+use leveret_base::{
+    ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, SetId, SourceSequence, Timestamp,
+};
+
+const TARGET: QueueId = QueueId(7);
+const OTHER_SET: SetId = SetId(2);
+
+fn at_level_8(config: QueueConfig) -> TestSet {
+    let mut set = TestSet::new(plain());
+    set.run(Command::EnableLevel {
+        level: ClusterLevel::EIGHTH,
+    });
+    set.run(Command::Configure {
+        queue: Q,
+        config: Box::new(config),
+    });
+    set
+}
+
+fn expiring() -> QueueConfig {
+    QueueConfig {
+        message_ttl: Some(Millis(0)),
+        ..plain()
+    }
+}
+
+fn limited(max: u64, overflow: Overflow) -> QueueConfig {
+    QueueConfig {
+        max_length: Some(max),
+        overflow,
+        ..plain()
+    }
+}
+
+fn batch(set: &TestSet, target: Option<QueueId>, after: u64) -> OutgoingBatch {
+    set.machine
+        .outgoing_batch(OutgoingList { queue: Q, target }, after, 1000)
+        .unwrap()
+}
+
+fn ids(set: &TestSet, target: Option<QueueId>) -> Vec<u64> {
+    set.machine
+        .outgoing_after(OutgoingList { queue: Q, target }, 0)
+        .iter()
+        .map(|letter| letter.id)
+        .collect()
+}
+
+fn report(
+    set: &mut TestSet,
+    target: Option<QueueId>,
+    (first, count): (u64, u16),
+    result: ForwardResult,
+) {
+    let (list, source) = (
+        OutgoingList { queue: Q, target },
+        batch(set, target, first - 1).source.unwrap(),
+    );
+    set.run(Command::Forwarded(Box::new(ForwardReport {
+        list,
+        source,
+        first,
+        count,
+        result,
+    })));
+}
+
+fn waits_for(target: QueueId) -> ForwardResult {
+    ForwardResult::Waits {
+        targets: vec![target],
+        is_stored_elsewhere: true,
+    }
+}
+
+fn ready(set: &TestSet) -> u64 {
+    set.machine.queue_stats(Q).unwrap().ready
+}
+
+/// Publishes one message as a forwarder does, and returns whether it was refused.
+fn forward(set: &mut TestSet, number: u64, forwarding: Forwarding) -> bool {
+    let first = Position::new(set.index + 1, 0);
+    let run = Enqueue {
+        queue: Q,
+        first,
+        count: 1,
+        size: 10,
+        overhead: 0,
+        ttl: None,
+        priority: None,
+        delay: None,
+        group: 0,
+        fair: false,
+    };
+    let identity = PublishIdentity {
+        forwarding: Some(forwarding),
+        ..SourceSequence { source: 1, number }.into()
+    };
+    set.run(Command::publish(run, identity))
+        .iter()
+        .any(|effect| matches!(effect, Effect::Refused(..)))
+}
+
+fn stage(set: &mut TestSet, index: u32, target: StagedTarget) {
+    set.run(Command::Stage(Box::new(StagedPublish {
+        index,
+        size: 10,
+        target,
+        slot: 0,
+        whole_size: 20,
+    })));
+}
+
+/// Commits `here` publishes to the queue, one to another set, and the acknowledgement of a delivery to consumer 1.
+fn commit(
+    set: &mut TestSet,
+    here: u32,
+    options: Option<PublishOptions>,
+    acknowledged: Option<u64>,
+) -> Reply {
+    (0..here).for_each(|index| {
+        stage(
+            set,
+            index,
+            StagedTarget::Queues(vec![Q], options.map(Box::new)),
+        )
+    });
+    stage(set, here, StagedTarget::Set(OTHER_SET));
+    let settlement = |no| LeaseSettlement {
+        queue: Q,
+        consumer: ConsumerId(1),
+        first: no,
+        last: no,
+        outcome: Outcome::Ack,
+    };
+    let room = [(
+        Q,
+        RequiredRoom {
+            count: here.into(),
+            bytes: u64::from(here) * 10,
+        },
+    )]
+    .into();
+    let conditions = CommitConditions {
+        settlements: acknowledged.map(settlement).into_iter().collect(),
+        room,
+        needs_queues: false,
+    };
+    reply_to(
+        set,
+        Command::Commit(Box::new(Commit {
+            publishes: here + 1,
+            conditions,
+        })),
+    )
+}
+
+fn reply_to(set: &mut TestSet, command: Command) -> Reply {
+    match set.run(command).pop() {
+        Some(Effect::Reply(_, reply)) => reply,
+        other => panic!("{other:?} is no reply"),
+    }
+}
+
+#[test]
+fn dead_letters_keep_their_numbers_in_the_paged_list_of_their_target() {
+    let pages = TinyPages::default();
+    let mut set = TestSet::with_pages(expiring(), Box::new(pages.clone()));
+    set.run(Command::EnableLevel {
+        level: ClusterLevel::EIGHTH,
+    });
+    set.publish(200);
+    let source = batch(&set, None, 0).source;
+    report(&mut set, None, (2, 198), waits_for(TARGET));
+    (0..20).for_each(|_| drop(set.tick(1)));
+    assert!(set.machine.page_ids().count() > 0);
+    set.machine = SetMachine::restore(&set.machine.snapshot(), Box::new(pages)).unwrap();
+    assert_eq!(
+        (ids(&set, None), ids(&set, Some(TARGET))),
+        (vec![1, 200], (2..200).collect())
+    );
+    let waiting = batch(&set, Some(TARGET), 0);
+    assert!(waiting.source == source && waiting.messages[0].is_stored_elsewhere);
+
+    report(&mut set, None, (1, 1), ForwardResult::Finished);
+    assert_eq!(
+        [TARGET, Q].map(|target| batch(&set, None, 0).floor(&[target])),
+        [2, 200]
+    );
+    report(&mut set, Some(TARGET), (2, 1), ForwardResult::Rerouted);
+    report(&mut set, Some(TARGET), (3, 197), ForwardResult::Finished);
+    assert_eq!(ids(&set, None), [200, 201]);
+    assert_eq!(
+        Vec::from_iter(set.machine.outgoing()),
+        [(OutgoingList::of(Q), 2)]
+    );
+}
+
+#[test]
+fn messages_after_an_outage_have_another_source_than_those_that_a_recovery_has_undone() {
+    let mut set = at_level_8(expiring());
+    set.publish(1);
+    let (snapshot, progress) = (set.machine.snapshot(), (set.index, set.seq));
+    set.publish(1);
+    let undone = batch(&set, None, 1).source.unwrap();
+
+    set.machine = SetMachine::restore(&snapshot, Box::new(MemoryPages::default())).unwrap();
+    (set.index, set.seq) = progress;
+    set.now += 1;
+    set.machine.resume(Timestamp(set.now));
+    set.publish(1);
+    assert_eq!(batch(&set, None, 0).source, Some(undone));
+    assert_ne!(batch(&set, None, 1).source, Some(undone));
+    let late = ForwardReport {
+        list: OutgoingList::of(Q),
+        source: undone,
+        first: 1,
+        count: 2,
+        result: ForwardResult::Finished,
+    };
+    set.run(Command::Forwarded(Box::new(late)));
+    assert_eq!(ids(&set, None), [2]);
+}
+
+#[test]
+fn dead_letters_from_before_level_8_get_a_source_with_that_level() {
+    let mut set = TestSet::new(expiring());
+    set.publish(1);
+    assert_eq!(batch(&set, None, 0).source, None);
+    set.run(Command::EnableLevel {
+        level: ClusterLevel::EIGHTH,
+    });
+    assert!(batch(&set, None, 0).source.is_some());
+}
+
+#[test]
+fn target_stores_each_number_once_and_may_take_a_refused_one_later() {
+    let mut set = at_level_8(limited(2, Overflow::RejectPublish));
+    let refused = [1, 1, 2, 3].map(|number| forward(&mut set, number, Forwarding::default()));
+    assert_eq!((refused, ready(&set)), ([false, false, false, true], 2));
+    set.run(Command::Purge { queue: Q });
+    set.machine =
+        SetMachine::restore(&set.machine.snapshot(), Box::new(MemoryPages::default())).unwrap();
+    for number in [3, 2, 1, 3] {
+        forward(
+            &mut set,
+            number,
+            Forwarding {
+                floor: 3,
+                is_committed: false,
+            },
+        );
+    }
+    assert_eq!(ready(&set), 1);
+    for number in 4..7 {
+        assert!(!forward(
+            &mut set,
+            number,
+            Forwarding {
+                floor: 3,
+                is_committed: true
+            }
+        ));
+    }
+    assert_eq!(ready(&set), 4);
+}
+
+#[test]
+fn target_dead_letters_a_refused_message_only_once() {
+    let mut set = at_level_8(limited(0, Overflow::RejectPublishDlx));
+    assert_eq!(
+        [1, 1].map(|number| forward(&mut set, number, Forwarding::default())),
+        [true, false]
+    );
+    assert_eq!(ids(&set, None), [1]);
+}
+
+#[test]
+fn commit_publishes_nothing_after_its_lease_has_ended() {
+    let mut set = at_level_8(plain());
+    set.publish(1);
+    set.consume(1, 1);
+    set.tick(100);
+    assert_eq!(
+        commit(&mut set, 1, None, Some(1)),
+        Reply::CommitRefused(CommitRefusal::LeaseEnded(Q))
+    );
+    assert_eq!(reply_to(&mut set, Command::CountOutgoing), Reply::Count(0));
+    assert_eq!(set.machine.queue_counters(Q).unwrap().published, 1);
+}
+
+#[test]
+fn commit_needs_room_for_all_its_messages_except_those_that_consumers_take() {
+    let mut set = at_level_8(limited(2, Overflow::RejectPublishDlx));
+    assert_eq!(
+        commit(&mut set, 3, None, None),
+        Reply::CommitRefused(CommitRefusal::Full(Q))
+    );
+    assert_eq!(
+        (ready(&set), reply_to(&mut set, Command::CountOutgoing)),
+        (0, Reply::Count(0))
+    );
+    set.consume(1, 1);
+    assert!(matches!(
+        commit(&mut set, 3, None, None),
+        Reply::Committed(_)
+    ));
+    assert_eq!(
+        (ready(&set), reply_to(&mut set, Command::CountOutgoing)),
+        (2, Reply::Count(1))
+    );
+}
+
+#[test]
+fn retry_may_have_the_key_of_the_message_that_its_commit_acknowledges() {
+    let mut set = at_level_8(QueueConfig {
+        keys: Some(KeyMode::KeepFirst),
+        ..plain()
+    });
+    let identity = PublishIdentity {
+        message_key: Some(MessageKey::new(5)),
+        ..PublishIdentity::default()
+    };
+    let options = Some(PublishOptions {
+        identity,
+        ..PublishOptions::default()
+    });
+    set.consume(1, 1);
+    let numbers = [None, Some(1), None].map(|acknowledged| {
+        match commit(&mut set, 1, options, acknowledged) {
+            Reply::Committed(numbers) => (numbers[0].first, numbers[0].floor),
+            other => panic!("{other:?}"),
+        }
+    });
+    let counters = set.machine.queue_counters(Q).unwrap();
+    assert_eq!((counters.published, counters.duplicates), (2, 1));
+    assert_eq!(numbers, [(1, 1), (2, 1), (3, 1)]);
+}
+
+#[test]
+fn staged_publishes_survive_a_snapshot_but_not_their_node() {
+    let lose_node = Command::CloseNode {
+        node: NodeId(1),
+        incarnation: 1,
+        returns: 0,
+    };
+    for (interruption, stored) in [(Command::Tick, 2), (lose_node, 0), (Command::OpenPipe, 0)] {
+        let mut set = at_level_8(plain());
+        stage(&mut set, 0, StagedTarget::Queues(vec![Q], None));
+        set.machine =
+            SetMachine::restore(&set.machine.snapshot(), Box::new(MemoryPages::default())).unwrap();
+        assert_eq!((ready(&set), set.machine.live_runs(0, 99).len()), (0, 1));
+        set.run(interruption);
+        stage(&mut set, 1, StagedTarget::Queues(vec![Q], None));
+        let reply = reply_to(
+            &mut set,
+            Command::Commit(Box::new(Commit {
+                publishes: 2,
+                ..Commit::default()
+            })),
+        );
+        assert_eq!(
+            reply == Reply::CommitRefused(CommitRefusal::Incomplete),
+            stored == 0
+        );
+        assert_eq!(
+            (ready(&set), set.machine.live().count(0, 99)),
+            (stored, stored)
+        );
+    }
+}
