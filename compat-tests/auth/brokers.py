@@ -120,14 +120,18 @@ class Leveret(Node):
 class RabbitMQ(Node):
     PLUGINS = "management auth_backend_oauth2 auth_backend_ldap auth_backend_http auth_backend_cache auth_mechanism_ssl"
 
+    # Its name, the port of its epmd, and the directory of its Erlang cookie. The members of a cluster share the last two.
+    membership = None
+
     def start(self):
-        server, home, epmd_port = Path(os.environ["RABBITMQ_SERVER"]), self.directory, str(free_port())
-        (home / "plugins").write_text("[" + ",".join(f"rabbitmq_{name}" for name in self.PLUGINS.split()) + "].")
-        variables = {"NODENAME": "verdicts@localhost", "DIST_PORT": free_port(), "MNESIA_BASE": home / "data", "LOG_BASE": home / "log"}
+        server, home = Path(os.environ["RABBITMQ_SERVER"]), self.directory
+        name, epmd_port, cookie_directory = self.membership or ("verdicts@localhost", str(free_port()), home)
+        (home / "plugins").write_text("[" + ",".join(f"rabbitmq_{plugin}" for plugin in self.PLUGINS.split()) + "].")
+        variables = {"NODENAME": name, "DIST_PORT": free_port(), "MNESIA_BASE": home / "data", "LOG_BASE": home / "log"}
         variables |= {"CONFIG_FILE": self.config, "ENABLED_PLUGINS_FILE": home / "plugins", "PID_FILE": home / "pid", "LOGS": "-"}
         variables |= {"SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none"}
-        environment = self.environment | {f"RABBITMQ_{name}": str(value) for name, value in variables.items()}
-        environment |= {"HOME": str(home), "PATH": f"{server.parent}:{os.environ['PATH']}", "ERL_EPMD_PORT": epmd_port}
+        environment = self.environment | {f"RABBITMQ_{key}": str(value) for key, value in variables.items()}
+        environment |= {"HOME": str(cookie_directory), "PATH": f"{server.parent}:{os.environ['PATH']}", "ERL_EPMD_PORT": epmd_port}
         self.epmd = subprocess.Popen(["epmd", "-address", "127.0.0.1", "-port", epmd_port], env=environment)
         return self.launch([server], "Server startup complete", environment)
 

@@ -227,7 +227,7 @@ def test_definitions_have_the_exchange_but_not_its_holding_queue(name):
     done("PUT", f"vhost-limits/{name}/max-queues", body={"value": 0})
     exchange = {"name": "later", "type": "x-delayed-message", "durable": True, "arguments": {"x-delayed-type": "topic"}}
     done("POST", f"definitions/{name}", body={"exchanges": [exchange]})
-    assert [queue["name"] for queue in get(f"queues/{name}")] == ["amq.delayed.later"]
+    assert [queue["name"] for queue in get(f"queues/{name}?holding_queues=true")] == ["amq.delayed.later"]
     assert get(f"definitions/{name}")["queues"] == []
     done("DELETE", f"vhosts/{name}")
     assert not [queue for queue in get("queues") if queue["vhost"] == name]

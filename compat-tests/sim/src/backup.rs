@@ -69,6 +69,7 @@ impl Backup {
         world.replace_disk(at);
         let (disk, token) = world.with(|state| {
             state.restored.clear();
+            state.restores += 1;
             (state.nodes[at].disk.clone(), state.nodes[at].token)
         });
         let founder = Candidate {

@@ -17,8 +17,8 @@ use crate::plan::Scenario;
 use crate::queues::EXPIRING_NAME;
 use crate::world::{Phase, World};
 use crate::{
-    amqp10, backup, consumer, jobs, links, mqtt, operator, progress, publisher, removals, routing,
-    sqs, stream, transactions,
+    amqp10, backup, bank, consumer, jobs, links, mqtt, operator, progress, publisher, removals,
+    routing, sqs, stream, transactions,
 };
 
 /// The pause before a client retries.
@@ -40,6 +40,7 @@ pub async fn run_all(world: World) -> turmoil::Result {
         }
         if world.plan.scenario != Scenario::Scheduling {
             links::set_up(&world).await;
+            bank::set_up(&world).await;
         }
         world.enter(Phase::Load);
         tokio::spawn(backup::take(world.clone()));
@@ -62,6 +63,8 @@ pub async fn run_all(world: World) -> turmoil::Result {
         tokio::spawn(transactions::run(world.clone()));
         tokio::spawn(routing::run(world.clone()));
         tokio::spawn(jobs::run(world.clone()));
+        world.with(|state| state.has_bank = true);
+        tokio::spawn(bank::run(world.clone()));
         tokio::spawn(links::run(world.clone()));
     }
     for at in 0..world.plan.max_nodes {

@@ -242,7 +242,8 @@ fn check_empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String
     });
     // These queues have no workers once the load has ended.
     let unserved = cluster.topology().read(|topology| {
-        crate::jobs::QUEUES.map(|name| topology.queue("/", name).map(|queue| queue.id))
+        let names = crate::jobs::QUEUES.into_iter().chain(crate::bank::QUEUES);
+        Vec::from_iter(names.map(|name| topology.queue("/", name).map(|queue| queue.id)))
     });
     for (set, handle) in cluster.sets().filter(|(set, _)| members.contains(set)) {
         let left = handle.with(|replica| {

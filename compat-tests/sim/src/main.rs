@@ -20,6 +20,7 @@
 mod amqp;
 mod amqp10;
 mod backup;
+mod bank;
 mod bucket;
 mod clients;
 mod consumer;

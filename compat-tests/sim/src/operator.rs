@@ -204,6 +204,7 @@ impl Operator {
         } else {
             self.move_anywhere(self.world.pick(&crate::jobs::QUEUES).to_owned());
         }
+        self.move_anywhere(self.world.pick(&crate::bank::QUEUES).to_owned());
         let queue = self.any_queue();
         let ids = serving(&self.world).first().map(|cluster| {
             cluster

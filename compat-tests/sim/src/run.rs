@@ -15,7 +15,7 @@ use crate::operator::Operator;
 use crate::placement::{self, PlacementChecker};
 use crate::plan::Scenario;
 use crate::world::{Phase, World};
-use crate::{clients, env_number};
+use crate::{bank, clients, env_number};
 
 const TICK: Duration = Duration::from_millis(1);
 /// Ticks between two decisions of the faults and the operator.
@@ -189,6 +189,7 @@ impl Run<'_> {
         self.run_until(LOSS_DEADLINE, |world| {
             invariants::drained(world).and_then(|()| invariants::consumed(world))
         })?;
+        self.run_until(DEADLINE, bank::audited)?;
         // Below feature level 6, a reassigned replica runs until its node stops. So only an upgraded cluster settles.
         while self.operator.upgrade(&mut self.sim, &mut self.faults) {
             let recovered = self.run_until(DEADLINE, invariants::drained);
@@ -225,6 +226,8 @@ impl Run<'_> {
             // Messages that were on their way to a consumer without acks count as neither ready nor unsettled. They return once the
             // restored node has given up on that consumer's node.
             self.run_until(LOSS_DEADLINE, |world| backup.check(world))?;
+            let audited = self.run_until(DEADLINE, bank::audited);
+            audited.map_err(|reason| format!("in a backup, {reason}"))?;
             backup.count_restored(&world);
         }
         Ok(())

@@ -114,6 +114,8 @@ pub struct Counts {
     /// Deliveries under a limit, and message keys that were checked.
     pub limited: u64,
     pub keyed: u64,
+    /// The bank's transactions.
+    pub transfers: u64,
     /// Deliveries of messages with a priority.
     pub prioritised: u64,
     /// Deliveries without acknowledgement.
@@ -174,6 +176,13 @@ pub struct State {
     pub backups: Vec<Backup>,
     /// Messages that the restored node has delivered.
     pub restored: BTreeSet<MessageId>,
+    /// The number of backups that have been restored.
+    pub restores: u64,
+    pub has_bank: bool,
+    /// The number of clusters, the original and the restored ones, whose bank has been found exact.
+    pub audits: u64,
+    /// The last reason why it was not.
+    pub audit_problem: String,
     /// Number of disks created so far.
     disks: u64,
     /// Number of publishers and consumers created so far.
@@ -254,6 +263,10 @@ impl World {
             were_cut_off: BTreeSet::new(),
             backups: Vec::new(),
             restored: BTreeSet::new(),
+            restores: 0,
+            has_bank: false,
+            audits: 0,
+            audit_problem: String::new(),
             clients: 0,
             violations: Vec::new(),
             mqtt_outstanding: BTreeSet::new(),

@@ -80,7 +80,7 @@ fn tests_with_peers_pass() {
 
 #[test]
 fn long_protocol_tests_pass() {
-    run_long_tests("not _clients.py and not tiered_storage");
+    run_long_tests("not _clients.py and not spring and not tiered_storage");
 }
 
 fn s3_server() -> PathBuf {
@@ -115,7 +115,7 @@ fn compiled_clients_run_their_scenarios() {
     if tools.iter().all(|tool| require_tool(SUITE, tool))
         && require_apt_packages(SUITE, &["libssl-dev", "pkg-config"], &openssl)
     {
-        run_long_tests("_clients.py");
+        run_long_tests("_clients.py or spring");
     }
 }
 

@@ -52,7 +52,7 @@ impl ChannelScope {
 /// The place of a settlement's leases.
 pub(crate) enum LeasePlace {
     Set(SetId, LeaseSettlement),
-    /// The consumer reads a stream by its cursor.
+    /// The consumer reads a stream by its cursor, or the messages have already been requeued.
     Nowhere,
     /// The broker set has ended all leases of their holder.
     Ended,
@@ -108,28 +108,38 @@ impl Receivers {
         }
     }
 
+    /// Returns the broker set that a holder's settlements are sent to.
+    pub fn set_of(&self, holder: ConsumerId) -> Option<SetId> {
+        self.leases_of(holder).map(HeldLeases::set)
+    }
+
     /// Returns the place of the leases that a transaction is about to settle.
     pub fn locate(&self, node: &Broker, settlement: &Settlement) -> LeasePlace {
-        let Some(leases) = self.leases_of(settlement.consumer) else {
-            return if self.consumers.contains(settlement.consumer) {
-                LeasePlace::Nowhere
-            } else {
-                LeasePlace::Ended
-            };
-        };
-        if requeues(settlement.outcome) {
-            leases.close_pool(node);
-        }
         let Settlement {
             consumer,
             first,
             last,
             outcome,
         } = *settlement;
+        let (set, queue) = match self.leases_of(consumer) {
+            Some(leases) => {
+                if requeues(outcome) {
+                    leases.close_pool(node);
+                }
+                (leases.set(), leases.queue())
+            }
+            None if requeues(outcome) || self.consumers.contains(consumer) => {
+                return LeasePlace::Nowhere;
+            }
+            None => match self.consumers.partition_of_cancelled(consumer) {
+                Some(partition) => partition,
+                None => return LeasePlace::Ended,
+            },
+        };
         LeasePlace::Set(
-            leases.set(),
+            set,
             LeaseSettlement {
-                queue: leases.queue(),
+                queue,
                 consumer,
                 first,
                 last,

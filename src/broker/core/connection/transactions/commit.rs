@@ -248,7 +248,7 @@ impl Connection {
         let (node, io, mut sets) = (Arc::clone(&self.io.node), &mut self.io, Vec::new());
         for (settlement, is_applied) in &after.settlements {
             if !is_applied
-                && let LeasePlace::Set(set, _) = self.receivers.locate(&node, settlement)
+                && let Some(set) = self.receivers.set_of(settlement.consumer)
                 && !sets.contains(&set)
             {
                 sets.push(set);

@@ -19,6 +19,9 @@ use crate::node::parts::TOPOLOGY_UPDATE_TIMEOUT;
 use crate::rules::answers::{channel_error, consumer_features_unavailable, no_queue};
 use crate::work::{ClientIo, ConsumerResult, Posted};
 
+/// The most cancelled consumers whose partitions a connection remembers.
+const CANCELLED_MAX: usize = 1024;
+
 impl Consumers {
     /// Starts a `basic.consume`.
     ///
@@ -339,6 +342,10 @@ impl Consumers {
             consumer.leases().queue(),
             consumer.main(),
         );
+        self.cancelled.insert(id, (consumer.leases().set(), queue));
+        if self.cancelled.len() > CANCELLED_MAX {
+            self.cancelled.pop_first();
+        }
         let (is_open, is_cancelling) = (
             consumer.stage() == ConsumerStage::Open,
             consumer.is_cancelling(),

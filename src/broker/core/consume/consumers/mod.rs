@@ -50,6 +50,9 @@ pub(crate) struct Consumers {
     report_sent_at: Option<Instant>,
     /// The consumers that wait for the lease pool of a queue.
     pool_waiters: Vec<(QueueId, ConsumerId)>,
+    /// The partitions of the last consumers that a broker set has cancelled. A transaction may still settle their deliveries, and succeeds
+    /// if the queue was deleted.
+    cancelled: BTreeMap<ConsumerId, (SetId, QueueId)>,
 }
 
 impl Consumers {
@@ -66,6 +69,10 @@ impl Consumers {
 
     pub(super) fn leases(&self) -> impl Iterator<Item = &HeldLeases> {
         self.all.values().map(|consumer| consumer.leases())
+    }
+
+    pub(super) fn partition_of_cancelled(&self, consumer: ConsumerId) -> Option<(SetId, QueueId)> {
+        self.cancelled.get(&consumer).copied()
     }
 
     /// Returns `None` for a consumer that reads a stream by its cursor.
