@@ -79,8 +79,6 @@ pub const TIME_SECONDS_FROM: u64 = 1_000_000_000;
 pub const TTL_MS_MAX: u64 = 315_360_000_000;
 /// Maximum delay from `x-delay` or `x-deliver-at`, in milliseconds: ten years. A publish with a longer delay is refused.
 pub const MESSAGE_DELAY_MS_MAX: u64 = TTL_MS_MAX;
-/// Maximum number of dead-letter and queue-removal notifications waiting for the worker. After an overflow, the worker queries the state
-
 /// Maximum number of partitions of one queue.
 pub const PARTS_MAX: u64 = 64;
 

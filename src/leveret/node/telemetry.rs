@@ -149,7 +149,7 @@ const CATEGORIES: [(&str, &str); 6] = [
     ),
     (
         "queue",
-        "leveret_core::definitions::queues leveret_core::dead_letter leveret_core::consume::consumer \
+        "leveret_core::definitions::queues leveret_core::forward leveret_core::consume::consumer \
          leveret_core::consume::gets leveret_core::direct::get leveret_core::direct::receive leveret_core::direct::pick \
          leveret_cluster::run::moves",
     ),
@@ -158,7 +158,8 @@ const CATEGORIES: [(&str, &str); 6] = [
 ];
 
 /// The `domain` of each crate in JSON logs, where it is not `leveret.CRATE`. Log pipelines match on these prefixes.
-const DOMAINS: [(&str, &str); 9] = [
+const DOMAINS: [(&str, &str); 10] = [
+    ("core::forward", "broker.dead_letter"),
     ("session::server", "broker"),
     ("core", "broker"),
     ("net", "broker"),
@@ -177,6 +178,7 @@ fn domain(target: &str) -> String {
     };
     if let Some((_, module)) = path
         .strip_prefix("core::")
+        .filter(|path| !path.starts_with("forward"))
         .and_then(|path| path.rsplit_once("::"))
     {
         return format!("leveret.broker.{module}");
@@ -434,7 +436,7 @@ mod tests {
                 "leveret_session::server::connection",
                 "leveret.broker.connection",
             ),
-            ("leveret_core::dead_letter", "leveret.broker.dead_letter"),
+            ("leveret_core::forward::attempt", "leveret.broker.dead_letter.attempt"),
             ("leveret_core::node::access::login", "leveret.broker.login"),
             ("leveret_cluster::run::moves", "leveret.cluster.run.moves"),
             ("leveret_sqs::access", "leveret.http.queues.access"),
