@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from statistics import median
 
-import pika
+import pika  # type: ignore[import-untyped]
 
 from cluster import NODES, Cluster, Deployment, parse_brokers
 
@@ -37,7 +37,7 @@ def channel_to(node: int = 0) -> pika.adapters.blocking_connection.BlockingChann
 def declare(cluster: Cluster, queue: str, set_number: int, arguments: dict[str, object]) -> None:
     cluster.request("PUT", f"/api/queues/%2F/{queue}", {"durable": True, "arguments": arguments})
     home = cluster.directory / "0"
-    command = [cluster.broker, "--data-dir", home / "data", "cluster", "move", queue, str(set_number)]
+    command: list[str | Path] = [cluster.broker, "--data-dir", home / "data", "cluster", "move", queue, str(set_number)]
     subprocess.run(command, check=False, capture_output=True)
 
 
@@ -65,6 +65,12 @@ def measure(cluster: Cluster, run: Callable[[], int]) -> tuple[float, float]:
     return count / (time.monotonic() - began), (cluster.cpu_seconds() - cpu) / count * 1e6
 
 
+def run_workers(cluster: Cluster, workers: int, results: list[int], seconds: float) -> tuple[float, float]:
+    with multiprocessing.Pool(workers) as pool:
+        jobs = [(worker % len(NODES), results, time.time() + seconds) for worker in range(workers)]
+        return measure(cluster, lambda: sum(pool.starmap(work, jobs)))
+
+
 def transactions(cluster: Cluster, seconds: float) -> Iterator[tuple[str, tuple[float, float]]]:
     declare(cluster, "jobs", 1, {})
     for number in (1, 2, 3):
@@ -74,9 +80,7 @@ def transactions(cluster: Cluster, seconds: float) -> Iterator[tuple[str, tuple[
         channel.basic_publish("", "jobs", BODY, PERSISTENT)
     channel.connection.close()
     for name, (workers, results) in TRANSACTIONS.items():
-        with multiprocessing.Pool(workers) as pool:
-            jobs = [(worker % len(NODES), results, time.time() + seconds) for worker in range(workers)]
-            yield name, measure(cluster, lambda pool=pool, jobs=jobs: sum(pool.starmap(work, jobs)))
+        yield name, run_workers(cluster, workers, results, seconds)
 
 
 def dead_letters(cluster: Cluster, target_set: int) -> tuple[float, float]:

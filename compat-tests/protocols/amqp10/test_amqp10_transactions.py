@@ -125,9 +125,11 @@ def test_a_refused_message_fails_the_commit_and_requeues_its_input(amqp, coordin
     source, full = amqp.queue(bodies=[b"input"]), amqp.queue(bodies=[b"0"], suffix="full", max_length=1, overflow="reject-publish")
     link, transaction = amqp.session.receiver(source), coordinator.declare()
     link.get().settle(within(transaction, ACCEPTED))
-    send(amqp.session.sender(full), transaction, b"output")
+    other = amqp.queue(suffix="other")
+    for address in other, full:
+        send(amqp.session.sender(address), transaction, b"output")
     assert_rolled_back(coordinator.commit(transaction))
-    assert link.get().body == b"input"
+    assert (link.get().body, contents(amqp, other)) == (b"input", [])
     assert coordinator.commit(coordinator.declare()).kind == "accepted"
 
 

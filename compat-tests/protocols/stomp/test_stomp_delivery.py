@@ -254,6 +254,21 @@ def test_a_commit_gets_no_receipt_if_one_of_its_messages_is_refused(stomp, name)
     assert client.refused("COMMIT", {"transaction": "t", "receipt": "commit"})["receipt-id"] == "commit"
 
 
+def test_nothing_of_a_refused_commit_takes_effect(leveret_stomp, name):
+    leveret_stomp.node.api("PUT", f"queues/%2F/{name}", {"durable": True, "arguments": {"x-max-length": 1, "x-overflow": "reject-publish"}})
+    full, jobs, transaction = f"/amq/queue/{name}", f"/queue/{name}-jobs", {"transaction": "t"}
+    client = leveret_stomp.connect().subscribe(jobs, INDIVIDUAL)
+    client.publish(full, b"1")
+    client.publish(jobs, b"job")
+    client.send("BEGIN", transaction)
+    client.ack(client.message(), transaction)
+    for destination in jobs, full:
+        client.send("SEND", {"destination": destination} | transaction, b"result")
+    assert client.refused("COMMIT", transaction | {"receipt": "commit"})["receipt-id"] == "commit"
+    reader = leveret_stomp.connect().subscribe(jobs)
+    assert (reader.bodies(1), reader.drain(jobs)) == ([b"job"], [])
+
+
 def test_a_subscriber_that_does_not_read_delays_no_other(leveret_stomp, name):
     topic, body = f"/topic/{name}", b"x" * 500_000
     stalled, client = leveret_stomp.connect().subscribe(topic), leveret_stomp.connect().subscribe(topic)

@@ -230,7 +230,8 @@ def audit(node, patience=DEADLINE):
 
 
 def main(broker, kills):
-    with tempfile.TemporaryDirectory() as directory, {"leveret": leveret_nodes, "rabbitmq": rabbitmq_nodes}[broker](Path(directory)) as nodes:
+    start_nodes = {"leveret": leveret_nodes, "rabbitmq": rabbitmq_nodes}[broker]
+    with tempfile.TemporaryDirectory() as directory, start_nodes(Path(directory)) as nodes:
         bank = Bank(nodes)
         bank.open_accounts()
         with bank.pika_workers():

@@ -1,4 +1,7 @@
-"""The sums of a bank stay exact through kills, partitions, moves, and a backup with its restore. `COMPAT_PROTOCOL_KILLS` sets the length."""
+"""The sums of a bank stay exact through kills, partitions, moves, and a backup with its restore.
+
+`COMPAT_PROTOCOL_KILLS` sets the length.
+"""
 
 import contextlib
 import itertools

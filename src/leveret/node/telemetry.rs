@@ -436,7 +436,10 @@ mod tests {
                 "leveret_session::server::connection",
                 "leveret.broker.connection",
             ),
-            ("leveret_core::forward::attempt", "leveret.broker.dead_letter.attempt"),
+            (
+                "leveret_core::forward::attempt",
+                "leveret.broker.dead_letter.attempt",
+            ),
             ("leveret_core::node::access::login", "leveret.broker.login"),
             ("leveret_cluster::run::moves", "leveret.cluster.run.moves"),
             ("leveret_sqs::access", "leveret.http.queues.access"),

@@ -70,7 +70,7 @@ pub enum SessionRequest<T> {
     Channel(ChannelId, ChannelRequest),
     /// A publish. A message that is refused at once is reported to [`Frontend::fail_channel`] before the next request is polled.
     Publish(ChannelId, SessionPublish),
-    /// Commits a transaction's messages and settlements. A message with the flag `true` must have a queue. Answer: as for a channel's request.
+    /// Commits a transaction's messages and settlements. A message with the flag `true` must have a queue. The channel gets the answer.
     Commit(
         ChannelId,
         Vec<(leveret_core::Publication, bool)>,

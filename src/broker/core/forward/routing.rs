@@ -118,7 +118,7 @@ impl BatchRouter<'_> {
         letter.id <= self.proven_id
     }
 
-    /// Returns `routed` if the topology is known to be newer than the message, so that a missing queue or binding proves that there is none.
+    /// Returns `routed` if the topology is known to be newer than the message. Only then is a missing queue or binding proven.
     pub(super) fn if_proven(&self, letter: &DeadLetter, routed: impl FnOnce() -> Routed) -> Routed {
         match self.has_proof(letter) {
             true => routed(),
@@ -257,7 +257,11 @@ impl BatchRouter<'_> {
             return self.unreadable(error);
         }
         let set = self.handle.outbox().set();
-        tracing::error!(%set, %error, "a damaged message of a deleted queue or a transaction was dropped");
+        let kind = match self.list.queue.committed_target() {
+            Some(_) => "publish of a transaction",
+            None => "dead letter of a deleted queue",
+        };
+        tracing::error!(%set, %error, "a damaged {kind} was dropped");
         Routed::Discard
     }
 

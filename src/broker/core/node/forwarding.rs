@@ -53,7 +53,7 @@ pub struct HeldUpList {
 }
 
 /// See the module's description.
-pub(crate) struct Forwarding {
+pub(crate) struct ForwarderState {
     disk_reads: Semaphore,
     bucket_reads: Semaphore,
     /// For each set that has not stored a message in time, how far it had applied this node's pipe then.
@@ -65,7 +65,7 @@ pub(crate) struct Forwarding {
     pub refused_logged: LogLimit,
 }
 
-impl Default for Forwarding {
+impl Default for ForwarderState {
     fn default() -> Self {
         Self {
             disk_reads: Semaphore::new(READ_BYTES_MAX as usize),
@@ -80,7 +80,7 @@ impl Default for Forwarding {
     }
 }
 
-impl Forwarding {
+impl ForwarderState {
     /// Waits until this many bytes may be read. A larger message than the limit is read alone.
     pub async fn reserve(&self, bytes: u32, is_tiered: bool) -> Option<SemaphorePermit<'_>> {
         let reads = if is_tiered {

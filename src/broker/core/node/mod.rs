@@ -153,7 +153,7 @@ pub struct Broker {
     pub(crate) timeouts_logged: LogLimit,
     /// Limits the log lines about messages that are too large for a bound queue.
     pub(crate) oversized_logged: LogLimit,
-    pub(crate) forwarding: forwarding::Forwarding,
+    pub(crate) forwarding: forwarding::ForwarderState,
     /// The names of the unknown arguments that have been logged.
     pub(crate) arguments_logged: parking_lot::Mutex<std::collections::BTreeSet<String>>,
     /// Serialises reads of exchange histories, because a reader briefly leases every message in one.
@@ -242,7 +242,7 @@ impl Broker {
             back_pressure: BackPressure::default(),
             timeouts_logged: LogLimit::default(),
             oversized_logged: LogLimit::default(),
-            forwarding: forwarding::Forwarding::default(),
+            forwarding: forwarding::ForwarderState::default(),
             arguments_logged: parking_lot::Mutex::default(),
             history_lock: tokio::sync::Mutex::new(()),
             postponed: parking_lot::Mutex::default(),

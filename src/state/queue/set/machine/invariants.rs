@@ -223,11 +223,12 @@ impl SetMachine {
                 .iter()
                 .all(|level| level.history.is_none())
         {
-            queue
-                .dead_letters()
-                .lists()
-                .flat_map(|(_, runs)| self.pieces(runs))
-                .for_each(|piece| add(piece.run.first, 1));
+            // A dead letter may wait for several targets.
+            let lists = queue.dead_letters().lists();
+            let letters = lists.flat_map(|(_, runs)| self.pieces(runs));
+            let distinct: BTreeSet<_> = letters.map(|piece| piece.run.first).collect();
+            distinct.iter().for_each(|first| add(*first, 1));
+            live += queue.dead_letters().count() - distinct.len() as u64;
         } else {
             // A rewind may have restored a message that is also a pending dead letter.
             live += queue.dead_letters().count();
