@@ -254,6 +254,18 @@ def test_a_commit_gets_no_receipt_if_one_of_its_messages_is_refused(stomp, name)
     assert client.refused("COMMIT", {"transaction": "t", "receipt": "commit"})["receipt-id"] == "commit"
 
 
+def test_commits_without_receipts_keep_their_order_among_other_frames(stomp, queue):
+    client, transaction, frames = stomp.connect(), {"transaction": "t"}, []
+    bodies = [b"%d" % number for number in range(300)]
+    for number, body in enumerate(bodies):
+        if number % 50 == 7:
+            frames.append(encode("SEND", {"destination": queue}, body))
+        else:
+            frames += [encode("BEGIN", transaction), encode("SEND", {"destination": queue} | transaction, body), encode("COMMIT", transaction)]
+    client.stream.write(b"".join(frames))
+    assert [message.body for message in stomp.connect().subscribe(queue).take(len(bodies))] == bodies
+
+
 def test_nothing_of_a_refused_commit_takes_effect(leveret_stomp, name):
     leveret_stomp.node.api("PUT", f"queues/%2F/{name}", {"durable": True, "arguments": {"x-max-length": 1, "x-overflow": "reject-publish"}})
     full, jobs, transaction = f"/amq/queue/{name}", f"/queue/{name}-jobs", {"transaction": "t"}

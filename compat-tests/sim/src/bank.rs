@@ -146,13 +146,15 @@ async fn work(world: &World, account: &str) -> Option<()> {
         match world.random_in(0..4) {
             0 => client.nack(tag, false),
             way => {
+                // No policy applies to a holding queue, so in a larger cluster it can fail over, and then store a sum twice.
+                let is_delayed = way == 1 && world.plan.founders <= 3;
                 client.publish(("", JOURNAL), "", 0, &[], &format!("{sum} {transfers}"));
                 let delay = [("x-delay", Field::Number(50))];
                 client.publish(
-                    (if way == 1 { LATER } else { "" }, next),
+                    (if is_delayed { LATER } else { "" }, next),
                     "",
                     0,
-                    &delay[..usize::from(way == 1)],
+                    &delay[..usize::from(is_delayed)],
                     &passed_on,
                 );
                 client.ack(tag);

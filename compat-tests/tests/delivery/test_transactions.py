@@ -162,7 +162,7 @@ def test_a_full_target_holds_up_only_its_own_dead_letters_and_gets_each_once_aft
     numbers = [str(number) for number in range(100)]
     assert client.take(healthy, 100) == numbers
     await_waiting(client, source, 98)
-    client.doctor_says(rf"queue '{source}'.* wait to be forwarded \(98\), because queue '{full}' in vhost '/' is full")
+    client.doctor_says(rf"queue '{source}'.* 98 dead letters waiting to be forwarded, because queue '{full}' in vhost '/' is full")
     client.move(source, 3)
     client.move(full, 1)
     assert client.take(full, 100) == numbers
@@ -181,10 +181,46 @@ def test_dead_letters_follow_the_replacement_of_their_only_target(client):
     assert sorted(client.take(target, 3)) == ["2", "3", "4"]
 
 
-def test_dead_letters_wait_for_the_end_of_a_disk_alarm(client):
-    target = client.queue(2)
-    source = client.queue(1, {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": target})
-    client.channel.basic_publish("", source, "dead")
+def test_dead_letters_follow_the_replacement_of_one_of_their_targets(client):
+    source, exchange, healthy, full = dead_letter_to_both(client, 20)
+    await_waiting(client, source, 18)
+    # While the exchange routes to no queue, the dead letters may be retried at any moment.
+    client.channel.queue_unbind(healthy, exchange)
+    client.channel.queue_delete(full)
+    client.channel.queue_declare(full, durable=True)
+    for queue in full, healthy:
+        client.channel.queue_bind(queue, exchange)
+    assert client.take(full, 18) == [str(number) for number in range(2, 20)]
+    await_waiting(client, source, 0)
+    assert client.count(healthy) == 20
+
+
+@pytest.mark.parametrize("unbound", [1, 2])
+def test_dead_letters_for_two_full_queues_arrive_once_when_those_are_unbound(client, unbound):
+    exchange, targets, spare = uuid.uuid4().hex, [client.queue(2, FULL_AT_TWO) for _ in range(2)], client.queue(3)
+    client.channel.exchange_declare(exchange, "fanout")
+    for queue in targets:
+        client.channel.queue_bind(queue, exchange)
+    source = client.queue(1, AT_LEAST_ONCE | {"x-dead-letter-exchange": exchange, "x-message-ttl": 0})
+    numbers = [str(number) for number in range(10)]
+    for number in numbers:
+        client.channel.basic_publish("", source, number)
+    await_waiting(client, source, 2 * 8)
+    for queue in targets[:unbound]:
+        client.channel.queue_unbind(queue, exchange)
+    if unbound == 2:
+        client.channel.queue_bind(spare, exchange)
+    last, expected = (targets[1], numbers) if unbound == 1 else (spare, numbers[2:])
+    assert sorted(client.take(last, len(expected))) == expected
+    await_waiting(client, source, 0)
+    assert client.count(last) == 0
+
+
+def test_dead_letters_wait_for_the_end_of_a_disk_alarm_unless_their_target_is_deleted(client):
+    target, unwanted = client.queue(2), client.queue(2)
+    source, other = (client.queue(1, {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": key}) for key in (target, unwanted))
+    for queue in source, other:
+        client.channel.basic_publish("", queue, "dead")
     with client.node.connect("guest", "guest") as connection:
         channel = connection.channel()
         delivery = channel.basic_get(source)[0]
@@ -193,8 +229,12 @@ def test_dead_letters_wait_for_the_end_of_a_disk_alarm(client):
                 assert node.cli("ctl", "set_disk_free_limit", "1000000GB")[0] == 0
                 wait_for(lambda node=node: node.request("GET", "health/checks/local-alarms")[0] == 503, "the alarm")
             channel.basic_reject(delivery.delivery_tag, requeue=False)
-            client.doctor_says(rf"queue '{source}'.* wait to be forwarded \(1\), because there is a disk alarm")
+            client.doctor_says(rf"queue '{source}' .*because the broker set of queue '{target}' in vhost '/' has a disk alarm")
             assert channel.queue_declare(target, passive=True).method.message_count == 0
+            channel.basic_reject(channel.basic_get(other)[0].delivery_tag, requeue=False)
+            client.doctor_says(rf"queue '{other}' .*has a disk alarm")
+            channel.queue_delete(unwanted)
+            await_waiting(client, other, 0)
         finally:
             for node in client.nodes:
                 node.cli("ctl", "set_disk_free_limit", "50MB")

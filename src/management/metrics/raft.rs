@@ -350,6 +350,13 @@ fn leases(text: &mut MetricsWriter, state: &MetricsState) {
         .iter()
         .map(|(label, totals)| (label.as_str(), totals));
     text.families(LEVERET_PREFIX, TOTALS, rows);
+    let help = "Dead letters, due messages of delayed exchanges and committed publishes that wait to be forwarded";
+    text.raw_family("leveret_set_messages_outgoing", FamilyKind::Gauge, help);
+    for (set, handle) in state.node.cluster.sets() {
+        if let Some(count) = handle.with(|replica| replica.machine().count_outgoing()) {
+            text.sample(&label(set), count);
+        }
+    }
     let help = "Deliveries whose visibility or consumer timeout expired, without push retries";
     text.raw_family(
         "leveret_set_consumer_timeouts_total",

@@ -20,6 +20,8 @@ const SUBSCRIPTIONS_MAX: usize = 10_000;
 const TRANSACTIONS_MAX: usize = 1_000;
 /// The size of the frames in a connection's open transactions, at no less than [`FRAME_COST_BYTES`] each.
 const TRANSACTION_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The size of the transactions that are committed together.
+const GATHERED_BYTES_MAX: usize = 256 * 1024;
 const FRAME_COST_BYTES: usize = 256;
 /// A connection forgets the queues that it has declared beyond this many, and declares them again.
 const DECLARED_MAX: usize = 4096;
@@ -28,7 +30,7 @@ const DECLARED_MAX: usize = 4096;
 pub(crate) enum SessionStep {
     Login(Box<SessionLogin>),
     Connected,
-    /// The frame that caused an implicit connect.
+    /// A frame that has waited for an implicit connect, or for earlier commits.
     Frame(Box<StompFrame>),
     Request(Box<(ChannelRequest, StepAnswer)>),
     Send(Box<PendingSend>),
@@ -531,14 +533,32 @@ impl StompSession {
             };
         }
         self.check_transaction(frame)?;
-        let steps = self
+        let ended = self
             .transactions
             .remove(name)
             .filter(|_| command == "COMMIT")
-            .unwrap_or_default()
-            .steps;
-        self.steps
-            .extend((!steps.is_empty()).then_some(SessionStep::Commit(steps)));
+            .unwrap_or_default();
+        let only_sends = ended.steps.iter().all(SessionStep::publishes);
+        if only_sends
+            && frame.header("receipt").is_none()
+            && self.gathered.bytes + ended.bytes <= GATHERED_BYTES_MAX
+        {
+            self.gathered.steps.extend(ended.steps);
+            self.gathered.bytes += ended.bytes;
+        } else {
+            self.commit_gathered();
+            self.steps
+                .extend((!ended.steps.is_empty()).then_some(SessionStep::Commit(ended.steps)));
+        }
         Ok(())
+    }
+
+    /// Commits the gathered transactions together. Returns false if there are none.
+    pub(crate) fn commit_gathered(&mut self) -> bool {
+        let steps = std::mem::take(&mut self.gathered).steps;
+        let has_steps = !steps.is_empty();
+        self.steps
+            .extend(has_steps.then_some(SessionStep::Commit(steps)));
+        has_steps
     }
 }

@@ -81,6 +81,9 @@ pub struct StompSession {
     pub(crate) unacked: BTreeMap<u64, (ConsumerId, Lease)>,
     pub(crate) last_tag: u64,
     pub(crate) transactions: BTreeMap<Bytes, StompTransaction>,
+    /// The transactions whose COMMIT nobody waits for, and that only publish. A commit takes a round trip to the disks, so those that
+    /// arrive together share one.
+    pub(crate) gathered: StompTransaction,
     /// The number of publishes, of those that are not confirmed, and the receipts that wait for a confirm.
     pub(crate) published: u64,
     pub(crate) unconfirmed: u64,
@@ -114,6 +117,7 @@ impl StompSession {
             unacked: BTreeMap::new(),
             last_tag: 0,
             transactions: BTreeMap::new(),
+            gathered: StompTransaction::default(),
             published: 0,
             unconfirmed: 0,
             receipts: BTreeMap::new(),
@@ -397,6 +401,13 @@ impl StompSession {
     }
 }
 
+/// Returns whether a frame only belongs to a transaction, so that the client cannot tell if it is handled before earlier commits.
+fn may_overtake_commits(frame: &StompFrame) -> bool {
+    matches!(&frame.command[..], b"BEGIN" | b"SEND" | b"COMMIT")
+        && frame.header("transaction").is_some()
+        && frame.header("receipt").is_none()
+}
+
 /// Returns the intervals that the broker sends at and expects. As in RabbitMQ, they are whole seconds.
 fn parse_heartbeats(frame: &StompFrame) -> Option<[u64; 2]> {
     let text = frame.text("heart-beat").unwrap_or_else(|| "0,0".to_owned());
@@ -458,6 +469,10 @@ impl ProtocolSession for StompSession {
                 input,
                 limits[usize::from(self.state == ConnectState::Connected)],
             ) {
+                Ok(Some(frame)) if !may_overtake_commits(&frame) && self.commit_gathered() => {
+                    self.steps.push(SessionStep::Frame(Box::new(frame)));
+                }
+                Ok(None) if self.commit_gathered() => {}
                 Ok(Some(frame)) => self
                     .handle_frame(frame)
                     .unwrap_or_else(|error| self.fail(&error)),

@@ -14,7 +14,7 @@ use leveret_base::{Feature, QueueId, SetId, SourceSequence};
 use leveret_cluster::SetHandle;
 use leveret_queue::set::{
     Command, DeadLetter, ForwardReport, ForwardResult, Forwarding, OutgoingBatch, OutgoingList,
-    Overflow,
+    Overflow, TargetName,
 };
 use leveret_topology::route::QueueTarget;
 use leveret_topology::{Principal, Topology};
@@ -38,7 +38,7 @@ const RESULT_WAIT_MAX: Duration = Duration::from_secs(60);
 /// A batch ends early once its copies for all targets have this size.
 const SENT_BYTES_MAX: usize = 8 << 20;
 
-/// What has become of one message.
+/// The outcome of one message.
 #[derive(Default)]
 pub(super) struct MessageOutcome {
     /// The result for its set. Without one, the message stays in its list.
@@ -100,7 +100,7 @@ impl Attempt<'_> {
         }
         outcomes
             .iter_mut()
-            .for_each(|outcome| self.conclude(outcome));
+            .for_each(|outcome| self.choose_result(outcome));
         self.report(&outcomes).await;
         outcomes
     }
@@ -116,10 +116,8 @@ impl Attempt<'_> {
     fn has_waiting(&self, topology: &Topology, queue: QueueId) -> bool {
         self.may_set_aside()
             && self.batch.heads.len() > 1
-            && self
-                .batch
-                .head(Some(list_target(topology, queue)))
-                .is_some()
+            && list_target(topology, queue)
+                .is_some_and(|target| self.batch.head(Some(target)).is_some())
     }
 
     /// Waits briefly for the end of the targets' switches, and for room in their outboxes. Returns the sets that have had no room.
@@ -180,10 +178,7 @@ impl Attempt<'_> {
                     outcome.obstacle = Some(obstacle)
                 }
                 Routed::Reply(vhost, message) => self.send_reply(&vhost, &message),
-                Routed::Elsewhere => {
-                    outcome.result =
-                        (!letter.is_stored_elsewhere).then_some(ForwardResult::Rerouted)
-                }
+                Routed::Unrouted => outcome.result = Some(ForwardResult::Unrouted),
                 Routed::Queues(mut routed) => {
                     self.add_number(letter, &mut routed);
                     let targets = self.open_targets(letter, &routed, congested, &mut outcome);
@@ -261,13 +256,19 @@ impl Attempt<'_> {
         if self.list.target.is_none() && self.batch.heads.len() == 1 {
             return self.batch.floor(&[]);
         }
-        let targets: Vec<_> = self.node.topology().read(|topology| {
+        self.list_targets(queues)
+            .map_or(0, |targets| self.batch.floor(&targets))
+    }
+
+    /// Returns the lists of these queues, unless one of them has been deleted.
+    fn list_targets(&self, queues: &[QueueId]) -> Option<Vec<TargetName>> {
+        let topology = self.node.topology();
+        topology.read(|topology| {
             queues
                 .iter()
                 .map(|queue| list_target(topology, *queue))
                 .collect()
-        });
-        self.batch.floor(&targets)
+        })
     }
 
     /// Returns the partitions that a message can be sent to now, and notes the queues that hold it up.
@@ -305,9 +306,10 @@ impl Attempt<'_> {
                 {
                     Obstacle::Paused(queue)
                 } else if full_sets.contains(&set)
+                    || self.node.alarms.are_all_disks_full()
                     || (set == self.node.cluster.local() && self.node.alarms.own().disk)
                 {
-                    Obstacle::DiskAlarm(Some(queue))
+                    Obstacle::DiskAlarm(queue)
                 } else if congested.contains(&set) {
                     Obstacle::Unresponsive(queue)
                 } else {
@@ -425,17 +427,15 @@ impl Attempt<'_> {
         }
     }
 
-    fn conclude(&self, outcome: &mut MessageOutcome) {
+    /// Finishes a message, or moves it to the lists of the queues that hold it up. New lists need new pages, so they wait for disk space.
+    fn choose_result(&self, outcome: &mut MessageOutcome) {
         if outcome.obstacle.is_none() {
             outcome.result.get_or_insert(ForwardResult::Finished);
-        } else if self.may_set_aside() && !outcome.pending.is_empty() {
-            let targets = self.node.topology().read(|topology| {
-                outcome
-                    .pending
-                    .iter()
-                    .map(|queue| list_target(topology, *queue))
-                    .collect()
-            });
+        } else if self.may_set_aside()
+            && !outcome.pending.is_empty()
+            && !self.node.alarms.are_all_disks_full()
+            && let Some(targets) = self.list_targets(&outcome.pending)
+        {
             outcome.result = Some(ForwardResult::Waits {
                 targets,
                 is_stored_elsewhere: !outcome.stored_by.is_empty(),

@@ -63,7 +63,8 @@ pub(crate) async fn send_decided(
     }
     let mut is_complete = true;
     loop {
-        publishes = send(node, publishes, false).await;
+        let failed = send(node, publishes, false).await;
+        publishes = failed.into_iter().map(|(publish, _)| publish).collect();
         let has_number = |publish: &TransactionPublish| !publish.envelope.set.is_local();
         is_complete &= publishes.iter().all(has_number);
         publishes.retain(has_number);
@@ -96,13 +97,13 @@ pub(crate) async fn send_decided(
     is_complete
 }
 
-/// Sends each publish once, and returns those that may not have been stored. It appends them at its first poll, unless one of their
+/// Sends each publish once, and returns those that may not have been stored, with their results. It appends them at its first poll, unless one of their
 /// queues is being switched to another broker set.
 pub(crate) async fn send(
     node: &Broker,
     publishes: Vec<TransactionPublish>,
     needs_queue: bool,
-) -> Vec<TransactionPublish> {
+) -> Vec<(TransactionPublish, PublishResult)> {
     let mut sender = Sender::new(node, needs_queue);
     let is_switching = |topology: &Topology| {
         let mut queues = publishes
@@ -119,18 +120,16 @@ pub(crate) async fn send(
             .await;
     };
     sender.await_results().await;
-    let mut has_failed = vec![false; publishes.len()];
+    let mut failures = vec![None; publishes.len()];
     for (publish, index) in sent {
-        has_failed[publish] |= !matches!(
-            sender.result(index),
-            PublishResult::Stored | PublishResult::Duplicate
-        );
+        let result = sender.result(index);
+        if !matches!(result, PublishResult::Stored | PublishResult::Duplicate) {
+            failures[publish] = Some(result);
+        }
     }
-    let failed = publishes
-        .into_iter()
-        .zip(has_failed)
-        .filter(|(_, has_failed)| *has_failed);
-    failed.map(|(publish, _)| publish).collect()
+    let all = publishes.into_iter().zip(failures);
+    all.filter_map(|(publish, failure)| Some((publish, failure?)))
+        .collect()
 }
 
 /// Appends the publishes, and returns the index of each with the index of its result.

@@ -107,9 +107,6 @@ impl ListForwarder {
                     .topology_lease()
                     .wait_for(LeaseStatus::allows_service)
                     .await;
-            } else if node.alarms.are_all_disks_full() {
-                self.report(Some(Obstacle::DiskAlarm(None)));
-                sleep(self.lengthen_pause()).await;
             } else {
                 self.forward_next(handle, last).await;
             }
@@ -192,7 +189,7 @@ impl ListForwarder {
             Ok(routed) => routed,
             Err(obstacle) => {
                 drop((queue_use, memory));
-                return self.overcome(obstacle, last_id).await;
+                return self.await_routing(obstacle, last_id).await;
             }
         };
         // A report that names no source could reach the list of another partition.
@@ -220,7 +217,7 @@ impl ListForwarder {
     }
 
     /// Handles a first message that cannot be routed yet.
-    async fn overcome(&mut self, obstacle: Obstacle, last_id: u64) {
+    async fn await_routing(&mut self, obstacle: Obstacle, last_id: u64) {
         self.report(Some(obstacle));
         if obstacle != Obstacle::Topology {
             return sleep(self.lengthen_pause()).await;

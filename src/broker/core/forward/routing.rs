@@ -9,7 +9,7 @@ use std::sync::Arc;
 use leveret_base::{Feature, PositionRun, QueueId, SetId};
 use leveret_cluster::{ReadError, SetHandle};
 use leveret_queue::batch::{self, Message, PublishOptions};
-use leveret_queue::set::{DeadLetter, OutgoingList};
+use leveret_queue::set::{DeadLetter, OutgoingList, TargetName};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{QueueRecord, Topology};
 
@@ -48,8 +48,8 @@ pub(super) enum Routed {
     Wait(Obstacle),
     /// It is for a direct reply-to address in this vhost.
     Reply(Arc<str>, Box<OwnedMessage>),
-    /// It is not for the queue that it has waited for.
-    Elsewhere,
+    /// It is no longer routed to the queue that it has waited for.
+    Unrouted,
     Queues(Box<RoutedMessage>),
 }
 
@@ -105,7 +105,7 @@ impl BatchRouter<'_> {
                 Err(error) if error.may_pass() => self.unreadable(&error),
                 Err(error) => self.damaged(&error),
             };
-            match self.restrict(letter, routed) {
+            match self.keep_list_target(letter, routed) {
                 Routed::Wait(obstacle) if all.is_empty() => return Err(obstacle),
                 Routed::Wait(_) => break,
                 routed => all.push(routed),
@@ -195,11 +195,11 @@ impl BatchRouter<'_> {
     }
 
     /// Keeps only the target that the list waits for, and makes a message wait if one of its queues may have ended behind a partition.
-    fn restrict(&self, letter: &DeadLetter, routed: Routed) -> Routed {
+    fn keep_list_target(&self, letter: &DeadLetter, routed: Routed) -> Routed {
         let mut routed = match (routed, self.list.target) {
             (Routed::Queues(routed), _) => routed,
-            (Routed::Retry(Obstacle::NoRoute) | Routed::Reply(..), Some(_)) => {
-                return self.if_proven(letter, || Routed::Elsewhere);
+            (Routed::Reply(..), Some(_)) => {
+                return self.if_proven(letter, || Routed::Unrouted);
             }
             (other, _) => return other,
         };
@@ -207,10 +207,10 @@ impl BatchRouter<'_> {
             self.node.topology().read(|topology| {
                 routed
                     .queues
-                    .retain(|queue| list_target(topology, *queue) == target)
+                    .retain(|queue| list_target(topology, *queue) == Some(target))
             });
             if routed.queues.is_empty() {
-                return self.if_proven(letter, || Routed::Elsewhere);
+                return self.if_proven(letter, || Routed::Unrouted);
             }
         }
         match self
@@ -278,12 +278,11 @@ impl BatchRouter<'_> {
     }
 }
 
-/// Returns the queue in whose list a message for `queue` waits. A migration's holding queue stands in for another only for a while.
-pub(super) fn list_target(topology: &Topology, queue: QueueId) -> QueueId {
-    topology
-        .queue_table()
-        .governing_queue(queue)
-        .map_or(queue, |record| record.id)
+/// Returns the list in which a message for `queue` waits, unless that queue has been deleted. A migration's holding queue stands in for
+/// another only for a while.
+pub(super) fn list_target(topology: &Topology, queue: QueueId) -> Option<TargetName> {
+    let record = topology.queue_table().governing_queue(queue)?;
+    Some(TargetName::of(&record.name))
 }
 
 /// Returns the number by which an exchange chooses a random queue. It is the same for every attempt, so that a repeat takes the same route.

@@ -27,8 +27,8 @@ pub enum Obstacle {
     Unresponsive(QueueId),
     /// This queue is moving, or a migration makes its publishers wait.
     Paused(QueueId),
-    /// A node of this queue's broker set has a disk alarm. Without a queue, that is true of every set.
-    DiskAlarm(Option<QueueId>),
+    /// A node of this queue's broker set has a disk alarm.
+    DiskAlarm(QueueId),
     /// The dead-letter exchange routes them to no queue.
     NoRoute,
     /// They cannot be read from the disk or from the bucket.

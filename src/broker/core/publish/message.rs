@@ -111,7 +111,7 @@ pub(crate) struct PublishPlan<'a> {
 impl PublishPlan<'_> {
     /// Returns the options of the publish to one of its targets.
     #[inline]
-    fn options_for(&self, properties: &RawProperties, queues: &[QueueId]) -> PublishOptions {
+    pub fn options_for(&self, properties: &RawProperties, queues: &[QueueId]) -> PublishOptions {
         let mut options = self.options;
         self.route
             .keys

@@ -42,7 +42,6 @@ fn finding(topology: &Topology, held_up: &HeldUpList) -> Finding {
             .governing_queue(queue)
             .map_or_else(|| "a deleted queue".to_owned(), |record| record.title())
     };
-    let free_space = "Free some disk space, or let consumers shorten the queues";
     let (cause, action) = match held_up.obstacle {
         Obstacle::Full(queue) => (
             format!("{} is full", title(queue)),
@@ -56,11 +55,10 @@ fn finding(topology: &Topology, held_up: &HeldUpList) -> Finding {
             format!("{} takes no publishes now", title(queue)),
             "Wait for the end of its move or its migration",
         ),
-        Obstacle::DiskAlarm(Some(queue)) => (
+        Obstacle::DiskAlarm(queue) => (
             format!("the broker set of {} has a disk alarm", title(queue)),
-            free_space,
+            "Free some disk space. Unbinding or deleting that queue drops the waiting messages",
         ),
-        Obstacle::DiskAlarm(None) => ("there is a disk alarm".to_owned(), free_space),
         Obstacle::NoRoute => (
             "the dead-letter exchange routes them to no queue".to_owned(),
             "Declare that exchange, and bind a queue to it",
@@ -76,7 +74,7 @@ fn finding(topology: &Topology, held_up: &HeldUpList) -> Finding {
     };
     let (count, duration) = (held_up.messages, format_duration(held_up.since.elapsed()));
     let problem = format!(
-        "has {kind} that wait to be forwarded ({count}), because {cause}. That began {duration} ago"
+        "has {count} {kind} waiting to be forwarded, because {cause}. That began {duration} ago"
     );
     Finding::new(Severity::Warning, FindingKind::Queue, subject, problem).with_action(action)
 }

@@ -43,7 +43,8 @@ pub use model::{
     OutgoingList, Overflow, PartChange, PartStatus, PartSurvey, PauseState, PublishIdentity,
     PublishOptions, QueueConfig, QueueCounters, QueueLoss, QueueStats, ReachedLimit, ReceiptClaim,
     ReceiveOptions, ReceivedRun, Refusal, Reply, RequiredRoom, RetainConfig, Rewind, Rewound,
-    SendState, SetTotals, Source, StagedPublish, StagedTarget, StreamRules, StreamStart, TimedOut,
-    TimeoutAction, TrackingAction, TransferAction, WindowEntry, partition_of_group,
+    SendState, SetTotals, Source, StagedPublish, StagedTarget, StreamRules, StreamStart,
+    TargetName, TimedOut, TimeoutAction, TrackingAction, TransferAction, WindowEntry,
+    partition_of_group,
 };
 pub use queue::{stream_publisher_source, turn_signal};

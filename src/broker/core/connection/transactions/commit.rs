@@ -18,11 +18,12 @@ use crate::connection::Connection;
 use crate::connection::publisher::handle_unroutable;
 use crate::consume::LeasePlace;
 use crate::forward::committed;
+use crate::publish::confirms::PublishResult;
 use crate::publish::message::MessageRef;
 use crate::publish::outgoing::TransactionPublish;
 use crate::work::CommitProgress;
 
-/// What a commit waits for.
+/// The step that a commit waits for.
 pub(super) enum CommitStage {
     /// The checks in other broker sets. The request is then run again, because queues may have moved meanwhile.
     Checking(Vec<PublishRequest>, Vec<Settlement>),
@@ -93,14 +94,7 @@ impl Connection {
             .map(|(publish, route)| io.context.plan(&MessageRef::from(publish), route));
         let plans: Vec<_> = plans.collect();
         for (publish, plan) in publishes.iter().zip(&plans) {
-            for (set, queues) in &*plan.targets {
-                let room = &mut parts.of(*set).room;
-                queues.iter().for_each(|queue| {
-                    room.entry(*queue)
-                        .or_default()
-                        .add(publish.body.size as u64)
-                });
-            }
+            parts.add_publish(&node, publish, plan);
         }
         let needs_queues = self.lease != LeaseStatus::Held;
         parts.require_queues(needs_queues);
@@ -144,7 +138,7 @@ impl Connection {
                 after.unqueued.push((publish.clone(), route.unroutable));
             }
         }
-        keep_retries(&mut all, &parts);
+        exempt_retries_from_leased_keys(&mut all, &parts);
         match deciding.map(|(set, conditions)| (node.cluster.set(set), conditions)) {
             Some((Some(handle), conditions)) => {
                 let decision = decide(io, handle.clone(), conditions, &all);
@@ -157,9 +151,16 @@ impl Connection {
             None => {
                 self.transactions
                     .run_step(io, channel, CommitStage::Deciding(after), async move {
-                        match committed::send(&node, all, needs_queues).await.is_empty() {
-                            true => CommitProgress::Decided(Vec::new()),
-                            false => CommitProgress::Refused(CommitRefusal::Full(QueueId(0))),
+                        let failed = committed::send(&node, all, needs_queues).await;
+                        if failed.is_empty() {
+                            CommitProgress::Decided(Vec::new())
+                        } else if failed
+                            .iter()
+                            .all(|(_, result)| *result == PublishResult::Unknown)
+                        {
+                            CommitProgress::Unknown
+                        } else {
+                            CommitProgress::Refused(CommitRefusal::Full(QueueId(0)))
                         }
                     })
             }
@@ -301,7 +302,7 @@ impl Connection {
 }
 
 /// Keeps a retry from counting as a duplicate of its original, if that is settled in a further set. The forwarder may be first there.
-fn keep_retries(publishes: &mut [TransactionPublish], further: &CommitParts) {
+fn exempt_retries_from_leased_keys(publishes: &mut [TransactionPublish], further: &CommitParts) {
     let settled: std::collections::BTreeSet<QueueId> = further
         .settlements()
         .map(|settlement| settlement.queue)

@@ -3,10 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leveret_base::SetId;
-use leveret_queue::set::{Command, CommitConditions, LeaseSettlement, Outcome, Overflow, Reply};
+use leveret_base::{QueueId, SetId};
+use leveret_client::PublishRequest;
+use leveret_queue::set::{
+    Command, CommitConditions, LeaseSettlement, Outcome, Overflow, Reply, RequiredRoom,
+};
 
 use crate::node::Broker;
+use crate::publish::message::PublishPlan;
 use crate::work::CommitProgress;
 
 /// A transaction's part in each of its broker sets.
@@ -19,9 +23,31 @@ fn removes_messages(settlement: &LeaseSettlement) -> bool {
     !matches!(settlement.outcome, Outcome::Requeue { .. })
 }
 
+fn may_refuse(node: &Broker, queue: QueueId) -> bool {
+    node.record_of(queue)
+        .is_some_and(|record| node.queue_config(&record).overflow != Overflow::DropHead)
+}
+
 impl CommitParts {
     pub fn of(&mut self, set: SetId) -> &mut CommitConditions {
         self.parts.entry(set).or_default()
+    }
+
+    /// Adds the room that a publish needs in each of its queues.
+    pub fn add_publish(&mut self, node: &Broker, publish: &PublishRequest, plan: &PublishPlan<'_>) {
+        let size = u32::try_from(publish.body.size).unwrap_or(u32::MAX);
+        for (set, queues) in &*plan.targets {
+            let (room, options) = (
+                &mut self.of(*set).room,
+                plan.options_for(&publish.properties, queues),
+            );
+            for queue in queues {
+                let options = Some(&options).filter(|options| {
+                    RequiredRoom::is_doubtful(options) && may_refuse(node, *queue)
+                });
+                room.entry(*queue).or_default().add(size, options);
+            }
+        }
     }
 
     pub fn require_queues(&mut self, needs_queues: bool) {
@@ -55,10 +81,6 @@ impl CommitParts {
         &self,
         node: &Arc<Broker>,
     ) -> Option<impl Future<Output = CommitProgress> + use<>> {
-        let may_refuse = |queue| {
-            node.record_of(queue)
-                .is_some_and(|record| node.queue_config(&record).overflow != Overflow::DropHead)
-        };
         let requests = self.parts.iter().filter_map(|(set, part)| {
             let handle = node.cluster.set(*set)?;
             let is_accepted = handle
@@ -66,7 +88,7 @@ impl CommitParts {
                 .unwrap_or_else(|| {
                     !(part.needs_queues
                         || part.settlements.iter().any(removes_messages)
-                        || part.room.keys().copied().any(may_refuse))
+                        || part.room.keys().any(|queue| may_refuse(node, *queue)))
                 });
             (!is_accepted)
                 .then(|| handle.send_request(&Command::CheckCommit(Box::new(part.clone()))))

@@ -16,14 +16,14 @@ impl SetMachine {
             .queues
             .iter()
             .filter_map(|(id, queue)| Some((*id, queue.dead_letters()?)));
-        of_queues.chain(self.detached.iter().map(|(id, letters)| (*id, letters)))
+        of_queues.chain(self.detached.iter().map(|(id, lists)| (*id, lists)))
     }
 
     /// Returns the lists of each ID that has outgoing messages.
     pub(super) fn all_outgoing(
         &self,
     ) -> impl Iterator<Item = (QueueId, &OutgoingMessages)> + Clone {
-        self.all_lists().filter(|(_, letters)| !letters.is_empty())
+        self.all_lists().filter(|(_, lists)| !lists.is_empty())
     }
 
     /// Returns every list that has messages, with their number. O(queues).
@@ -32,10 +32,16 @@ impl SetMachine {
             .flat_map(|(queue, _)| self.outgoing_of(queue))
     }
 
+    /// Returns the number of messages in all lists. O(queues).
+    #[must_use]
+    pub fn count_outgoing(&self) -> u64 {
+        self.all_lists().map(|(_, lists)| lists.count()).sum()
+    }
+
     /// Like [`Self::outgoing`], for the lists with one ID.
     pub fn outgoing_of(&self, queue: QueueId) -> impl Iterator<Item = (OutgoingList, u64)> + '_ {
         let lists = self
-            .dead_letters_of(queue)
+            .lists_of(queue)
             .into_iter()
             .flat_map(OutgoingMessages::lists);
         let lists = lists.filter(|(_, runs)| !runs.is_empty());
@@ -45,9 +51,9 @@ impl SetMachine {
     /// Returns the first ID of a list that has messages, and an ID that none of them exceeds.
     #[must_use]
     pub fn outgoing_ids(&self, list: OutgoingList) -> Option<(u64, u64)> {
-        let letters = self.dead_letters_of(list.queue)?;
-        let (_, first) = letters.heads().find(|(target, _)| *target == list.target)?;
-        Some((first, letters.last_id()))
+        let lists = self.lists_of(list.queue)?;
+        let (_, first) = lists.heads().find(|(target, _)| *target == list.target)?;
+        Some((first, lists.last_id()))
     }
 
     /// Returns up to `max` messages of a list that follow the ID `after`.
@@ -60,12 +66,12 @@ impl SetMachine {
         after: u64,
         max: usize,
     ) -> Result<OutgoingBatch, PageError> {
-        let Some(letters) = self.dead_letters_of(list.queue) else {
+        let Some(lists) = self.lists_of(list.queue) else {
             return Ok(OutgoingBatch::default());
         };
         self.context
             .store
-            .query(|store| letters.batch(list, after, max, store))
+            .query(|store| lists.batch(list, after, max, store))
     }
 
     /// Whether this broker set has neither the queue nor any of its dead letters.
@@ -77,7 +83,7 @@ impl SetMachine {
     }
 
     /// The dead letters of a frozen queue wait until a set has adopted it.
-    fn dead_letters_of(&self, queue: QueueId) -> Option<&OutgoingMessages> {
+    fn lists_of(&self, queue: QueueId) -> Option<&OutgoingMessages> {
         let existing = self
             .queues
             .get(&queue)
@@ -85,10 +91,7 @@ impl SetMachine {
         existing.or_else(|| self.detached.get(&queue))
     }
 
-    fn dead_letters_mut(
-        &mut self,
-        queue: QueueId,
-    ) -> Option<(&mut OutgoingMessages, &mut QueueContext)> {
+    fn lists_mut(&mut self, queue: QueueId) -> Option<(&mut OutgoingMessages, &mut QueueContext)> {
         let existing = self
             .queues
             .get_mut(&queue)
@@ -102,12 +105,12 @@ impl SetMachine {
     /// See [`OutgoingMessages::renew_source`].
     pub(super) fn renew_sources(&mut self) {
         let index = self.index;
-        self.change_all_lists(|id, letters, context| letters.renew_source(id, index, context));
+        self.change_all_lists(|id, lists, context| lists.renew_source(id, index, context));
     }
 
     /// Gives all messages a new source.
     pub(super) fn replace_sources(&mut self) {
-        self.change_all_lists(|_, letters, _| letters.forget_sources());
+        self.change_all_lists(|_, lists, _| lists.forget_sources());
         self.renew_sources();
     }
 
@@ -116,27 +119,25 @@ impl SetMachine {
             .queues
             .iter_mut()
             .filter_map(|(id, queue)| Some((id, queue.dead_letters_mut()?)));
-        for (id, letters) in of_queues.chain(&mut self.detached) {
-            change(*id, letters, &self.context);
+        for (id, lists) in of_queues.chain(&mut self.detached) {
+            change(*id, lists, &self.context);
         }
     }
 
     /// Encodes the sources, and the messages that wait for one target.
     pub(super) fn put_sources(&self, out: &mut Vec<u8>) {
-        let named = self
-            .all_lists()
-            .filter(|(_, letters)| letters.has_sources());
+        let named = self.all_lists().filter(|(_, lists)| lists.has_sources());
         named.clone().count().put(out);
-        for (queue, letters) in named {
+        for (queue, lists) in named {
             queue.put(out);
-            letters.put_eighth(out);
+            lists.put_sources(out);
         }
     }
 
     pub(super) fn get_sources(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         for _ in 0..from.varint()? {
-            let found = self.dead_letters_mut(QueueId::get(from)?);
-            found.ok_or(CodecError::Inconsistent)?.0.get_eighth(from)?;
+            let found = self.lists_mut(QueueId::get(from)?);
+            found.ok_or(CodecError::Inconsistent)?.0.get_sources(from)?;
         }
         Ok(())
     }
@@ -144,9 +145,9 @@ impl SetMachine {
     /// Encodes the expiry times and the pages of all dead letters.
     pub(super) fn put_dead_letter_details(&self, out: &mut Vec<u8>) {
         self.all_outgoing().count().put(out);
-        for (queue, letters) in self.all_outgoing() {
+        for (queue, lists) in self.all_outgoing() {
             queue.put(out);
-            letters.put_seventh(out);
+            lists.put_details(out);
         }
     }
 
@@ -155,23 +156,23 @@ impl SetMachine {
         from: &mut Reader<'_>,
     ) -> Result<(), CodecError> {
         for _ in 0..from.varint()? {
-            let found = self.dead_letters_mut(QueueId::get(from)?);
-            found.ok_or(CodecError::Inconsistent)?.0.get_seventh(from)?;
+            let found = self.lists_mut(QueueId::get(from)?);
+            found.ok_or(CodecError::Inconsistent)?.0.get_details(from)?;
         }
         Ok(())
     }
 
     pub(super) fn forget_expiry_times(&mut self) {
-        self.change_all_lists(|_, letters, _| {
-            letters.set_expiry_times(std::iter::repeat(Timestamp(0)))
+        self.change_all_lists(|_, lists, _| {
+            lists.set_expiry_times(std::iter::repeat(Timestamp(0)))
         });
     }
 
     /// Returns the targets that a retry of a dead letter must leave out.
     #[must_use]
     pub fn dead_letter_accepted_by(&self, letter: &DeadLetter) -> Vec<QueueId> {
-        self.dead_letters_of(letter.queue)
-            .map_or_else(Vec::new, |letters| letters.accepted_by(letter.id))
+        self.lists_of(letter.queue)
+            .map_or_else(Vec::new, |lists| lists.accepted_by(letter.id))
     }
 
     pub(super) fn accept_dead_letter(&mut self, queue: QueueId, id: u64, target: QueueId) {
@@ -184,14 +185,12 @@ impl SetMachine {
 
     /// Removes a dead letter that has been published.
     pub(super) fn remove_dead_letter(&mut self, queue: QueueId, id: u64) {
-        self.change_outgoing(queue, |letters, context| {
-            _ = letters.remove(None, id, context)
-        });
+        self.change_outgoing(queue, |lists, context| _ = lists.remove(None, id, context));
     }
 
     pub(super) fn apply_forward_report(&mut self, report: &ForwardReport, effects: &mut Effects) {
-        self.change_outgoing(report.list.queue, |letters, context| {
-            letters.apply(report, context)
+        self.change_outgoing(report.list.queue, |lists, context| {
+            lists.apply(report, context)
         });
         if report.result != ForwardResult::Finished {
             effects.push(Effect::Outgoing(report.list.queue));
@@ -203,26 +202,26 @@ impl SetMachine {
         queue: QueueId,
         change: impl FnOnce(&mut OutgoingMessages, &mut QueueContext),
     ) {
-        let Some((letters, context)) = self.dead_letters_mut(queue) else {
+        let Some((lists, context)) = self.lists_mut(queue) else {
             return;
         };
-        change(letters, context);
-        if letters.is_empty() && queue.committed_target().is_none() {
+        change(lists, context);
+        if lists.is_empty() && queue.committed_target().is_none() {
             self.detached.remove(&queue);
         }
     }
 
     /// Takes over the dead letters of a queue that is being deleted.
-    pub(super) fn orphan_dead_letters(&mut self, queue: QueueId, mut letters: OutgoingMessages) {
+    pub(super) fn orphan_dead_letters(&mut self, queue: QueueId, mut lists: OutgoingMessages) {
         if self
             .context
             .rules
             .include(OldRule::DeadLettersGoWithTheirQueue)
         {
-            letters.clear(&mut self.context);
+            lists.clear(&mut self.context);
         }
-        if !letters.is_empty() {
-            self.detached.insert(queue, letters);
+        if !lists.is_empty() {
+            self.detached.insert(queue, lists);
         }
     }
 

@@ -107,11 +107,11 @@ impl SetMachine {
             }
             Command::DeadLettered { queue, id } => return self.remove_dead_letter(queue, id),
             Command::Forwarded(report) => return self.apply_forward_report(&report, effects),
-            Command::CountOutgoing => Reply::Count(self.outgoing().map(|(_, count)| count).sum()),
+            Command::CountOutgoing => Reply::Count(self.count_outgoing()),
             Command::Stage(publish) => return self.stage(source.pipe, *publish),
             Command::Commit(commit) => self.commit(source, &commit, effects),
             Command::CheckCommit(conditions) => self
-                .check_commit(&conditions)
+                .check_commit_exactly(&conditions)
                 .map_or_else(Reply::CommitRefused, |()| Reply::Done),
             Command::OpenPipe => {
                 self.drop_staged(source.pipe);

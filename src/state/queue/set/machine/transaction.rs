@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use super::SetMachine;
+use super::{SetMachine, work_queue_mut};
 use crate::set::model::{
     Commit, CommitConditions, CommitRefusal, CommittedNumbers, DeathReason, Effect, Effects,
     Enqueue, LeaseSettlement, Outcome, PublishOptions, Reply, Source, StagedPublish, StagedTarget,
@@ -65,7 +65,7 @@ impl SetMachine {
         }
     }
 
-    /// Checks that a transaction's part in this broker set could take effect now.
+    /// Checks that a transaction's part in this broker set could take effect now, even if all its messages need room.
     ///
     /// # Errors
     /// The first condition that fails.
@@ -77,7 +77,7 @@ impl SetMachine {
         {
             return Err(CommitRefusal::LeaseEnded(ended.queue));
         }
-        for (&id, &room) in &conditions.room {
+        for (&id, room) in &conditions.room {
             match self.queues.get(&id).filter(|queue| queue.takes_publishes()) {
                 Some(queue)
                     if queue
@@ -93,6 +93,24 @@ impl SetMachine {
             }
         }
         Ok(())
+    }
+
+    /// Like [`Self::check_commit`], but looks up which messages need no room.
+    pub(super) fn check_commit_exactly(
+        &mut self,
+        conditions: &CommitConditions,
+    ) -> Result<(), CommitRefusal> {
+        match self.check_commit(conditions) {
+            Err(CommitRefusal::Full(_)) => {}
+            other => return other,
+        }
+        let mut conditions = conditions.clone();
+        for (id, room) in &mut conditions.room {
+            if let Some(queue) = work_queue_mut(&mut self.queues, *id) {
+                queue.resolve_doubtful(room, &mut self.context);
+            }
+        }
+        self.check_commit(&conditions)
     }
 
     /// Returns whether no other consumer can have received, or can still receive, a message that the settlement removes.
@@ -133,7 +151,7 @@ impl SetMachine {
         let key = (source.pipe.node, source.pipe.incarnation);
         let checked =
             match self.staged.by_pipe.get(&key).map_or(0, Vec::len) == commit.publishes as usize {
-                true => self.check_commit(&commit.conditions),
+                true => self.check_commit_exactly(&commit.conditions),
                 false => Err(CommitRefusal::Incomplete),
             };
         if let Err(why) = checked {

@@ -149,8 +149,6 @@ pub struct DeadLetter {
     pub expired_at: Timestamp,
     /// The size of its body.
     pub size: u32,
-    /// Whether it waits for one target, and another has stored it.
-    pub is_stored_elsewhere: bool,
 }
 
 /// x-death's `reason`.

@@ -1,7 +1,25 @@
 //! The command and the queries by which a broker set's leader forwards dead letters and the publishes of committed transactions.
 
 use super::effect::DeadLetter;
-use leveret_base::{QueueId, fields, variants};
+use leveret_base::{Digest, QueueId, fields, variants};
+
+/// A digest of the name of a queue that messages wait for. They also wait for a queue that is declared again under that name. Two
+/// queues with the same digest would only share a list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TargetName {
+    pub(crate) digest: u64,
+}
+
+impl TargetName {
+    /// Returns the digest of a queue's name. Its value is part of the stored format.
+    #[must_use]
+    pub fn of(name: &str) -> Self {
+        let mut digest = Digest::default();
+        digest.bytes(name.as_bytes());
+        let digest = digest.value();
+        Self { digest }
+    }
+}
 
 /// One list of messages that wait to be forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -9,7 +27,7 @@ pub struct OutgoingList {
     /// The queue whose dead letters they are, or an ID from [`QueueId::committed_for`].
     pub queue: QueueId,
     /// The one queue that they wait for. Without it, they are for all their targets.
-    pub target: Option<QueueId>,
+    pub target: Option<TargetName>,
 }
 
 impl OutgoingList {
@@ -29,13 +47,13 @@ pub struct OutgoingBatch {
     /// The name under which targets know their IDs. There is none below feature level 8.
     pub source: Option<u128>,
     /// The first ID of each of the queue's lists, by its target.
-    pub heads: Vec<(Option<QueueId>, u64)>,
+    pub heads: Vec<(Option<TargetName>, u64)>,
 }
 
 impl OutgoingBatch {
     /// Returns the lowest ID that one of these queues may still need.
     #[must_use]
-    pub fn floor(&self, targets: &[QueueId]) -> u64 {
+    pub fn floor(&self, targets: &[TargetName]) -> u64 {
         let heads = targets.iter().copied().map(Some).chain([None]);
         heads
             .filter_map(|target| self.head(target))
@@ -45,13 +63,13 @@ impl OutgoingBatch {
 
     /// Returns the first ID in the list for this target.
     #[must_use]
-    pub fn head(&self, target: Option<QueueId>) -> Option<u64> {
+    pub fn head(&self, target: Option<TargetName>) -> Option<u64> {
         let at = self.heads.binary_search_by_key(&target, |(of, _)| *of);
         Some(self.heads[at.ok()?].1)
     }
 }
 
-/// What has become of `count` messages of a list, from the ID `first` on. A message that is not in the list, or has another source, is
+/// The result of forwarding `count` messages of a list, from the ID `first` on. A message that is not in the list, or has another source, is
 /// left alone, so a former leader's report is harmless.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForwardReport {
@@ -75,12 +93,13 @@ pub enum ForwardResult {
     /// It moves to the lists of these targets.
     Waits {
         /// The queues that have not stored it.
-        targets: Vec<QueueId>,
-        /// See [`DeadLetter::is_stored_elsewhere`].
+        targets: Vec<TargetName>,
+        /// Whether another queue has stored it.
         is_stored_elsewhere: bool,
     },
-    /// It is no longer routed to the target that it waited for, so it is forwarded again under a new ID.
-    Rerouted,
+    /// It is no longer routed to the target that it waited for. If no other queue has stored it or can still do so, it is forwarded
+    /// again under a new ID.
+    Unrouted,
 }
 
 /// The part of a publish's identity that only the broker's own forwarding has (from feature level 8 on).
@@ -92,6 +111,7 @@ pub struct Forwarding {
     pub is_committed: bool,
 }
 
+fields!(TargetName { digest });
 fields!(OutgoingList { queue, target });
 fields!(ForwardReport {
     list,
@@ -100,7 +120,7 @@ fields!(ForwardReport {
     count,
     result
 });
-variants!(ForwardResult { 0 => Finished, 1 => Waits { targets, is_stored_elsewhere }, 2 => Rerouted });
+variants!(ForwardResult { 0 => Finished, 1 => Waits { targets, is_stored_elsewhere }, 2 => Unrouted });
 fields!(Forwarding {
     floor,
     is_committed

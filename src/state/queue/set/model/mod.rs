@@ -34,7 +34,9 @@ pub use self::effect::{
     DeadLetter, DeathReason, Delivery, Effect, Effects, EndedLease, LateReason, ReceivedRun,
     Refusal, Reply, Rewound, TimedOut,
 };
-pub use self::forward::{ForwardReport, ForwardResult, Forwarding, OutgoingBatch, OutgoingList};
+pub use self::forward::{
+    ForwardReport, ForwardResult, Forwarding, OutgoingBatch, OutgoingList, TargetName,
+};
 pub use self::keys::{KeyChange, KeyMode, KeyRole, MessageKey};
 pub(crate) use self::legacy::{OldRule, Rules};
 pub use self::mqtt::{

@@ -2,7 +2,7 @@
 
 use super::command::Outcome;
 use super::publish::PublishOptions;
-use leveret_base::{ConsumerId, QueueId, SetId, fields, variants};
+use leveret_base::{ConsumerId, Millis, QueueId, SetId, fields, variants};
 
 /// A transaction's publish, which takes effect with the [`Commit`] that follows it. Its message follows it in the entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,23 +44,38 @@ pub struct LeaseSettlement {
 }
 
 /// The number and the body size of a transaction's messages for one queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequiredRoom {
     /// The number of messages.
     pub count: u64,
     /// The size of their bodies.
     pub bytes: u64,
+    /// The size and the options of those that may need no room, because they are duplicates, replace a message or expire at once.
+    pub doubtful: Vec<(u32, PublishOptions)>,
 }
 
 impl RequiredRoom {
-    /// Adds a message with a body of this size.
-    pub fn add(&mut self, size: u64) {
+    /// Further doubtful messages count as needing room, so that a commit remains one entry of a usual size.
+    const DOUBTFUL_MAX: usize = 16_384;
+
+    /// Returns whether a message with these options may need no room.
+    #[must_use]
+    pub fn is_doubtful(options: &PublishOptions) -> bool {
+        !options.identity.is_empty() || options.ttl == Some(Millis(0))
+    }
+
+    /// Adds a message with a body of this size, and with its options if it is doubtful.
+    pub fn add(&mut self, size: u32, doubtful: Option<&PublishOptions>) {
         self.count += 1;
-        self.bytes += size;
+        self.bytes += u64::from(size);
+        if self.doubtful.len() < Self::DOUBTFUL_MAX {
+            self.doubtful
+                .extend(doubtful.map(|options| (size, *options)));
+        }
     }
 }
 
-/// What a transaction needs of one broker set.
+/// The conditions that one broker set must meet for a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommitConditions {
     /// Its settlements. The leases that it acknowledges or rejects must not have ended.
@@ -115,7 +130,11 @@ fields!(LeaseSettlement {
     last,
     outcome
 });
-fields!(RequiredRoom { count, bytes });
+fields!(RequiredRoom {
+    count,
+    bytes,
+    doubtful
+});
 fields!(CommitConditions {
     settlements,
     room,

@@ -1,7 +1,7 @@
 //! The names of a queue's indexes, for the [budget](crate::set::index::budget).
 
 use crate::set::index::DueKey;
-use leveret_base::QueueId;
+use crate::set::model::TargetName;
 
 /// An index of a queue, or a region of one. Those of the backlog have the index of their priority level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,5 +16,5 @@ pub(crate) enum QueueIndex {
     Delayed(Option<DueKey>),
     Stream,
     /// A list of dead letters, by its target.
-    Outgoing(Option<QueueId>, Option<DueKey>),
+    Outgoing(Option<TargetName>, Option<DueKey>),
 }

@@ -4,10 +4,11 @@ use super::paged::TinyPages;
 use super::script::{Q, TestSet, plain};
 use crate::set::*;
 use leveret_base::{
-    ClusterLevel, ConsumerId, Millis, NodeId, Position, QueueId, SetId, SourceSequence, Timestamp,
+    ClusterLevel, ConsumerId, Millis, NodeId, Position, SetId, SourceSequence, Timestamp,
 };
 
-const TARGET: QueueId = QueueId(7);
+const TARGET: TargetName = TargetName { digest: 7 };
+const SECOND: TargetName = TargetName { digest: 8 };
 const OTHER_SET: SetId = SetId(2);
 
 fn at_level_8(config: QueueConfig) -> TestSet {
@@ -37,13 +38,13 @@ fn limited(max: u64, overflow: Overflow) -> QueueConfig {
     }
 }
 
-fn batch(set: &TestSet, target: Option<QueueId>, after: u64) -> OutgoingBatch {
+fn batch(set: &TestSet, target: Option<TargetName>, after: u64) -> OutgoingBatch {
     set.machine
         .outgoing_batch(OutgoingList { queue: Q, target }, after, 1000)
         .unwrap()
 }
 
-fn ids(set: &TestSet, target: Option<QueueId>) -> Vec<u64> {
+fn ids(set: &TestSet, target: Option<TargetName>) -> Vec<u64> {
     set.machine
         .outgoing_after(OutgoingList { queue: Q, target }, 0)
         .iter()
@@ -53,7 +54,7 @@ fn ids(set: &TestSet, target: Option<QueueId>) -> Vec<u64> {
 
 fn report(
     set: &mut TestSet,
-    target: Option<QueueId>,
+    target: Option<TargetName>,
     (first, count): (u64, u16),
     result: ForwardResult,
 ) {
@@ -70,10 +71,10 @@ fn report(
     })));
 }
 
-fn waits_for(target: QueueId) -> ForwardResult {
+fn waits_for(targets: &[TargetName], is_stored_elsewhere: bool) -> ForwardResult {
     ForwardResult::Waits {
-        targets: vec![target],
-        is_stored_elsewhere: true,
+        targets: targets.to_vec(),
+        is_stored_elsewhere,
     }
 }
 
@@ -142,6 +143,10 @@ fn commit(
         RequiredRoom {
             count: here.into(),
             bytes: u64::from(here) * 10,
+            doubtful: options
+                .iter()
+                .flat_map(|options| vec![(10, *options); here as usize])
+                .collect(),
         },
     )]
     .into();
@@ -175,7 +180,7 @@ fn dead_letters_keep_their_numbers_in_the_paged_list_of_their_target() {
     });
     set.publish(200);
     let source = batch(&set, None, 0).source;
-    report(&mut set, None, (2, 198), waits_for(TARGET));
+    report(&mut set, None, (2, 198), waits_for(&[TARGET], false));
     (0..20).for_each(|_| drop(set.tick(1)));
     assert!(set.machine.page_ids().count() > 0);
     set.machine = SetMachine::restore(&set.machine.snapshot(), Box::new(pages)).unwrap();
@@ -184,19 +189,43 @@ fn dead_letters_keep_their_numbers_in_the_paged_list_of_their_target() {
         (vec![1, 200], (2..200).collect())
     );
     let waiting = batch(&set, Some(TARGET), 0);
-    assert!(waiting.source == source && waiting.messages[0].is_stored_elsewhere);
+    assert_eq!(waiting.source, source);
 
     report(&mut set, None, (1, 1), ForwardResult::Finished);
     assert_eq!(
-        [TARGET, Q].map(|target| batch(&set, None, 0).floor(&[target])),
+        [TARGET, SECOND].map(|target| batch(&set, None, 0).floor(&[target])),
         [2, 200]
     );
-    report(&mut set, Some(TARGET), (2, 1), ForwardResult::Rerouted);
+    report(&mut set, Some(TARGET), (2, 1), ForwardResult::Unrouted);
     report(&mut set, Some(TARGET), (3, 197), ForwardResult::Finished);
     assert_eq!(ids(&set, None), [200, 201]);
     assert_eq!(
         Vec::from_iter(set.machine.outgoing()),
         [(OutgoingList::of(Q), 2)]
+    );
+}
+
+#[test]
+fn a_dead_letter_is_routed_again_only_if_none_of_its_targets_has_stored_it() {
+    let mut set = at_level_8(expiring());
+    set.publish(3);
+    report(&mut set, None, (1, 1), waits_for(&[TARGET], true));
+    report(&mut set, None, (2, 2), waits_for(&[TARGET, SECOND], false));
+    report(&mut set, Some(SECOND), (2, 1), ForwardResult::Finished);
+    report(&mut set, Some(TARGET), (1, 3), ForwardResult::Unrouted);
+    assert_eq!(
+        (ids(&set, None), ids(&set, Some(SECOND))),
+        (vec![], vec![3])
+    );
+    report(&mut set, Some(SECOND), (3, 1), ForwardResult::Unrouted);
+    assert_eq!(ids(&set, None), [4]);
+}
+
+#[test]
+fn the_digest_of_a_target_keeps_its_value() {
+    assert_eq!(
+        TargetName::of("orders.dead").digest,
+        6_106_105_119_043_096_865
     );
 }
 
@@ -339,6 +368,91 @@ fn retry_may_have_the_key_of_the_message_that_its_commit_acknowledges() {
     let counters = set.machine.queue_counters(Q).unwrap();
     assert_eq!((counters.published, counters.duplicates), (2, 1));
     assert_eq!(numbers, [(1, 1), (2, 1), (3, 1)]);
+}
+
+#[test]
+fn commit_needs_no_room_for_duplicates_replacements_and_messages_that_expire_at_once() {
+    let (config, any) = (
+        limited(1, Overflow::RejectPublish),
+        PublishOptions::default(),
+    );
+    let keyed = |number| PublishOptions {
+        identity: PublishIdentity {
+            message_key: Some(MessageKey::new(number)),
+            ..any.identity
+        },
+        ..any
+    };
+    let identified = |name| PublishOptions {
+        identity: DeduplicationKey {
+            name,
+            number: 0,
+            first: None,
+        }
+        .into(),
+        ..any
+    };
+    let cases = [
+        (
+            QueueConfig {
+                keys: Some(KeyMode::KeepFirst),
+                ..config.clone()
+            },
+            keyed(1),
+            Some(keyed(2)),
+        ),
+        (
+            QueueConfig {
+                keys: Some(KeyMode::KeepLatest),
+                ..config.clone()
+            },
+            keyed(1),
+            Some(keyed(2)),
+        ),
+        (
+            QueueConfig {
+                deduplication: Some(Millis(1000)),
+                ..config.clone()
+            },
+            identified(1),
+            Some(identified(2)),
+        ),
+        (
+            QueueConfig {
+                message_ttl: Some(Millis(0)),
+                ..config.clone()
+            },
+            any,
+            None,
+        ),
+        (
+            config,
+            PublishOptions {
+                ttl: Some(Millis(0)),
+                ..any
+            },
+            Some(any),
+        ),
+    ];
+    for (config, accepted, refused) in cases {
+        let mut set = at_level_8(config);
+        for _ in 0..2 {
+            assert!(
+                matches!(
+                    commit(&mut set, 3, Some(accepted), None),
+                    Reply::Committed(_)
+                ),
+                "{accepted:?}"
+            );
+        }
+        assert!(ready(&set) <= 1);
+        if refused.is_some() {
+            assert_eq!(
+                commit(&mut set, 2, refused, None),
+                Reply::CommitRefused(CommitRefusal::Full(Q))
+            );
+        }
+    }
 }
 
 #[test]

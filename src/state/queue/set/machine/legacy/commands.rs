@@ -22,7 +22,7 @@ impl SetMachine {
         if self.level() >= ClusterLevel::EIGHTH {
             return ControlFlow::Continue(());
         }
-        if is_of_forwarding(command) {
+        if belongs_to_forwarder(command) {
             // The sender knows that all nodes support level 8, and this set may not have been told yet.
             self.enable_level(ClusterLevel::EIGHTH);
             return ControlFlow::Continue(());
@@ -195,7 +195,7 @@ fn remove_later_settings(config: &mut QueueConfig, level: ClusterLevel) {
 }
 
 /// Returns whether a command needs [`Feature::Forwarding`](leveret_base::Feature::Forwarding).
-fn is_of_forwarding(command: &Command) -> bool {
+fn belongs_to_forwarder(command: &Command) -> bool {
     match command {
         Command::Stage(_) | Command::Commit(_) => true,
         Command::EnqueueDeduplicated(publish) => publish.1.forwarding.is_some(),

@@ -45,9 +45,10 @@ impl SetMachine {
             // The next entry checks the budget.
             self.context.store.get_mut().growth = u64::from(u32::MAX);
         }
-        let names_sources = self.level() < ClusterLevel::EIGHTH && level >= ClusterLevel::EIGHTH;
+        let enables_forwarder =
+            self.level() < ClusterLevel::EIGHTH && level >= ClusterLevel::EIGHTH;
         self.context.rules = Rules(self.level().max(level));
-        if names_sources {
+        if enables_forwarder {
             self.renew_sources();
         }
     }

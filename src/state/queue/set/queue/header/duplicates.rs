@@ -83,6 +83,18 @@ impl QueueHeader {
     }
 
     /// Returns how long the key of a publish is remembered, if it is.
+    /// Returns whether the queue would drop a publish with this key now.
+    pub fn has_recorded(&mut self, key: DeduplicationKey, now: Timestamp) -> bool {
+        let span = self.deduplication_span();
+        self.deduplication
+            .as_mut()
+            .zip(span)
+            .is_some_and(|(window, span)| {
+                window.expire(key.name, 0, span, now);
+                window.is_duplicate(key)
+            })
+    }
+
     pub fn deduplication_span(&self) -> Option<Millis> {
         self.config.deduplication.filter(|_| !self.part.is_sealed())
     }

@@ -137,7 +137,7 @@ impl WorkQueue {
         reply
     }
 
-    fn records_of(
+    pub(super) fn records_of(
         &mut self,
         key: MessageKey,
         from: Position,

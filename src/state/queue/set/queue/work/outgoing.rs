@@ -12,6 +12,7 @@ use std::iter;
 use crate::set::index::{DuePiece, LostPages, PageContext, PageRef, Piece, Run, SortedRuns};
 use crate::set::model::{
     DeadLetter, DeathReason, ForwardReport, ForwardResult, OldRule, OutgoingBatch, OutgoingList,
+    TargetName,
 };
 use crate::set::queue::context::QueueContext;
 use crate::set::queue::queue_index::QueueIndex;
@@ -25,8 +26,9 @@ const ACCEPTANCES_MAX: usize = 65_536;
 pub(crate) struct OutgoingMessages {
     /// A run of one message for each. Its due time is the ID, its level the reason, and its expiry [`DeadLetter::expired_at`].
     runs: SortedRuns,
-    /// The messages that wait for one target, in the same form. Their `acquired` is 1 if another has stored them. No list is empty.
-    waiting: BTreeMap<QueueId, SortedRuns>,
+    /// The messages that wait for one target, in the same form. No list is empty. A message's `acquired` is the number of its targets
+    /// that it is still routed to, including those that have stored it since. It is 0 if one had stored it before.
+    waiting: BTreeMap<TargetName, SortedRuns>,
     /// The number and the body size of the messages in all lists.
     count: u64,
     bytes: u64,
@@ -72,7 +74,6 @@ fn letter_of(queue: QueueId, (id, piece): DuePiece) -> DeadLetter {
         reason: reason_of(&piece),
         expired_at: piece.run.expires_at,
         size: piece.run.size,
-        is_stored_elsewhere: piece.acquired > 0,
     }
 }
 
@@ -147,7 +148,7 @@ impl OutgoingMessages {
     }
 
     /// Returns each list with its target. The first has none, and may be empty.
-    pub fn lists(&self) -> impl Iterator<Item = (Option<QueueId>, &SortedRuns)> + Clone {
+    pub fn lists(&self) -> impl Iterator<Item = (Option<TargetName>, &SortedRuns)> + Clone {
         let waiting = self
             .waiting
             .iter()
@@ -155,7 +156,7 @@ impl OutgoingMessages {
         iter::once((None, &self.runs)).chain(waiting)
     }
 
-    fn list_mut(&mut self, target: Option<QueueId>) -> Option<&mut SortedRuns> {
+    fn list_mut(&mut self, target: Option<TargetName>) -> Option<&mut SortedRuns> {
         match target {
             Some(target) => self.waiting.get_mut(&target),
             None => Some(&mut self.runs),
@@ -209,7 +210,7 @@ impl OutgoingMessages {
     }
 
     /// Returns the first ID of each list that has messages, with its target.
-    pub fn heads(&self) -> impl Iterator<Item = (Option<QueueId>, u64)> {
+    pub fn heads(&self) -> impl Iterator<Item = (Option<TargetName>, u64)> {
         self.lists()
             .filter_map(|(target, runs)| Some((target, runs.first()?.0.0)))
     }
@@ -267,7 +268,7 @@ impl OutgoingMessages {
 
     fn insert(
         &mut self,
-        target: Option<QueueId>,
+        target: Option<TargetName>,
         (id, piece): DuePiece,
         context: &mut QueueContext,
     ) {
@@ -305,7 +306,7 @@ impl OutgoingMessages {
     /// Removes a message from one list, and releases its entry.
     pub fn remove(
         &mut self,
-        target: Option<QueueId>,
+        target: Option<TargetName>,
         id: u64,
         context: &mut QueueContext,
     ) -> Option<Piece> {
@@ -325,46 +326,59 @@ impl OutgoingMessages {
 
     /// Applies the result of forwarding some messages.
     pub fn apply(&mut self, report: &ForwardReport, context: &mut QueueContext) {
+        let OutgoingList { queue, target } = report.list;
+        if let (ForwardResult::Waits { .. }, Some(_)) | (ForwardResult::Unrouted, None) =
+            (&report.result, target)
+        {
+            return;
+        }
         for id in report.first..report.first.saturating_add(report.count.into()) {
             if self.source_of(id) != Some(report.source) {
                 continue;
             }
-            let Some(piece) = self.remove(report.list.target, id, context) else {
+            let Some(mut piece) = self.remove(target, id, context) else {
                 continue;
             };
-            match (&report.result, report.list.target) {
-                (ForwardResult::Finished, _) => {}
-                (
-                    ForwardResult::Waits {
-                        targets,
-                        is_stored_elsewhere,
-                    },
-                    None,
-                ) => {
-                    let waiting = Piece {
-                        acquired: (*is_stored_elsewhere).into(),
-                        ..piece
+            match &report.result {
+                ForwardResult::Waits {
+                    targets,
+                    is_stored_elsewhere,
+                } => {
+                    let targets = BTreeSet::from_iter(targets);
+                    piece.acquired = if *is_stored_elsewhere {
+                        0
+                    } else {
+                        targets.len() as u32
                     };
-                    for &target in BTreeSet::from_iter(targets) {
+                    for &target in targets {
                         context.live.add(piece.run.first, 1);
-                        self.insert(Some(target), (key_of(id), waiting), context);
+                        self.insert(Some(target), (key_of(id), piece), context);
                     }
                 }
-                _ => {
-                    let Run {
-                        first,
-                        size,
-                        expires_at,
-                        ..
-                    } = piece.run;
-                    context.live.add(first, 1);
+                ForwardResult::Unrouted if piece.acquired == 1 => {
+                    let (run, reason) = (piece.run, reason_of(&piece));
+                    context.live.add(run.first, 1);
                     self.push(
-                        report.list.queue,
-                        (first, size),
-                        (reason_of(&piece), expires_at),
+                        queue,
+                        (run.first, run.size),
+                        (reason, run.expires_at),
                         context,
                     );
                 }
+                ForwardResult::Unrouted if piece.acquired > 1 => {
+                    self.subtract_target(id, context.store.get_mut())
+                }
+                ForwardResult::Unrouted | ForwardResult::Finished => {}
+            }
+        }
+    }
+
+    /// Notes in the remaining lists of a message that it has one target fewer.
+    fn subtract_target(&mut self, id: u64, store: &mut PageContext) {
+        for list in self.waiting.values_mut() {
+            if let Some(mut piece) = list.remove_due(key_of(id), store) {
+                piece.acquired = piece.acquired.saturating_sub(1);
+                list.insert(key_of(id), piece, store);
             }
         }
     }
@@ -390,8 +404,8 @@ impl OutgoingMessages {
             .collect()
     }
 
-    /// Encodes what snapshots have from feature level 7 on.
-    pub(crate) fn put_seventh(&self, out: &mut Vec<u8>) {
+    /// Encodes the expiry times, the acceptances and the pages, which snapshots have from feature level 7 on.
+    pub(crate) fn put_details(&self, out: &mut Vec<u8>) {
         self.runs
             .front()
             .iter()
@@ -401,7 +415,7 @@ impl OutgoingMessages {
         self.runs.put_later(out);
     }
 
-    pub(crate) fn get_seventh(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
+    pub(crate) fn get_details(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         let times = self.runs.front().iter().map(|_| Timestamp::get(from));
         let times: Vec<Timestamp> = times.collect::<Result<_, _>>()?;
         self.set_expiry_times(times);
@@ -415,14 +429,14 @@ impl OutgoingMessages {
         !self.sources.is_empty()
     }
 
-    /// Encodes what snapshots have from feature level 8 on.
-    pub(crate) fn put_eighth(&self, out: &mut Vec<u8>) {
+    /// Encodes the sources and the lists of single targets, which snapshots have from feature level 8 on.
+    pub(crate) fn put_sources(&self, out: &mut Vec<u8>) {
         self.sources.put(out);
         self.waiting.put(out);
         self.waiting.values().for_each(|list| list.put_later(out));
     }
 
-    pub(crate) fn get_eighth(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
+    pub(crate) fn get_sources(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         (self.sources, self.waiting) = Stored::get(from)?;
         self.waiting
             .values_mut()

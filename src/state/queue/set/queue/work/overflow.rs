@@ -1,10 +1,12 @@
 //! A work queue's length limits, and the messages that it drops to keep them.
 
+use std::collections::BTreeSet;
+
 use super::WorkQueue;
-use crate::set::model::{DeathReason, Effects, Overflow, RequiredRoom};
+use crate::set::model::{DeathReason, Effects, Overflow, PublishOptions, RequiredRoom};
 use crate::set::queue::context::QueueContext;
 use crate::set::queue::header::timers::QueueTimer;
-use leveret_base::Millis;
+use leveret_base::{Millis, Position};
 
 impl WorkQueue {
     /// Whether the queue drops its head at a length limit, and knows its true head now.
@@ -112,13 +114,51 @@ impl WorkQueue {
         (length, bytes)
     }
 
-    /// Returns whether the queue would accept all these messages. Those that its consumers can take at once need no room.
-    pub fn has_room_for(
-        &self,
-        RequiredRoom { count, bytes }: RequiredRoom,
-        context: &QueueContext,
-    ) -> bool {
-        let config = &self.header.config;
+    /// Takes the messages that would not make the queue longer out of `room`.
+    pub fn resolve_doubtful(&mut self, room: &mut RequiredRoom, context: &mut QueueContext) {
+        let (mut ids, mut keys, mut cached) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        for (
+            size,
+            PublishOptions {
+                ttl,
+                delay,
+                identity,
+                ..
+            },
+        ) in std::mem::take(&mut room.doubtful)
+        {
+            let is_duplicate = identity
+                .key
+                .filter(|_| self.header.config.deduplication.is_some())
+                .is_some_and(|key| {
+                    !ids.insert((key.name, key.number))
+                        || self.header.has_recorded(key, context.now)
+                });
+            let has_key = identity
+                .message_key
+                .filter(|_| self.header.config.keys.is_some())
+                .is_some_and(|key| {
+                    !keys.insert((key.start, key.rest))
+                        || !self.records_of(key, Position(0), context).is_empty()
+                });
+            let is_cached = identity.cached.is_some_and(|key| {
+                let caches = self.header.exchange_caches_mut();
+                !cached.insert((key.cache.id, key.name))
+                    || caches.is_some_and(|caches| {
+                        caches.contains(key, context.now, context.store.get_mut())
+                    })
+            });
+            let expires = ttl == Some(Millis(0)) && delay.is_none() && self.backlog.is_empty();
+            if is_duplicate || has_key || is_cached || expires {
+                room.count = room.count.saturating_sub(1);
+                room.bytes = room.bytes.saturating_sub(size.into());
+            }
+        }
+    }
+
+    /// Returns whether the queue would accept all these messages. Those that leave it at once need room for only one.
+    pub fn has_room_for(&self, room: &RequiredRoom, context: &QueueContext) -> bool {
+        let (config, count, bytes) = (&self.header.config, room.count, room.bytes);
         if config.overflow == Overflow::DropHead || self.header.is_rescued || count == 0 {
             return true;
         }
@@ -132,7 +172,10 @@ impl WorkQueue {
                     .max_length_bytes
                     .is_none_or(|max| occupied.1.saturating_add(bytes) <= max)
         };
-        let credit = || {
+        let leaving = || {
+            if config.message_ttl == Some(Millis(0)) {
+                return count;
+            }
             let serving = self.header.subscribers.serving(config).iter();
             let consumers = serving.filter_map(|id| context.consumers.get(id));
             consumers
@@ -142,7 +185,7 @@ impl WorkQueue {
         fits(count)
             || (self.backlog.is_empty()
                 && !self.header.is_stopped()
-                && fits(count.saturating_sub(credit()).max(1)))
+                && fits(count.saturating_sub(leaving()).max(1)))
     }
 
     /// Number of messages of `size` bytes that fit within the length limits.

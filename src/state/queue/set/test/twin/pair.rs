@@ -22,6 +22,8 @@ struct Pair {
     /// The messages leased by HTTP receives so far.
     received: Vec<Delivery>,
     second: super::transfers::SecondSet,
+    /// For each dead letter that has waited for targets, the number of those that have stored it or may still do so.
+    targets: std::collections::BTreeMap<(QueueId, u64), usize>,
 }
 
 /// Points a command with a claim at a message that was really received.
@@ -175,10 +177,27 @@ impl Pair {
                     batch.source.unwrap_or(0),
                     letter.map_or(0, |letter| letter.id),
                 );
+                let mut unused = 0;
+                let targets = letter.map_or(&mut unused, |letter| {
+                    self.targets.entry((letter.queue, letter.id)).or_default()
+                });
                 let copies = match (&report.result, report.list.target) {
                     (ForwardResult::Finished, _) => 0,
-                    (ForwardResult::Waits { targets, .. }, None) => targets.len(),
-                    _ => 1,
+                    (
+                        ForwardResult::Waits {
+                            targets: all,
+                            is_stored_elsewhere,
+                        },
+                        None,
+                    ) => {
+                        *targets = all.len() + usize::from(*is_stored_elsewhere);
+                        all.len()
+                    }
+                    (ForwardResult::Unrouted, Some(_)) => {
+                        *targets -= usize::from(letter.is_some());
+                        usize::from(*targets == 0)
+                    }
+                    _ => return,
                 };
                 (letter, copies)
             }
@@ -377,6 +396,7 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
         effects: Vec::new(),
         received: Vec::new(),
         second: super::transfers::SecondSet::new(2),
+        targets: Default::default(),
     };
     pair.begin(0);
     pair.apply(0, Command::OpenPipe);

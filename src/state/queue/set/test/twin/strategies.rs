@@ -6,7 +6,7 @@ use super::super::random::{command, config, config_with_limits, outcome};
 use super::*;
 use crate::set::IfMissing::{Create, CreateUnlessDeleted, OnlyReport};
 use crate::set::KeyRole::{Delayed, Forwarded, Published, Returning};
-use crate::set::{ForwardReport, ForwardResult, OutgoingList};
+use crate::set::{ForwardReport, ForwardResult, OutgoingList, TargetName};
 
 fn rewind() -> impl Strategy<Value = Rewind> {
     prop_oneof![
@@ -68,8 +68,8 @@ pub(super) fn extra() -> impl Strategy<Value = Command> {
         6 => super::transactions::transaction_step(),
         1 => Just(Command::CountOutgoing),
         2 => ((1..4u64).prop_map(QueueId), 0..9u64, 0..3u8).prop_map(|(queue, first, kind)| {
-            let waits = ForwardResult::Waits { targets: vec![QueueId(7), QueueId(8)], is_stored_elsewhere: false };
-            let result = [ForwardResult::Finished, waits, ForwardResult::Rerouted][usize::from(kind)].clone();
+            let waits = ForwardResult::Waits { targets: ["a", "b"].map(TargetName::of).into(), is_stored_elsewhere: first % 3 == 0 };
+            let result = [ForwardResult::Finished, waits, ForwardResult::Unrouted][usize::from(kind)].clone();
             Command::Forwarded(Box::new(ForwardReport { list: OutgoingList::of(queue), source: 0, first, count: 1, result }))
         }),
         1 => (0..99u64).prop_map(|index| Command::AcknowledgeResults { index }),

@@ -94,7 +94,7 @@ impl ReferenceModel {
                                 .room
                                 .entry(*queue)
                                 .or_default()
-                                .add(publish.size.into())
+                                .add(publish.size, None)
                         });
                     }
                 }
@@ -161,7 +161,7 @@ impl ReferenceModel {
                 return Err(CommitRefusal::LeaseEnded(one.queue));
             }
         }
-        for (&queue, &RequiredRoom { count, bytes }) in &conditions.room {
+        for (&queue, &RequiredRoom { count, bytes, .. }) in &conditions.room {
             let Some(q) = self.queues.get(&queue).filter(|q| !q.sealed) else {
                 if self.is_deleted(queue) && !conditions.needs_queues {
                     continue;
