@@ -321,7 +321,8 @@ impl LocalConsumer {
             is_urgent = flow.is_urgent(io, &self.leases, (count, self.unsettled), is_urgent);
         }
         match (is_applied, is_urgent) {
-            (true, _) => {}
+            // The commit has leased the next message too, so a pool would only add entries.
+            (true, _) => return,
             (false, true) => _ = io.context.push(set, &command),
             (false, false) => _ = io.context.push_deferred(set, &command),
         }
