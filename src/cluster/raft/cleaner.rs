@@ -59,7 +59,7 @@ pub(super) struct NextStep {
     pub wanted: LiveSlots,
 }
 
-/// What the cleaner has measured of a log's oldest files. The sizes are those on the disk.
+/// The cleaner's measurements of a log's oldest files. The sizes are those on the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MeasuredFiles {
     /// The first entry after these files.

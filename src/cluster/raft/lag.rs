@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::rescue::epoch_of;
 
-/// What a follower has learnt about its leader's commit index.
+/// A follower's knowledge of its leader's commit index.
 #[derive(Debug)]
 pub(super) struct CommitLag {
     term: u64,

@@ -36,7 +36,7 @@ enum Closing {
     Done,
 }
 
-/// What the controller has done about failed nodes since it last started to lead or was interrupted.
+/// The controller's actions on failed nodes since it last started to lead or was interrupted.
 #[derive(Default)]
 struct ClosedNodes {
     /// Incarnations that were closed in the topology, and whether their leases were to end.

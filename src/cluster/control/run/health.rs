@@ -38,7 +38,7 @@ const STALL_FACTOR: u32 = 4;
 /// With slower writes, an election may time out, and a leader would soon resign again.
 const LEADER_WRITE_MAX: Millis = Millis(500);
 
-/// What this node has observed of one member.
+/// This node's observations of one member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct NodeView {
     pub incarnation: u64,

@@ -33,7 +33,7 @@ use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What a starting member knows about itself.
+/// A starting member's knowledge of itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct StartFacts {
     pub is_removed: bool,
