@@ -266,6 +266,20 @@ def test_commits_without_receipts_keep_their_order_among_other_frames(stomp, que
     assert [message.body for message in stomp.connect().subscribe(queue).take(len(bodies))] == bodies
 
 
+@pytest.mark.parametrize("failure", ["frame", "exchange", "full"])
+def test_commits_without_receipts_survive_a_later_failure(leveret_stomp, name, failure):
+    leveret_stomp.node.api("PUT", f"queues/%2F/{name}", {"durable": True, "arguments": {"x-max-length": 0, "x-overflow": "reject-publish"}})
+    queue, client, transaction = f"/queue/{name}-healthy", leveret_stomp.connect(), {"transaction": "t"}
+
+    def commit(destination):
+        return encode("BEGIN", transaction) + encode("SEND", {"destination": destination} | transaction, b"1") + encode("COMMIT", transaction)
+
+    last = {"frame": b"SEND\ncontent-length:1\n\nlong\0", "exchange": commit("/exchange/missing/key"), "full": commit(f"/amq/queue/{name}")}
+    client.stream.write(commit(queue) * 20 + last[failure])
+    client.expect("ERROR")
+    assert leveret_stomp.connect().subscribe(queue).drain(queue) == [b"1"] * 20
+
+
 def test_nothing_of_a_refused_commit_takes_effect(leveret_stomp, name):
     leveret_stomp.node.api("PUT", f"queues/%2F/{name}", {"durable": True, "arguments": {"x-max-length": 1, "x-overflow": "reject-publish"}})
     full, jobs, transaction = f"/amq/queue/{name}", f"/queue/{name}-jobs", {"transaction": "t"}

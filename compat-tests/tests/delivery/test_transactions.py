@@ -195,6 +195,24 @@ def test_dead_letters_follow_the_replacement_of_one_of_their_targets(client):
     assert client.count(healthy) == 20
 
 
+def test_an_unroutable_dead_letter_does_not_hold_up_the_others_for_its_former_target(client):
+    exchange, target = uuid.uuid4().hex, client.queue(2, FULL_AT_TWO)
+    source = client.queue(1, AT_LEAST_ONCE | {"x-dead-letter-exchange": exchange, "x-message-ttl": 0})
+    client.channel.exchange_declare(exchange, "direct")
+    client.channel.exchange_declare(source, "fanout")
+    client.channel.queue_bind(source, source)
+    for key in "kept", "unbound":
+        client.channel.queue_bind(target, exchange, key)
+    for key in "kept", "kept", "unbound", "kept":
+        client.channel.basic_publish(source, key, key)
+    await_waiting(client, source, 2)
+    client.doctor_says(rf"queue '{source}'.* is full")
+    client.channel.queue_unbind(target, exchange, "unbound")
+    assert client.take(target, 3) == ["kept"] * 3
+    await_waiting(client, source, 1)
+    assert f"{source}\t1\t7" in client.node.cli("ctl", "list_queues", "name", "messages_dlx", "message_bytes_dlx")[1]
+
+
 @pytest.mark.parametrize("unbound", [1, 2])
 def test_dead_letters_for_two_full_queues_arrive_once_when_those_are_unbound(client, unbound):
     exchange, targets, spare = uuid.uuid4().hex, [client.queue(2, FULL_AT_TWO) for _ in range(2)], client.queue(3)

@@ -237,7 +237,7 @@ impl LogMaintenance {
             .map_err(|error| RaftError::Log(error.to_string()))
     }
 
-    /// Refuses a large snapshot that the disk has no room for, because its failure would stop the node. Consumers then make it smaller.
+    /// Refuses a snapshot that the disk has no room for, because its failure would stop the node. Consumers then make it smaller.
     fn check_room_for_snapshot(&self) -> Result<(), RaftError> {
         let log = &self.shared.log;
         if log.free_bytes() / PLENTY_SEGMENTS >= log.segment_size() {
@@ -246,7 +246,7 @@ impl LogMaintenance {
         let mut machine = self.shared.machine.lock();
         let bytes = machine.snapshot().len() as u64 + machine.unwritten_page_bytes();
         drop(machine);
-        match bytes > log.segment_size() / SMALL_SNAPSHOT_SHARE {
+        match bytes > (log.segment_size() / SMALL_SNAPSHOT_SHARE).min(log.writable_bytes()) {
             true => log
                 .check_room(bytes)
                 .map_err(|error| RaftError::Snapshot(error.to_string())),

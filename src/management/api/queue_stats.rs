@@ -97,6 +97,7 @@ impl QueueSummary {
         all.unsettled_bytes += stats.unsettled_bytes;
         all.delayed += stats.delayed;
         all.dead_letters += stats.dead_letters;
+        all.dead_letter_bytes += stats.dead_letter_bytes;
         all.consumers = all.consumers.max(stats.consumers);
         all.active = all.active.or(stats.active);
         all.retained += stats.retained;
@@ -355,6 +356,7 @@ pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Valu
                 stats.replayed,
                 stats.reached_limit.map(|limit| limit as u64),
                 stats.limit_filled_at.map(|at| at.0),
+                stats.dead_letter_bytes,
             ],
             [
                 flow.published,
@@ -424,6 +426,7 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
         reached_limit: number(0, 10)
             .and_then(|at| leveret_core::ReachedLimit::ALL.get(at as usize).copied()),
         limit_filled_at: number(0, 11).map(leveret_base::Timestamp),
+        dead_letter_bytes: number(0, 12).unwrap_or(0),
     };
     let flow = QueueCounters {
         published: number(1, 0)?,

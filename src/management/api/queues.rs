@@ -80,7 +80,7 @@ fn asks_for_holding_queues(context: &Context) -> bool {
     parameter("name").replace('\\', "").contains("amq.delayed")
         || parameter("columns")
             .split(',')
-            .any(|column| column == "messages_delayed")
+            .any(|column| matches!(column, "messages_delayed" | "messages_dlx"))
         || context.request.is_set("holding_queues")
 }
 
@@ -469,7 +469,7 @@ fn add_details(context: &Context, row: &mut Value, record: &QueueRecord, summary
         ),
         ("message_bytes_paged_out", 0),
         ("messages_dlx", stats.dead_letters),
-        ("message_bytes_dlx", 0),
+        ("message_bytes_dlx", stats.dead_letter_bytes),
         ("messages_retained", stats.retained),
         ("messages_kept", stats.retained),
         ("memory", 0),

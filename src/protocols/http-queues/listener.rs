@@ -42,12 +42,12 @@ impl QueueApi {
             lease == LeaseStatus::Held || (lease.allows_service() && !changes_definitions(action));
         let result = OptionFuture::from(may_start.then(|| self.run_action(action, handler)));
         result.map(move |result| {
-            let is_doubtful = |result: &Result<T, E>| {
+            let may_need_no_room = |result: &Result<T, E>| {
                 lease != LeaseStatus::Held && result.as_ref().is_err_and(denies_existence)
             };
             result
                 .transpose()?
-                .filter(|result| !is_doubtful(result))
+                .filter(|result| !may_need_no_room(result))
                 .ok_or_else(|| RequestTimeout(self.node.no_lease_error().text.to_string()))
         })
     }

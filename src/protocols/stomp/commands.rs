@@ -10,6 +10,7 @@ use leveret_client::{
 use leveret_core::Publication;
 use leveret_transport::SessionLogin;
 
+use crate::commits::CommittedTransaction;
 use crate::destination::{StompDestination, TEMP_QUEUE, consumer_arguments, is_durable, number};
 use crate::error::StompError;
 use crate::frame::StompFrame;
@@ -20,8 +21,6 @@ const SUBSCRIPTIONS_MAX: usize = 10_000;
 const TRANSACTIONS_MAX: usize = 1_000;
 /// The size of the frames in a connection's open transactions, at no less than [`FRAME_COST_BYTES`] each.
 const TRANSACTION_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The size of the transactions that are committed together.
-const GATHERED_BYTES_MAX: usize = 256 * 1024;
 const FRAME_COST_BYTES: usize = 256;
 /// A connection forgets the queues that it has declared beyond this many, and declares them again.
 const DECLARED_MAX: usize = 4096;
@@ -30,13 +29,17 @@ const DECLARED_MAX: usize = 4096;
 pub(crate) enum SessionStep {
     Login(Box<SessionLogin>),
     Connected,
-    /// A frame that has waited for an implicit connect, or for earlier commits.
+    /// The frame that caused an implicit connect.
     Frame(Box<StompFrame>),
     Request(Box<(ChannelRequest, StepAnswer)>),
     Send(Box<PendingSend>),
     Acknowledge(Acknowledgement),
-    /// The SEND, ACK and NACK frames of a transaction.
-    Commit(Vec<SessionStep>),
+    /// Transactions that are committed together.
+    Commit(Vec<CommittedTransaction>),
+    /// The failure of a frame, which follows earlier commits.
+    Fail(Box<StompError>),
+    /// Ends the connection after earlier commits, because its input cannot be parsed.
+    Invalid(&'static str),
     /// Waits until every SEND is confirmed.
     Disconnect,
 }
@@ -44,7 +47,7 @@ pub(crate) enum SessionStep {
 impl SessionStep {
     pub fn publishes(&self) -> bool {
         match self {
-            Self::Commit(steps) => steps.iter().any(Self::publishes),
+            Self::Commit(all) => all.iter().any(CommittedTransaction::publishes),
             step => matches!(step, Self::Send(_)),
         }
     }
@@ -57,8 +60,7 @@ pub(crate) enum StepAnswer {
     ReplyQueue(Bytes),
     Subscribed(Box<StompSubscription>),
     Cancelled(ConsumerId),
-    /// The receipts of a transaction's SEND frames.
-    Committed(Vec<Bytes>),
+    Committed(Vec<CommittedTransaction>),
 }
 
 pub(crate) struct PendingSend {
@@ -112,7 +114,7 @@ impl StompSubscription {
 #[derive(Default)]
 pub(crate) struct StompTransaction {
     pub steps: Vec<SessionStep>,
-    bytes: usize,
+    pub bytes: usize,
 }
 
 fn limit_reached(what: &str) -> StompError {
@@ -533,32 +535,9 @@ impl StompSession {
             };
         }
         self.check_transaction(frame)?;
-        let ended = self
-            .transactions
-            .remove(name)
-            .filter(|_| command == "COMMIT")
-            .unwrap_or_default();
-        let only_sends = ended.steps.iter().all(SessionStep::publishes);
-        if only_sends
-            && frame.header("receipt").is_none()
-            && self.gathered.bytes + ended.bytes <= GATHERED_BYTES_MAX
-        {
-            self.gathered.steps.extend(ended.steps);
-            self.gathered.bytes += ended.bytes;
-        } else {
-            self.commit_gathered();
-            self.steps
-                .extend((!ended.steps.is_empty()).then_some(SessionStep::Commit(ended.steps)));
+        match self.transactions.remove(name) {
+            Some(ended) if command == "COMMIT" && !ended.steps.is_empty() => self.on_commit(ended),
+            _ => Ok(()),
         }
-        Ok(())
-    }
-
-    /// Commits the gathered transactions together. Returns false if there are none.
-    pub(crate) fn commit_gathered(&mut self) -> bool {
-        let steps = std::mem::take(&mut self.gathered).steps;
-        let has_steps = !steps.is_empty();
-        self.steps
-            .extend(has_steps.then_some(SessionStep::Commit(steps)));
-        has_steps
     }
 }

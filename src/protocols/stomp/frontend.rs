@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode};
 use leveret_client::{
-    COMMIT_REFUSED, ChannelAnswer, ChannelState, FailedOperation, Frontend, Lease, OutgoingMessage,
+    ChannelAnswer, ChannelState, FailedOperation, Frontend, Lease, OutgoingMessage,
 };
 
 use crate::commands::{AckMode, SessionStep, StepAnswer, StompSubscription};
@@ -14,7 +14,7 @@ use crate::frame::FrameWriter;
 use crate::message::write_properties;
 use crate::session::{CHANNEL, ConnectState, StompSession};
 
-fn not_confirmed() -> StompError {
+pub(crate) fn not_confirmed() -> StompError {
     let detail = "A queue refused the message, or it may not have been stored.\n";
     StompError::new("Message not confirmed", detail).fatal()
 }
@@ -26,16 +26,10 @@ impl Frontend for StompSession {
 
     fn answer_channel(&mut self, _: ChannelId, answer: ChannelAnswer) {
         match (self.steps.take_continuation(), answer) {
-            (Some(StepAnswer::Committed(receipts)), ChannelAnswer::Failed(error)) => {
-                self.receipt = self.receipt.take().or(receipts.into_iter().next());
-                self.fail(&match error.text.starts_with(COMMIT_REFUSED) {
-                    true => not_confirmed(),
-                    false => StompError::from(error).fatal(),
-                });
+            (Some(StepAnswer::Committed(all)), ChannelAnswer::Failed(error)) => {
+                self.on_committed(all, Some(error))
             }
-            (Some(StepAnswer::Committed(receipts)), _) => receipts
-                .iter()
-                .for_each(|receipt| self.send_receipt(receipt)),
+            (Some(StepAnswer::Committed(all)), _) => self.on_committed(all, None),
             (_, ChannelAnswer::Failed(error)) => self.fail(&error.into()),
             (Some(StepAnswer::ReplyQueue(name)), ChannelAnswer::QueueDeclared { queue, .. }) => {
                 self.on_reply_queue_declared(name, queue)

@@ -4,6 +4,7 @@
 //! None of them does I/O.
 
 mod commands;
+mod commits;
 mod destination;
 mod error;
 mod frame;

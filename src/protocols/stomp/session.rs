@@ -23,6 +23,7 @@ use leveret_transport::{
 
 use crate::StompSettings;
 use crate::commands::{PendingSend, SessionStep, StepAnswer, StompSubscription, StompTransaction};
+use crate::commits::GatheredTransactions;
 use crate::error::StompError;
 use crate::frame::{FrameWriter, StompFrame, StompParser};
 use leveret_core::Publication;
@@ -81,9 +82,7 @@ pub struct StompSession {
     pub(crate) unacked: BTreeMap<u64, (ConsumerId, Lease)>,
     pub(crate) last_tag: u64,
     pub(crate) transactions: BTreeMap<Bytes, StompTransaction>,
-    /// The transactions whose COMMIT nobody waits for, and that only publish. A commit takes a round trip to the disks, so those that
-    /// arrive together share one.
-    pub(crate) gathered: StompTransaction,
+    pub(crate) gathered: GatheredTransactions,
     /// The number of publishes, of those that are not confirmed, and the receipts that wait for a confirm.
     pub(crate) published: u64,
     pub(crate) unconfirmed: u64,
@@ -117,7 +116,7 @@ impl StompSession {
             unacked: BTreeMap::new(),
             last_tag: 0,
             transactions: BTreeMap::new(),
-            gathered: StompTransaction::default(),
+            gathered: GatheredTransactions::default(),
             published: 0,
             unconfirmed: 0,
             receipts: BTreeMap::new(),
@@ -334,10 +333,15 @@ impl StompSession {
                 }
             }
             SessionStep::Connected => self.send_connected(),
-            SessionStep::Commit(steps) => match self.commit(steps) {
-                Ok(request) => return Some(request),
-                Err(error) => self.fail(&error),
-            },
+            SessionStep::Commit(all) => return Some(self.request_commit(all)),
+            SessionStep::Fail(error) => self.fail(&error),
+            SessionStep::Invalid(reason) => {
+                self.send_error(
+                    &StompError::new("Invalid frame", format!("{reason}\n")),
+                    None,
+                );
+                self.io.close(reason, CloseCode::InvalidPayload);
+            }
             SessionStep::Disconnect => {
                 self.receipt
                     .take()
@@ -349,28 +353,7 @@ impl StompSession {
         None
     }
 
-    fn commit(
-        &mut self,
-        steps: Vec<SessionStep>,
-    ) -> Result<SessionRequest<Infallible>, StompError> {
-        let (mut messages, mut settlements, mut receipts) = (Vec::new(), Vec::new(), Vec::new());
-        for step in steps {
-            match step {
-                SessionStep::Send(mut send) => {
-                    receipts.extend(send.receipt.take());
-                    messages.push((self.message_of(*send), false));
-                }
-                SessionStep::Acknowledge(acknowledgement) => {
-                    self.acknowledge(acknowledgement, &mut settlements)?
-                }
-                _ => {}
-            }
-        }
-        self.steps.await_answer(StepAnswer::Committed(receipts));
-        Ok(SessionRequest::Commit(CHANNEL, messages, settlements))
-    }
-
-    fn message_of(
+    pub(crate) fn message_of(
         &self,
         PendingSend {
             mut message,
@@ -399,13 +382,6 @@ impl StompSession {
             },
         )
     }
-}
-
-/// Returns whether a frame only belongs to a transaction, so that the client cannot tell if it is handled before earlier commits.
-fn may_overtake_commits(frame: &StompFrame) -> bool {
-    matches!(&frame.command[..], b"BEGIN" | b"SEND" | b"COMMIT")
-        && frame.header("transaction").is_some()
-        && frame.header("receipt").is_none()
 }
 
 /// Returns the intervals that the broker sends at and expects. As in RabbitMQ, they are whole seconds.
@@ -469,23 +445,23 @@ impl ProtocolSession for StompSession {
                 input,
                 limits[usize::from(self.state == ConnectState::Connected)],
             ) {
-                Ok(Some(frame)) if !may_overtake_commits(&frame) && self.commit_gathered() => {
-                    self.steps.push(SessionStep::Frame(Box::new(frame)));
+                Ok(Some(frame)) => {
+                    if let Err(error) = self.handle_frame(frame) {
+                        self.steps.clear();
+                        self.steps.push(SessionStep::Fail(Box::new(error)));
+                    }
+                    if self.receipt.is_some() || !self.steps.is_idle() {
+                        self.commit_gathered();
+                    }
                 }
                 Ok(None) if self.commit_gathered() => {}
-                Ok(Some(frame)) => self
-                    .handle_frame(frame)
-                    .unwrap_or_else(|error| self.fail(&error)),
                 Ok(None) => {
                     (self.io.needs_input, self.io.is_settled) = (true, true);
                     break;
                 }
                 Err(reason) => {
-                    self.send_error(
-                        &StompError::new("Invalid frame", format!("{reason}\n")),
-                        None,
-                    );
-                    self.io.close(reason, CloseCode::InvalidPayload);
+                    self.steps.push(SessionStep::Invalid(reason));
+                    self.commit_gathered();
                 }
             }
         }

@@ -226,6 +226,13 @@ impl Log {
         space.free.saturating_add(space.reserved)
     }
 
+    /// Returns the size beyond which a write to the log's disk is certain to fail.
+    #[must_use]
+    pub fn writable_bytes(&self) -> u64 {
+        let space = self.shared().disk.space(&self.shared().dir);
+        space.free.saturating_add(space.releasable)
+    }
+
     /// Returns whether less than two segments are free.
     #[must_use]
     pub fn is_disk_short(&self) -> bool {

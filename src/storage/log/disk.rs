@@ -53,6 +53,8 @@ pub struct DiskSpace {
     pub free: u64,
     /// The part of a reserve that background work may use once the free space has run out.
     pub reserved: u64,
+    /// All that a reserve can still release before the next start.
+    pub releasable: u64,
 }
 
 /// A file system.
@@ -90,6 +92,7 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
         DiskSpace {
             free: u64::MAX,
             reserved: 0,
+            releasable: 0,
         }
     }
     /// Returns the sorted names of the files in a directory.

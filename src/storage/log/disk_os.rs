@@ -130,6 +130,7 @@ impl Disk for OsDisk {
         DiskSpace {
             free: fs4::available_space(dir).unwrap_or(u64::MAX),
             reserved: 0,
+            releasable: 0,
         }
     }
 

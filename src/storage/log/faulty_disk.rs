@@ -398,7 +398,11 @@ impl Disk for FaultyDisk {
         let free = state.capacity.map_or(u64::MAX, |max| {
             max.saturating_sub(state.used_bytes()) as u64
         });
-        DiskSpace { free, reserved: 0 }
+        DiskSpace {
+            free,
+            reserved: 0,
+            releasable: 0,
+        }
     }
 
     fn create_dir(&self, _: &Path) -> io::Result<()> {

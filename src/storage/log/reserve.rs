@@ -215,6 +215,7 @@ impl Disk for ReservedDisk {
         let size = self.0.size.lock();
         DiskSpace {
             reserved: size.held.saturating_sub(size.full / 4),
+            releasable: size.held.saturating_sub(size.full / 8),
             ..OsDisk.space(dir)
         }
     }

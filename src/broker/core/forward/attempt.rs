@@ -14,12 +14,13 @@ use leveret_base::{Feature, QueueId, SetId, SourceSequence};
 use leveret_cluster::SetHandle;
 use leveret_queue::set::{
     Command, DeadLetter, ForwardReport, ForwardResult, Forwarding, OutgoingBatch, OutgoingList,
-    Overflow, TargetName,
+    TargetName,
 };
 use leveret_topology::route::QueueTarget;
 use leveret_topology::{Principal, Topology};
 
 use super::dead_letter_rules::is_at_least_once;
+use super::may_refuse;
 use super::routing::{Routed, RoutedMessage, list_target};
 use super::sender::{Sender, place};
 use crate::node::Broker;
@@ -178,7 +179,10 @@ impl Attempt<'_> {
                     outcome.obstacle = Some(obstacle)
                 }
                 Routed::Reply(vhost, message) => self.send_reply(&vhost, &message),
-                Routed::Unrouted => outcome.result = Some(ForwardResult::Unrouted),
+                Routed::Unrouted => {
+                    self.log_unrouted();
+                    outcome.result = Some(ForwardResult::Unrouted);
+                }
                 Routed::Queues(mut routed) => {
                     self.add_number(letter, &mut routed);
                     let targets = self.open_targets(letter, &routed, congested, &mut outcome);
@@ -221,6 +225,20 @@ impl Attempt<'_> {
         (outcomes, sent)
     }
 
+    fn log_unrouted(&self) {
+        if let Some(messages) = self.node.forwarding.unrouted_logged.count(Instant::now()) {
+            let source = self
+                .node
+                .record_of(self.list.queue)
+                .map(|record| record.title());
+            tracing::warn!(
+                source,
+                messages,
+                "a queue was deleted or unbound while messages waited for it; those that another queue has received are not routed again"
+            );
+        }
+    }
+
     /// Returns the queues that an earlier attempt has reached. Below feature level 8, they could not recognise a repeat.
     fn stored_by(&self, letter: &DeadLetter) -> Vec<QueueId> {
         if self.list.target.is_some() {
@@ -256,19 +274,34 @@ impl Attempt<'_> {
         if self.list.target.is_none() && self.batch.heads.len() == 1 {
             return self.batch.floor(&[]);
         }
-        self.list_targets(queues)
-            .map_or(0, |targets| self.batch.floor(&targets))
-    }
-
-    /// Returns the lists of these queues, unless one of them has been deleted.
-    fn list_targets(&self, queues: &[QueueId]) -> Option<Vec<TargetName>> {
-        let topology = self.node.topology();
-        topology.read(|topology| {
+        let targets: Option<Vec<_>> = self.node.topology().read(|topology| {
             queues
                 .iter()
                 .map(|queue| list_target(topology, *queue))
                 .collect()
-        })
+        });
+        targets.map_or(0, |targets| self.batch.floor(&targets))
+    }
+
+    /// Pairs each of these queues with the one whose list it shares, unless one has been deleted. The queues of a broker set stall and
+    /// recover together, and separate lists would write a message once for each. Only a queue that may be full needs its own list.
+    fn propose_lists(&self, queues: &[QueueId]) -> Option<Vec<(TargetName, TargetName)>> {
+        let mut shared = BTreeMap::new();
+        let lists = queues.iter().map(|&queue| {
+            let (name, set) = self.node.topology().read(|topology| {
+                Some((
+                    list_target(topology, queue)?,
+                    topology.queue_by_id(queue)?.home,
+                ))
+            })?;
+            let list = if may_refuse(self.node, queue) {
+                name
+            } else {
+                *shared.entry(set).or_insert(name)
+            };
+            Some((name, list))
+        });
+        lists.collect()
     }
 
     /// Returns the partitions that a message can be sent to now, and notes the queues that hold it up.
@@ -322,25 +355,21 @@ impl Attempt<'_> {
         })
     }
 
-    /// Returns the queues of each publish. Without a source, a queue whose own result matters gets a publish of its own, so that a retry
-    /// does not repeat the message in others.
+    /// Returns the queues of each publish. A queue whose refusal matters gets a publish of its own, so that it holds up no others.
     fn group(&self, routed: &RoutedMessage, targets: &[QueueTarget]) -> Vec<(SetId, Vec<QueueId>)> {
-        let may_refuse = |queue| {
-            self.node.record_of(queue).is_some_and(|record| {
-                self.node.queue_config(&record).overflow != Overflow::DropHead
-            })
-        };
-        let is_alone = |queue| {
-            !self.node.has(Feature::ReportsOfMissedQueues) || (routed.retains && may_refuse(queue))
-        };
-        let (sets, has_source) = (group_by_set(targets), self.batch.source.is_some());
-        if has_source && routed.keys.caches.is_empty() {
+        let sets = group_by_set(targets);
+        if targets.len() == 1 {
             return sets;
         }
+        let is_retried = routed.retains && routed.preferred_set.is_none();
+        let is_alone = |queue| {
+            !self.node.has(Feature::ReportsOfMissedQueues)
+                || (is_retried && may_refuse(self.node, queue))
+        };
         split_by(&sets, |queue| {
             (
                 routed.keys.caches.get(queue),
-                Some(*queue).filter(|queue| !has_source && is_alone(*queue)),
+                Some(*queue).filter(|queue| is_alone(*queue)),
             )
         })
     }
@@ -434,7 +463,7 @@ impl Attempt<'_> {
         } else if self.may_set_aside()
             && !outcome.pending.is_empty()
             && !self.node.alarms.are_all_disks_full()
-            && let Some(targets) = self.list_targets(&outcome.pending)
+            && let Some(targets) = self.propose_lists(&outcome.pending)
         {
             outcome.result = Some(ForwardResult::Waits {
                 targets,

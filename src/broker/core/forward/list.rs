@@ -84,7 +84,7 @@ impl ListForwarder {
         self.node.forwarding.report((self.set, self.list), obstacle);
     }
 
-    /// Whether all messages of the list are for the same queue or set, so that none may overtake one that is being retried.
+    /// Whether all messages of the list are for the same queue or set, so that none may overtake one that this target holds up.
     fn has_one_target(&self) -> bool {
         self.list.target.is_some() || self.list.queue.committed_target().is_some()
     }
@@ -136,9 +136,8 @@ impl ListForwarder {
                     .is_some_and(|record| record.is_delayed_queue())
             })
         };
-        !self.has_one_target()
-            && (self.retried.len() < RETRIED_MAX
-                || (self.retried.len() < RETRIED_DELAYED_MAX && is_delayed()))
+        self.retried.len() < RETRIED_MAX
+            || (self.retried.len() < RETRIED_DELAYED_MAX && is_delayed())
     }
 
     /// Forwards one batch, or waits for the reason why there is none.
@@ -183,6 +182,7 @@ impl ListForwarder {
             node: &node,
             handle,
             list: self.list,
+            sharing: &batch.sharing,
             proven_id,
         };
         let routed = match router.route(&batch.messages).await {
@@ -193,7 +193,7 @@ impl ListForwarder {
             }
         };
         // A report that names no source could reach the list of another partition.
-        let _queue_use = Some(queue_use).filter(|_| batch.source.is_none());
+        let queue_use = Some(queue_use).filter(|_| batch.source.is_none());
         let attempt = Attempt {
             node: &node,
             handle,
@@ -202,7 +202,10 @@ impl ListForwarder {
             retried: &self.retried,
         };
         let outcomes = attempt.run(routed, memory).await;
-        self.record(&batch, outcomes, (after, is_retry));
+        drop(queue_use);
+        if let Some(pause) = self.record(&batch, outcomes, (after, is_retry)) {
+            sleep(pause).await;
+        }
     }
 
     /// Waits while the list has only messages that are being retried.
@@ -230,43 +233,58 @@ impl ListForwarder {
         }
     }
 
-    /// Notes the outcomes of the first messages of a batch that began after the ID `after`.
+    /// Notes the outcomes of the first messages of a batch that began after the ID `after`. Returns the pause before the next batch, if the
+    /// list's one target holds it up.
     fn record(
         &mut self,
         batch: &OutgoingBatch,
-        outcomes: Vec<MessageOutcome>,
+        mut outcomes: Vec<MessageOutcome>,
         (after, is_retry): (u64, bool),
-    ) {
+    ) -> Option<Duration> {
+        let left_by =
+            |outcome: &MessageOutcome| outcome.obstacle.filter(|_| outcome.result.is_none());
+        let is_of_target = |obstacle| !matches!(obstacle, Obstacle::NoRoute | Obstacle::Unreadable);
+        let held_at = outcomes.iter().position(|outcome| {
+            self.has_one_target() && left_by(outcome).is_some_and(is_of_target)
+        });
+        // The next batch begins with that message again.
+        let held_by = held_at.and_then(|at| left_by(&outcomes.split_off(at)[0]));
         let (tried, was_retrying) = (outcomes.len(), !self.retried.is_empty());
         let last = batch.messages[..tried]
             .last()
             .map_or(after, |message| message.id);
-        let has_one_target = self.has_one_target();
         let before = self.retried.len();
         self.retried
-            .retain(|id, _| !has_one_target && !(after + 1..=last).contains(id));
-        let (mut obstacle, mut left) = (None, 0);
+            .retain(|id, _| !(after + 1..=last).contains(id));
+        let (mut obstacle, mut left) = (held_by, 0);
         for (message, outcome) in batch.messages.iter().zip(outcomes) {
-            if let Some(why) = outcome.obstacle.filter(|_| outcome.result.is_none()) {
+            if let Some(why) = left_by(&outcome) {
                 self.retried.insert(message.id, outcome.stored_by);
                 (obstacle, left) = (obstacle.or(Some(why)), left + 1);
             }
         }
-        self.batch_max = match (has_one_target && left > 0, tried < batch.messages.len()) {
-            (true, _) => (tried - left).max(1),
-            (false, true) => 2 * tried.max(1),
-            (false, false) => 2 * self.batch_max,
+        self.batch_max = match (held_by, tried < batch.messages.len()) {
+            (Some(_), _) => tried.max(1),
+            (None, true) => 2 * tried.max(1),
+            (None, false) => 2 * self.batch_max,
         }
         .min(BATCH_MESSAGES_MAX);
         if obstacle.is_some() || (self.retried.is_empty() && self.list.target.is_none()) {
             self.report(obstacle);
+        }
+        if held_by.is_some() {
+            self.proven_id = 0;
+            if left < tried {
+                self.retry_pause = RETRY_AFTER_MIN;
+            }
+            return Some(self.lengthen_pause());
         }
         if left > 0 {
             // The topology may change until the retry.
             self.proven_id = 0;
         }
         if is_retry || !was_retrying {
-            if !was_retrying || self.retried.len() < before || (has_one_target && left < tried) {
+            if !was_retrying || self.retried.len() < before {
                 self.retry_pause = RETRY_AFTER_MIN;
             }
             // The replicas with an intact copy may be down for a while, and each attempt logs an error.
@@ -282,6 +300,7 @@ impl ListForwarder {
                 .is_some_and(|(id, _)| *id > last);
             self.retry_after_id = if has_later { last } else { 0 };
         }
+        None
     }
 }
 

@@ -28,7 +28,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use leveret_base::{Feature, QueueId, SetId};
-use leveret_queue::set::OutgoingList;
+use leveret_queue::set::{OutgoingList, Overflow};
 use leveret_runtime::BoxedTask;
 use leveret_topology::Principal;
 
@@ -49,6 +49,12 @@ pub fn run(node: Arc<Broker>) -> BoxedTask {
             () = maintain_delayed_queues(Arc::clone(&node)) => {}
         }
     })
+}
+
+/// Returns whether a queue refuses publishes when it is full.
+pub(crate) fn may_refuse(node: &Broker, queue: QueueId) -> bool {
+    node.record_of(queue)
+        .is_some_and(|record| node.queue_config(&record).overflow != Overflow::DropHead)
 }
 
 /// Keeps a task running for each list that has messages.

@@ -58,6 +58,8 @@ pub(super) struct BatchRouter<'a> {
     pub node: &'a Arc<Broker>,
     pub handle: &'a SetHandle,
     pub list: OutgoingList,
+    /// See [`OutgoingBatch::sharing`](leveret_queue::set::OutgoingBatch::sharing).
+    pub sharing: &'a [TargetName],
     /// The last ID for which there is a proof.
     pub proven_id: u64,
 }
@@ -194,7 +196,7 @@ impl BatchRouter<'_> {
         }
     }
 
-    /// Keeps only the target that the list waits for, and makes a message wait if one of its queues may have ended behind a partition.
+    /// Keeps only the targets that the list waits for, and makes a message wait if one of its queues may have ended behind a partition.
     fn keep_list_target(&self, letter: &DeadLetter, routed: Routed) -> Routed {
         let mut routed = match (routed, self.list.target) {
             (Routed::Queues(routed), _) => routed,
@@ -205,9 +207,11 @@ impl BatchRouter<'_> {
         };
         if let Some(target) = self.list.target {
             self.node.topology().read(|topology| {
-                routed
-                    .queues
-                    .retain(|queue| list_target(topology, *queue) == Some(target))
+                routed.queues.retain(|queue| {
+                    list_target(topology, *queue).is_some_and(|name| {
+                        name == target || self.sharing.binary_search(&name).is_ok()
+                    })
+                })
             });
             if routed.queues.is_empty() {
                 return self.if_proven(letter, || Routed::Unrouted);

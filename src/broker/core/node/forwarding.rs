@@ -63,6 +63,7 @@ pub(crate) struct ForwarderState {
     pub missing_logged: LogLimit,
     pub dropped_logged: LogLimit,
     pub refused_logged: LogLimit,
+    pub unrouted_logged: LogLimit,
 }
 
 impl Default for ForwarderState {
@@ -76,6 +77,7 @@ impl Default for ForwarderState {
             missing_logged: LogLimit::default(),
             dropped_logged: LogLimit::default(),
             refused_logged: LogLimit::default(),
+            unrouted_logged: LogLimit::default(),
         }
     }
 }

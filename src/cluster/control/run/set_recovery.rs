@@ -266,11 +266,11 @@ impl SetRecovery {
                 "a quorum of the voters of {title} responds, so it should elect a leader; read their logs"
             ));
         }
-        let doubtful = &(&lost & &(&included & &staying)) - &cluster.health().unreachable();
-        if !doubtful.is_empty() {
+        let candidates = &(&lost & &(&included & &staying)) - &cluster.health().unreachable();
+        if !candidates.is_empty() {
             return Err(format!(
                 "{} did not respond, but may be running; try again, or first stop any node that has lost its data",
-                cluster.names_of(&doubtful)
+                cluster.names_of(&candidates)
             ));
         }
         Ok(RecoveryPlan {

@@ -149,9 +149,11 @@ const QUEUE_COLUMNS: [&str; 19] = [
     "exclusive_consumer_pid",
 ];
 
-const QUEUE_STATS_COLUMNS: [&str; 30] = [
+const QUEUE_STATS_COLUMNS: [&str; 32] = [
     "consumers",
     "messages_delayed",
+    "messages_dlx",
+    "message_bytes_dlx",
     "limited_by",
     "slave_pids",
     "synchronised_slave_pids",
@@ -192,7 +194,9 @@ pub fn running_nodes(call: &Invocation) -> Result<Vec<Value>, CommandFailure> {
 fn queue_rows(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>, CommandFailure> {
     let without_stats = wanted.iter().all(|name| QUEUE_COLUMNS.contains(name));
     let query = match without_stats {
-        _ if wanted.contains(&"messages_delayed") => "?holding_queues=true",
+        _ if wanted.contains(&"messages_delayed") || wanted.contains(&"messages_dlx") => {
+            "?holding_queues=true"
+        }
         true => "?disable_stats=true&enable_queue_totals=true",
         false => "",
     };

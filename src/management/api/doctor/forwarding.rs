@@ -30,6 +30,9 @@ fn finding(topology: &Topology, held_up: &HeldUpList) -> Finding {
             format!("exchange '{exchange}' in vhost '{}'", record.vhost),
             "due messages",
         ),
+        Some((record, None)) if topology.queue_by_id(record.id).is_none() => {
+            (format!("the deleted {}", record.title()), "dead letters")
+        }
         Some((record, None)) => (record.title(), "dead letters"),
         None => (
             format!("set {}", held_up.set),
@@ -57,7 +60,7 @@ fn finding(topology: &Topology, held_up: &HeldUpList) -> Finding {
         ),
         Obstacle::DiskAlarm(queue) => (
             format!("the broker set of {} has a disk alarm", title(queue)),
-            "Free some disk space. Unbinding or deleting that queue drops the waiting messages",
+            "Free some disk space, or give up the waiting messages by unbinding or deleting that queue",
         ),
         Obstacle::NoRoute => (
             "the dead-letter exchange routes them to no queue".to_owned(),

@@ -160,6 +160,7 @@ impl Connection {
                         {
                             CommitProgress::Unknown
                         } else {
+                            // This path does not find out which queue has refused, or why.
                             CommitProgress::Refused(CommitRefusal::Full(QueueId(0)))
                         }
                     })

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leveret_base::{QueueId, SetId};
+use leveret_base::SetId;
 use leveret_client::PublishRequest;
 use leveret_queue::set::{
-    Command, CommitConditions, LeaseSettlement, Outcome, Overflow, Reply, RequiredRoom,
+    Command, CommitConditions, LeaseSettlement, Outcome, Reply, RequiredRoom,
 };
 
+use crate::forward::may_refuse;
 use crate::node::Broker;
 use crate::publish::message::PublishPlan;
 use crate::work::CommitProgress;
@@ -21,11 +22,6 @@ pub(super) struct CommitParts {
 
 fn removes_messages(settlement: &LeaseSettlement) -> bool {
     !matches!(settlement.outcome, Outcome::Requeue { .. })
-}
-
-fn may_refuse(node: &Broker, queue: QueueId) -> bool {
-    node.record_of(queue)
-        .is_some_and(|record| node.queue_config(&record).overflow != Overflow::DropHead)
 }
 
 impl CommitParts {
@@ -43,7 +39,7 @@ impl CommitParts {
             );
             for queue in queues {
                 let options = Some(&options).filter(|options| {
-                    RequiredRoom::is_doubtful(options) && may_refuse(node, *queue)
+                    RequiredRoom::may_need_no_room(options) && may_refuse(node, *queue)
                 });
                 room.entry(*queue).or_default().add(size, options);
             }

@@ -28,6 +28,13 @@ pub(super) struct StagedPublishes {
 fields!(StagedPublishes { by_pipe });
 
 impl StagedPublishes {
+    /// Returns the position and the body size of each message for one of this set's queues.
+    pub fn for_queue(&self, queue: QueueId) -> impl Iterator<Item = (Position, u32)> {
+        self.by_pipe.values().flatten().filter_map(move |(position, _, publish)| {
+            matches!(&publish.target, StagedTarget::Queues(queues, _) if queues.contains(&queue)).then_some((*position, publish.size))
+        })
+    }
+
     /// Returns the position and the body size of each message.
     pub fn messages(&self) -> impl Iterator<Item = (Position, u32)> {
         self.by_pipe
@@ -107,7 +114,7 @@ impl SetMachine {
         let mut conditions = conditions.clone();
         for (id, room) in &mut conditions.room {
             if let Some(queue) = work_queue_mut(&mut self.queues, *id) {
-                queue.resolve_doubtful(room, &mut self.context);
+                queue.discount_unstored(room, &mut self.context);
             }
         }
         self.check_commit(&conditions)

@@ -26,7 +26,7 @@ impl TargetName {
 pub struct OutgoingList {
     /// The queue whose dead letters they are, or an ID from [`QueueId::committed_for`].
     pub queue: QueueId,
-    /// The one queue that they wait for. Without it, they are for all their targets.
+    /// The queue that they wait for. Others in its broker set may [share](OutgoingBatch::sharing) the list. Without it, they are for all their targets.
     pub target: Option<TargetName>,
 }
 
@@ -46,7 +46,9 @@ pub struct OutgoingBatch {
     pub messages: Vec<DeadLetter>,
     /// The name under which targets know their IDs. There is none below feature level 8.
     pub source: Option<u128>,
-    /// The first ID of each of the queue's lists, by its target.
+    /// The further queues that the list waits for, in order. One publish serves all of them.
+    pub sharing: Vec<TargetName>,
+    /// The first ID of each of the queue's lists, for each of its targets, in their order.
     pub heads: Vec<(Option<TargetName>, u64)>,
 }
 
@@ -92,8 +94,8 @@ pub enum ForwardResult {
     Finished,
     /// It moves to the lists of these targets.
     Waits {
-        /// The queues that have not stored it.
-        targets: Vec<TargetName>,
+        /// The queues that have not stored it. Each is paired with the queue whose list it shares, unless it already has a list.
+        targets: Vec<(TargetName, TargetName)>,
         /// Whether another queue has stored it.
         is_stored_elsewhere: bool,
     },

@@ -105,6 +105,8 @@ pub struct QueueStats {
     pub delayed: u64,
     /// Dead letters waiting to be published.
     pub dead_letters: u64,
+    /// Their body bytes.
+    pub dead_letter_bytes: u64,
     /// Attached consumers.
     pub consumers: u32,
     /// The consumer that alone gets messages (`x-single-active-consumer`).

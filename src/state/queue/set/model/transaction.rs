@@ -51,26 +51,26 @@ pub struct RequiredRoom {
     /// The size of their bodies.
     pub bytes: u64,
     /// The size and the options of those that may need no room, because they are duplicates, replace a message or expire at once.
-    pub doubtful: Vec<(u32, PublishOptions)>,
+    pub candidates: Vec<(u32, PublishOptions)>,
 }
 
 impl RequiredRoom {
-    /// Further doubtful messages count as needing room, so that a commit remains one entry of a usual size.
-    const DOUBTFUL_MAX: usize = 16_384;
+    /// Further candidates count as needing room, so that a commit remains one entry of a usual size.
+    const CANDIDATES_MAX: usize = 16_384;
 
     /// Returns whether a message with these options may need no room.
     #[must_use]
-    pub fn is_doubtful(options: &PublishOptions) -> bool {
+    pub fn may_need_no_room(options: &PublishOptions) -> bool {
         !options.identity.is_empty() || options.ttl == Some(Millis(0))
     }
 
-    /// Adds a message with a body of this size, and with its options if it is doubtful.
-    pub fn add(&mut self, size: u32, doubtful: Option<&PublishOptions>) {
+    /// Adds a message with a body of this size, and with its options if it may need no room.
+    pub fn add(&mut self, size: u32, candidates: Option<&PublishOptions>) {
         self.count += 1;
         self.bytes += u64::from(size);
-        if self.doubtful.len() < Self::DOUBTFUL_MAX {
-            self.doubtful
-                .extend(doubtful.map(|options| (size, *options)));
+        if self.candidates.len() < Self::CANDIDATES_MAX {
+            self.candidates
+                .extend(candidates.map(|options| (size, *options)));
         }
     }
 }
@@ -133,7 +133,7 @@ fields!(LeaseSettlement {
 fields!(RequiredRoom {
     count,
     bytes,
-    doubtful
+    candidates
 });
 fields!(CommitConditions {
     settlements,

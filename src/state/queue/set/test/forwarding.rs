@@ -1,5 +1,6 @@
 //! The numbers of outgoing messages, the lists of their targets, and transactions.
 
+use super::moves::finish_transfer;
 use super::paged::TinyPages;
 use super::script::{Q, TestSet, plain};
 use crate::set::*;
@@ -73,7 +74,7 @@ fn report(
 
 fn waits_for(targets: &[TargetName], is_stored_elsewhere: bool) -> ForwardResult {
     ForwardResult::Waits {
-        targets: targets.to_vec(),
+        targets: targets.iter().map(|target| (*target, *target)).collect(),
         is_stored_elsewhere,
     }
 }
@@ -143,7 +144,7 @@ fn commit(
         RequiredRoom {
             count: here.into(),
             bytes: u64::from(here) * 10,
-            doubtful: options
+            candidates: options
                 .iter()
                 .flat_map(|options| vec![(10, *options); here as usize])
                 .collect(),
@@ -219,6 +220,59 @@ fn a_dead_letter_is_routed_again_only_if_none_of_its_targets_has_stored_it() {
     );
     report(&mut set, Some(SECOND), (3, 1), ForwardResult::Unrouted);
     assert_eq!(ids(&set, None), [4]);
+}
+
+#[test]
+fn targets_share_a_list_until_it_is_empty() {
+    let mut set = at_level_8(expiring());
+    set.publish(3);
+    let targets = vec![(TARGET, TARGET), (SECOND, TARGET)];
+    report(
+        &mut set,
+        None,
+        (1, 1),
+        ForwardResult::Waits {
+            targets,
+            is_stored_elsewhere: false,
+        },
+    );
+    set.machine =
+        SetMachine::restore(&set.machine.snapshot(), Box::new(MemoryPages::default())).unwrap();
+    report(&mut set, None, (2, 1), waits_for(&[SECOND], false));
+    assert_eq!(
+        (ids(&set, Some(TARGET)), ids(&set, Some(SECOND))),
+        (vec![1, 2], vec![])
+    );
+    assert_eq!(batch(&set, Some(TARGET), 0).sharing, [SECOND]);
+    assert_eq!(batch(&set, None, 0).floor(&[SECOND]), 1);
+    report(&mut set, Some(TARGET), (1, 2), ForwardResult::Finished);
+    report(&mut set, None, (3, 1), waits_for(&[SECOND], false));
+    assert_eq!(ids(&set, Some(SECOND)), [3]);
+}
+
+#[test]
+fn a_transfer_copies_the_publishes_that_a_later_commit_adds_to_its_queue() {
+    let [mut old, mut new] = [(); 2].map(|()| at_level_8(plain()));
+    new.run(Command::delete(Q));
+    old.publish(1);
+    stage(&mut old, 0, StagedTarget::Queues(vec![Q], None));
+    old.publish(1);
+    let plan = old
+        .machine
+        .plan_transfer(SetId(1), Q, CopyProgress::default())
+        .unwrap()
+        .unwrap();
+    assert_eq!(plan.runs().map(|run| run.count).sum::<u32>(), 3);
+    new.index += 1;
+    new.machine.index = new.index;
+    new.machine.apply_transfer_step(&plan.step);
+    old.run(Command::Commit(Box::new(Commit {
+        publishes: 1,
+        ..Commit::default()
+    })));
+    finish_transfer(&mut old, &mut new, 0);
+    (0..5).for_each(|_| drop(new.tick(1000)));
+    assert_eq!((ready(&new), new.machine.live().count(0, 99)), (3, 3));
 }
 
 #[test]
@@ -452,6 +506,54 @@ fn commit_needs_no_room_for_duplicates_replacements_and_messages_that_expire_at_
                 Reply::CommitRefused(CommitRefusal::Full(Q))
             );
         }
+    }
+}
+
+#[test]
+fn commit_needs_room_for_a_returning_key_and_for_a_dead_letter_that_counts() {
+    let (config, any) = (
+        limited(1, Overflow::RejectPublish),
+        PublishOptions::default(),
+    );
+    let message_key = Some(MessageKey {
+        role: KeyRole::Returning,
+        ..MessageKey::new(1)
+    });
+    let cases = [
+        (
+            QueueConfig {
+                keys: Some(KeyMode::KeepFirst),
+                ..config.clone()
+            },
+            PublishOptions {
+                identity: PublishIdentity {
+                    message_key,
+                    ..any.identity
+                },
+                ..any
+            },
+        ),
+        (
+            QueueConfig {
+                at_least_once: true,
+                ..config
+            },
+            PublishOptions {
+                ttl: Some(Millis(0)),
+                ..any
+            },
+        ),
+    ];
+    for (config, options) in cases {
+        let mut set = at_level_8(config);
+        assert!(matches!(
+            commit(&mut set, 1, Some(options), None),
+            Reply::Committed(_)
+        ));
+        assert_eq!(
+            commit(&mut set, 1, Some(options), None),
+            Reply::CommitRefused(CommitRefusal::Full(Q))
+        );
     }
 }
 

@@ -300,6 +300,10 @@ fn groups_are_assigned_evenly_and_as_in_earlier_releases() {
 /// Moves the queue to a broker set whose clock is `shift` ms ahead.
 fn transfer(old: &mut TestSet, new: &mut TestSet, shift: i64) {
     new.run(Command::delete(Q));
+    finish_transfer(old, new, shift);
+}
+
+pub(super) fn finish_transfer(old: &mut TestSet, new: &mut TestSet, shift: i64) {
     let (source, freeze) = (
         Source {
             pipe: PipeId::default(),

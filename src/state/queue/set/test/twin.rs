@@ -512,6 +512,7 @@ impl ReferenceModel {
                 unsettled_bytes: bytes(&mut leased.into_iter()),
                 delayed: q.delayed.len() as u64,
                 dead_letters: q.dead.len() as u64,
+                dead_letter_bytes: bytes(&mut q.dead.iter().map(|(message, _)| message)),
                 consumers: q.attached.len() as u32,
                 active: q.active,
                 retained: q.retained.len() as u64,

@@ -119,6 +119,22 @@ impl SetMachine {
             .context
             .store
             .query(|store| owner.first_runs(queue, first, &mut last, store))?;
+        // No later step returns to these entries, and a commit may yet add their staged publishes to the queue.
+        let staged = self
+            .staged
+            .for_queue(id)
+            .filter(|(at, _)| (first..=last).contains(&at.index()));
+        live.extend(staged.map(|(at, size)| LiveRun {
+            run: PositionRun::single(at),
+            size,
+            lane: 0,
+            rank: 0,
+        }));
+        let mut live = merge(live);
+        if let Some(beyond) = live.get(4 * RUNS_MAX) {
+            last = beyond.run.first.index();
+            live.retain(|live| live.run.first.index() <= last);
+        }
 
         // A step either carries its messages, or refers to one tiered range.
         let range_of = |live: &LiveRun| self.tier().movable_range(live.run.first.index());

@@ -82,7 +82,6 @@ impl QueueHeader {
         }
     }
 
-    /// Returns how long the key of a publish is remembered, if it is.
     /// Returns whether the queue would drop a publish with this key now.
     pub fn has_recorded(&mut self, key: DeduplicationKey, now: Timestamp) -> bool {
         let span = self.deduplication_span();
@@ -95,6 +94,7 @@ impl QueueHeader {
             })
     }
 
+    /// Returns how long the key of a publish is remembered, if it is.
     pub fn deduplication_span(&self) -> Option<Millis> {
         self.config.deduplication.filter(|_| !self.part.is_sealed())
     }

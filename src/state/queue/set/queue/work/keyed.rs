@@ -39,6 +39,17 @@ impl WorkQueue {
         self.enqueue(source, 0, (run, mode.and(Some(key))), context, effects);
     }
 
+    /// Returns whether a new message with this key is dropped for an earlier one, or replaces it.
+    pub(super) fn keeps_one_of(&self, key: MessageKey) -> bool {
+        match (self.header.config.keys, key.role) {
+            (Some(KeyMode::KeepFirst | KeyMode::RefuseDuplicates), role) => {
+                role != KeyRole::Returning
+            }
+            (Some(KeyMode::KeepLatest), KeyRole::Published | KeyRole::Forwarded) => true,
+            _ => false,
+        }
+    }
+
     /// Returns whether the queue would refuse a message with this key as a duplicate.
     pub fn refuses_key(&mut self, key: MessageKey, context: &mut QueueContext) -> bool {
         (self.header.config.keys, key.role) == (Some(KeyMode::RefuseDuplicates), KeyRole::Published)
@@ -47,7 +58,7 @@ impl WorkQueue {
     }
 
     /// Returns whether the queue has a message with this key that is leased, or can still be delivered.
-    fn has_first(&mut self, key: MessageKey, context: &mut QueueContext) -> bool {
+    pub(super) fn has_first(&mut self, key: MessageKey, context: &mut QueueContext) -> bool {
         let (records, now, counts_leased) = (
             self.records_of(key, Position(0), context),
             context.now,
@@ -137,7 +148,7 @@ impl WorkQueue {
         reply
     }
 
-    pub(super) fn records_of(
+    fn records_of(
         &mut self,
         key: MessageKey,
         from: Position,

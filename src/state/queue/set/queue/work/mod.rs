@@ -103,6 +103,7 @@ impl WorkQueue {
             ready_bytes: self.backlog.bytes() + self.pools.ready_size().1,
             delayed: self.delayed.count(),
             dead_letters: self.dead_letters.count(),
+            dead_letter_bytes: self.dead_letters.bytes(),
             retained: self.backlog.retained_count(),
             replayed: self.backlog.replay_len(),
             ..self.header.stats()

@@ -22,13 +22,18 @@ use leveret_base::{Position, QueueId, Timestamp};
 /// The most acceptances that one queue remembers. Beyond this, a new leader sends a dead letter to all its targets again.
 const ACCEPTANCES_MAX: usize = 65_536;
 
+/// The `acquired` of a waiting message that a queue had stored before it began to wait.
+const STORED_ELSEWHERE: u32 = 0;
+
 /// The lists with one ID. Each message in a list holds a reference to its log entry in the [`LiveMap`](crate::set::LiveMap).
 pub(crate) struct OutgoingMessages {
     /// A run of one message for each. Its due time is the ID, its level the reason, and its expiry [`DeadLetter::expired_at`].
     runs: SortedRuns,
-    /// The messages that wait for one target, in the same form. No list is empty. A message's `acquired` is the number of its targets
-    /// that it is still routed to, including those that have stored it since. It is 0 if one had stored it before.
+    /// The messages that wait for one target, in the same form. No list is empty. A message's `acquired` is the number of its lists
+    /// that it has not left as unrouted, or [`STORED_ELSEWHERE`].
     waiting: BTreeMap<TargetName, SortedRuns>,
+    /// The targets that share the list of another, until that is empty.
+    shared: BTreeMap<TargetName, TargetName>,
     /// The number and the body size of the messages in all lists.
     count: u64,
     bytes: u64,
@@ -44,6 +49,7 @@ impl Default for OutgoingMessages {
         Self {
             runs: SortedRuns::default(),
             waiting: BTreeMap::new(),
+            shared: BTreeMap::new(),
             count: 0,
             bytes: 0,
             next_id: 1,
@@ -202,10 +208,20 @@ impl OutgoingMessages {
             .collect();
         let source = messages.first().and_then(|first| self.source_of(first.id));
         messages.retain(|message| self.source_of(message.id) == source);
+        let sharing = self
+            .shared
+            .iter()
+            .filter(|(_, owner)| Some(**owner) == list.target);
+        let shared_heads = self.shared.iter().filter_map(|(target, owner)| {
+            Some((Some(*target), self.waiting.get(owner)?.first()?.0.0))
+        });
+        let mut heads: Vec<_> = self.heads().chain(shared_heads).collect();
+        heads.sort_unstable();
         OutgoingBatch {
             messages,
             source,
-            heads: self.heads().collect(),
+            sharing: sharing.map(|(target, _)| *target).collect(),
+            heads,
         }
     }
 
@@ -299,6 +315,8 @@ impl OutgoingMessages {
             (self.count, self.bytes) = (self.count - count, self.bytes - bytes);
         }
         self.waiting.retain(|_, list| !list.is_empty());
+        self.shared
+            .retain(|_, owner| self.waiting.contains_key(owner));
         self.accepted.clear();
         before - self.count
     }
@@ -314,6 +332,7 @@ impl OutgoingMessages {
         let piece = list.remove_due(key_of(id), context.store.get_mut())?;
         if let Some(target) = target.filter(|_| list.is_empty()) {
             self.waiting.remove(&target);
+            self.shared.retain(|_, owner| *owner != target);
         }
         self.count -= 1;
         self.bytes -= piece.run.bytes();
@@ -344,13 +363,13 @@ impl OutgoingMessages {
                     targets,
                     is_stored_elsewhere,
                 } => {
-                    let targets = BTreeSet::from_iter(targets);
+                    let targets = self.choose_lists(targets);
                     piece.acquired = if *is_stored_elsewhere {
-                        0
+                        STORED_ELSEWHERE
                     } else {
                         targets.len() as u32
                     };
-                    for &target in targets {
+                    for target in targets {
                         context.live.add(piece.run.first, 1);
                         self.insert(Some(target), (key_of(id), piece), context);
                     }
@@ -373,7 +392,24 @@ impl OutgoingMessages {
         }
     }
 
-    /// Notes in the remaining lists of a message that it has one target fewer.
+    /// Returns the lists for a message that waits for these targets. A target that has a list keeps it, so its messages stay in order.
+    fn choose_lists(&mut self, targets: &[(TargetName, TargetName)]) -> BTreeSet<TargetName> {
+        let mut lists = BTreeSet::new();
+        for (target, proposed) in targets {
+            let has_list = self.shared.contains_key(target)
+                || self.waiting.contains_key(target)
+                || lists.contains(target);
+            let named = if has_list { target } else { proposed };
+            let list = *self.shared.get(named).unwrap_or(named);
+            if list != *target {
+                self.shared.insert(*target, list);
+            }
+            lists.insert(list);
+        }
+        lists
+    }
+
+    /// Notes in the remaining lists of a message that it has left one as unrouted.
     fn subtract_target(&mut self, id: u64, store: &mut PageContext) {
         for list in self.waiting.values_mut() {
             if let Some(mut piece) = list.remove_due(key_of(id), store) {
@@ -433,11 +469,13 @@ impl OutgoingMessages {
     pub(crate) fn put_sources(&self, out: &mut Vec<u8>) {
         self.sources.put(out);
         self.waiting.put(out);
+        self.shared.put(out);
         self.waiting.values().for_each(|list| list.put_later(out));
     }
 
     pub(crate) fn get_sources(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         (self.sources, self.waiting) = Stored::get(from)?;
+        self.shared = Stored::get(from)?;
         self.waiting
             .values_mut()
             .try_for_each(|list| list.get_later(from))

@@ -6,7 +6,7 @@ use super::WorkQueue;
 use crate::set::model::{DeathReason, Effects, Overflow, PublishOptions, RequiredRoom};
 use crate::set::queue::context::QueueContext;
 use crate::set::queue::header::timers::QueueTimer;
-use leveret_base::{Millis, Position};
+use leveret_base::Millis;
 
 impl WorkQueue {
     /// Whether the queue drops its head at a length limit, and knows its true head now.
@@ -115,7 +115,7 @@ impl WorkQueue {
     }
 
     /// Takes the messages that would not make the queue longer out of `room`.
-    pub fn resolve_doubtful(&mut self, room: &mut RequiredRoom, context: &mut QueueContext) {
+    pub fn discount_unstored(&mut self, room: &mut RequiredRoom, context: &mut QueueContext) {
         let (mut ids, mut keys, mut cached) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for (
             size,
@@ -125,7 +125,7 @@ impl WorkQueue {
                 identity,
                 ..
             },
-        ) in std::mem::take(&mut room.doubtful)
+        ) in std::mem::take(&mut room.candidates)
         {
             let is_duplicate = identity
                 .key
@@ -136,10 +136,9 @@ impl WorkQueue {
                 });
             let has_key = identity
                 .message_key
-                .filter(|_| self.header.config.keys.is_some())
+                .filter(|key| self.keeps_one_of(*key))
                 .is_some_and(|key| {
-                    !keys.insert((key.start, key.rest))
-                        || !self.records_of(key, Position(0), context).is_empty()
+                    !keys.insert((key.start, key.rest)) || self.has_first(key, context)
                 });
             let is_cached = identity.cached.is_some_and(|key| {
                 let caches = self.header.exchange_caches_mut();
@@ -148,7 +147,10 @@ impl WorkQueue {
                         caches.contains(key, context.now, context.store.get_mut())
                     })
             });
-            let expires = ttl == Some(Millis(0)) && delay.is_none() && self.backlog.is_empty();
+            let expires = ttl == Some(Millis(0))
+                && delay.is_none()
+                && self.backlog.is_empty()
+                && !self.header.config.at_least_once;
             if is_duplicate || has_key || is_cached || expires {
                 room.count = room.count.saturating_sub(1);
                 room.bytes = room.bytes.saturating_sub(size.into());

@@ -68,7 +68,7 @@ pub(super) fn extra() -> impl Strategy<Value = Command> {
         6 => super::transactions::transaction_step(),
         1 => Just(Command::CountOutgoing),
         2 => ((1..4u64).prop_map(QueueId), 0..9u64, 0..3u8).prop_map(|(queue, first, kind)| {
-            let waits = ForwardResult::Waits { targets: ["a", "b"].map(TargetName::of).into(), is_stored_elsewhere: first % 3 == 0 };
+            let waits = ForwardResult::Waits { targets: ["a", "b"].map(TargetName::of).map(|target| (target, target)).into(), is_stored_elsewhere: first % 3 == 0 };
             let result = [ForwardResult::Finished, waits, ForwardResult::Unrouted][usize::from(kind)].clone();
             Command::Forwarded(Box::new(ForwardReport { list: OutgoingList::of(queue), source: 0, first, count: 1, result }))
         }),
