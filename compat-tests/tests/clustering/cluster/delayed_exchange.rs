@@ -81,12 +81,11 @@ fn waiting_and_due_messages_survive_a_restore_and_the_loss_of_their_leader() {
     let leader = eventually(RECOVERY_TIMEOUT, || cluster.leader(set));
     cluster.kill(leader);
     for site in [&Site::of(&restored), &sites[(leader + 1) % 3]] {
+        // The due message is routed again when its only queue is gone.
         bind_queue(site, "reminders", &json!({}));
+        request(site, "DELETE", "queues/%2F/full", &json!({}));
         await_messages(site, "reminders", "ready", &["due"]);
         await_messages(site, "amq.delayed.later", "delayed", &["waiting"]);
-        // Without any binding, the message is unroutable.
-        request(site, "DELETE", "queues/%2F/reminders", &json!({}));
-        request(site, "DELETE", "queues/%2F/full", &json!({}));
         await_messages(site, "amq.delayed.later", "dead", &[]);
     }
 }

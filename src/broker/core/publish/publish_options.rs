@@ -265,11 +265,13 @@ pub(super) fn link_identity(
     }
 }
 
-/// Returns the number that selects the partition of a message with an identity. Consecutive forwarded messages share one.
+/// Returns the number that selects the partition of a message with an identity. Consecutive messages of a link share one.
 #[inline]
 pub(crate) fn partition_selector(identity: &PublishIdentity) -> Option<u64> {
-    let of_sequence =
-        |sequence: SourceSequence| (sequence.number >> 6).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    let of_sequence = |sequence: SourceSequence| match identity.forwarding {
+        Some(_) => sequence.number,
+        None => (sequence.number >> 6).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32,
+    };
     let of_key = identity.key.map(|key| key.name as u64);
     of_key
         .or(identity.cached.map(|key| key.name as u64))

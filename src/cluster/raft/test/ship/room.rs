@@ -75,3 +75,19 @@ async fn follower_without_room_for_consumed_messages_gets_a_snapshot() {
     wait_until(|| third.group.metrics().applied >= Some(last)).await;
     assert_eq!(third.machine.lock().restores, 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn even_a_small_snapshot_is_postponed_on_a_disk_without_any_room() {
+    let (wires, disk) = (TestNetwork::default(), FaultyDisk::new(1));
+    let nodes = start_two(&wires).await;
+    let leader_node = leader(&nodes).await;
+    let third = join_on(&wires, &disk).await;
+    let receipt = leader_node.group.propose(body(0, 100)).unwrap();
+    let last = receipt.await.unwrap().index;
+    third.group.wait_applied(last).await.unwrap();
+    disk.leave_free(0);
+    // An attempt to write it would stop the replica.
+    drop(third.group.snapshot_now().await);
+    disk.clear_faults();
+    third.group.snapshot_now().await.unwrap();
+}
