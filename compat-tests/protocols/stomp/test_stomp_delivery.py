@@ -261,7 +261,11 @@ def test_commits_without_receipts_keep_their_order_among_other_frames(stomp, que
         if number % 50 == 7:
             frames.append(encode("SEND", {"destination": queue}, body))
         else:
-            frames += [encode("BEGIN", transaction), encode("SEND", {"destination": queue} | transaction, body), encode("COMMIT", transaction)]
+            frames += [
+                encode("BEGIN", transaction),
+                encode("SEND", {"destination": queue} | transaction, body),
+                encode("COMMIT", transaction),
+            ]
     client.stream.write(b"".join(frames))
     assert [message.body for message in stomp.connect().subscribe(queue).take(len(bodies))] == bodies
 
@@ -272,7 +276,9 @@ def test_commits_without_receipts_survive_a_later_failure(leveret_stomp, name, f
     queue, client, transaction = f"/queue/{name}-healthy", leveret_stomp.connect(), {"transaction": "t"}
 
     def commit(destination):
-        return encode("BEGIN", transaction) + encode("SEND", {"destination": destination} | transaction, b"1") + encode("COMMIT", transaction)
+        return (
+            encode("BEGIN", transaction) + encode("SEND", {"destination": destination} | transaction, b"1") + encode("COMMIT", transaction)
+        )
 
     last = {"frame": b"SEND\ncontent-length:1\n\nlong\0", "exchange": commit("/exchange/missing/key"), "full": commit(f"/amq/queue/{name}")}
     client.stream.write(commit(queue) * 20 + last[failure])
