@@ -97,8 +97,8 @@ pub(crate) async fn send_decided(
     is_complete
 }
 
-/// Sends each publish once, and returns those that may not have been stored, with their results. It appends them at its first poll, unless one of their
-/// queues is being switched to another broker set.
+/// Sends each publish once, and returns those that may not have been stored, with their results. It appends them at its first poll,
+/// unless one of their queues is being switched to another broker set.
 pub(crate) async fn send(
     node: &Broker,
     publishes: Vec<TransactionPublish>,

@@ -208,7 +208,8 @@ fn disk(facts: &NodeFacts) -> Option<Finding> {
     let (free, limit) = (mib(free), mib(limit));
     let problem = format!("{free} of disk space is free and the limit is {limit}: {consequence}");
     let action = format!(
-        "Free space on the disk that holds {}, or enlarge it. To find large queues: leveret ctl list_queues name messages message_bytes messages_delayed message_bytes_dlx",
+        "Free space on the disk that holds {}, or enlarge it. To find large queues: \
+         leveret ctl list_queues name messages message_bytes messages_delayed message_bytes_dlx",
         facts.data_dir
     );
     Some(Finding::new(severity, FindingKind::Disk, &facts.node, problem).with_action(action))

@@ -26,7 +26,8 @@ impl TargetName {
 pub struct OutgoingList {
     /// The queue whose dead letters they are, or an ID from [`QueueId::committed_for`].
     pub queue: QueueId,
-    /// The queue that they wait for. Others in its broker set may [share](OutgoingBatch::sharing) the list. Without it, they are for all their targets.
+    /// The queue that they wait for. Others in its broker set may [share](OutgoingBatch::sharing) the list. Without it, they
+    /// are for all their targets.
     pub target: Option<TargetName>,
 }
 
