@@ -20,21 +20,23 @@ impl Source {
         queues: &[SourceQueue],
     ) -> Result<DelayedMessages, String> {
         let exchanges = self.list("exchanges?columns=type,messages_delayed").await?;
-        let all = rows(&exchanges)
-            .iter()
-            .chain(queues.iter().map(|queue| &queue.0));
-        let counted = all.filter_map(|row| row["messages_delayed"].as_u64()).sum();
         let delayed: Vec<_> = rows(&exchanges)
             .iter()
             .filter(|row| row["type"] == "x-delayed-message")
             .collect();
-        let uncounted_nodes = match delayed.is_empty() || self.is_leveret().await? {
-            true => Vec::new(),
-            false => uncounted_nodes(&delayed, rows(&self.list("nodes?columns=name").await?)),
-        };
+        let mut all: Vec<&Value> = queues.iter().map(|queue| &queue.0).collect();
+        let mut uncounted = Vec::new();
+        // A Leveret exchange repeats the count of its holding queue.
+        if !(delayed.is_empty() || self.is_leveret().await?) {
+            uncounted = uncounted_nodes(&delayed, rows(&self.list("nodes?columns=name").await?));
+            all.extend(delayed);
+        }
         Ok(DelayedMessages {
-            counted,
-            uncounted_nodes,
+            counted: all
+                .iter()
+                .filter_map(|row| row["messages_delayed"].as_u64())
+                .sum(),
+            uncounted_nodes: uncounted,
         })
     }
 }

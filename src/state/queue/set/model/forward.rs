@@ -72,8 +72,8 @@ impl OutgoingBatch {
     }
 }
 
-/// The result of forwarding `count` messages of a list, from the ID `first` on. A message that is not in the list, or has another source, is
-/// left alone, so a former leader's report is harmless.
+/// The result of forwarding `count` messages of a list, from the ID `first` on. A message that is not in the list, or has another
+/// source, is left alone, so a former leader's report is harmless.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForwardReport {
     /// The list.
