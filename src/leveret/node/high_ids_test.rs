@@ -10,19 +10,13 @@ use lapin::options::{
 use lapin::types::FieldTable;
 use lapin::{BasicProperties, Channel, Connection, Consumer};
 
-use crate::node::test_node::TestNode;
+use crate::node::test_node::{TestNode, until};
 use leveret_base::{NodeId, SetId};
 use leveret_topology::{
     MembersCommand, RetireSet, RetirementStep, SetRecord, TopologyCommand, TopologyReply,
 };
 
 const REPLY_TO: &str = "amq.rabbitmq.reply-to";
-
-async fn until(condition: impl Fn() -> bool) {
-    while !condition() {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
 
 /// Changes the topology as if nodes up to ID 70,000 and sets up to ID 5,000 had come and gone. Only set 5,000 remains.
 async fn use_up_ids(node: &TestNode) {

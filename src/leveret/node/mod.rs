@@ -25,6 +25,8 @@ mod peers;
 mod protocols;
 #[cfg(test)]
 mod receive_test;
+#[cfg(test)]
+mod removed_set_test;
 mod store;
 pub mod systemd;
 pub mod telemetry;

@@ -136,3 +136,10 @@ impl TestNode {
         std::fs::remove_dir_all(self.directory).unwrap();
     }
 }
+
+/// Waits for a condition. The caller sets the deadline.
+pub(crate) async fn until(condition: impl Fn() -> bool) {
+    while !condition() {
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+}

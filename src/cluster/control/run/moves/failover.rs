@@ -33,6 +33,7 @@ pub(super) async fn run(mover: &Mover) {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if mover.cluster.topology_group().is_leader() {
                 mover.mark_sets().await;
+                mover.unmark_removed_sets().await;
             }
         }
     };
@@ -124,14 +125,7 @@ impl Mover {
             if groups.get(&set).is_some_and(|group| group.has_leader) == unavailable {
                 continue;
             }
-            let command = TopologyCommand::Scheduling(SchedulingCommand::MarkUnavailable {
-                set,
-                unavailable,
-            });
-            if tokio::time::timeout(STEP_TIMEOUT, self.cluster.submit_topology_command(&command))
-                .await
-                .is_err()
-            {
+            if !self.submit_mark(set, unavailable).await {
                 return;
             }
             let text = if unavailable {
@@ -159,6 +153,25 @@ impl Mover {
             };
             self.cluster.load().log_decision(text);
         }
+    }
+
+    /// Unmarks the sets that were retired or given up while they were marked.
+    async fn unmark_removed_sets(&self) {
+        let removed = self.cluster.topology().read(|topology| {
+            let mut marked = topology.scheduling().unavailable_sets().iter().copied();
+            marked.find(|set| topology.members().is_removed(*set))
+        });
+        if let Some(set) = removed {
+            self.submit_mark(set, false).await;
+        }
+    }
+
+    /// Returns whether the topology's leader responded in time.
+    async fn submit_mark(&self, set: SetId, unavailable: bool) -> bool {
+        let command =
+            TopologyCommand::Scheduling(SchedulingCommand::MarkUnavailable { set, unavailable });
+        let reply = self.cluster.submit_topology_command(&command);
+        tokio::time::timeout(STEP_TIMEOUT, reply).await.is_ok()
     }
 
     /// Returns the queues of unavailable sets that can fail over. The controller logs the others.
