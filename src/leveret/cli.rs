@@ -15,6 +15,7 @@ mod peek_rewind;
 mod pid_file;
 pub mod probe;
 pub mod process;
+mod progress;
 mod redrive;
 mod rescue;
 pub mod server;

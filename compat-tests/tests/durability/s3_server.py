@@ -22,7 +22,7 @@ class FaultyProxy:
 
     def __init__(self, target):
         self.target, self.fault, self.listener = target, None, socket.create_server(("127.0.0.1", 0))
-        self.port = self.listener.getsockname()[1]
+        self.port, self.refused = self.listener.getsockname()[1], 0
         threading.Thread(target=self.accept, daemon=True).start()
 
     def accept(self):
@@ -37,6 +37,7 @@ class FaultyProxy:
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while (data := source.recv(1 << 20)) and self.fault != "refuse":
                 if isinstance(fault := self.fault, re.Pattern) and fault.match(data):
+                    self.refused += 1
                     break
                 while self.fault == "hang":
                     time.sleep(0.1)

@@ -1,9 +1,12 @@
 """Old messages move to a real S3 server, and come back whole and in order."""
 
+import concurrent.futures
 import contextlib
+import http.client
 import itertools
 import random
 import re
+import signal
 import time
 import uuid
 
@@ -67,10 +70,12 @@ def unused_directories(node):
     return re.findall(f"no longer uses s3://{BUCKET}/(.*)/$", node.cli("tier", "status")[1], re.MULTILINE)
 
 
-def delete_unused_directories(node, s3):
-    for directory in unused_directories(node):
-        for key in s3.keys(directory):
-            assert s3.request("DELETE", key)[0] == 204
+def await_empty_bucket(s3, prefix):
+    wait_for(lambda: not s3.keys(prefix, ""), "an empty bucket", DELETION_DEADLINE, interval=1)
+
+
+def objects_with_first_message(s3, prefix):
+    return {key for key in s3.keys(prefix) if body_of(0)[9:99] in s3.request("GET", key)[1]}
 
 
 def await_rounds(s3, prefix, count):
@@ -78,15 +83,11 @@ def await_rounds(s3, prefix, count):
     wait_for(lambda: tokens.add(s3.request("GET", owner)) or len(tokens) > count, "several rounds", DELETION_DEADLINE)
 
 
-def restart_in_turn(nodes):
-    """Returns whether every broker set has kept its directory."""
-    warnings = 0
+def restart_all(nodes):
     for node in nodes:
         node.stop()
-        before = sum(other.log().count(NEW_DIRECTORY) for other in nodes if other is not node)
-        node.start()
-        warnings += sum(one.log().count(NEW_DIRECTORY) for one in nodes) - before
-    return warnings == 0
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        list(pool.map(Leveret.start, nodes))
 
 
 def sets_of(node, queue):
@@ -98,15 +99,16 @@ def move(node, queue, target):
     wait_for(lambda: sets_of(node, queue) == [target], "the move to end")
 
 
-def fill(nodes, queues):
+def fill(nodes, queues, messages=None):
     """Publishes to these queues of set 1 in turn, and then adds traffic until no node's disk has any of their messages."""
+    messages = messages or ((body_of(number), pika.BasicProperties(headers={"x-group-id": "one"})) for number in range(COUNT))
     with channel_of(nodes[0]) as channel:
         for name, arguments in (queues | {"filler": {"x-max-length": 0}}).items():
             channel.queue_declare(name, durable=True, arguments=arguments)
             move(nodes[0], name, 1)
         channel.confirm_delivery()
-        for number, name in itertools.product(range(COUNT), queues):
-            channel.basic_publish("", name, body_of(number), pika.BasicProperties(headers={"x-group-id": "one"}))
+        for (body, properties), name in itertools.product(messages, queues):
+            channel.basic_publish("", name, body, properties)
         files = [node.directory / "data/sets/1" for node in nodes]
         channel.basic_publish("", "filler", bytes(1 << 20))
         segments = [path for directory in files for path in directory.glob("*.seg")]
@@ -152,7 +154,7 @@ def test_every_member_delivers_tiered_messages_without_acknowledgements(tmp_path
             assert_whole_without_acknowledgements(node, queue)
 
 
-def test_tiered_queues_survive_moves_and_kills_and_leave_an_empty_bucket(tmp_path, s3, prefix):
+def test_tiered_queues_survive_moves_and_restarts_and_leave_an_empty_bucket(tmp_path, s3, prefix):
     queues = {"plain": None, "stream": STREAM, "rewind": {"x-rewind": 3_600_000}, "groups": {"x-message-groups": True}}
     with cluster(tmp_path, 3, SMALL_FILES | s3.settings(prefix)) as nodes:
         fill(nodes, queues)
@@ -160,23 +162,69 @@ def test_tiered_queues_survive_moves_and_kills_and_leave_an_empty_bucket(tmp_pat
             move(nodes[0], queue, target)
         sample = body_of(COUNT // 2)[:100]
         assert not any(sample in path.read_bytes() for path in tmp_path.glob("*/data/sets/[23]/*.seg"))
-        # On a busy host, a member may respond too late. The set then leaves a directory, which this test deletes below.
-        is_kept = restart_in_turn(nodes)
-        assert is_kept or any(restart_in_turn(nodes) for _ in range(2))
+        restart_all(nodes)
         for node, queue in [*zip(nodes, ["plain", "rewind", "groups"], strict=True), *((node, "stream") for node in nodes)]:
             assert_whole(node, queue)
         succeeds(nodes[0], "rewind", "rewind", "1h")
         assert_whole(nodes[0], "rewind")
         for queue in queues:
             nodes[0].api("DELETE", f"queues/%2F/{queue}")
+        restart_all(nodes)
+        await_empty_bucket(s3, prefix)
+        fill(nodes, {"later": None})
+        move(nodes[0], "later", 2)
+        assert_whole(nodes[0], "later")
 
-        def is_empty():
-            time.sleep(1)
-            if not is_kept or any(NEW_DIRECTORY in node.log() for node in nodes):
-                delete_unused_directories(nodes[0], s3)
-            return not s3.keys(prefix)
 
-        wait_for(is_empty, "the objects to be deleted", DELETION_DEADLINE)
+@pytest.mark.parametrize("fault", ["down", "wrong key"])
+def test_one_node_without_the_bucket_stops_nothing(tmp_path, s3, prefix, fault):
+    def leader():
+        report = nodes[1].request("GET", "leveret/tier")[1].get("nodes", [])
+        return [node for node in nodes for one in report if node.environment["RABBITMQ_NODENAME"] == one["name"]
+                if any(each["set"] == 1 for each in one["sets"])]
+
+    with cluster(tmp_path, 3, SMALL_FILES | s3.settings(prefix)) as nodes:
+        if fault == "wrong key":
+            fill(nodes, {"old": None})
+        sick = wait_for(leader, "a leader")[0]
+        others = [node for node in nodes if node is not sick]
+        if fault == "down":
+            sick.stop()
+        else:
+            sick.config.write_text(sick.config.read_text().replace(SECRET, "wrong"))
+            sick.process.send_signal(signal.SIGHUP)
+            wait_for(lambda: "leveret.tier.secret_access_key" in others[0].cli("doctor")[1], "a finding")
+            assert_whole(others[0], "old")
+        fill(others, {"new": None})
+        assert_whole(others[0], "new")
+
+
+@pytest.mark.parametrize("kind", ["groups", "priorities", "fair"])
+def test_a_drain_fetches_at_most_twice_its_bytes(tmp_path, s3, prefix, kind):
+    count, size, cursors = 4000, 10_000, 20
+    arguments = {"groups": {"x-message-groups": True}, "priorities": {"x-max-priority": 9}, "fair": {"x-fair-queuing": True}}[kind]
+
+    def message(number):
+        headers = {"x-group-id": str(number * cursors // count)}
+        return random.randbytes(size), pika.BasicProperties(priority=number % 10 if kind == "priorities" else None, headers=headers)
+
+    def fetched_bytes():
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", node.metrics_port, timeout=DEADLINE)) as client:
+            client.request("GET", "/metrics")
+            return float(re.findall(r"^leveret_tier_fetched_bytes_total\S* (\S+)", client.getresponse().read().decode(), re.MULTILINE)[0])
+
+    with Leveret(tmp_path, SMALL_FILES | s3.settings(prefix) | {"leveret.tier.cache_size": "16MiB"}).start() as node:
+        fill([node], {"backlog": arguments}, map(message, range(count)))
+        before, busy = fetched_bytes(), []
+        with channel_of(node) as channel:
+            channel.basic_qos(prefetch_count=cursors)
+            for number, (method, *_) in enumerate(itertools.islice(channel.consume("backlog", inactivity_timeout=DEADLINE), count - cursors)):
+                assert method, f"the queue stalled after {number} messages"
+                # The oldest message is done first, so all groups advance in turn.
+                busy.append(method.delivery_tag)
+                if len(busy) == cursors:
+                    channel.basic_ack(busy.pop(0))
+        assert fetched_bytes() - before <= 2 * count * size
 
 
 def test_an_outage_costs_time_and_nothing_else(node, s3):
@@ -276,21 +324,45 @@ def test_a_backup_and_a_recall_need_no_bucket_afterwards(node, s3, tmp_path):
         assert_whole(without, "stream")
 
 
-def test_a_copy_of_the_data_directory_deletes_nothing_even_after_a_claim(node, s3, prefix, tmp_path):
+def test_a_backup_outlasts_an_outage_and_is_restored_into_the_bucket(node, s3, prefix, tmp_path):
+    fill([node], {"plain": None, "stream": STREAM})
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        with s3.proxy.failing(re.compile(rb"GET \S+\.blk")):
+            refused, backup = s3.proxy.refused, pool.submit(succeeds, node, "backup", tmp_path / "backup")
+            wait_for(lambda: s3.proxy.refused > refused + 15 or backup.done(), "more attempts than four restarts make")
+        assert "saved" in backup.result() and "restarting the backup" not in node.log()
+    original, own_prefix = set(s3.keys(prefix)), uuid.uuid4().hex
+    restored = Leveret(tmp_path / "restored", SMALL_FILES | s3.settings(own_prefix))
+    (tmp_path / "truncated").write_bytes((tmp_path / "backup").read_bytes()[:-100_000])
+    status, output = restored.cli("restore", tmp_path / "truncated")
+    assert status != 0 and "uploading to" in output and not s3.keys(own_prefix, "")
+    succeeds(restored, "restore", tmp_path / "backup")
+    files = [path for path in restored.directory.rglob("*") if path.is_file()]
+    assert not any(body_of(COUNT // 2)[9:99] in path.read_bytes() for path in files)
+    with restored.start():
+        assert_whole(restored, "plain")
+        assert_whole(restored, "stream")
+        restored.api("DELETE", "queues/%2F/stream")
+        await_empty_bucket(s3, own_prefix)
+    assert original <= set(s3.keys(prefix))
+    with s3.proxy.failing("refuse"):
+        without_bucket = Leveret(tmp_path / "without", SMALL_FILES | s3.settings(own_prefix))
+        assert "all messages go to the disk" in succeeds(without_bucket, "restore", tmp_path / "backup")
+
+
+def test_a_running_original_and_its_copy_stop_until_one_is_claimed(node, s3, prefix, tmp_path):
     fill([node], {"plain": None})
     node.stop()
     copy = Leveret(tmp_path / "copy", SMALL_FILES | s3.settings(prefix))
     copy_files(node.directory / "data", copy.directory / "data")
     with copy.start():
-        copy.api("DELETE", "queues/%2F/plain")
-        wait_for(lambda: copy.cli("tier", "claim")[0] == 0, "the claim")
-        wait_for(lambda: time.sleep(1) or unused_directories(copy), "the deletion to be due", DELETION_DEADLINE)
-        wait_for(lambda: "this cluster no longer uses" in copy.cli("doctor")[1], "a finding")
+        await_rounds(s3, prefix, 2)
         node.start()
         for one in (node, copy):
             wait_for(lambda one=one: "another cluster uses" in one.cli("doctor")[1], "the conflict")
     wait_for(lambda: node.cli("tier", "claim") and "another cluster" not in succeeds(node, "tier", "status"), "the end of the conflict")
     assert_whole(node, "plain")
+    await_empty_bucket(s3, prefix)
 
 
 def test_a_set_deletes_its_own_objects_and_its_failed_uploads(node, s3, prefix):
@@ -309,15 +381,15 @@ def test_a_set_deletes_its_own_objects_and_its_failed_uploads(node, s3, prefix):
     fill([node], {"plain": None})
     for queue in ("early", "plain"):
         node.api("DELETE", f"queues/%2F/{queue}")
-    wait_for(lambda: time.sleep(1) or not s3.keys(prefix), "the objects to be deleted", DELETION_DEADLINE)
+    await_empty_bucket(s3, prefix)
 
 
 @pytest.mark.parametrize("limit", [0, 1000])
-def test_a_set_that_cannot_list_its_directory_deletes_nothing_and_uploads_up_to_the_limit(s3, prefix, tmp_path, limit):
+def test_a_set_that_cannot_delete_uploads_up_to_the_limit(s3, prefix, tmp_path, limit):
     with Leveret(tmp_path, SMALL_FILES | s3.settings(prefix) | {"leveret.tier.unused_limit": limit}).start() as node:
         fill([node], {"plain": None})
-        needed = {key for key in s3.keys(prefix) if body_of(0)[9:99] in s3.request("GET", key)[1]}
-        with s3.proxy.failing(re.compile(rb"GET \S+list-type")):
+        needed = objects_with_first_message(s3, prefix)
+        with s3.proxy.failing(re.compile(rb"POST \S+delete")):
             node.api("DELETE", "queues/%2F/plain")
             wait_for(lambda: total(node, "objects") == 0, "the objects to be released")
             await_rounds(s3, prefix, 28)
@@ -329,35 +401,22 @@ def test_a_set_that_cannot_list_its_directory_deletes_nothing_and_uploads_up_to_
         wait_for(lambda: time.sleep(1) or not needed & set(s3.keys(prefix)), "the objects to be deleted", DELETION_DEADLINE)
 
 
-@pytest.mark.parametrize("cause", ["claim", "rescue", "rollback", "unknown upload"])
-def test_a_set_that_may_share_its_directory_leaves_it(node, s3, prefix, tmp_path, cause):
+@pytest.mark.parametrize("cause", ["rescue", "another name"])
+def test_a_set_that_may_be_a_copy_deletes_its_earlier_objects_only_after_a_claim(node, s3, prefix, cause):
     fill([node], {"plain": None})
-    needed = {key for key in s3.keys(prefix) if body_of(0)[9:99] in s3.request("GET", key)[1]}
-    if cause == "claim":
-        home = min(needed).rsplit("/", 2)[0]
-        assert s3.request("PUT", f"{home}/conflict", b"1")[0] == 200
-        wait_for(lambda: node.cli("tier", "claim")[0] == 0, "the claim")
-        assert s3.request("GET", f"{home}/owner")[0] == 200
-    elif cause == "rollback":
-        # The outage keeps the bucket from revealing that the node has run since the snapshot.
-        with s3.proxy.failing("refuse"):
-            node.stop()
-            copy_files(node.directory / "data", tmp_path / "snapshot")
-            node.start().stop()
-        for path in [path for path in (node.directory / "data").rglob("*") if path.is_file()]:
-            path.unlink()
-        copy_files(tmp_path / "snapshot", node.directory / "data")
-        node.start()
-    elif cause == "unknown upload":
-        assert s3.request("PUT", min(needed).rsplit("-", 1)[0] + "-0000000000000001.blk", b"an upload of another cluster")[0] == 200
-        wait_for(lambda: NEW_DIRECTORY in node.log(), "the warning")
-    else:
-        node.stop()
+    needed = objects_with_first_message(s3, prefix)
+    node.stop()
+    if cause == "rescue":
         succeeds(node, "rescue", "--force-new-cluster")
-        node.start()
-    node.api("DELETE", "queues/%2F/plain")
+    else:
+        node.environment["RABBITMQ_NODENAME"] = "copy@localhost"
+    node.start().api("DELETE", "queues/%2F/plain")
     wait_for(lambda: time.sleep(1) or unused_directories(node), "the deletion to be due", DELETION_DEADLINE)
-    assert needed & set(s3.keys(prefix))
+    assert NEW_DIRECTORY in node.log() and "leveret tier claim" in node.cli("doctor")[1]
+    await_rounds(s3, prefix, 2)
+    assert needed <= set(s3.keys(prefix))
+    succeeds(node, "tier", "claim")
+    await_empty_bucket(s3, prefix)
 
 
 def test_a_copy_from_before_a_restart_is_noticed_within_the_round(s3, prefix, tmp_path):
@@ -370,32 +429,6 @@ def test_a_copy_from_before_a_restart_is_noticed_within_the_round(s3, prefix, tm
         fill([node], {"later": None})
     with copy.start():
         wait_for(lambda: "another cluster uses" in copy.cli("doctor")[1], "the conflict")
-
-
-def test_a_copy_leaves_a_sparse_directory_and_stops_uploading_until_that_is_deleted(node, s3, prefix, tmp_path):
-    fill([node], {"kept": None})
-    count = total(node, "objects")
-    wait_for(lambda: fill([node], dict.fromkeys("abcdef")) or total(node, "objects") >= 6 * count, "more objects", DELETION_DEADLINE)
-    node.stop()
-    copy = Leveret(tmp_path / "copy", SMALL_FILES | s3.settings(prefix) | {"leveret.tier.unused_limit": 0})
-    copy_files(node.directory / "data", copy.directory / "data")
-    with copy.start():
-        for queue in "abcdef":
-            copy.api("DELETE", f"queues/%2F/{queue}")
-        wait_for(lambda: time.sleep(1) or "its uploads have stopped" in copy.cli("doctor")[1], "the limit", DELETION_DEADLINE)
-        objects = set(s3.keys(prefix))
-        with channel_of(copy) as channel:
-            channel.queue_declare("waiting", durable=True)
-            move(copy, "waiting", 1)
-            channel.confirm_delivery()
-            for _ in range(8):
-                channel.basic_publish("", "waiting", random.randbytes(1 << 20))
-        await_rounds(s3, prefix, 8)
-        assert set(s3.keys(prefix)) <= objects
-        delete_unused_directories(copy, s3)
-        fill([copy], {"later": None})
-        assert_whole(copy, "kept")
-        assert_whole(copy, "later")
 
 
 def test_a_leader_does_not_adopt_a_server_that_lacks_its_objects(node, s3, prefix):

@@ -36,6 +36,7 @@ use super::rescue::single_member;
 use super::shipping::{self, BackupState, ShippingProgress, SnapshotPin, SnapshotRecipient};
 use super::snapshot::{DurableSnapshot, blocking, decode, encode};
 use super::store::encode_vote;
+use super::transfer::SnapshotPart;
 use super::types::{LogId, SnapshotMeta, StoredMembers, Vote};
 use super::{BoxStream, Group, GroupOptions, MachineError, PageStore, PeerFrame, RaftError};
 use leveret_base::NodeId;
@@ -352,8 +353,37 @@ impl Group {
     }
 }
 
+/// The state machine's part in a [`restore`].
+pub trait RestoredState {
+    /// Receives the state of the backup, before any message.
+    ///
+    /// # Errors
+    /// The state is invalid.
+    fn begin(&mut self, state: &[u8]) -> Result<(), MachineError>;
+
+    /// Returns whether the replica must store these messages, because the state has not taken them elsewhere.
+    ///
+    /// # Errors
+    /// They could not be stored elsewhere.
+    fn needs(&mut self, _messages: RestoredMessages<'_>) -> Result<bool, MachineError> {
+        Ok(true)
+    }
+
+    /// Returns the state to store, and the ID of the only member.
+    fn finish(&mut self) -> (Vec<u8>, NodeId);
+}
+
+/// A part of a backup that has messages.
+#[derive(Clone, Copy, Debug)]
+pub enum RestoredMessages<'a> {
+    /// A whole block file.
+    BlockFile(&'a Bytes),
+    /// The index and the payload of an entry.
+    Entry(u64, &'a Bytes),
+}
+
 /// Restores a backup's frames into the empty directory of `options`, as the only replica of a broker set, and returns the index of its last
-/// entry. `rewrite_state` receives the state machine's state, and returns the state to store and the ID of the member at `address`. Blocks.
+/// entry. That member is at `address`. Blocks.
 ///
 /// # Errors
 /// [`RaftError`] if the frames are incomplete or corrupt, or cannot be written.
@@ -362,18 +392,26 @@ pub fn restore(
     address: &str,
     pages: Option<Arc<dyn PageStore>>,
     frame: impl FnMut() -> Option<Bytes>,
-    rewrite_state: impl FnOnce(&[u8]) -> Result<(Vec<u8>, NodeId), MachineError>,
+    state: &mut dyn RestoredState,
 ) -> Result<u64, RaftError> {
     let failed = |error: &dyn std::fmt::Display| RaftError::Log(error.to_string());
     let (disk, dir) = (Arc::clone(&options.disk), options.dir.clone());
     let opened = Log::open(disk, dir, options.log.clone());
     let (log, _) = opened.map_err(|error| failed(&error))?;
-    let (vote, meta, arrived) = stage_snapshot(&log, pages, frame).map_err(RaftError::Snapshot)?;
+    let mut filter = |item: &SnapshotPart| match item {
+        SnapshotPart::State(file) => {
+            let (_, bytes) = decode(file).map_err(|error| MachineError::new(error.to_string()))?;
+            state.begin(&bytes).map(|()| true)
+        }
+        SnapshotPart::BlockFile(file) => state.needs(RestoredMessages::BlockFile(file)),
+        SnapshotPart::Record(one) => state.needs(RestoredMessages::Entry(one.index, &one.payload)),
+        _ => Ok(true),
+    };
+    let staged = stage_snapshot(&log, pages, frame, &mut filter);
+    let (vote, meta, arrived) = staged.map_err(RaftError::Snapshot)?;
     let last = meta.last_log_id;
     let last = last.ok_or_else(|| RaftError::Snapshot("the backup of this set is empty".into()))?;
-    let read = decode(&arrived.bytes).map_err(|error| RaftError::Snapshot(error.to_string()));
-    let (_, state) = read?;
-    let (state, node) = rewrite_state(&state)?;
+    let (state, node) = state.finish();
     let durable = DurableSnapshot::new(SnapshotMeta {
         last_log_id: Some(last),
         last_membership: StoredMembers::new(Some(last), single_member(node, address)?),

@@ -58,7 +58,9 @@ mod types;
 mod watch;
 mod wire;
 
-pub use backup::{BackupFrames, SetBackup, SetBackupError, restore};
+pub use backup::{
+    BackupFrames, RestoredMessages, RestoredState, SetBackup, SetBackupError, restore,
+};
 pub use checksums::StateChecksum;
 pub use cleaner::{CleanerTurns, MeasuredFiles};
 pub use direct_write::record_activity;

@@ -15,7 +15,7 @@ use futures_util::StreamExt;
 use tokio::sync::mpsc;
 
 use super::holdings::{KeptSamples, TransferStart};
-use super::machine::PageStore;
+use super::machine::{MachineError, PageStore};
 use super::room::{NO_ROOM, SnapshotRoom};
 use super::shared::GroupShared;
 use super::snapshot::{SnapshotHandle, decode};
@@ -93,6 +93,8 @@ enum ReceiveError {
     Transfer(#[from] TransferError),
     #[error(transparent)]
     Log(#[from] LogError),
+    #[error(transparent)]
+    Machine(#[from] MachineError),
     #[error("{NO_ROOM}")]
     NoRoom,
     #[error(
@@ -233,7 +235,7 @@ fn receive_frames(
     frame: impl FnMut() -> Option<Bytes>,
 ) -> Result<Outcome, ReceiveError> {
     let store = shared.machine.lock().page_store();
-    match stage(&shared.log, store, Some(shared), frame) {
+    match stage(&shared.log, store, Some(shared), frame, &mut |_| Ok(true)) {
         Err(ReceiveError::Log(LogError::DiskFull { .. })) => {
             // Consumers may release the staged messages, so the next transfer must begin afresh.
             shared.log.discard_staged_unless(|_| false)?;
@@ -243,13 +245,17 @@ fn receive_frames(
     }
 }
 
+/// Sees the state and each later item, and returns whether to stage it.
+type ItemFilter<'a> = &'a mut dyn FnMut(&SnapshotPart) -> Result<bool, MachineError>;
+
 /// Stages a snapshot next to a log that no running replica uses.
 pub(super) fn stage_snapshot(
     log: &Log,
     pages: Option<Arc<dyn PageStore>>,
     frame: impl FnMut() -> Option<Bytes>,
+    filter: ItemFilter<'_>,
 ) -> Result<(Vote, SnapshotMeta, ReceivedSnapshot), String> {
-    match stage(log, pages, None, frame).map_err(error_text)? {
+    match stage(log, pages, None, frame, filter).map_err(error_text)? {
         Outcome::Complete(vote, meta, received) => Ok((vote, meta, *received)),
         Outcome::StaleSender(_) => Err("the sender is no longer the leader".to_owned()),
     }
@@ -281,6 +287,7 @@ fn stage(
     store: Option<Arc<dyn PageStore>>,
     replica: Option<&Arc<GroupShared>>,
     frame: impl FnMut() -> Option<Bytes>,
+    filter: ItemFilter<'_>,
 ) -> Result<Outcome, ReceiveError> {
     let unpacker = SnapshotUnpacker::default();
     let mut items = Items { unpacker, frame };
@@ -308,6 +315,7 @@ fn stage(
     if decode(&bytes)?.0 != meta {
         return Err(ReceiveError::Meta);
     }
+    filter(&SnapshotPart::State(bytes.clone()))?;
     // A read can fail once, for example while the cleaner moves its message.
     if let Some(replica) = replica.filter(|replica| !(0..2).any(|_| samples.are_held_by(replica))) {
         replica.room.keep_nothing_before(last.1);
@@ -330,7 +338,9 @@ fn stage(
             Err(error @ TransferError::Interrupted) => break Err(error.into()),
             Err(error) => return Err(error.into()),
         };
-        received.add(item, room.as_mut())?;
+        if filter(&item)? {
+            received.add(item, room.as_mut())?;
+        }
         if let Some(vote) = newer_vote() {
             break Ok(Outcome::StaleSender(vote));
         }

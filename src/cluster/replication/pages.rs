@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::runtime::Handle;
 
-use leveret_log::{Log, LogError, PageFiles};
+use leveret_log::{DiskFile, Log, LogError, PageFiles};
 use leveret_queue::set::{IndexBudget, PageError, Pages};
 use leveret_raft::{self as raft, PageStore, SnapshotPages};
 
@@ -57,6 +57,11 @@ impl SetPages {
     #[must_use]
     pub fn unwritten_bytes(&self) -> u64 {
         self.files.unwritten_bytes()
+    }
+
+    /// See [`PageFiles::scratch_file`].
+    pub(crate) fn scratch_file(&self, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
+        self.files.scratch_file(bytes)
     }
 
     /// Deletes a page to which no snapshot refers.

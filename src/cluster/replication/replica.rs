@@ -6,6 +6,7 @@
 mod effects;
 mod leader_effects;
 pub(crate) mod liveness;
+mod position_index;
 mod publishes;
 mod reconfigured;
 #[cfg(test)]

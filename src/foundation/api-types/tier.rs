@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 /// While this global parameter exists, the broker sets fetch their objects back and upload none.
 pub const RECALL_PARAMETER: &str = "leveret_tier_recall";
 
-/// The advice for [`SetTierStatus::unused_directories`].
-pub const UNUSED_ADVICE: &str = "A broker set leaves its directory after a copy, a claim, a recovery or a restart of most members. \
-    The original or a copy of this cluster may still have messages there, even if it is stopped. \
-    If there is no such cluster, delete the directory with an S3 client, and run: leveret tier check";
+/// The advice for [`SetTierStatus::unclaimed_objects`].
+pub const UNUSED_ADVICE: &str = "They are from before a recovery, a change of a node's name, or a restart of release 0.4.0. \
+    The original or a copy of this cluster may still have messages in them, even if it is stopped. \
+    If there is no such cluster, run: leveret tier claim";
 
 /// The state of tiered storage in a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +56,9 @@ pub struct SetTierStatus {
     pub objects: u64,
     /// The number of unused objects that are still in the bucket.
     pub released_objects: u64,
-    /// The URLs of the directories that it no longer uses. It does not delete them, because another cluster may need them.
+    /// The number of those that it deletes only after a claim, because another cluster may need them.
+    pub unclaimed_objects: u64,
+    /// The URLs of the directories that have only such objects.
     pub unused_directories: Vec<String>,
     /// Whether a requested check, or the first check of a new leader, is still running.
     pub checking: bool,

@@ -245,6 +245,10 @@ features! {
         RenamingOfNodes,
         /// A broker set numbers the messages that it forwards, keeps a list for each target that holds them up, and decides transactions.
         Forwarding = "atomic transactions; dead-lettering without duplicates",
+        /// A broker set records the names under which it owns its objects, and an operator can claim the earlier ones.
+        BucketOwnership = "deletion of tiered objects after restarts",
+        /// A queue's window keeps its fetched messages until they have been read.
+        WideFetchWindows,
     }
 }
 

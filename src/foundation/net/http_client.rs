@@ -3,6 +3,8 @@
 //! The caller supplies the function that opens connections, and so decides which addresses are allowed and whether to use TLS. Connections
 //! are pooled. Up to [`RESPONSE_BYTES_MAX`] of a POST's response are read, so that the connection can be reused.
 
+mod proxy;
+
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -49,12 +51,18 @@ trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
-/// An open connection, plain or under TLS.
-struct PooledConnection(TokioIo<Box<dyn Socket>>);
+/// An open connection, plain or under TLS, and whether its requests go to a proxy.
+struct PooledConnection(TokioIo<Box<dyn Socket>>, bool);
+
+impl PooledConnection {
+    fn direct(socket: impl Socket + 'static) -> Self {
+        Self(TokioIo::new(Box::new(socket)), false)
+    }
+}
 
 impl Connection for PooledConnection {
     fn connected(&self) -> Connected {
-        Connected::new()
+        Connected::new().proxy(self.1)
     }
 }
 
@@ -183,6 +191,8 @@ fn redirect_target(url: &str, location: &str) -> Option<String> {
 pub struct HttpClient {
     pool: Pool<Connector, Full<Bytes>>,
     timeout: Duration,
+    /// The credentials for the proxy, if it needs any.
+    proxy_login: Option<HeaderValue>,
 }
 
 impl HttpClient {
@@ -199,14 +209,22 @@ impl HttpClient {
     {
         let connector = Connector(Arc::new(move |to| {
             let socket = connect(to);
-            Box::pin(async { Ok(PooledConnection(TokioIo::new(Box::new(socket.await?)))) })
+            Box::pin(async { Ok(PooledConnection::direct(socket.await?)) })
         }));
+        Self::with_connector(supervisor, timeout, connector)
+    }
+
+    fn with_connector(supervisor: &Supervisor, timeout: Duration, connector: Connector) -> Self {
         let pool = Pool::builder(SupervisedExecutor(supervisor.clone()))
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(IDLE_PER_HOST)
             .build(connector);
-        Self { pool, timeout }
+        Self {
+            pool,
+            timeout,
+            proxy_login: None,
+        }
     }
 
     /// Creates a client that connects to any address, and uses `tls` for `https` URLs.
@@ -336,9 +354,17 @@ impl HttpClient {
     /// No response was received.
     pub async fn exchange(
         &self,
-        request: Request<Full<Bytes>>,
+        mut request: Request<Full<Bytes>>,
         bytes_max: usize,
     ) -> Result<Response<Option<Bytes>>, HttpClientError> {
+        // In a tunnel, the header would reach the server.
+        if let Some(login) = &self.proxy_login
+            && request.uri().scheme_str() == Some("http")
+        {
+            request
+                .headers_mut()
+                .insert(header::PROXY_AUTHORIZATION, login.clone());
+        }
         let exchange = async {
             let response = self
                 .pool

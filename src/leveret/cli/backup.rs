@@ -7,18 +7,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leveret::base::SetId;
-use leveret::cluster::{self, BACKUP_END, Candidate};
+use leveret::cluster::{self, BACKUP_END, Candidate, RestoreUploads, Restored};
 use leveret::config::{Config, Loaded};
 use leveret::log::directory;
 use leveret::node::identity::{DataDirectory, StoredIdentity};
 
 use super::ctl::client::{ControlClient, ControlError};
+use super::progress::{Progress, ProgressReader};
+use leveret_bucket::Bucket;
 
 /// A writer that remembers its last bytes and the error that stopped it.
 struct TrackingWriter<W> {
     out: W,
     last: [u8; BACKUP_END.len()],
-    bytes: u64,
+    progress: Progress,
     failure: Option<String>,
 }
 
@@ -33,7 +35,7 @@ impl<W: Write> Write for TrackingWriter<W> {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
         let written = self.out.write(buffer);
         let count = self.record_result(written)?;
-        self.bytes += count as u64;
+        self.progress.add(count);
         for byte in buffer.iter().take(count).rev().take(self.last.len()).rev() {
             self.last.rotate_left(1);
             self.last[BACKUP_END.len() - 1] = *byte;
@@ -101,7 +103,7 @@ fn save(config: &Config, out: impl Write) -> Result<u64, String> {
     let mut out = TrackingWriter {
         out,
         last: [0; BACKUP_END.len()],
-        bytes: 0,
+        progress: Progress::new("saved", None),
         failure: None,
     };
     let client = ControlClient::new(&config.data_dir, None);
@@ -115,7 +117,7 @@ fn save(config: &Config, out: impl Write) -> Result<u64, String> {
         ControlError::Unreachable(_) => format!("no node is running in {dir}: start it, or select another with --config or --data-dir"),
         _ => format!("the node in {dir} did not start a backup: check its log, and try again when it is ready"),
     })?;
-    let bytes = out.bytes;
+    let bytes = out.progress.bytes;
     match out.failure {
         Some(error) => Err(format!(
             "cannot write the backup after {bytes} bytes: {error}"
@@ -123,9 +125,30 @@ fn save(config: &Config, out: impl Write) -> Result<u64, String> {
         None if out.last == BACKUP_END => Ok(bytes),
         None => Err(format!(
             "the backup failed after {bytes} bytes: the node's log gives the reason. Every broker set needs a leader and a quorum, \
-             and `leveret tier check` must find no missing object"
+             and `leveret tier check` must succeed"
         )),
     }
+}
+
+fn restore_sets(
+    config: &Config,
+    input: impl Read,
+    sets: &Path,
+    founder: &Candidate,
+) -> Result<Restored, String> {
+    let Some(settings) = &config.bucket else {
+        return cluster::restore(input, sets, founder, rand::random())
+            .map_err(|error| error.to_string());
+    };
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    let runtime = runtime.worker_threads(1).enable_all().build();
+    let runtime = runtime.map_err(|error| error.to_string())?;
+    let supervisor = leveret_runtime::Supervisor::default();
+    let bucket = Bucket::open(settings, &supervisor).map_err(|error| error.to_string())?;
+    let report = |note| drop(writeln!(io::stderr(), "{note}"));
+    let uploads = RestoreUploads::new(&bucket, runtime.handle().clone(), &report);
+    cluster::restore_to_bucket(input, sets, founder, rand::random(), uploads)
+        .map_err(|error| error.to_string())
 }
 
 /// Restores a backup into the empty data directory of this configuration.
@@ -155,12 +178,16 @@ pub fn restore(loaded: &Loaded, file: &Path) -> Result<String, String> {
         peers: Vec::new(),
         dns: None,
     };
+    let size = fs::metadata(file).ok().filter(|_| file != Path::new("-"));
+    let input = ProgressReader(
+        input,
+        Progress::new("restored", size.map(|found| found.len())),
+    );
     let (input, sets) = (BufReader::with_capacity(1 << 20, input), dir.join("sets"));
-    let restored = cluster::restore(input, &sets, &founder, rand::random()).inspect_err(|_| {
+    let restored = restore_sets(config, input, &sets, &founder).inspect_err(|_| {
         // A partial restore would keep the directory from being used.
         drop(directory::remove(&sets));
-    });
-    let restored = restored.map_err(|error| error.to_string())?;
+    })?;
     let mut out = String::new();
     for (set, last) in &restored.sets {
         let contents = match *set == SetId::TOPOLOGY {

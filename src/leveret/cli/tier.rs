@@ -31,7 +31,7 @@ pub enum TierCommand {
         /// The object, as `status` names it
         key: String,
     },
-    /// End a conflict with a copy of this cluster, and upload again. The existing objects stay in the bucket
+    /// Declare that no other cluster needs this cluster's objects. This ends a conflict, and lets the cluster delete all unused ones
     Claim,
 }
 
@@ -106,8 +106,9 @@ fn describe(report: &TierReport, location: &str) -> String {
     for directory in sets(report).flat_map(|set| &set.unused_directories) {
         text += &format!("This cluster no longer uses {directory}\n");
     }
-    if sets(report).any(|set| !set.unused_directories.is_empty()) {
-        text += &format!("{UNUSED_ADVICE}\n");
+    let unclaimed: u64 = sets(report).map(|set| set.unclaimed_objects).sum();
+    if unclaimed > 0 {
+        text += &format!("{unclaimed} unused objects stay in the bucket. {UNUSED_ADVICE}\n");
     }
     text + &problems(report)
 }
@@ -173,7 +174,7 @@ pub fn tier(config: &Config, command: &TierCommand) -> Result<String, String> {
         }
         (TierCommand::Claim, _) => match report(config, "POST", &["claim"])?.unknown_sets.first() {
             None => {
-                Ok("each broker set that had a conflict continues in a new directory\n".to_owned())
+                Ok("this cluster now owns its objects, and deletes the unused ones\n".to_owned())
             }
             Some(set) => Err(format!(
                 "broker set {set} has no leader; repeat the command later"

@@ -2,7 +2,7 @@
 
 use super::draft::InvalidKey;
 use super::environment::Env;
-use leveret_bucket::{BucketCredentials, BucketEncryption, BucketSettings};
+use leveret_bucket::{BucketCredentials, BucketEncryption, BucketSettings, is_plain_url};
 use leveret_cluster::TierOptions;
 
 /// The settings, as read so far.
@@ -15,13 +15,26 @@ pub(super) struct BucketDraft {
     pub secret: Option<String>,
     pub kms_key: Option<String>,
     session_token: Option<String>,
-    /// The token's file, and the role.
-    web_identity: Option<(String, String)>,
+    /// The credentials of a `source` other than `static`, if the variables describe them.
+    temporary: Option<BucketCredentials>,
 }
 
 impl std::fmt::Debug for BucketDraft {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.settings.fmt(out)
+    }
+}
+
+/// Returns the variables that a value of `leveret.tier.credentials` needs. The platform sets them.
+fn variables_of(source: Option<&str>) -> &'static [&'static str] {
+    match source {
+        Some("web_identity") => &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
+        Some("pod_identity") => &[
+            "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+            "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+        ],
+        Some("ecs") => &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
+        _ => &[],
     }
 }
 
@@ -48,7 +61,20 @@ impl BucketDraft {
             ]
             .map(variable);
         }
-        self.web_identity = variable("AWS_WEB_IDENTITY_TOKEN_FILE").zip(variable("AWS_ROLE_ARN"));
+        let values = variables_of(self.source.as_deref()).iter();
+        let values: Option<Vec<String>> = values.map(|name| variable(name)).collect();
+        self.temporary = match (self.source.as_deref(), values.as_deref()) {
+            (Some("web_identity"), Some([file, role])) => {
+                Some(BucketCredentials::WebIdentity(file.clone(), role.clone()))
+            }
+            (Some("pod_identity"), Some([url, file])) if is_plain_url(url) => {
+                Some(BucketCredentials::PodIdentity(url.clone(), file.clone()))
+            }
+            (Some("ecs"), Some([path])) if path.starts_with('/') => {
+                Some(BucketCredentials::Ecs(path.clone()))
+            }
+            _ => None,
+        };
     }
 
     /// Combines the settings. Those that would have no effect are an error.
@@ -94,7 +120,7 @@ impl BucketDraft {
             self.source.as_deref().unwrap_or("static"),
             self.key_id,
             self.secret,
-            self.web_identity,
+            self.temporary,
         ) {
             ("static", Some(id), Some(secret), _) => {
                 BucketCredentials::Static(id, secret, self.session_token)
@@ -112,11 +138,12 @@ impl BucketDraft {
                 );
             }
             ("instance", None, None, _) => BucketCredentials::Instance,
-            (_, None, None, Some((file, role))) => BucketCredentials::WebIdentity(file, role),
+            (_, None, None, Some(credentials)) => credentials,
             (_, None, None, None) => {
+                let names = variables_of(self.source.as_deref()).join(" and ");
                 return invalid(
                     "leveret.tier.credentials",
-                    "the variables AWS_WEB_IDENTITY_TOKEN_FILE and AWS_ROLE_ARN",
+                    &format!("valid values in {names}"),
                 );
             }
             _ => {
@@ -126,6 +153,17 @@ impl BucketDraft {
                 );
             }
         };
+        if self.settings.credentials_endpoint.is_some()
+            && matches!(
+                self.source.as_deref(),
+                None | Some("static" | "pod_identity")
+            )
+        {
+            return invalid(
+                "leveret.tier.credentials",
+                "`web_identity`, `ecs` or `instance`, because `leveret.tier.credentials_endpoint` is set",
+            );
+        }
         match &mut self.settings.encryption {
             Some(BucketEncryption::Kms(key)) => *key = self.kms_key,
             _ if self.kms_key.is_some() => {

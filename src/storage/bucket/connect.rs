@@ -7,14 +7,14 @@ use std::{fmt, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http::{HeaderValue, Method, Request, Response};
+use http::{HeaderValue, Method, Request, Response, Uri};
 use http_body_util::{BodyExt, Full};
 use md5::{Digest, Md5};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::client::{
     self, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
-use object_store::{ClientOptions, ObjectStore, RetryConfig};
+use object_store::{ClientOptions, RetryConfig};
 
 use crate::{BucketCounters, BucketCredentials, BucketEncryption, BucketError, BucketSettings};
 use leveret_net::http_client::{HttpClient, HttpClientError};
@@ -27,9 +27,28 @@ const BYTES_PER_SECOND_MIN: usize = 256 << 10;
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(3600);
 /// The largest response, apart from a requested range.
 const DOCUMENT_BYTES_MAX: usize = 4 << 20;
+/// `object_store` has no setting for this address.
+const ECS_AGENT: &str = "http://169.254.170.2";
 
 #[derive(Clone)]
-struct Transport(Arc<HttpClient>, Arc<BucketCounters>);
+struct Transport {
+    direct: Arc<HttpClient>,
+    proxied: Option<Arc<HttpClient>>,
+    settings: Arc<BucketSettings>,
+    counters: Arc<BucketCounters>,
+}
+
+/// Returns the URL to use, and whether a proxy applies. The agents and the metadata service are always on the node's own host.
+fn route(settings: &BucketSettings, url: &Uri) -> (String, bool) {
+    let origin = |url: &str| url.parse::<url::Url>().ok().map(|url| url.origin());
+    let url = url.to_string();
+    let may_proxy = origin(&url) == origin(&settings.url())
+        || matches!(settings.credentials, BucketCredentials::WebIdentity(..));
+    match (url.strip_prefix(ECS_AGENT), &settings.credentials_endpoint) {
+        (Some(path), Some(agent)) => (format!("{agent}{path}"), false),
+        _ => (url, may_proxy),
+    }
+}
 
 impl fmt::Debug for Transport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -64,13 +83,21 @@ fn range_bytes(request: &HttpRequest) -> Option<usize> {
 #[async_trait::async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (Self(client, counters), wanted) = (self, range_bytes(&request).unwrap_or(0));
+        let (counters, wanted) = (&self.counters, range_bytes(&request).unwrap_or(0));
         let (mut head, body) = request.into_parts();
+        let (url, may_proxy) = route(&self.settings, &head.uri);
+        head.uri = url.parse().map_err(interrupted)?;
+        let proxied = self.proxied.as_ref().filter(|_| may_proxy);
+        let client = proxied.unwrap_or(&self.direct);
         let (body, method, begin) = (
             body.collect().await?.to_bytes(),
             head.method.clone(),
             Instant::now(),
         );
+        // Some servers refuse a copy without this header.
+        if matches!(method, Method::PUT | Method::POST) {
+            head.headers.insert("content-length", body.len().into());
+        }
         // Some servers accept S3's newer checksums without verifying them.
         if method == Method::PUT && !body.is_empty() {
             let body = body.clone();
@@ -114,12 +141,12 @@ impl HttpService for Transport {
     }
 }
 
-/// Builds the client. It reads no environment variable, and asks a metadata service only for [`BucketCredentials::Instance`].
+/// Builds the client. It reads no environment variable, and asks only the configured source for credentials.
 pub(crate) fn store(
     settings: &BucketSettings,
     counters: &Arc<BucketCounters>,
     supervisor: &Supervisor,
-) -> Result<Arc<dyn ObjectStore>, BucketError> {
+) -> Result<AmazonS3, BucketError> {
     let invalid =
         |error: object_store::Error| BucketError::Failed(format!("leveret.tier: {error}"));
     let tls = TlsClientOptions {
@@ -129,7 +156,16 @@ pub(crate) fn store(
     .open();
     let tls =
         tls.map_err(|error| BucketError::Failed(format!("leveret.tier.cacertfile: {error}")))?;
-    let client = HttpClient::with_tls(supervisor, REQUEST_TIME_MAX, tls);
+    let proxied = settings.proxy.as_ref().map(|proxy| {
+        HttpClient::with_proxy(supervisor, REQUEST_TIME_MAX, tls.clone(), &proxy.0)
+            .map_err(|error| BucketError::Failed(format!("leveret.tier.proxy: {error}")))
+    });
+    let transport = Transport {
+        proxied: proxied.transpose()?.map(Arc::new),
+        direct: Arc::new(HttpClient::with_tls(supervisor, REQUEST_TIME_MAX, tls)),
+        settings: Arc::new(settings.clone()),
+        counters: Arc::clone(counters),
+    };
     // The callers repeat their work too. These retries cover a pooled connection that the server has closed, and brief throttling.
     let retry = RetryConfig {
         max_retries: 2,
@@ -137,7 +173,7 @@ pub(crate) fn store(
         ..RetryConfig::default()
     };
     let builder = AmazonS3Builder::new()
-        .with_http_connector(Transport(Arc::new(client), Arc::clone(counters)))
+        .with_http_connector(transport)
         .with_bucket_name(&settings.name)
         .with_region(&settings.region)
         // With this style, the endpoint is used as it is.
@@ -155,7 +191,19 @@ pub(crate) fn store(
         BucketCredentials::WebIdentity(file, role) => builder
             .with_config(AmazonS3ConfigKey::WebIdentityTokenFile, file)
             .with_config(AmazonS3ConfigKey::RoleArn, role),
+        BucketCredentials::PodIdentity(url, file) => builder
+            .with_config(AmazonS3ConfigKey::ContainerCredentialsFullUri, url)
+            .with_config(AmazonS3ConfigKey::ContainerAuthorizationTokenFile, file),
+        BucketCredentials::Ecs(path) => {
+            builder.with_config(AmazonS3ConfigKey::ContainerCredentialsRelativeUri, path)
+        }
         BucketCredentials::Instance => builder,
+    };
+    let builder = match &settings.credentials_endpoint {
+        None => builder,
+        Some(url) => builder
+            .with_config(AmazonS3ConfigKey::StsEndpoint, url)
+            .with_metadata_endpoint(url),
     };
     let encryption = "aws_server_side_encryption".parse().map_err(invalid)?;
     let builder = match &settings.encryption {
@@ -164,5 +212,34 @@ pub(crate) fn store(
         Some(BucketEncryption::Kms(None)) => builder.with_config(encryption, "aws:kms"),
         Some(BucketEncryption::Kms(Some(key))) => builder.with_sse_kms_encryption(key),
     };
-    Ok(Arc::new(builder.build().map_err(invalid)?))
+    builder.build().map_err(invalid)
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn only_the_bucket_and_sts_take_the_proxy() {
+        let settings = |credentials| BucketSettings {
+            name: "b".into(),
+            endpoint: Some("https://S3.example.com:443".into()),
+            credentials_endpoint: Some("http://127.0.0.1:1".into()),
+            credentials,
+            ..BucketSettings::default()
+        };
+        let (ecs, web) = (
+            settings(BucketCredentials::Ecs("/task".into())),
+            settings(BucketCredentials::WebIdentity(String::new(), String::new())),
+        );
+        let (object, local) = ("https://s3.example.com/b/key", "http://127.0.0.1:1/task");
+        for (settings, url, expected, may_proxy) in [
+            (&ecs, object, object, true),
+            (&ecs, &format!("{ECS_AGENT}/task"), local, false),
+            (&web, local, local, true),
+        ] {
+            let routed = route(settings, &url.parse().unwrap());
+            assert_eq!(routed, (expected.to_owned(), may_proxy));
+        }
+    }
 }

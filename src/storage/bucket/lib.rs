@@ -5,21 +5,27 @@ mod settings;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use object_store::aws::AwsCredentialProvider;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
 use leveret_runtime::Supervisor;
 
 pub use object_store;
-pub use settings::{BucketCredentials, BucketEncryption, BucketSettings};
+pub use settings::{BucketCredentials, BucketEncryption, BucketSettings, ProxyUrl, is_plain_url};
 
 const CAUSE_CHARS_MAX: usize = 200;
+/// The time for which [`with_retries`] repeats a request, and its shortest and longest pause.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(120);
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 
 /// The reason why a request has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,9 +33,48 @@ pub enum BucketError {
     /// The bucket exists, and lacks the object or the requested part of it.
     #[error("the object is missing or too short")]
     Missing,
+    /// The server is unreachable, throttles requests, or reports another error that may pass.
+    #[error("{0}")]
+    Unavailable(String),
     /// Any other failure. The text names the bucket, and the setting that may be wrong.
     #[error("{0}")]
     Failed(String),
+}
+
+/// Repeats a request for up to two minutes while the bucket is unavailable. This is for work that cannot simply begin again.
+///
+/// # Errors
+/// That of the last attempt.
+pub async fn with_retries<'a, T>(
+    request: impl Fn() -> BoxFuture<'a, Result<T, BucketError>>,
+) -> Result<T, BucketError> {
+    let (deadline, mut delay) = (Instant::now() + RETRY_TIME_MAX, RETRY_DELAYS.0);
+    loop {
+        match request().await {
+            Err(BucketError::Unavailable(_)) if Instant::now() < deadline => sleep(delay).await,
+            result => return result,
+        }
+        delay = RETRY_DELAYS.1.min(2 * delay);
+    }
+}
+
+/// Returns the innermost cause of an error. The outer ones have the URL, which may contain a token.
+fn root_cause(error: &object_store::Error) -> String {
+    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| {
+        error.source()
+    });
+    causes.last().map(ToString::to_string).unwrap_or_default()
+}
+
+fn error_code(cause: &str) -> Option<&str> {
+    cause.split_once("<Code>")?.1.split('<').next()
+}
+
+/// Takes only the code of a response or the start of a cause, because a response may contain a token.
+fn summary(cause: &str) -> String {
+    let text = error_code(cause).unwrap_or(cause).chars();
+    let plain = text.take_while(|one| !one.is_control() && !matches!(one, '<' | '{'));
+    plain.take(CAUSE_CHARS_MAX).collect()
 }
 
 /// The totals of a node's requests.
@@ -54,7 +99,9 @@ pub struct BucketCounters {
 pub struct Bucket {
     settings: BucketSettings,
     store: Mutex<Arc<dyn ObjectStore>>,
+    credentials: Mutex<Option<AwsCredentialProvider>>,
     counters: Arc<BucketCounters>,
+    has_last_put_failed: AtomicBool,
 }
 
 impl Bucket {
@@ -64,10 +111,13 @@ impl Bucket {
     /// The settings are invalid, or the CA certificates cannot be read.
     pub fn open(settings: &BucketSettings, supervisor: &Supervisor) -> Result<Self, BucketError> {
         let counters = Arc::default();
+        let store = connect::store(settings, &counters, supervisor)?;
         Ok(Self {
             settings: settings.clone(),
-            store: Mutex::new(connect::store(settings, &counters, supervisor)?),
+            credentials: Mutex::new(Some(Arc::clone(store.credentials()))),
+            store: Mutex::new(Arc::new(store)),
             counters,
+            has_last_put_failed: false.into(),
         })
     }
 
@@ -76,7 +126,9 @@ impl Bucket {
         Self {
             settings,
             store: Mutex::new(store),
+            credentials: Mutex::default(),
             counters: Arc::default(),
+            has_last_put_failed: false.into(),
         }
     }
 
@@ -89,7 +141,7 @@ impl Bucket {
         credentials: BucketCredentials,
         supervisor: &Supervisor,
     ) -> Result<(), BucketError> {
-        *self.store.lock() = connect::store(
+        let store = connect::store(
             &BucketSettings {
                 credentials,
                 ..self.settings.clone()
@@ -97,6 +149,8 @@ impl Bucket {
             &self.counters,
             supervisor,
         )?;
+        *self.credentials.lock() = Some(Arc::clone(store.credentials()));
+        *self.store.lock() = Arc::new(store);
         Ok(())
     }
 
@@ -128,16 +182,10 @@ impl Bucket {
         Box::pin(async move { work.await.map_err(|error| self.describe(&error)) })
     }
 
-    /// Takes only the code of a response or the innermost cause, because a URL or a response may contain a token.
     fn describe(&self, error: &object_store::Error) -> BucketError {
-        let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| {
-            error.source()
-        });
-        let text = causes.last().map(ToString::to_string).unwrap_or_default();
-        let code = text
-            .split_once("<Code>")
-            .and_then(|(_, rest)| rest.split('<').next());
-        let check = match code {
+        const SERVER: &str = "the S3 server";
+        let text = root_cause(error);
+        let check = match error_code(&text) {
             Some("NoSuchKey" | "InvalidRange") => return BucketError::Missing,
             None if matches!(error, object_store::Error::NotFound { .. })
                 && !text.contains("status code") =>
@@ -150,29 +198,27 @@ impl Bucket {
             Some("AuthorizationHeaderMalformed" | "PermanentRedirect") => "leveret.tier.region",
             Some("NotImplemented") => "leveret.tier.encryption",
             Some("AccessDenied") => "the permissions of the credentials",
-            Some(_) => "the S3 server",
+            Some(_) => SERVER,
+            None if self.settings.proxy.is_some() => {
+                "leveret.tier.proxy, leveret.tier.endpoint and the S3 server"
+            }
             None => "leveret.tier.endpoint and the S3 server",
         };
         self.counters.errors.fetch_add(1, Relaxed);
-        let cause: String = code
-            .unwrap_or(&text)
-            .chars()
-            .take_while(|one| !one.is_control() && *one != '<')
-            .take(CAUSE_CHARS_MAX)
-            .collect();
-        BucketError::Failed(format!(
-            "a request to {} has failed ({cause}); check {check}",
-            self.settings.url()
-        ))
+        let (url, cause) = (self.settings.url(), summary(&text));
+        let text = format!("a request to {url} has failed ({cause}); check {check}");
+        match check.ends_with(SERVER) {
+            true => BucketError::Unavailable(text),
+            false => BucketError::Failed(text),
+        }
     }
 
     /// Writes an object. The server verifies its MD5 digest.
     pub fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<(), BucketError>> {
         self.request(async move {
-            self.store()
-                .put(&self.path(key), bytes.into())
-                .await
-                .map(drop)
+            let result = self.store().put(&self.path(key), bytes.into()).await;
+            self.has_last_put_failed.store(result.is_err(), Relaxed);
+            result.map(drop)
         })
     }
 
@@ -205,21 +251,44 @@ impl Bucket {
         )
     }
 
-    /// Returns the full key and the size of each object in a directory and its subdirectories.
+    /// Returns each object in a directory and its subdirectories, with its key below that directory and its size.
     pub fn list(&self, directory: &str) -> BoxFuture<'_, Result<Vec<(String, u64)>, BucketError>> {
-        let objects = self.store().list(Some(&self.path(directory)));
+        let path = self.path(directory);
+        let (objects, depth) = (self.store().list(Some(&path)), path.parts().count());
+        let below = move |key: Path| Path::from_iter(key.parts().skip(depth)).into();
         self.request(
             objects
-                .map_ok(|one| (one.location.into(), one.size))
+                .map_ok(move |one| (below(one.location), one.size))
                 .try_collect(),
         )
     }
 
-    /// Checks the endpoint, the bucket's name and the credentials, without changing anything.
+    /// Checks the endpoint, the bucket's name and the credentials. It writes an object only if the last write has failed.
+    pub fn probe(&self) -> BoxFuture<'_, Result<(), BucketError>> {
+        let credentials = self.credentials.lock().clone();
+        Box::pin(async move {
+            if let Some(source) = credentials
+                && let Err(error) = source.get_credential().await
+            {
+                let cause = summary(&root_cause(&error));
+                return Err(BucketError::Failed(format!(
+                    "the node cannot get credentials for the bucket ({cause}); check leveret.tier.credentials and their source"
+                )));
+            }
+            if self.has_last_put_failed.load(Relaxed) {
+                self.probe_writes().await?;
+            }
+            self.list("probe").await.map(drop)
+        })
+    }
+
+    /// Writes an empty object, and deletes it.
     ///
     /// # Errors
-    /// [`BucketError::Failed`].
-    pub async fn probe(&self) -> Result<(), BucketError> {
-        self.list("probe").await.map(drop)
+    /// [`BucketError`].
+    pub async fn probe_writes(&self) -> Result<(), BucketError> {
+        const KEY: &str = "probe/write";
+        self.put(KEY, Bytes::new()).await?;
+        self.delete(&[KEY.to_owned()]).await
     }
 }

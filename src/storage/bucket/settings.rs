@@ -10,6 +10,10 @@ pub enum BucketCredentials {
     Static(String, String, Option<String>),
     /// The file with a web identity token, and the ARN of the role to assume.
     WebIdentity(String, String),
+    /// The URL of the EKS Pod Identity agent, and the file with the pod's token.
+    PodIdentity(String, String),
+    /// The path of the task's credentials at the ECS agent.
+    Ecs(String),
     /// The instance metadata service.
     Instance,
 }
@@ -24,6 +28,36 @@ impl fmt::Debug for BucketCredentials {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("hidden")
     }
+}
+
+/// The URL of an HTTP proxy. It may have a password.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ProxyUrl(pub(crate) String);
+
+impl ProxyUrl {
+    /// Returns `None` unless the text has the form `http://[USER:PASSWORD@]HOST[:PORT]`.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let url: http::Uri = text.parse().ok()?;
+        let is_bare = url.scheme_str() == Some("http") && url.path_and_query()? == "/";
+        (is_bare && text.parse::<url::Url>().is_ok()).then(|| Self(text.to_owned()))
+    }
+}
+
+impl fmt::Debug for ProxyUrl {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("hidden")
+    }
+}
+
+/// Returns whether a text is an HTTP URL without a login, a query or a fragment.
+#[must_use]
+pub fn is_plain_url(text: &str) -> bool {
+    let is_http = text.starts_with("http://") || text.starts_with("https://");
+    is_http
+        && !text.contains(['@', '?', '#'])
+        && text.parse::<http::Uri>().is_ok()
+        && text.parse::<url::Url>().is_ok()
 }
 
 /// Server-side encryption.
@@ -50,6 +84,10 @@ pub struct BucketSettings {
     pub path_style: Option<bool>,
     /// The source of the credentials.
     pub credentials: BucketCredentials,
+    /// The URL of STS, the ECS agent or the instance metadata service, unless it is Amazon's standard one.
+    pub credentials_endpoint: Option<String>,
+    /// The HTTP proxy for the bucket and STS.
+    pub proxy: Option<ProxyUrl>,
     /// The CA certificates, unless they are those that the host trusts.
     pub authorities: Option<PathBuf>,
     /// Server-side encryption, unless the bucket's default applies.
@@ -57,15 +95,10 @@ pub struct BucketSettings {
 }
 
 impl BucketSettings {
-    /// Returns whether the bucket's URL is one that requests can be signed for. It must have no login, query or fragment.
+    /// Returns whether the bucket's URL is one that requests can be signed for.
     #[must_use]
     pub fn has_valid_url(&self) -> bool {
-        let text = self.url();
-        let is_http = text.starts_with("http://") || text.starts_with("https://");
-        is_http
-            && !text.contains(['@', '?', '#'])
-            && text.parse::<http::Uri>().is_ok()
-            && text.parse::<url::Url>().is_ok()
+        is_plain_url(&self.url())
     }
 
     /// Returns the URL of the bucket.

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::disk::{Disk, OpenMode, or_poison, write_atomically};
+use super::disk::{Disk, DiskFile, OpenMode, or_poison, write_atomically};
 use super::snapshot_file::{add_checksum, read_checked};
 use super::{Log, LogError};
 
@@ -153,6 +153,20 @@ impl PageFiles {
     #[must_use]
     pub fn location(&self) -> (&dyn Disk, &Path) {
         (&*self.disk, &self.dir)
+    }
+
+    /// Creates a file without a name, whose space is freed when it is dropped.
+    ///
+    /// # Errors
+    /// The disk has less than twice these `bytes` free, or any I/O error.
+    pub fn scratch_file(&self, bytes: u64) -> std::io::Result<Arc<dyn DiskFile>> {
+        if self.disk.space(&self.dir).free < 2 * bytes {
+            return Err(ErrorKind::StorageFull.into());
+        }
+        // The lock keeps the name from being used twice. After a crash, the file is removed like a staged page.
+        let (_state, path) = (self.state.lock(), self.dir.join("scratch.staged"));
+        let file = self.disk.open(&path, OpenMode::Write)?;
+        self.disk.remove(&path).map(|()| file)
     }
 
     fn path(&self, id: u64) -> PathBuf {

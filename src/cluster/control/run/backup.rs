@@ -32,6 +32,7 @@
 //! [`crate::run::backup::restore`] restores a backup.
 
 pub(crate) mod restore;
+pub(crate) mod uploads;
 
 use std::future::ready;
 use std::io;
@@ -48,6 +49,7 @@ use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
 use leveret_raft::{BackupFrames, BoxStream, Group, SetBackup, SetBackupError};
 use leveret_replication::peer::{Messages, NO_SUCH_METHOD};
+use leveret_replication::tier::BACKUP_LACKS_BUCKET;
 
 pub(super) const MAGIC: &[u8; 8] = b"LVRTSAVE";
 pub(super) const VERSION: u32 = 1;
@@ -69,8 +71,8 @@ const CAPTURE_MAX: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// The number of times that a backup starts again because a set could not be sent.
 const RESTARTS_MAX: usize = 3;
-/// The longest wait for the next frame of a set.
-const FRAME_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The longest wait for the next frame of a set. Its leader may be [waiting for the bucket](leveret_bucket::with_retries).
+const FRAME_WAIT_MAX: Duration = Duration::from_secs(240);
 /// The longest wait for a reader that takes nothing. The leaders keep their segments meanwhile.
 const READER_WAIT_MAX: Duration = Duration::from_secs(300);
 /// The longest wait for this node's topology to reach the captured one.
@@ -171,7 +173,9 @@ impl BackupWriter {
         let mut restarts = 0;
         loop {
             match self.send_sets(sources, out).await {
-                Err(BackupError::Set(reason)) if restarts < RESTARTS_MAX => {
+                Err(BackupError::Set(reason))
+                    if restarts < RESTARTS_MAX && !reason.contains(BACKUP_LACKS_BUCKET) =>
+                {
                     tracing::warn!(reason, "a set could not be sent; restarting the backup");
                 }
                 result => return result,

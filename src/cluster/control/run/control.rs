@@ -101,10 +101,11 @@ impl ControlPlane {
             PeerRequest::Forget { node } => {
                 self.members.set_node_state(&node, NodeState::Leaving).await
             }
-            // The hub passes these to `SetRecovery`.
-            PeerRequest::Recover(_) => Ok(PeerResponse::Refused(UNSUPPORTED.to_owned())),
+            // The hub passes the steps of a recovery to `SetRecovery`.
+            PeerRequest::Recover(_) | PeerRequest::Fingerprint(_) => {
+                Ok(PeerResponse::Refused(UNSUPPORTED.to_owned()))
+            }
             PeerRequest::Place { .. } => Ok(self.mover.place_queue(request).await),
-            PeerRequest::Fingerprint(set) => Ok(self.cluster.tell_fingerprint(set)),
             PeerRequest::ReadBucket(set) => Ok(self.cluster.read_bucket(set).await),
             PeerRequest::Transfer(request) => Ok(self.mover.handle_transfer_request(request).await),
             PeerRequest::Release { vhost, queue } => self.mover.unpin_queue(&vhost, &queue).await,

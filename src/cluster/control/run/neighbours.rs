@@ -27,7 +27,7 @@ use crate::run::options::ClusterOptions;
 use leveret_base::{NodeId, PipeId};
 use leveret_net::tls::PEER_WITHOUT_TLS;
 use leveret_replication::peer::control::PeerResponse;
-use leveret_replication::peer::{NodeCondition, NodeIdentity};
+use leveret_replication::peer::{BucketAccess, NodeCondition, NodeIdentity};
 use leveret_replication::peer::{PeerHub, PeerLinks, TLS_REQUIRED};
 use leveret_replication::topology_replica::SharedTopology;
 use leveret_runtime::Supervisor;
@@ -298,6 +298,11 @@ impl Neighbours {
         let [age, took] =
             <[_; 2]>::from(condition.last_write?).map(|span| Duration::from_millis(span.0));
         Some((sent_at.elapsed() + age, took))
+    }
+
+    /// Returns a member's access to the bucket, as of its last response.
+    pub(super) fn bucket_access_of(&self, node: NodeId) -> Option<BucketAccess> {
+        Some(self.known.lock().get(&node)?.condition?.0.bucket)
     }
 
     /// Formats the unreachable members as a suffix for a log line. Empty if there are none.

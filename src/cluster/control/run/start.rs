@@ -150,7 +150,6 @@ async fn start_groups(
     enter(StartupStage::Sets);
     startup.recover(sets).await?;
     supervisor.spawn_cancellable("tier leaders", crate::run::sets::tier::run(shared()));
-    cluster.await_fingerprint_records().await;
     cluster.lifecycle().mark_serving();
     enter(StartupStage::Services);
     let (balancer, controller) = (
@@ -166,7 +165,10 @@ async fn start_groups(
     supervisor.spawn_cancellable("queue repair", crate::run::queue_repair::run(shared()));
     supervisor.spawn_cancellable("deleted queues", crate::run::deleted_queues::run(shared()));
     supervisor.spawn_cancellable("expiry", crate::run::expiry::run(shared()));
-    supervisor.spawn_cancellable("bucket probe", crate::run::sets::tier::probe(shared()));
+    supervisor.spawn_cancellable(
+        "bucket probe",
+        crate::run::sets::tier::probe::probe(shared()),
+    );
     supervisor.spawn_cancellable("policies", policies::run(shared()));
     supervisor.spawn_cancellable(
         "index budget",

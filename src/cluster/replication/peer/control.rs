@@ -15,7 +15,7 @@ pub use self::lease::{LeaseGrant, LeaseRequest};
 pub use self::recovery::{RecoveryRequest, RecoveryStep, ReplicaSurvey};
 pub use self::release::ReleaseRequest;
 pub use self::transfer::{SourceReport, TransferCall, TransferRequest};
-use super::{NodeCondition, NodeIdentity};
+use super::{BucketAccess, NodeCondition, NodeIdentity};
 use crate::load_report::{ClusterLoad, Decision, LoadReport};
 use leveret_base::coding::{
     CodecError, Fixed, Format, List, Maybe, Nested, Plain, Reader, Stored, Trailing,
@@ -108,7 +108,7 @@ pub enum PeerRequest {
     Transfer(TransferRequest),
     /// Asks a member to read a set's token from the bucket. The response is `Text`, or `Acknowledged` if the set has no directory there.
     ReadBucket(SetId),
-    /// Asks a member for the fingerprint of its process.
+    /// Only release 0.4.0 sends this. A refusal postpones its deletions in the bucket, and changes nothing else.
     Fingerprint(SetId),
     /// From the coordinator of a queue move: catch up with the topology, then with this broker set. The response is `Acknowledged`.
     Flush {
@@ -161,8 +161,6 @@ pub enum PeerResponse {
     Survey(ReplicaSurvey),
     /// The response of a transfer's source.
     Source(SourceReport),
-    /// The response to `Fingerprint`, with the ID of the set's last report of fingerprints that the member has applied.
-    Fingerprint(u64, u64),
     /// The response to `Level`.
     Level(ClusterLevel),
     /// The response to `LastSeen`.
@@ -223,14 +221,15 @@ variants!(PeerResponse {
     42 => Lease(grant),
     43 => Survey(survey),
     44 => Source(report),
-    48 => Fingerprint(fingerprint as Fixed, last_report as Fixed),
     80 => Load(summary, decisions),
 });
 fields!(NodeCondition {
     is_serving,
     is_stalled,
-    last_write
+    last_write,
+    bucket
 });
+variants!(BucketAccess { 0 => Unknown, 1 => Working, 2 => Lacking });
 fields!(NodeIdentity { node, name, incarnation, announced, stopping, reached as IfPresent });
 
 /// A last field that is written only if it has news for the recipient. Releases before 0.4.0 neither send nor read it.

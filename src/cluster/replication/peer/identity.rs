@@ -38,6 +38,20 @@ pub struct NodeCondition {
     pub is_stalled: bool,
     /// The time since it began the last test write that its disk has stored, and the time that this took.
     pub last_write: Option<(Millis, Millis)>,
+    /// Its access to the bucket for tiered storage.
+    pub bucket: BucketAccess,
+}
+
+/// The result of a node's requests to the bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BucketAccess {
+    /// It has sent none yet, or they have only just begun to fail.
+    #[default]
+    Unknown,
+    /// The last one has succeeded.
+    Working,
+    /// They keep failing, or the node has no bucket.
+    Lacking,
 }
 
 /// The step of its start at which a node is.

@@ -43,7 +43,7 @@ pub use events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
 pub use forwarded::{ForwardedBatches, PolicyWait};
 pub use frame::{Messages, messages_sent};
 pub use hub::{HostedSet, PeerHub};
-pub use identity::{Membership, NodeCondition, NodeIdentity, StartupStage};
+pub use identity::{BucketAccess, Membership, NodeCondition, NodeIdentity, StartupStage};
 pub use links::{Addressee, CONNECTION_REFUSED, OwnIdentity, PeerLinks};
 pub use relay::RelayRoute;
 pub use security::{PeerSecurity, PeerTls, TLS_REQUIRED};

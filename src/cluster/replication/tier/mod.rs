@@ -4,9 +4,9 @@
 //! The leader's other work is in `leveret_cluster`.
 
 mod cache;
+mod portion;
 mod read;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -15,15 +15,20 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use leveret_base::PositionRun;
-use leveret_bucket::{Bucket, BucketError};
+use leveret_bucket::{Bucket, BucketError, with_retries};
 use leveret_log::StoredRun;
 use leveret_queue::batch;
 use leveret_queue::set::tier::{ObjectId, TierAction, TierHome, TierObject, TierState};
 use leveret_raft::{BackupAppendix, MachineError};
 use leveret_runtime::Supervisor;
 
-pub use read::{ObjectReader, on_blocking_thread};
+pub use portion::Portion;
+pub use read::{ObjectReader, on_blocking_thread, verified};
 
+/// Begins the error of a backup that has waited for the bucket in vain. Starting it again would not help.
+pub const BACKUP_LACKS_BUCKET: &str = "the tiered messages cannot be read";
+
+const NODE_STOPS: &str = "the node is shutting down";
 /// The memory that a run takes apart from its payload.
 const RUN_WEIGHT: usize = 128;
 
@@ -131,6 +136,32 @@ impl NodeTier {
             Err(error) => Err(error.into()),
         }
     }
+
+    /// Reads and verifies a whole object, and outlasts throttling and brief outages. Blocks.
+    fn read_for_backup(
+        &self,
+        home: Option<&TierHome>,
+        object: TierObject,
+    ) -> Result<Bytes, TierError> {
+        let corrupt = || TierError::Corrupt(object.id);
+        let home = home.ok_or_else(corrupt)?;
+        let (bucket, key) = (self.bucket_of(home)?, home.key(object.id));
+        let read = async {
+            tokio::select! {
+                biased;
+                read = with_retries(|| bucket.get(&key, 0..object.bytes)) => match read {
+                    Err(BucketError::Missing) => Err(corrupt()),
+                    read => Ok(read?),
+                },
+                () = self.supervisor.stopping() => Err(TierError::failed(NODE_STOPS)),
+            }
+        };
+        let bytes = match leveret_base::is_simulated() {
+            true => futures_util::FutureExt::now_or_never(read).ok_or_else(corrupt)?,
+            false => tokio::runtime::Handle::current().block_on(read),
+        };
+        verified(object, bytes?)
+    }
 }
 
 /// One replica's side of tiered storage.
@@ -141,9 +172,7 @@ pub struct SetTier {
     pub requested: Notify,
     /// The objects that were missing or corrupt at the last attempt.
     pub corrupt: Mutex<std::collections::BTreeSet<ObjectId>>,
-    /// The runs of each [`Portion`] in position order, by their entries and the portion's number.
-    fetched: Mutex<BTreeMap<(u64, u64), Vec<StoredRun>>>,
-    next_portion: AtomicU64,
+    fetched: portion::FetchedRuns,
     pending: Mutex<read::PendingReads>,
     /// Each running backup holds a clone.
     backups: Arc<()>,
@@ -157,8 +186,7 @@ impl SetTier {
             node,
             requested: Notify::new(),
             corrupt: Mutex::default(),
-            fetched: Mutex::default(),
-            next_portion: AtomicU64::new(0),
+            fetched: portion::FetchedRuns::default(),
             pending: Mutex::default(),
             backups: Arc::default(),
         }
@@ -166,24 +194,7 @@ impl SetTier {
 
     /// Returns a payload with these messages, if a portion has them.
     pub(crate) fn cached(&self, run: PositionRun) -> Option<Bytes> {
-        let (fetched, index) = (self.fetched.lock(), run.first.index());
-        let overlapping = |runs: &'_ Vec<StoredRun>| {
-            let later = runs[runs.partition_point(|one| one.run.end() <= run.first)..].iter();
-            Vec::from_iter(later.take_while(|one| one.run.first < run.end()).cloned())
-        };
-        let mut parts: Vec<_> = fetched
-            .range((index, 0)..=(index, u64::MAX))
-            .flat_map(|(_, runs)| overlapping(runs))
-            .collect();
-        drop(fetched);
-        if let Some(whole) = parts.iter().find(|part| part.run.contains(run)) {
-            return Some(whole.payload.clone());
-        }
-        parts.sort_by_key(|part| part.run.first);
-        batch::extract(
-            &Vec::from_iter(parts.into_iter().map(|part| part.payload)),
-            &[run.slots()],
-        )
+        self.fetched.read(run)
     }
 
     /// Returns whether a backup may still read objects that have been released.
@@ -199,68 +210,17 @@ impl SetTier {
             Arc::clone(&self.backups),
         );
         let entry = move |object: TierObject| {
-            let (_guard, read) = (&guard, node.get(home.as_ref(), object.id, 0..object.bytes));
-            let bytes = match leveret_base::is_simulated() {
-                true => futures_util::FutureExt::now_or_never(read)
-                    .ok_or(TierError::Corrupt(object.id))?,
-                false => tokio::runtime::Handle::current().block_on(read),
-            };
-            batch::tier_entry(
-                &TierAction::Close(Vec::new()),
-                &read::verified(object, bytes?)?,
-            )
-            .ok_or(TierError::Corrupt(object.id))
+            let _guard = &guard;
+            let bytes = node.read_for_backup(home.as_ref(), object)?;
+            batch::tier_entry(&TierAction::Close(Vec::new()), &bytes)
+                .ok_or(TierError::Corrupt(object.id))
         };
-        Box::new(
-            Vec::from_iter(state.in_bucket())
-                .into_iter()
-                .map(move |object| {
-                    entry(object).map_err(|error| MachineError::new(error.to_string()))
-                }),
-        )
-    }
-}
-
-/// Fetched messages. They are readable, and count towards the node's memory, until this is dropped.
-pub struct Portion {
-    tier: Arc<SetTier>,
-    keys: Vec<(u64, u64)>,
-    bytes: u64,
-}
-
-impl Portion {
-    /// Reserves memory for a fetch.
-    #[must_use]
-    pub fn reserve(tier: &Arc<SetTier>, bytes: u64) -> Self {
-        tier.node.portion_bytes.fetch_add(bytes, Relaxed);
-        Self {
-            tier: Arc::clone(tier),
-            keys: Vec::new(),
-            bytes,
-        }
-    }
-
-    /// Replaces the reservation with these runs, which are in position order.
-    #[must_use]
-    pub fn filled(self, runs: &[StoredRun]) -> Self {
-        let (mut portion, number) = (
-            Self::reserve(&self.tier, weight_of(runs)),
-            self.tier.next_portion.fetch_add(1, Relaxed),
-        );
-        for entry in runs.chunk_by(|one, next| one.run.first.index() == next.run.first.index()) {
-            let key = (entry[0].run.first.index(), number);
-            self.tier.fetched.lock().insert(key, entry.to_vec());
-            portion.keys.push(key);
-        }
-        portion
-    }
-}
-
-impl Drop for Portion {
-    fn drop(&mut self) {
-        self.keys
-            .iter()
-            .for_each(|key| drop(self.tier.fetched.lock().remove(key)));
-        self.tier.node.portion_bytes.fetch_sub(self.bytes, Relaxed);
+        let objects = Vec::from_iter(state.in_bucket()).into_iter();
+        // The next leader can continue for a node that stops.
+        let failed = |error: TierError| match error == TierError::failed(NODE_STOPS) {
+            true => MachineError::new(error.to_string()),
+            false => MachineError::new(format!("{BACKUP_LACKS_BUCKET}: {error}")),
+        };
+        Box::new(objects.map(move |object| entry(object).map_err(failed)))
     }
 }

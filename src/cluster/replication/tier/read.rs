@@ -56,7 +56,10 @@ pub async fn on_blocking_thread<T: Send + 'static>(
 }
 
 /// Returns the bytes if they are the whole, intact object.
-pub(super) fn verified(object: TierObject, bytes: Bytes) -> Result<Bytes, TierError> {
+///
+/// # Errors
+/// [`TierError::Corrupt`].
+pub fn verified(object: TierObject, bytes: Bytes) -> Result<Bytes, TierError> {
     let is_same =
         bytes.get(object.index_at as usize..).map(crc32fast::hash) == Some(object.index_crc);
     (is_same && BlockFileInfo::of_verified(&bytes).is_some())

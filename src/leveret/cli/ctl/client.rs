@@ -18,7 +18,7 @@ use serde_json::Value;
 const RESPONSE_BYTES_MAX: u64 = 1 << 30;
 
 /// Time without data after which a download, such as a backup, fails. The node gives up on an unavailable broker set well before this.
-const DOWNLOAD_STALL_LIMIT: Duration = Duration::from_secs(120);
+const DOWNLOAD_STALL_LIMIT: Duration = Duration::from_secs(330);
 
 /// A client for a node's control socket.
 #[derive(Clone, Debug)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{ConfigKey, set};
 use crate::config::value;
-use leveret_bucket::BucketEncryption;
+use leveret_bucket::{BucketEncryption, ProxyUrl, is_plain_url};
 
 const SECONDS_MAX: u64 = 3650 * 86_400;
 
@@ -68,11 +68,36 @@ pub(super) const KEYS: &[ConfigKey] = &[
     ),
     set(
         "leveret.tier.credentials",
-        "static, web_identity or instance",
+        "static, web_identity, pod_identity, ecs or instance",
         "",
-        "the source of the credentials, by default static; only instance contacts a metadata service",
+        "the source of the credentials, by default static; the node contacts no other source",
         |d, _, v| {
-            d.bucket.source = Some(value::one_of(v, &["static", "web_identity", "instance"])?);
+            let sources = ["static", "web_identity", "pod_identity", "ecs", "instance"];
+            d.bucket.source = Some(value::one_of(v, &sources)?);
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.credentials_endpoint",
+        "URL",
+        "",
+        "the address of STS, the ECS agent or the instance metadata service, unless it is Amazon's standard one",
+        |d, _, v| {
+            if !is_plain_url(v) {
+                return Err("a URL such as https://sts.example.com".into());
+            }
+            d.bucket.settings.credentials_endpoint = Some(v.trim_end_matches('/').to_owned());
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.tier.proxy",
+        "URL",
+        "",
+        "the HTTP proxy for requests to the bucket and to STS; the URL may have a user and a password",
+        |d, _, v| {
+            let proxy = ProxyUrl::parse(v).ok_or("a URL such as http://proxy.example.com:3128")?;
+            d.bucket.settings.proxy = Some(proxy);
             Ok(None)
         },
     ),

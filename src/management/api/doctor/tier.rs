@@ -36,17 +36,15 @@ pub fn tier_findings(api: &Api) -> Vec<Finding> {
         )
         .with_action(EFFECT)
     });
-    let unused = status.sets.iter().flat_map(|set| {
-        set.unused_directories.iter().map(|directory| {
-            let problem = format!("this cluster no longer uses {directory}");
-            Finding::new(
-                Severity::Warning,
-                FindingKind::Bucket,
-                SetId(set.set).title(),
-                problem,
-            )
+    let unclaimed = status.sets.iter().filter(|set| set.unclaimed_objects > 0);
+    let unused = unclaimed.map(|set| {
+        let count = set.unclaimed_objects;
+        let problem = format!(
+            "this cluster no longer uses {count} objects in the bucket, but may not delete them"
+        );
+        let title = SetId(set.set).title();
+        Finding::new(Severity::Warning, FindingKind::Bucket, title, problem)
             .with_action(UNUSED_ADVICE)
-        })
     });
     problems
         .chain(corrupt)

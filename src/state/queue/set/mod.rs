@@ -29,7 +29,7 @@ pub mod tier;
 pub use consumers::{AnnotatedMessages, HeldMessages, receiver_of};
 pub use index::{ClockShift, IndexBudget, LiveMap, MemoryPages, PageError, Pages};
 pub use machine::{
-    Applied, BrowsedRun, ConsumerCapacity, CopyProgress, LiveSearchError, MessageState,
+    Applied, BrowsedRun, ConsumerCapacity, CopyProgress, FoundRuns, LiveSearchError, MessageState,
     PendingTransfer, QueueDemand, ReadFrom, RescuedState, SetMachine, SnapshotError, StreamQuery,
     StreamRun, StreamView, TransferPlan, TransferStep,
 };

@@ -14,12 +14,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::run::backup::uploads::RestoreUploads;
 use crate::run::backup::{BEGIN, END, FRAME, HEAD_BYTES, MAGIC, RESTART, VERSION};
 use crate::run::membership::formation::{Candidate, Membership, single_node_cluster};
+use crate::run::sets::tier::record_location;
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_log::{self as log, OsDisk, PageFiles};
 use leveret_queue::set::{MemoryPages, SetMachine};
-use leveret_raft::{self as raft, GroupOptions, MachineError, PageStore};
+use leveret_raft::{
+    self as raft, GroupOptions, MachineError, PageStore, RestoredMessages, RestoredState,
+};
 use leveret_replication::pages::SetPages;
 use leveret_replication::topology_replica::snapshot_for_new_cluster;
 
@@ -122,8 +126,38 @@ pub fn restore(
     founder: &Candidate,
     random: u32,
 ) -> Result<Restored, RestoreError> {
-    let options = |set, dir| GroupOptions::new(set, NodeId(0), dir, Arc::new(OsDisk));
-    restore_with(input, sets, founder, random, &options)
+    restore_with(input, sets, founder, random, &default_options)
+}
+
+fn default_options(set: SetId, dir: PathBuf) -> GroupOptions {
+    GroupOptions::new(set, NodeId(0), dir, Arc::new(OsDisk))
+}
+
+/// Like [`restore`], but the old messages go to a bucket.
+///
+/// # Errors
+/// As for [`restore`], or the bucket fails for long. It then deletes its uploads.
+pub fn restore_to_bucket(
+    input: impl Read,
+    sets: &Path,
+    founder: &Candidate,
+    random: u32,
+    mut uploads: RestoreUploads<'_>,
+) -> Result<Restored, RestoreError> {
+    let (options, set) = (&default_options, SetId::TOPOLOGY);
+    let restored = restore_sets(input, sets, (founder, random), options, Some(&mut uploads));
+    let recorded = restored.and_then(|restored| {
+        let recorded = record_location(
+            &options(set, sets.join(set.to_string())),
+            uploads.location(),
+        );
+        let failed = |error: log::LogError| RestoreError::Set {
+            set,
+            reason: error.to_string(),
+        };
+        recorded.map(|()| restored).map_err(failed)
+    });
+    recorded.inspect_err(|_| uploads.discard(None))
 }
 
 /// Like [`restore`], but `options` chooses the disk and the log options for each set and its directory.
@@ -131,14 +165,27 @@ pub fn restore(
 /// # Errors
 /// As for [`restore`].
 pub fn restore_with(
-    mut input: impl Read,
+    input: impl Read,
     sets: &Path,
     founder: &Candidate,
     random: u32,
     options: &dyn Fn(SetId, PathBuf) -> GroupOptions,
 ) -> Result<Restored, RestoreError> {
+    restore_sets(input, sets, (founder, random), options, None)
+}
+
+fn restore_sets(
+    mut input: impl Read,
+    sets: &Path,
+    (founder, random): (&Candidate, u32),
+    options: &dyn Fn(SetId, PathBuf) -> GroupOptions,
+    mut uploads: Option<&mut RestoreUploads<'_>>,
+) -> Result<Restored, RestoreError> {
     let options = |set: SetId| options(set, sets.join(set.to_string()));
-    let erase = |set| {
+    let erase = |set, uploads: &mut Option<&mut RestoreUploads<'_>>| {
+        if let Some(uploads) = uploads {
+            uploads.discard(Some(set));
+        }
         let options = options(set);
         log::erase(&*options.disk, &options.dir, "")
             .map_err(|error| RestoreError::Erase(error.to_string()))
@@ -168,7 +215,8 @@ pub fn restore_with(
             Some((BEGIN, set)) => set,
             Some((END, _)) if !done.is_empty() => break,
             Some((RESTART, _)) => {
-                done.drain(..).try_for_each(|(set, _)| erase(set))?;
+                done.drain(..)
+                    .try_for_each(|(set, _)| erase(set, &mut uploads))?;
                 founded = None;
                 parts.advance().map_err(|error| incomplete(&error))?;
                 continue;
@@ -176,7 +224,31 @@ pub fn restore_with(
             _ => return Err(incomplete(&"it contains an unexpected part")),
         };
         parts.advance().map_err(|error| incomplete(&error))?;
-        let restored = restore_set(&mut parts, &options(set), founder, random, &mut founded);
+        let restored = match (set, founded) {
+            (SetId::TOPOLOGY, _) => {
+                let mut topology = RestoredTopology {
+                    founder,
+                    random,
+                    state: Vec::new(),
+                    node: NodeId(0),
+                    cluster: 0,
+                };
+                let restored = restore_set(&mut parts, &options(set), founder, &mut topology);
+                restored.inspect(|_| founded = Some((topology.node, topology.cluster)))
+            }
+            (_, Some((node, cluster))) => {
+                let machine = SetMachine::new(Box::new(MemoryPages::default()));
+                let mut state = RestoredSet {
+                    set,
+                    node,
+                    cluster,
+                    machine,
+                    uploads: uploads.as_deref_mut(),
+                };
+                restore_set(&mut parts, &options(set), founder, &mut state)
+            }
+            (_, None) => Err("the topology did not come first".to_owned()),
+        };
         parts.skip(set);
         if let Some(error) = parts.failure.take() {
             return Err(incomplete(&error));
@@ -184,7 +256,7 @@ pub fn restore_with(
         match restored {
             Ok(last) => done.push((set, last)),
             // The set could not be sent completely, and follows again.
-            Err(_) if is_resent(&parts, set) => erase(set)?,
+            Err(_) if is_resent(&parts, set) => erase(set, &mut uploads)?,
             Err(reason) => return Err(RestoreError::Set { set, reason }),
         }
     }
@@ -210,12 +282,10 @@ fn restore_set<R: Read>(
     parts: &mut BackupReader<R>,
     options: &GroupOptions,
     founder: &Candidate,
-    random: u32,
-    founded: &mut Option<(NodeId, u64)>,
+    state: &mut dyn RestoredState,
 ) -> Result<u64, String> {
     let (set, disk, dir) = (options.set, &options.disk, &options.dir);
-    let topology = set == SetId::TOPOLOGY;
-    let pages = match topology {
+    let pages = match set == SetId::TOPOLOGY {
         true => None,
         false => {
             let files = PageFiles::open(Arc::clone(disk), dir.join(PageFiles::DIRECTORY));
@@ -223,25 +293,67 @@ fn restore_set<R: Read>(
             Some(Arc::new(SetPages::new(files)) as Arc<dyn PageStore>)
         }
     };
-    let convert_state = |state: &[u8]| match (topology, *founded) {
-        (true, _) => {
-            let identity = (&*founder.name, &*founder.address, founder.token);
-            let (state, node, cluster) = snapshot_for_new_cluster(state, random, identity)?;
-            *founded = Some((node, cluster));
-            Ok((state, node))
-        }
-        (false, Some((node, _))) => Ok((at_newest_level(state)?, node)),
-        (false, None) => Err(MachineError::new("the topology did not come first")),
-    };
     let frames = || parts.frame(set);
-    let last = raft::restore(options, &founder.address, pages, frames, convert_state);
+    let last = raft::restore(options, &founder.address, pages, frames, state);
     last.map_err(|error| error.to_string())
 }
 
-/// Raises a broker set's snapshot to the feature level of the restored topology, before any entry can expire a queue by an older rule.
-fn at_newest_level(state: &[u8]) -> Result<Vec<u8>, MachineError> {
-    let machine = SetMachine::restore(state, Box::new(MemoryPages::default()));
-    let mut machine = machine.map_err(|error| MachineError::new(error.to_string()))?;
-    machine.enable_level(ClusterLevel::NEWEST);
-    Ok(machine.snapshot())
+/// The topology, which becomes that of a new cluster.
+struct RestoredTopology<'a> {
+    founder: &'a Candidate,
+    random: u32,
+    state: Vec<u8>,
+    node: NodeId,
+    cluster: u64,
+}
+
+impl RestoredState for RestoredTopology<'_> {
+    fn begin(&mut self, state: &[u8]) -> Result<(), MachineError> {
+        let identity = (
+            &*self.founder.name,
+            &*self.founder.address,
+            self.founder.token,
+        );
+        (self.state, self.node, self.cluster) =
+            snapshot_for_new_cluster(state, self.random, identity)?;
+        Ok(())
+    }
+
+    fn finish(&mut self) -> (Vec<u8>, NodeId) {
+        (std::mem::take(&mut self.state), self.node)
+    }
+}
+
+/// A broker set of the new cluster.
+struct RestoredSet<'a, 'b> {
+    set: SetId,
+    node: NodeId,
+    cluster: u64,
+    machine: SetMachine,
+    uploads: Option<&'a mut RestoreUploads<'b>>,
+}
+
+impl RestoredState for RestoredSet<'_, '_> {
+    fn begin(&mut self, state: &[u8]) -> Result<(), MachineError> {
+        let machine = SetMachine::restore(state, Box::new(MemoryPages::default()));
+        self.machine = machine.map_err(|error| MachineError::new(error.to_string()))?;
+        // The set must have the level of the restored topology before any entry can expire a queue by an older rule.
+        self.machine.enable_level(ClusterLevel::NEWEST);
+        if let Some(uploads) = &mut self.uploads {
+            uploads.begin_set(&self.machine);
+        }
+        Ok(())
+    }
+
+    fn needs(&mut self, messages: RestoredMessages<'_>) -> Result<bool, MachineError> {
+        let Some(uploads) = &mut self.uploads else {
+            return Ok(true);
+        };
+        let is_uploaded = uploads.take((self.cluster, self.set), &mut self.machine, messages);
+        Ok(!is_uploaded.map_err(|error| MachineError::new(error.to_string()))?)
+    }
+
+    fn finish(&mut self) -> (Vec<u8>, NodeId) {
+        (self.machine.snapshot(), self.node)
+    }
 }

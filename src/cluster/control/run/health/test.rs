@@ -5,6 +5,7 @@ const SERVING: NodeCondition = NodeCondition {
     is_serving: true,
     is_stalled: false,
     last_write: None,
+    bucket: leveret_replication::peer::BucketAccess::Working,
 };
 
 const fn seconds(count: u64) -> Duration {

@@ -75,9 +75,6 @@ impl Reconciler {
                 *since = Instant::now();
             }
             let may_wait = since.elapsed() < CATCH_UP_TIMEOUT;
-            if !is_voter && may_wait && self.cluster.must_vouch_for(set) {
-                continue;
-            }
             if !self.cluster.supervisor().is_stopping()
                 && self.request_release(&record, may_wait).await
             {

@@ -224,6 +224,7 @@ impl Cluster {
         NodeCondition {
             is_serving: self.lifecycle.is_serving(),
             is_stalled: self.is_stalled(),
+            bucket: self.tier().access(),
             last_write: last_write
                 .map(|(began_at, took)| (millis(began_at.elapsed()), millis(took))),
         }

@@ -107,7 +107,6 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
         },
         PeerResponse::Text("{}".into()),
         PeerResponse::Refused("no".into()),
-        PeerResponse::Fingerprint(u64::MAX, 7),
         PeerResponse::Stats(Bytes::from_static(b"these")),
     ];
     for response in responses {

@@ -76,7 +76,7 @@ pub(crate) fn merge(mut found: Vec<LiveRun>) -> Vec<LiveRun> {
 
 /// Collects runs, and merges them as they accumulate. Its memory therefore follows the messages, however many queues hold each.
 #[derive(Default)]
-struct FoundRuns {
+pub struct FoundRuns {
     runs: Vec<LiveRun>,
     /// The number of runs after the last merge.
     merged: usize,
@@ -89,16 +89,27 @@ impl FoundRuns {
     fn add(&mut self, lane: u64, run: PositionRun, size: u32) {
         let rank = self.next_rank;
         self.next_rank = rank.saturating_add(1);
-        self.runs.push(LiveRun {
+        self.push(LiveRun {
             run,
             size,
             lane,
             rank,
         });
+    }
+
+    /// Adds one queue's reference to a run.
+    pub fn push(&mut self, live: LiveRun) {
+        self.runs.push(live);
         if self.runs.len() >= 2 * self.merged + Self::UNMERGED_MIN {
             self.runs = merge(std::mem::take(&mut self.runs));
             self.merged = self.runs.len();
         }
+    }
+
+    /// Returns each message once, in position order.
+    #[must_use]
+    pub fn finish(self) -> Vec<LiveRun> {
+        merge(self.runs)
     }
 }
 
@@ -192,27 +203,53 @@ impl SetMachine {
         from_index: u64,
         to_index: u64,
     ) -> Result<Vec<LiveRun>, LiveSearchError> {
+        Ok(self.search_live(from_index, to_index)?.0)
+    }
+
+    /// Like [`Self::live_positions`]. Also returns the number of the runs of other entries that it has walked.
+    ///
+    /// # Errors
+    /// [`LiveSearchError`].
+    pub fn search_live(
+        &self,
+        first: u64,
+        last: u64,
+    ) -> Result<(Vec<LiveRun>, u64), LiveSearchError> {
+        let mut wanted = FoundRuns::default();
+        let passed =
+            self.visit_references(first, last, |lane, run, size| wanted.add(lane, run, size))?;
+        Ok((wanted.finish(), passed))
+    }
+
+    /// Calls `each` with the lane and the body size of every reference to a live message in entries `first..=last`. Returns the number of
+    /// the runs of other entries that it has walked.
+    ///
+    /// # Errors
+    /// [`LiveSearchError`]. The calls may then have been incomplete.
+    pub fn visit_references(
+        &self,
+        first: u64,
+        last: u64,
+        mut each: impl FnMut(u64, PositionRun, u32),
+    ) -> Result<u64, LiveSearchError> {
         // Messages are counted in buckets of entries, so the search covers whole buckets.
-        let (from, to) = LiveMap::whole_buckets(from_index, to_index);
-        let (mut wanted, mut found) = (FoundRuns::default(), 0);
+        let (from, to) = LiveMap::whole_buckets(first, last);
+        let (mut found, mut passed) = (0, 0);
         self.context.store.query(|store| {
-            self.visit_live(
-                from,
-                to,
-                store,
-                &mut |lane, run @ PositionRun { first, count }, size| {
-                    if (from..=to).contains(&first.index()) {
-                        found += u64::from(count);
-                    }
-                    if (from_index..=to_index).contains(&first.index()) {
-                        wanted.add(lane, run, size);
-                    }
-                },
-            );
+            self.visit_live(from, to, store, &mut |lane, run, size| {
+                let index = run.first.index();
+                if (from..=to).contains(&index) {
+                    found += u64::from(run.count);
+                }
+                match (first..=last).contains(&index) {
+                    true => each(lane, run, size),
+                    false => passed += 1,
+                }
+            });
             self.visit_garbage(from, to, store, |run| found += u64::from(run.count));
         })?;
         match self.context.live.count(from, to) {
-            counted if counted == found => Ok(merge(wanted.runs)),
+            counted if counted == found => Ok(passed),
             counted => Err(LiveSearchError::Unaccounted { counted, found }),
         }
     }

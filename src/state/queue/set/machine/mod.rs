@@ -53,7 +53,7 @@ use std::ops::Bound;
 pub use self::browse::{BrowsedRun, MessageState};
 pub use self::capacity::{ConsumerCapacity, QueueDemand};
 use self::deleted::RecentDeletions;
-pub use self::live_positions::LiveSearchError;
+pub use self::live_positions::{FoundRuns, LiveSearchError};
 use self::pipes::Pipes;
 pub use self::rescue::RescuedState;
 pub use self::stream_view::{ReadFrom, StreamQuery, StreamRun, StreamView};

@@ -429,6 +429,7 @@ impl SetMachine {
         self.put_queues(QueueSection::Sources, out);
         self.put_sources(out);
         self.staged.put(out);
+        self.context.tier.ownership.put(out);
     }
 
     fn get_eighth(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
@@ -436,6 +437,7 @@ impl SetMachine {
         self.get_queues(QueueSection::Sources, from)?;
         self.get_sources(from)?;
         self.staged = Stored::get(from)?;
+        self.context.tier.ownership = Stored::get(from)?;
         Ok(())
     }
 

@@ -19,7 +19,11 @@ impl SetMachine {
         } = &mut self.context;
         match action {
             TierAction::Fetched(queue, runs) => {
-                tier.windows.add(queue, &runs);
+                tier.windows.add(queue, &runs, None);
+                self.dispatch(queue, effects);
+            }
+            TierAction::AddPortion(queue, runs, kept) => {
+                tier.windows.add(queue, &runs, Some(&kept));
                 self.dispatch(queue, effects);
             }
             TierAction::Close(queues) => {
@@ -63,7 +67,20 @@ impl SetMachine {
     /// # Errors
     /// [`LiveSearchError`].
     pub fn local_positions(&self, first: u64, last: u64) -> Result<Vec<LiveRun>, LiveSearchError> {
-        let mut runs = self.live_in(self.tier().untiered(first, last))?;
+        self.local_positions_by(first, last, |first, last| self.live_positions(first, last))
+    }
+
+    /// Like [`Self::local_positions`], with another `search` for the live messages of some entries.
+    ///
+    /// # Errors
+    /// That of `search`.
+    pub fn local_positions_by(
+        &self,
+        first: u64,
+        last: u64,
+        search: impl FnMut(u64, u64) -> Result<Vec<LiveRun>, LiveSearchError>,
+    ) -> Result<Vec<LiveRun>, LiveSearchError> {
+        let mut runs = self.live_in(self.tier().untiered(first, last), search)?;
         let messages = runs.len();
         runs.extend(self.tier().chunks(first, last).map(|run| LiveRun {
             run,
@@ -78,13 +95,17 @@ impl SetMachine {
         })
     }
 
-    fn live_in(&self, ranges: Vec<(u64, u64)>) -> Result<Vec<LiveRun>, LiveSearchError> {
+    fn live_in(
+        &self,
+        ranges: Vec<(u64, u64)>,
+        mut search: impl FnMut(u64, u64) -> Result<Vec<LiveRun>, LiveSearchError>,
+    ) -> Result<Vec<LiveRun>, LiveSearchError> {
         let mut runs = Vec::new();
         for (first, last) in ranges
             .into_iter()
             .filter(|(first, last)| self.live().any(*first, *last))
         {
-            runs.append(&mut self.live_positions(first, last)?);
+            runs.append(&mut search(first, last)?);
         }
         Ok(runs)
     }
@@ -94,7 +115,8 @@ impl SetMachine {
     /// # Errors
     /// [`LiveSearchError`].
     pub fn live_in_object(&self, id: ObjectId) -> Result<Vec<LiveRun>, LiveSearchError> {
-        self.live_in(self.tier().ranges_of(id).collect())
+        let search = |first, last| self.live_positions(first, last);
+        self.live_in(self.tier().ranges_of(id).collect(), search)
     }
 
     /// Returns the live count of an object, if some of its messages may no longer be live.

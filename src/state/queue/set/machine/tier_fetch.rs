@@ -35,20 +35,20 @@ impl SetMachine {
                     store,
                 );
             }
-            // The order of groups is unknown, but each continues with later positions.
+            // The order of groups is unknown, but each continues with later positions of the same priority.
             let first = head.first.index();
             let mut last = tier.end_of_next_range(first).unwrap_or(first);
-            let later = self
-                .first_runs(queue, first, &mut last, store)
-                .into_iter()
-                .filter(|live| live.run.first >= head.first);
-            vec![later.map(|live| (live.run, live.size)).collect()]
+            let mut later = self.first_runs(queue, first, &mut last, store);
+            later.retain(|live| live.run.end() > head.first);
+            let lane = later.first().map(|live| live.lane);
+            let same = later.iter().filter(|live| Some(live.lane) == lane);
+            vec![same.map(|live| (live.run, live.size)).collect()]
         })?;
         let is_wanted = |run: &PositionRun| {
             let is_readable = tier
                 .object_of(run.first.index())
                 .is_some_and(|object| object.place != ObjectPlace::Discarded);
-            is_readable && window.and_then(|window| window.age_of(*run)) != Some(0)
+            is_readable && window.is_none_or(|window| window.age_of(*run).is_none())
         };
         let head = PositionRun {
             first: head.first,

@@ -9,6 +9,7 @@ use super::script::{Q, TestSet, delivered, plain};
 use crate::set::model::LateReason;
 use crate::set::tier::*;
 use crate::set::*;
+use leveret_base::{NodeId, Position, PositionRun};
 
 fn act(set: &mut TestSet, action: TierAction) -> u32 {
     let entry = crate::batch::tier_entry(&action, &[]).unwrap();
@@ -63,47 +64,25 @@ fn tiered() -> (TestSet, TierObject) {
     (set, object)
 }
 
-/// Zero stands for a member that does not respond.
-fn responses(members: &[u64]) -> Fingerprints {
-    (1..)
-        .map(leveret_base::NodeId)
-        .zip(members.iter().map(|found| (*found != 0).then_some(*found)))
-        .collect()
-}
-
-fn fingerprints(set: &TestSet, members: &[u64]) -> FingerprintReport {
-    let responses = responses(members);
-    FingerprintReport {
-        id: set.index + 1,
-        follows: set.machine.tier().fingerprints().last_report(),
+/// Returns a report of release 0.4.0 that follows the report `follows`. Zero stands for a member that does not respond.
+fn fingerprints(follows: u64, members: &[u64]) -> TierAction {
+    let found = members.iter().map(|found| (*found != 0).then_some(*found));
+    let responses = BTreeMap::from_iter((1..).map(NodeId).zip(found));
+    TierAction::SetFingerprints(FingerprintReport {
+        id: follows + 1,
+        follows,
         epoch: 0,
         members: responses.keys().copied().collect(),
         responses,
+    })
+}
+
+fn identity(epoch: u64, names: &[(u64, &str)]) -> SetIdentity {
+    let names = names.iter().map(|(id, name)| (NodeId(*id), (*name).into()));
+    SetIdentity {
+        epoch,
+        names: names.collect(),
     }
-}
-
-fn keeps_owner(set: &mut TestSet, report: FingerprintReport) -> bool {
-    let owner = set.machine.tier().owner();
-    act(set, TierAction::SetFingerprints(report));
-    set.machine.tier().owner() == owner
-}
-
-/// Returns whether the set has kept its owner ID.
-fn report(set: &mut TestSet, members: &[u64]) -> bool {
-    let report = fingerprints(set, members);
-    keeps_owner(set, report)
-}
-
-/// Reports a change, and confirms it.
-fn record(set: &mut TestSet, members: &[u64]) -> bool {
-    let is_kept = (0..2).all(|_| report(set, members));
-    assert!(
-        !set.machine
-            .tier()
-            .fingerprints()
-            .needs(&fingerprints(set, members))
-    );
-    is_kept
 }
 
 fn pass_rounds(set: &mut TestSet, count: u64) {
@@ -123,6 +102,29 @@ fn a_tiered_message_is_leased_only_from_its_window_and_is_not_overtaken() {
     for (bytes, expected) in [(0, 2), (1 << 20, 4)] {
         let portion = set.machine.next_portion(Q, bytes).unwrap();
         assert_eq!(act(&mut set, TierAction::Fetched(Q, portion)), expected);
+    }
+}
+
+#[test]
+fn a_window_keeps_the_portions_that_the_leader_names() {
+    for keeps_first in [false, true] {
+        let mut set = with_bucket();
+        let firsts = Vec::from_iter((0..4).map(|_| {
+            set.publish(1);
+            Position::new(set.index, 0)
+        }));
+        let (last, object) = (set.index, begin_upload(&mut set, 1));
+        act(&mut set, TierAction::Add(object, 0, last));
+        for (at, first) in firsts.iter().enumerate() {
+            let kept = firsts[..at].iter().skip(usize::from(!keeps_first));
+            let (runs, kept) = (vec![PositionRun::single(*first)], kept.copied().collect());
+            act(&mut set, TierAction::AddPortion(Q, runs, kept));
+        }
+        let count = delivered(&set.consume(1, 9)).len();
+        assert_eq!(count, if keeps_first { 4 } else { 0 });
+        let missing = [PositionRun::single(firsts[0])];
+        let next = set.machine.next_portion(Q, 1 << 20).unwrap();
+        assert_eq!(next, missing[..usize::from(!keeps_first)]);
     }
 }
 
@@ -182,7 +184,7 @@ fn a_lost_node_uses_up_no_attempt_of_a_message_that_it_may_not_have_sent() {
             act(&mut set, TierAction::Add(object, 0, last));
         }
         set.on(1).run(Command::NodeFailed {
-            node: leveret_base::NodeId(2),
+            node: NodeId(2),
             incarnation: 1,
             failure: NodeFailure::Dead,
         });
@@ -239,48 +241,63 @@ fn an_added_token_brings_no_deletion_nearer() {
 }
 
 #[test]
-fn a_set_never_deletes_an_upload_that_its_own_log_has_not_recorded() {
-    let (mut set, mut other) = (with_bucket(), with_bucket());
-    let (own, id) = (begin_upload(&mut set, 1).id, begin_upload(&mut other, 2).id);
-    assert!(set.machine.tier().is_unexpected(id) && !set.machine.tier().is_unexpected(own));
-    pass_rounds(&mut set, 12);
-    act(&mut set, TierAction::Sweep(vec![id]));
-    pass_rounds(&mut set, TierState::DELETION_ROUNDS);
-    assert!(set.machine.tier().deletable().eq([own]));
-}
-
-#[test]
-fn a_set_that_may_be_or_have_a_copy_deletes_only_its_later_objects() {
-    let rolling_restart = vec![vec![4, 2, 3], vec![4, 5, 3], vec![4, 5, 6]];
-    for (changes, is_claimed, inherited) in [
-        (rolling_restart, false, 0),
-        (vec![vec![7, 8, 3]], false, 1),
-        (vec![vec![7, 0, 0], vec![7, 8, 9]], false, 1),
-        (vec![vec![1, 8]], false, 1),
-        (vec![vec![7, 0, 3]], false, 1),
-        (vec![], true, 1),
-    ] {
+fn an_unknown_object_in_the_own_subdirectory_is_deleted_from_level_8_on() {
+    for has_identity in [false, true] {
         let mut set = with_bucket();
-        record(&mut set, &[1, 2, 3]);
-        let earlier = begin_upload(&mut set, 1).id;
-        for members in changes {
-            record(&mut set, &members);
+        if has_identity {
+            act(&mut set, TierAction::SetIdentity(identity(0, &[])));
         }
-        if is_claimed {
-            act(&mut set, TierAction::SetOwner(OwnerId(u64::MAX)));
-        }
-        let all = [earlier, begin_upload(&mut set, 2).id];
+        let unknown = object(&set, 1).id;
         pass_rounds(&mut set, 12);
+        act(&mut set, TierAction::Sweep(vec![unknown]));
         pass_rounds(&mut set, TierState::DELETION_ROUNDS);
-        let tier = set.machine.tier();
-        assert_eq!(Vec::from_iter(tier.deletable()), all[inherited..]);
-        assert_eq!(Vec::from_iter(tier.unused_inherited()), all[..inherited]);
+        let deletable = set.machine.tier().deletable().next();
+        assert_eq!(deletable, has_identity.then_some(unknown));
     }
 }
 
 #[test]
-fn the_majority_that_keeps_an_owner_id_is_one_of_all_previous_members() {
-    let mut set = with_bucket();
+fn a_set_with_a_new_owner_id_deletes_its_earlier_objects_only_after_a_claim() {
+    use TierAction::{Claim, SetOwner};
+    let new_owner = SetOwner(OwnerId(9));
+    for (actions, unclaimed) in [
+        (vec![], 0),
+        (vec![new_owner.clone()], 1),
+        (vec![new_owner.clone(), Claim], 0),
+        (vec![Claim, new_owner], 1),
+    ] {
+        let mut set = with_bucket();
+        let earlier = begin_upload(&mut set, 1).id;
+        for action in actions {
+            act(&mut set, action);
+        }
+        let all = [earlier, begin_upload(&mut set, 2).id];
+        pass_rounds(&mut set, 12);
+        pass_rounds(&mut set, TierState::DELETION_ROUNDS);
+        let pages = Box::new(MemoryPages::default());
+        let restored = SetMachine::restore(&set.machine.snapshot(), pages).unwrap();
+        let tier = restored.tier();
+        assert_eq!(Vec::from_iter(tier.deletable()), all[unclaimed..]);
+        assert_eq!(Vec::from_iter(tier.unclaimed()), all[..unclaimed]);
+    }
+}
+
+#[test]
+fn only_a_recovery_or_another_name_ends_an_identity() {
+    let recorded = identity(0, &[(1, "a"), (2, "b")]);
+    for (current, continues) in [
+        (recorded.clone(), true),
+        (identity(0, &[(2, "b"), (3, "c")]), true),
+        (identity(0, &[(1, "a"), (2, "c")]), false),
+        (identity(1, &[(1, "a"), (2, "b")]), false),
+    ] {
+        assert_eq!(current.continues(&recorded), continues, "{current:?}");
+    }
+}
+
+#[test]
+fn the_fingerprints_of_0_4_0_keep_the_owner_id_while_a_majority_of_the_previous_members_runs() {
+    let (mut set, mut reports) = (with_bucket(), 0..);
     for (members, is_kept) in [
         (&[1][..], false),
         (&[1, 2, 3], true),
@@ -289,90 +306,28 @@ fn the_majority_that_keeps_an_owner_id_is_one_of_all_previous_members() {
         (&[1, 7, 9], true),
         (&[1], false),
     ] {
-        assert_eq!(record(&mut set, members), is_kept, "{members:?}");
+        let owner = set.machine.tier().owner();
+        for follows in reports.by_ref().take(2) {
+            act(&mut set, fingerprints(follows, members));
+        }
+        assert_eq!(set.machine.tier().owner() == owner, is_kept, "{members:?}");
     }
 }
 
 #[test]
-fn a_recovered_set_takes_a_new_owner_id_even_if_its_members_vouch_for_it() {
-    let (mut set, members) = (with_bucket(), [1, 2, 3]);
-    record(&mut set, &members);
-    let recovered = FingerprintReport {
-        epoch: 1,
-        ..fingerprints(&set, &members)
-    };
-    assert!(set.machine.tier().fingerprints().needs(&recovered));
-    assert!(!keeps_owner(&mut set, recovered.clone()));
-    assert!(!set.machine.tier().fingerprints().needs(&recovered));
-}
-
-#[test]
-fn a_former_member_vouches_until_its_replacement_is_confirmed() {
-    let mut set = with_bucket();
-    record(&mut set, &[1, 2, 3]);
-    for is_still_needed in [true, false] {
-        let mut change = fingerprints(&set, &[1, 0, 3, 4]);
-        let former = change.members.remove(0);
-        assert!(keeps_owner(&mut set, change));
-        assert_eq!(
-            set.machine.tier().fingerprints().nodes().contains(&former),
-            is_still_needed
-        );
-    }
-}
-
-#[test]
-fn a_member_and_its_copy_cannot_both_keep_the_owner_id() {
-    // Process 4 is a copy of process 1. Process 2 vouches for it, and then continues with process 1 behind a partition.
-    for has_applied in [false, true] {
-        let [mut original, mut copy] = [with_bucket(), with_bucket()];
-        for set in [&mut original, &mut copy] {
-            record(set, &[1, 2, 3]);
-        }
-        let change = TierAction::SetFingerprints(fingerprints(&copy, &[4, 2, 3]));
-        // A repeated report is no confirmation.
-        for _ in 0..2 {
-            act(&mut copy, change.clone());
-        }
-        let unconfirmed = copy.machine.tier().fingerprints();
-        assert!(
-            unconfirmed.needs(&fingerprints(&copy, &[4, 0, 3]))
-                && !unconfirmed.has_majority_in(&responses(&[4, 0, 3]))
-        );
-        if has_applied {
-            act(&mut original, change);
-            report(&mut copy, &[4, 2, 3]);
-        }
-        assert_eq!(report(&mut copy, &[4, 0, 3]), has_applied);
-        assert_eq!(report(&mut original, &[1, 2, 0]), !has_applied);
-    }
-}
-
-#[test]
-fn an_inherited_directory_is_unused_only_after_its_last_object_has_been_copied_and_has_expired() {
+fn an_inherited_directory_is_unused_only_after_its_last_object_has_expired() {
     let (mut set, live) = tiered();
-    let [late, orphans @ ..] = [2, 3, 4, 5, 6].map(|random| object(&set, random));
+    let orphan = object(&set, 2).id;
     act(&mut set, TierAction::SetOwner(OwnerId(9)));
-    act(&mut set, TierAction::Relocate(live.id, late));
     pass_rounds(&mut set, 12);
-    for orphan in orphans {
-        assert_eq!(set.machine.tier().objects_to_copy(), []);
-        act(&mut set, TierAction::Sweep(vec![orphan.id]));
-        pass_rounds(&mut set, TierState::DELETION_ROUNDS);
-        assert!(set.machine.tier().unused_directories().is_empty());
-    }
-    assert_eq!(set.machine.tier().objects_to_copy(), [live]);
-
-    let copy = object(&set, 7);
-    act(&mut set, TierAction::Relocate(live.id, copy));
+    act(&mut set, TierAction::Sweep(vec![orphan]));
+    pass_rounds(&mut set, TierState::DELETION_ROUNDS);
+    assert!(set.machine.tier().unused_directories().is_empty());
+    act(&mut set, TierAction::Discard(live.id));
     pass_rounds(&mut set, TierState::DELETION_ROUNDS - 1);
     assert!(set.machine.tier().unused_directories().is_empty());
     pass_rounds(&mut set, 1);
-    assert_eq!(
-        set.machine.tier().unused_directories(),
-        [(OwnerId(0), 5)].into()
-    );
-    assert_eq!(set.machine.tier().deletable().next(), None);
+    assert_eq!(set.machine.tier().unused_directories(), [OwnerId(0)].into());
 }
 
 #[test]
@@ -445,13 +400,12 @@ impl TierModel {
                     TierAction::Close(vec![Q]),
                     TierAction::Fetched(Q, Vec::new()),
                     TierAction::SetOwner(OwnerId(choice as u64)),
-                    TierAction::SetFingerprints(fingerprints(
-                        set,
-                        &[choice as u64, 1, choice as u64 / 12],
-                    )),
+                    fingerprints(choice as u64 / 8, &[choice as u64, 1, choice as u64 / 12]),
+                    TierAction::SetIdentity(identity(0, &[])),
+                    TierAction::Claim,
                     TierAction::AddToken(None, choice as u64),
                     TierAction::BeginUpload(object(set, choice as u64 / 6).id),
-                ][choice % 6]
+                ][choice % 8]
                     .clone(),
                 BTreeSet::new(),
             ),
@@ -482,7 +436,11 @@ impl TierModel {
         let mut reply = get(set);
         while !matches!(reply, Reply::Got { .. }) && set.machine.tier().windows.is_waiting(Q) {
             let portion = set.machine.next_portion(Q, 1000).unwrap();
-            act(set, TierAction::Fetched(Q, portion));
+            let kept = Vec::from_iter(self.ready.iter().step_by(2).map(|index| Position::new(*index, 0)));
+            act(set, match set.index % 2 {
+                0 => TierAction::Fetched(Q, portion),
+                _ => TierAction::AddPortion(Q, portion, kept),
+            });
             reply = get(set);
         }
         let got = match reply {

@@ -4,9 +4,9 @@ use super::fingerprints::FingerprintReport;
 use super::object::{
     ObjectId, ObjectPlace, ObjectReference, OwnerId, TierHome, TierObject, TieredRange,
 };
-use super::{TierState, UsedObject};
+use super::{SetIdentity, TierState, UsedObject};
 use crate::set::index::SlotLayout;
-use leveret_base::{PositionRun, QueueId, SetId, variants};
+use leveret_base::{Position, PositionRun, QueueId, SetId, variants};
 
 /// The number of tokens that stay known, because a former leader's write may reach the bucket late.
 const TOKENS_MAX: usize = 16;
@@ -30,18 +30,25 @@ pub enum TierAction {
     Sweep(Vec<ObjectId>),
     /// Forgets released objects, which have been deleted.
     Forget(Vec<ObjectId>),
-    /// Answers a queue's request with the messages that the leader now has in memory, in position order.
+    /// Like [`Self::AddPortion`] at feature level 7, where only the previous portion stays.
     Fetched(QueueId, Vec<PositionRun>),
     /// Closes the windows of these queues.
     Close(Vec<QueueId>),
-    /// Records the members' fingerprints. The set takes a new owner ID unless they prove that it is the original.
+    /// Only release 0.4.0 proposes this.
     SetFingerprints(FingerprintReport),
-    /// Takes a new owner ID, because another cluster has used the set's directory and may have the same one.
+    /// Takes a new owner ID, because the set may be a copy. This ends a claim.
     SetOwner(OwnerId),
     /// Like [`Self::Renew`], but the round continues.
     AddToken(Option<u64>, u64),
     /// Records an upload before it begins, so that the set may delete its object even if it never uses it.
     BeginUpload(ObjectId),
+    /// Records the set's identity (feature level 8).
+    SetIdentity(SetIdentity),
+    /// Makes the set the owner of all objects in its directory (feature level 8).
+    Claim,
+    /// Answers a queue's request with the messages that the leader now has in memory, in position order. The ascending first positions
+    /// name the earlier portions that stay in the window (feature level 8).
+    AddPortion(QueueId, Vec<PositionRun>, Vec<Position>),
 }
 
 variants!(TierAction {
@@ -59,6 +66,9 @@ variants!(TierAction {
     11 => SetOwner(owner),
     12 => AddToken(found, next),
     13 => BeginUpload(id),
+    14 => SetIdentity(identity),
+    15 => Claim,
+    16 => AddPortion(queue, runs, kept),
 });
 
 impl TierState {

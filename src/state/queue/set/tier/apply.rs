@@ -26,10 +26,11 @@ impl TierState {
                     self.uploads.insert(id);
                 }
             }
-            TierAction::SetOwner(owner) => self.owner = owner,
+            TierAction::SetOwner(owner) => (self.owner, self.ownership.is_claimed) = (owner, false),
+            TierAction::SetIdentity(identity) => self.ownership.identity = Some(identity),
+            TierAction::Claim => self.ownership.is_claimed = true,
             TierAction::Add(object, first, last) => {
-                if self.accepts(object) && last < index && self.chunks(first, last).next().is_none()
-                {
+                if self.accepts(object) && self.may_add(first, last, index) {
                     let ranges = self.untiered(first, last);
                     self.add_object(object, &ranges, index, live);
                 }
@@ -52,8 +53,14 @@ impl TierState {
             }
             TierAction::Forget(ids) => ids.iter().for_each(|id| _ = self.released.remove(id)),
             // The state machine handles these, because queues then deliver.
-            TierAction::Fetched(..) | TierAction::Close(_) => {}
+            TierAction::Fetched(..) | TierAction::AddPortion(..) | TierAction::Close(_) => {}
         }
+    }
+
+    /// Returns whether the entry `index` may add a block file with these entries. An object must not hold the chunks of another.
+    #[must_use]
+    pub fn may_add(&self, first: u64, last: u64, index: u64) -> bool {
+        last < index && self.chunks(first, last).next().is_none()
     }
 
     fn rewrite_objects(

@@ -6,25 +6,28 @@
 //! - Ranges do not overlap. A range's object holds every live message of its entries.
 //! - A range is removed only when it has no live message, so a replica never needs its own copy again.
 //! - An object that has been released is never used again.
-//! - A set adds and deletes objects only under its current owner ID, and deletes only those whose upload its own log has recorded.
+//! - A set adds objects only under its current owner ID, and deletes only those that it [owns](ownership).
 //! - A queue leases a tiered message only from its [window](windows), so an outage of the bucket leaves its messages untouched.
 
 mod action;
 mod apply;
 mod fingerprints;
-mod inherited;
 mod lost_node;
 mod object;
+mod ownership;
 mod windows;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub use self::action::TierAction;
-pub use self::fingerprints::{FingerprintRecord, FingerprintReport, Fingerprints};
+use self::fingerprints::FingerprintRecord;
+pub use self::fingerprints::FingerprintReport;
 pub(crate) use self::object::TieredRange;
 pub use self::object::{
     ObjectId, ObjectPlace, ObjectReference, ObjectRuns, OwnerId, TierHome, TierObject, TieredRun,
 };
+use self::ownership::Ownership;
+pub use self::ownership::SetIdentity;
 pub use self::windows::FetchWindows;
 pub(crate) use self::windows::{Admission, MESSAGE_OVERHEAD_BYTES};
 use leveret_base::{Position, PositionRun, Timestamp, fields};
@@ -57,8 +60,9 @@ pub struct TierState {
     /// The time of the newest token.
     pub renewed_at: Timestamp,
     fingerprints: FingerprintRecord,
-    /// The subdirectory of the set's uploads. The objects in the others are [inherited].
+    /// The subdirectory of the set's uploads.
     owner: OwnerId,
+    pub(crate) ownership: Ownership,
     /// The uploads that have begun, and whose objects are neither used nor released.
     uploads: BTreeSet<ObjectId>,
     objects: BTreeMap<ObjectId, UsedObject>,
@@ -72,20 +76,22 @@ pub struct TierState {
     pub windows: FetchWindows,
 }
 
-fields!(TierState {
-    home,
-    round,
-    tokens,
-    renewed_at,
-    fingerprints,
-    owner,
-    uploads,
-    objects,
-    ranges,
-    in_log,
-    released,
-    windows
-});
+fields!(
+    TierState {
+        home,
+        round,
+        tokens,
+        renewed_at,
+        fingerprints,
+        owner,
+        uploads,
+        objects,
+        ranges,
+        in_log,
+        released,
+        windows
+    } + { ownership }
+);
 
 impl TierState {
     /// A released object is deleted after this many rounds. A running copy of the cluster is noticed within two.
@@ -169,36 +175,6 @@ impl TierState {
     #[must_use]
     pub fn occupies_bucket(&self) -> bool {
         self.in_bucket().next().is_some() || !self.released.is_empty() || !self.uploads.is_empty()
-    }
-
-    /// Returns the fingerprints of [`TierAction::SetFingerprints`].
-    #[must_use]
-    pub fn fingerprints(&self) -> &FingerprintRecord {
-        &self.fingerprints
-    }
-
-    /// Returns the objects that may be deleted now.
-    pub fn deletable(&self) -> impl Iterator<Item = ObjectId> + '_ {
-        self.expired().filter(|id| id.owner == self.owner)
-    }
-
-    fn expired(&self) -> impl Iterator<Item = ObjectId> + '_ {
-        self.released
-            .iter()
-            .filter(|(_, round)| **round + Self::DELETION_ROUNDS <= self.round)
-            .map(|(id, _)| *id)
-    }
-
-    /// Returns whether an object in another subdirectory than the current one is unknown, and too old to be a recent upload.
-    #[must_use]
-    pub fn is_orphan(&self, id: ObjectId) -> bool {
-        id.owner != self.owner && self.is_too_old(id) && !self.knows(id)
-    }
-
-    /// Returns whether an object in the current subdirectory is unknown. If it exists, another cluster has had the same owner ID.
-    #[must_use]
-    pub fn is_unexpected(&self, id: ObjectId) -> bool {
-        id.owner == self.owner && !self.knows(id) && !self.uploads.contains(&id)
     }
 
     fn is_too_old(&self, id: ObjectId) -> bool {

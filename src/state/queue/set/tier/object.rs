@@ -5,7 +5,7 @@ use std::fmt;
 use crate::set::index::SlotLayout;
 use leveret_base::{PositionRun, SetId, fields, newtypes, variants};
 
-/// A random number that names a subdirectory of a [`TierHome`]. Only the cluster that has chosen it deletes the objects there.
+/// The name of a subdirectory of a [`TierHome`]. Only the cluster that has chosen or claimed it deletes the objects there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OwnerId(pub u64);
 
@@ -84,6 +84,18 @@ pub struct TierObject {
 impl TierObject {
     /// The size of the chunks of an object in the log.
     pub const CHUNK_BYTES: u32 = 64 * 1024;
+
+    /// Describes a block file whose blocks end at `index_at`.
+    #[must_use]
+    pub fn of(id: ObjectId, place: ObjectPlace, file: &[u8], index_at: u64) -> Self {
+        Self {
+            id,
+            place,
+            bytes: file.len() as u64,
+            index_at,
+            index_crc: crc32fast::hash(&file[index_at as usize..]),
+        }
+    }
 }
 
 /// A broker set's directory in a bucket.

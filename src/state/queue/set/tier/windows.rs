@@ -1,13 +1,14 @@
 //! The tiered messages that each queue may lease, because the leader has them in memory.
 //!
-//! A queue's window has a few portions. The queue asks for another when it begins the newest, or when its next message is in none.
+//! A queue asks for another portion when it begins the newest, or when its next message is in none. The leader chooses which portions
+//! stay, because message groups and priorities read at several positions at once.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::TierState;
 use super::object::ObjectPlace;
 use crate::set::index::Run;
-use leveret_base::{PositionRun, QueueId, fields};
+use leveret_base::{Position, PositionRun, QueueId, fields};
 
 /// A message counts with this many bytes besides its body, which also bounds the number of runs in a portion.
 pub(crate) const MESSAGE_OVERHEAD_BYTES: u64 = 400;
@@ -34,8 +35,9 @@ impl FetchWindow {
     /// Returns the age of the newest portion that has all of these messages.
     pub(crate) fn age_of(&self, run: PositionRun) -> Option<usize> {
         self.portions.iter().position(|runs| {
-            runs.get(runs.partition_point(|one| one.end() <= run.first))
-                .is_some_and(|one| one.contains(run))
+            runs.first().is_some_and(|one| one.first <= run.first)
+                && runs.last().is_some_and(|one| run.first < one.end())
+                && runs[runs.partition_point(|one| one.end() <= run.first)].contains(run)
         })
     }
 }
@@ -56,8 +58,8 @@ fields!(FetchWindow {
 fields!(FetchWindows { open, requests });
 
 impl FetchWindows {
-    /// The number of portions in a window.
-    pub const PORTIONS: usize = 2;
+    /// The number of portions in a window at feature level 7.
+    pub const PORTIONS_AT_LEVEL_7: usize = 2;
 
     /// Returns the queues that want a portion.
     pub fn requests(&self) -> impl Iterator<Item = QueueId> + '_ {
@@ -83,13 +85,22 @@ impl FetchWindows {
             .is_some_and(|window| window.has_failed)
     }
 
-    pub(crate) fn add(&mut self, queue: QueueId, runs: &[PositionRun]) {
+    /// Adds a portion, and keeps the earlier ones whose first positions are among the ascending `kept` ones.
+    pub(crate) fn add(&mut self, queue: QueueId, runs: &[PositionRun], kept: Option<&[Position]>) {
         let was_waiting = self
             .requests
             .remove(&queue)
             .is_some_and(|(_, is_waiting)| is_waiting);
         let window = self.open.entry(queue).or_default();
         window.has_failed = was_waiting && runs.is_empty();
+        match kept {
+            Some(kept) => window.portions.retain(|runs| {
+                runs.first()
+                    .is_some_and(|run| kept.binary_search(&run.first).is_ok())
+            }),
+            None if runs.is_empty() => {}
+            None => window.portions.truncate(Self::PORTIONS_AT_LEVEL_7 - 1),
+        }
         if runs.is_empty() {
             return;
         }
@@ -97,7 +108,6 @@ impl FetchWindows {
             count: parts.iter().map(|part| part.count).sum(),
             ..parts[0]
         };
-        window.portions.truncate(Self::PORTIONS - 1);
         window.portions.push_front(
             runs.chunk_by(|one, next| one.end() == next.first)
                 .map(joined)

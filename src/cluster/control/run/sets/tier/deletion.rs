@@ -1,41 +1,15 @@
-//! Deletes released objects. No other code deletes a block file from the bucket.
-//!
-//! Each deletion needs three proofs of [ownership](super::ownership): the bucket has a token of this set, this round's listing of its
-//! subdirectory has shown only its own uploads, and a majority of the members vouch for the set.
+//! Deletes released objects, directly after a check of the set's [ownership](super::ownership).
 
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering::Relaxed;
-
-use super::leader::TierLeader;
-use super::ownership::NEW_DIRECTORY;
+use super::leader::{TierJob, TierLeader};
 use super::rewrite::IDS_PER_ACTION_MAX;
-use leveret_bucket::BucketError;
-use leveret_queue::set::tier::{ObjectId, OwnerId, TierAction};
+use leveret_queue::set::tier::TierAction;
 use leveret_replication::tier::TierError;
 
-const UNEXPECTED_OBJECT: &str =
-    "the broker set's directory has an object that the set has not uploaded";
+const TOO_MANY_UNUSED: &str = "a broker set has more unused objects in the bucket than leveret.tier.unused_limit, \
+    so its uploads have stopped until its deletions succeed, or `leveret tier claim` allows them";
 
 impl TierLeader {
     pub(super) async fn delete_released(&self) -> Result<(), TierError> {
-        let (round, is_due) = self.read(|machine| {
-            (
-                machine.tier().round(),
-                machine.tier().deletable().next().is_some(),
-            )
-        })?;
-        if !is_due {
-            return Ok(());
-        }
-        if self.listed_round.load(Relaxed) < round {
-            self.list_objects().await?;
-        }
-        self.check_majority().await?;
-        // The listing may have taken long.
-        if self.check_token().await?.is_none() {
-            return Ok(());
-        }
-        // The set may have taken a new owner ID during these checks.
         let released = self.read(|machine| {
             let released = Vec::from_iter(machine.tier().deletable().take(IDS_PER_ACTION_MAX));
             debug_assert!(
@@ -56,33 +30,17 @@ impl TierLeader {
         self.commit(TierAction::Forget(released)).await
     }
 
-    /// Returns the sizes of the objects in the set's directory. The set takes a new owner ID if one of them is unexpected.
-    pub(super) async fn list_objects(&self) -> Result<BTreeMap<ObjectId, u64>, TierError> {
-        let ((home, bucket), round) = (self.home()?, self.read(|machine| machine.tier().round())?);
-        let listed = bucket.list(&home.directory).await?.into_iter();
-        let listed: BTreeMap<_, _> = listed
-            .filter_map(|(name, bytes)| Some((ObjectId::from_key(&name)?, bytes)))
-            .collect();
-        let unexpected = self.read(|machine| {
-            Vec::from_iter(
-                listed
-                    .keys()
-                    .copied()
-                    .filter(|id| machine.tier().is_unexpected(*id)),
-            )
+    /// Returns whether the unused objects that the set cannot delete are within their limit, and reports a problem otherwise.
+    pub(super) fn check_unused_limit(&self) -> Result<bool, TierError> {
+        let is_failing = self.has_problem(TierJob::Deletion);
+        let unused = self.read(|machine| {
+            let overdue = machine.tier().deletable().filter(|_| is_failing);
+            machine.tier().unclaimed().chain(overdue).count()
         })?;
-        for id in unexpected {
-            match bucket.get(&home.key(id), 0..1).await {
-                // The set has deleted and forgotten the object since it was listed.
-                Err(BucketError::Missing) => continue,
-                found => found?,
-            };
-            self.commit(TierAction::SetOwner(OwnerId(rand::random())))
-                .await?;
-            tracing::warn!(set = self.set.0, object = %id, "tiered storage: {UNEXPECTED_OBJECT}; {NEW_DIRECTORY}");
-            break;
-        }
-        self.listed_round.fetch_max(round, Relaxed);
-        Ok(listed)
+        let result = match unused > self.options().unused_limit {
+            true => Err(TierError::failed(TOO_MANY_UNUSED)),
+            false => Ok(()),
+        };
+        Ok(self.note(TierJob::UnusedLimit, result).is_some())
     }
 }

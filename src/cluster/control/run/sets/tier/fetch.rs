@@ -1,9 +1,6 @@
 //! Answers the requests of queues for their next tiered messages.
-//!
-//! A queue's portions grow while it consumes them quickly. The leader keeps one portion more than the queue's window has, because a
-//! message is read a moment after it has been leased.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -14,69 +11,18 @@ use tokio::time::{Instant, sleep};
 
 use super::CHECK_INTERVAL;
 use super::leader::{TierJob, TierLeader};
-use leveret_base::QueueId;
+use super::window::{PORTION_BYTES_MAX, ServedQueue};
+use leveret_base::{Feature, Position, QueueId};
 use leveret_log::StoredRun;
-use leveret_queue::set::tier::{FetchWindows, ObjectRuns, TierAction};
+use leveret_queue::set::tier::{ObjectRuns, TierAction};
 use leveret_replication::tier::{Portion, TierError};
 
-const PORTION_BYTES_MIN: u64 = 256 << 10;
-const PORTION_BYTES_MAX: u64 = 24 << 20;
 /// Only a queue that keeps consuming quickly gets portions of this size, so it is likely to need the next one.
 const INDEXES_AHEAD_FROM_BYTES: u64 = PORTION_BYTES_MAX / 2;
-/// A portion takes at most the free memory divided by this.
-const MEMORY_SHARE: u64 = 6;
-/// A queue that asks again within the first time gets a larger portion, and after the second a smaller one.
-const GROW_WITHIN: Duration = Duration::from_secs(2);
-const SHRINK_AFTER: Duration = Duration::from_secs(15);
-/// A window without a request for this long is closed. While memory is short, [`CHECK_INTERVAL`] suffices.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The number of queues for which a leader fetches at a time, and of objects for each.
 const QUEUES_MAX: usize = 16;
 const OBJECTS_MAX: usize = 8;
-
-/// The leader's side of a queue's window.
-struct ServedQueue {
-    /// Newest first.
-    portions: VecDeque<Portion>,
-    portion_bytes: u64,
-    /// The end of the last fetch, and whether that has failed.
-    served_at: Instant,
-    has_failed: bool,
-}
-
-impl Default for ServedQueue {
-    fn default() -> Self {
-        Self {
-            portions: VecDeque::new(),
-            portion_bytes: 0,
-            served_at: Instant::now(),
-            has_failed: false,
-        }
-    }
-}
-
-impl ServedQueue {
-    fn next_size(&mut self, free: u64) -> u64 {
-        let wanted = match self.served_at.elapsed() {
-            elapsed if elapsed < GROW_WITHIN => self.portion_bytes * 4,
-            elapsed if elapsed < SHRINK_AFTER => self.portion_bytes,
-            _ => self.portion_bytes / 4,
-        };
-        self.portion_bytes = wanted
-            .clamp(PORTION_BYTES_MIN, PORTION_BYTES_MAX)
-            .min(free / MEMORY_SHARE);
-        self.portion_bytes
-    }
-
-    fn record(&mut self, result: Option<Option<Portion>>) {
-        (self.served_at, self.has_failed) = (Instant::now(), result.is_none());
-        if let Some(portion) = result.flatten() {
-            self.portions.truncate(FetchWindows::PORTIONS);
-            self.portions.push_front(portion);
-        }
-    }
-}
 
 impl TierLeader {
     pub(super) async fn fetch_portions(&self) {
@@ -98,24 +44,27 @@ impl TierLeader {
                 |queue: &ServedQueue| queue.has_failed && queue.served_at.elapsed() < RETRY_DELAY;
             requests.retain(|id| !busy.contains(id) && !served.get(id).is_some_and(is_pausing));
             requests.sort_by_key(|id| served.get(id).map(|queue| queue.served_at));
+            let is_wide =
+                self.read(|machine| machine.level().has(Feature::WideFetchWindows)) == Ok(true);
             for id in requests
                 .into_iter()
                 .take(QUEUES_MAX - busy.len())
                 .take_while(|_| tier.node.free_bytes() > 0)
             {
-                let bytes = served
-                    .entry(id)
-                    .or_default()
-                    .next_size(tier.node.free_bytes());
+                let (queue, free) = (served.entry(id).or_default(), tier.node.free_bytes());
+                let bytes = queue.begin_fetch(free, is_wide, Instant::now());
+                let kept = is_wide.then(|| queue.kept());
                 let reserved = Portion::reserve(tier, bytes);
                 busy.insert(id);
-                fetches.push(async move { (id, self.answer_request(id, bytes, reserved).await) });
+                fetches.push(
+                    async move { (id, self.answer_request(id, bytes, kept, reserved).await) },
+                );
             }
             tokio::select! {
                 biased;
                 Some((id, result)) = fetches.next() => {
                     busy.remove(&id);
-                    served.entry(id).or_default().record(self.note(TierJob::Fetch, result));
+                    served.entry(id).or_default().end_fetch(self.note(TierJob::Fetch, result), Instant::now());
                 }
                 () = tier.requested.notified() => {}
                 () = sleep(CHECK_INTERVAL) => {}
@@ -129,15 +78,11 @@ impl TierLeader {
         served: &mut BTreeMap<QueueId, ServedQueue>,
         busy: &BTreeSet<QueueId>,
     ) -> Result<(), TierError> {
-        let timeout = if self.reader.tier.node.free_bytes() < PORTION_BYTES_MIN * MEMORY_SHARE {
-            CHECK_INTERVAL
-        } else {
-            IDLE_TIMEOUT
+        let (free, now) = (self.reader.tier.node.free_bytes(), Instant::now());
+        served.values_mut().for_each(|queue| queue.note_reads(now));
+        let is_idle = |id: &QueueId| {
+            !busy.contains(id) && served.get(id).is_none_or(|queue| queue.is_idle(free, now))
         };
-        let is_active = |id: &QueueId, queue: &ServedQueue| {
-            queue.served_at.elapsed() < timeout || busy.contains(id)
-        };
-        let is_idle = |id: &QueueId| !served.get(id).is_some_and(|queue| is_active(id, queue));
         let idle: Vec<_> =
             self.read(|machine| machine.tier().windows.queues().filter(is_idle).collect())?;
         let ended: Vec<_> = served.keys().copied().filter(is_idle).collect();
@@ -153,19 +98,23 @@ impl TierLeader {
         &self,
         queue: QueueId,
         bytes: u64,
+        kept: Option<Vec<Position>>,
         reserved: Portion,
-    ) -> Result<Option<Portion>, TierError> {
+    ) -> Result<Option<(Position, Portion)>, TierError> {
         let fetched = tokio::select! {
             biased;
             fetched = self.fetch_runs(queue, bytes) => fetched,
             never = self.fetch_later_indexes(queue, bytes) => match never {},
         };
         let runs = fetched.as_deref().unwrap_or_default();
-        let portion = (!runs.is_empty()).then(|| reserved.filled(runs));
-        self.commit(TierAction::Fetched(
-            queue,
-            runs.iter().map(|stored| stored.run).collect(),
-        ))
+        let portion = runs
+            .first()
+            .map(|one| (one.run.first, reserved.filled(runs)));
+        let runs = runs.iter().map(|stored| stored.run).collect();
+        self.commit(match kept {
+            Some(kept) => TierAction::AddPortion(queue, runs, kept),
+            None => TierAction::Fetched(queue, runs),
+        })
         .await?;
         fetched.map(|_| portion)
     }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::note_problem;
 use crate::run::options::TierOptions;
@@ -38,7 +38,7 @@ pub(super) struct TierLeader {
     pub set: SetId,
     pub group: Group,
     pub reader: ObjectReader,
-    /// Whether the last check has found that the set owns its directory, and that its members can read it.
+    /// Whether the last check has found that the set owns its directory.
     pub may_write: AtomicBool,
     /// Whether there has been such a check in this term.
     pub has_checked_ownership: AtomicBool,
@@ -47,8 +47,12 @@ pub(super) struct TierLeader {
     pub is_token_due: AtomicBool,
     /// The size of the block files that wait for their upload.
     pub pending_bytes: AtomicU64,
-    /// The round in which the last successful listing of this term began.
-    pub listed_round: AtomicU64,
+    /// The last time at which a job had something to upload.
+    pub directory_wanted_at: Mutex<Instant>,
+    /// Shared while uploads are recorded, and exclusive while the set changes its directory.
+    pub upload_start: tokio::sync::RwLock<()>,
+    /// Held during a check of the ownership, and during a claim.
+    pub ownership_turn: tokio::sync::Mutex<()>,
     pub term: u64,
     handle: SetHandle,
     /// The last error of each job.
@@ -95,7 +99,9 @@ impl TierLeader {
             is_check_due: false.into(),
             is_token_due: true.into(),
             pending_bytes: 0.into(),
-            listed_round: 0.into(),
+            directory_wanted_at: Mutex::new(Instant::now()),
+            upload_start: tokio::sync::RwLock::default(),
+            ownership_turn: tokio::sync::Mutex::default(),
             handle,
             term,
             problems: Default::default(),
@@ -248,7 +254,7 @@ impl TierLeader {
             };
             let unused = tier
                 .unused_directories()
-                .into_keys()
+                .into_iter()
                 .filter(|_| reports_unused)
                 .take(LISTED_OBJECTS_MAX);
             SetTierStatus {
@@ -257,6 +263,7 @@ impl TierLeader {
                 tiered_bytes: tier.in_bucket().map(|object| object.bytes).sum(),
                 objects: tier.in_bucket().count() as u64,
                 released_objects: tier.released_count() as u64,
+                unclaimed_objects: tier.unclaimed().count() as u64,
                 unused_directories: unused
                     .filter_map(|owner| Some(tier.home()?.url(owner)))
                     .collect(),

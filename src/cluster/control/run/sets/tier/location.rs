@@ -15,11 +15,11 @@ pub(super) fn needed_location(options: &ClusterOptions) -> Option<String> {
     String::from_utf8(note.into()).ok()
 }
 
-pub(super) fn record_location(
-    options: &ClusterOptions,
+/// `files` are the options of the topology's replica.
+pub(in crate::run) fn record_location(
+    files: &leveret_raft::GroupOptions,
     location: Option<&str>,
 ) -> Result<(), LogError> {
-    let files = options.group_options(SetId::TOPOLOGY);
     match location {
         Some(location) => write_note(&*files.disk, &files.dir, LOCATION, location.as_bytes()),
         None => remove_note(&*files.disk, &files.dir, LOCATION),

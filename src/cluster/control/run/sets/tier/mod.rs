@@ -5,16 +5,20 @@
 //! | [`fetch`] | Fetches the messages that queues are about to deliver |
 //! | [`upload`] | Uploads old block files, or recalls objects into the log |
 //! | [`rewrite`] | Releases the objects without live messages, rewrites sparse ones, and compares the state with the bucket |
-//! | [`ownership`] | Makes sure that no other cluster uses the set's directory, and then [deletes](deletion) released objects |
+//! | [`ownership`] | Makes sure that no other cluster uses the set's [directory], and then [deletes](deletion) released objects |
+//!
+//! Every node also [probes](probe) the bucket.
 
 mod deletion;
+mod directory;
 mod fetch;
-mod fingerprint;
 mod leader;
 mod location;
 mod ownership;
+pub(in crate::run) mod probe;
 mod rewrite;
 mod upload;
+mod window;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,11 +35,13 @@ use leader::TierLeader;
 use leveret_api_types::tier::NodeTierStatus;
 use leveret_base::SetId;
 use leveret_bucket::Bucket;
-use leveret_queue::set::tier::{ObjectId, TierAction, TierState};
+use leveret_queue::set::tier::{ObjectId, TierAction, TierHome, TierState};
+use leveret_replication::peer::BucketAccess;
 use leveret_replication::tier::{NodeTier, TierError};
 use leveret_runtime::Supervisor;
 
-pub(in crate::run) use location::check_location;
+pub(in crate::run) use directory::new_home;
+pub(in crate::run) use location::{check_location, record_location};
 
 /// The pause of a job that has nothing to do, or has failed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,8 +56,7 @@ pub struct TierService {
     leaders: Mutex<BTreeMap<SetId, Arc<TierLeader>>>,
     /// The reason why this node cannot use the bucket.
     problem: Mutex<Option<String>>,
-    /// This node's [fingerprint].
-    fingerprint: u64,
+    access: Mutex<BucketAccess>,
     /// The bucket without which this node refuses to start.
     needed_location: Mutex<Option<String>>,
     writes: Semaphore,
@@ -68,7 +73,7 @@ impl TierService {
             )),
             leaders: Mutex::default(),
             problem: Mutex::default(),
-            fingerprint: rand::random(),
+            access: Mutex::default(),
             needed_location: Mutex::new(location::needed_location(options)),
             writes: Semaphore::new(WRITES_MAX),
             next_write: Mutex::new(Instant::now()),
@@ -78,6 +83,10 @@ impl TierService {
     /// Returns the bucket, if one is configured.
     pub fn bucket(&self) -> Option<&Bucket> {
         self.node.bucket.as_deref()
+    }
+
+    pub(in crate::run) fn access(&self) -> BucketAccess {
+        *self.access.lock()
     }
 
     /// Returns the number of blocks that were found in the cache.
@@ -113,16 +122,6 @@ impl TierService {
         for leader in self.leaders() {
             leader.is_check_due.store(true, Relaxed);
         }
-    }
-
-    /// Ends the conflicts with another cluster in the sets that this node leads, and describes those sets.
-    ///
-    /// # Errors
-    /// A set cannot commit, or the bucket cannot be written.
-    pub async fn claim(&self) -> Result<NodeTierStatus, TierError> {
-        let leaders = self.leaders();
-        futures_util::future::try_join_all(leaders.iter().map(|leader| leader.claim())).await?;
-        Ok(self.status_of(&leaders))
     }
 
     /// Gives up a missing or corrupt object. Returns the number of its messages, or `None` if no set that this node leads has it.
@@ -163,6 +162,21 @@ impl TierService {
 }
 
 impl Cluster {
+    /// Declares that no other cluster needs the objects of the sets that this node leads, and describes those sets.
+    ///
+    /// # Errors
+    /// A set cannot commit, or the bucket cannot be written.
+    pub async fn claim_objects(&self) -> Result<NodeTierStatus, TierError> {
+        let leaders = self.tier().leaders();
+        futures_util::future::try_join_all(leaders.iter().map(|leader| leader.claim())).await?;
+        if let Some(bucket) = self.tier().bucket()
+            && self.topology_group().is_leader()
+        {
+            self.delete_removed_directories(bucket).await?;
+        }
+        Ok(self.tier().status_of(&leaders))
+    }
+
     /// Returns `None` if this node has no running replica of the set.
     fn read_tier<T>(&self, set: SetId, read: impl FnOnce(&TierState) -> T) -> Option<T> {
         self.options()
@@ -172,13 +186,11 @@ impl Cluster {
             .with(|replica| read(replica.machine().tier()))
     }
 
-    /// Returns the directory of any replica here that has objects in a bucket.
-    fn needed_home(&self) -> Option<leveret_queue::set::tier::TierHome> {
-        self.sets().find_map(|(set, _)| {
-            self.read_tier(set, |tier| {
-                tier.in_bucket().next().and(tier.home()).cloned()
-            })?
-        })
+    /// Returns the directory of a replica here, if it has objects in a bucket.
+    fn needed_home_of(&self, set: SetId) -> Option<TierHome> {
+        self.read_tier(set, |tier| {
+            tier.in_bucket().next().and(tier.home()).cloned()
+        })?
     }
 }
 
@@ -207,30 +219,19 @@ pub async fn run(cluster: Arc<Cluster>) {
                     .spawn_cancellable("tiered storage", leader.run());
             }
         }
-        let needed = cluster.needed_home().map(|home| home.location);
+        let needed = cluster
+            .sets()
+            .find_map(|(set, _)| Some(cluster.needed_home_of(set)?.location));
         let has_changed = needed != *location.lock();
-        if has_changed && location::record_location(cluster.options(), needed.as_deref()).is_ok() {
+        if has_changed
+            && record_location(
+                &cluster.options().group_options(SetId::TOPOLOGY),
+                needed.as_deref(),
+            )
+            .is_ok()
+        {
             *location.lock() = needed;
         }
         sleep(CHECK_INTERVAL).await;
-    }
-}
-
-/// Checks that this node can use the bucket. Runs until the node stops.
-pub async fn probe(cluster: Arc<Cluster>) {
-    let service = cluster.tier();
-    loop {
-        let error = match (
-            cluster
-                .needed_home()
-                .and_then(|home| service.node.bucket_of(&home).err()),
-            service.bucket(),
-        ) {
-            (None, Some(bucket)) => bucket.probe().await.err().map(TierError::from),
-            (mismatch, _) => mismatch,
-        };
-        note_problem(&service.problem, None, error);
-        service.node.trim_cache();
-        sleep(PROBE_INTERVAL).await;
     }
 }

@@ -1,43 +1,36 @@
 //! Keeps a copy of a cluster from deleting the original's objects.
 //!
-//! In each round, a leader commits a random token and then writes it to the set's `owner` object. A leader that finds an unknown token
-//! writes the `conflict` object, which stops the uploads and deletions of both clusters. The delay of a deletion is counted in such rounds,
-//! so neither an outage nor a wrong clock shortens it. Nothing depends on conditional writes, in which servers differ.
-//! A leader also adds a token when its term begins or a fingerprint changes, so that an earlier copy is noticed at once.
+//! A set is the original if it has its recorded [identity](SetIdentity), and finds one of its own tokens in the bucket.
 //!
-//! Tokens cannot reveal an original that is stopped. A set therefore also records the [fingerprints](super::fingerprint) of its members.
-//! If they do not prove that it is the original, it takes a new owner ID, and deletes only the objects that it uploads from then on.
-//! It does the same when an operator ends a conflict, so a claim on the wrong cluster deletes nothing that the other needs.
+//! - A set with another identity takes a new owner ID. It deletes its earlier objects only after an operator has claimed them.
+//! - In each round and each term, a leader commits a random token and then writes it to the set's `owner` object. A leader that finds an
+//!   unknown token writes the `conflict` object, which stops the uploads and deletions of both clusters.
+//!
+//! The delay of a deletion is counted in rounds, so neither an outage nor a wrong clock shortens it. Nothing depends on conditional
+//! writes, in which servers differ.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::leader::{TierJob, TierLeader};
 use super::{CHECK_INTERVAL, PROBE_INTERVAL};
-use crate::run::sets::Cluster;
-use leveret_base::{NodeId, SetId};
+use leveret_base::Feature;
 use leveret_bucket::{Bucket, BucketError};
-use leveret_queue::set::tier::{OwnerId, TierAction, TierHome};
-use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_queue::set::tier::{OwnerId, SetIdentity, TierAction};
 use leveret_replication::tier::TierError;
 
-const OWNER: &str = "owner";
+pub(super) const OWNER: &str = "owner";
 const CONFLICT: &str = "conflict";
 const OTHER_CLUSTER: &str = "another cluster uses the broker set's objects in the bucket, so uploads and deletions have stopped; \
     stop one of the clusters, and run `leveret tier claim` on the other";
-const OTHER_SERVER: &str =
-    "its bucket lacks the objects of the broker set; check leveret.tier.endpoint on all nodes";
-const TOO_MANY_UNUSED: &str = "a broker set has more unused objects in the bucket than leveret.tier.unused_limit, \
-    so its uploads have stopped until its old directories are gone and its own deletions succeed";
-pub(super) const NEW_DIRECTORY: &str =
-    "it uploads to a new directory, and will not delete its earlier objects";
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
+const MAY_BE_COPY: &str =
+    "the broker set may be a copy, because it has been recovered or a member has another name";
+const NEW_DIRECTORY: &str = "it uploads to a new directory, and deletes its earlier objects only after `leveret tier claim`";
 
 /// Returns `None` if the object does not exist.
-async fn read_token(bucket: &Bucket, key: &str) -> Result<Option<u64>, TierError> {
+pub(super) async fn read_token(bucket: &Bucket, key: &str) -> Result<Option<u64>, TierError> {
     match bucket.get(key, 0..32).await {
         Err(BucketError::Missing) => Ok(None),
         bytes => Ok(Some(String::from_utf8_lossy(&bytes?).parse().unwrap_or(0))),
@@ -50,15 +43,6 @@ impl TierLeader {
             self.has_checked_ownership.store(true, Relaxed);
             return std::future::pending().await;
         };
-        join(
-            self.watch_fingerprints(),
-            self.check_ownership_regularly(bucket),
-        )
-        .await;
-    }
-
-    async fn check_ownership_regularly(&self, bucket: &Bucket) {
-        self.await_own_fingerprint().await;
         loop {
             let may_write =
                 self.note(TierJob::Ownership, self.check_ownership(bucket).await) == Some(true);
@@ -73,39 +57,64 @@ impl TierLeader {
         }
     }
 
-    /// Gives the set a directory in the configured bucket, or forgets that of a retired set. Returns whether the set has one.
-    async fn choose_home(&self, bucket: &Bucket) -> Result<bool, TierError> {
-        let (home, is_used, is_occupied) = self.read(|machine| {
-            let tier = machine.tier();
-            (
-                tier.home().cloned(),
-                tier.in_bucket().next().is_some(),
-                tier.occupies_bucket(),
-            )
-        })?;
-        let is_retired = self.cluster.topology().read(|topology| {
-            topology.members().is_retiring(self.set)
-                && topology.queue_table().partitions_in(self.set) == 0
-        });
-        if is_retired && !is_occupied {
-            // The `owner` object stays, because another cluster may still use the directory.
-            if home.is_some() {
-                self.commit(TierAction::SetHome(None)).await?;
-            }
+    /// Deletes the objects that are due. Returns whether the set may write to the bucket.
+    async fn check_ownership(&self, bucket: &Bucket) -> Result<bool, TierError> {
+        let _turn = self.ownership_turn.lock().await;
+        let may_delete = self.record_identity().await?;
+        if !self.choose_home(bucket).await? {
             return Ok(false);
         }
-        if !is_used && home.is_none_or(|home| home.location != bucket.location()) {
-            let directory = format!(
-                "{:016x}/{}-{:016x}",
-                self.cluster.options().membership.formation.cluster,
-                self.set.0,
-                rand::random::<u64>()
-            );
-            self.commit(TierAction::SetHome(Some(TierHome {
-                location: bucket.location(),
-                directory,
-            })))
-            .await?;
+        let found = self.check_token().await?;
+        if found.is_none() {
+            self.cluster.check_server(self.set).await?;
+        }
+        self.write_token(found).await?;
+        let deleted = match (may_delete, found) {
+            (false, _) => Err(TierError::Failed(format!(
+                "{MAY_BE_COPY}; it deletes no objects below feature level 8"
+            ))),
+            (true, None) => Ok(()),
+            (true, Some(_)) => self.delete_released().await,
+        };
+        self.note(TierJob::Deletion, deleted);
+        self.check_unused_limit()
+    }
+
+    fn can_record_identity(&self) -> Result<bool, TierError> {
+        self.read(|machine| machine.level().has(Feature::BucketOwnership))
+    }
+
+    /// Takes a new owner ID if the set may be a copy. Returns `false` if that is due, but the feature level is too low.
+    async fn record_identity(&self) -> Result<bool, TierError> {
+        let (recorded, epoch) = self.read(|machine| {
+            let tier = machine.tier();
+            (tier.identity().cloned(), tier.epoch_at_level_7())
+        })?;
+        let members = self.members().into_iter();
+        let names = self.cluster.topology().read(|topology| {
+            let named = members.filter_map(|node| Some((node, topology.members().name_of(node)?)));
+            named.collect()
+        });
+        let registered = SetIdentity { epoch, names };
+        let mut current = registered.clone();
+        current.epoch = leveret_raft::epoch_of(self.term);
+        // Below level 8, the topology keeps a node's first name.
+        let own_name = self.cluster.options().name.clone();
+        current.names.insert(self.cluster.node(), own_name);
+        let is_original = current.continues(recorded.as_ref().unwrap_or(&registered));
+        if !self.can_record_identity()? {
+            return Ok(is_original || !self.read(|machine| machine.tier().occupies_bucket())?);
+        }
+        if !is_original {
+            let owner = OwnerId(rand::random());
+            self.commit(TierAction::SetOwner(owner)).await?;
+            if self.read(|machine| machine.tier().occupies_bucket())? {
+                let set = self.set.0;
+                tracing::warn!(set, "tiered storage: {MAY_BE_COPY}; {NEW_DIRECTORY}");
+            }
+        }
+        if recorded.as_ref() != Some(&current) {
+            self.commit(TierAction::SetIdentity(current)).await?;
         }
         Ok(true)
     }
@@ -129,47 +138,6 @@ impl TierLeader {
             return Err(TierError::failed(OTHER_CLUSTER));
         }
         Ok(found)
-    }
-
-    /// Returns whether the set may write to the bucket.
-    async fn check_ownership(&self, bucket: &Bucket) -> Result<bool, TierError> {
-        let members = self.cluster.ask_members_to_read(self.set).await;
-        if !self.choose_home(bucket).await? {
-            return Ok(false);
-        }
-        let (home, bucket) = self.home()?;
-        let found = self.check_token().await?;
-        let Some(token) = found else {
-            let has_objects = self.read(|machine| machine.tier().in_bucket().next().is_some())?;
-            let has_token = |(_, response): &(NodeId, _)| matches!(response, Some(PeerResponse::Text(token)) if token != "0");
-            if (has_objects || members.iter().any(has_token))
-                && bucket.list(&home.directory).await?.is_empty()
-            {
-                return Err(TierError::Failed(format!(
-                    "{}: {OTHER_SERVER}",
-                    self.cluster.options().name
-                )));
-            }
-            return self.write_token(None).await.map(|()| false);
-        };
-        self.write_token(found).await?;
-        let may_write = self.check_members(members, token)?;
-        self.note(TierJob::Deletion, self.delete_released().await);
-        Ok(self.check_unused_limit()? && may_write)
-    }
-
-    /// Returns whether the unused objects that the set cannot delete are within their limit, and reports a problem otherwise.
-    pub(super) fn check_unused_limit(&self) -> Result<bool, TierError> {
-        let unused = self.read(|machine| machine.tier().unused_directories())?;
-        let overdue = match self.has_problem(TierJob::Deletion) {
-            true => self.read(|machine| machine.tier().deletable().count())?,
-            false => 0,
-        };
-        let result = match unused.values().sum::<usize>() + overdue > self.options().unused_limit {
-            true => Err(TierError::failed(TOO_MANY_UNUSED)),
-            false => Ok(()),
-        };
-        Ok(self.note(TierJob::UnusedLimit, result).is_some())
     }
 
     /// Commits a new token if one is due, and writes the newest unless the leader has `found` it in the bucket.
@@ -199,103 +167,21 @@ impl TierLeader {
         Ok(())
     }
 
-    /// Returns whether the members can read the bucket, which any of them may have to. Once the set has objects, a member that does not
-    /// respond stops nothing, because the disks of the others would fill up.
-    fn check_members(
-        &self,
-        members: Vec<(NodeId, Option<PeerResponse>)>,
-        token: u64,
-    ) -> Result<bool, TierError> {
-        let (is_used, mut all_can_read) = (
-            self.read(|machine| machine.tier().in_bucket().next().is_some())?,
-            true,
-        );
-        for (node, response) in members {
-            let reason = match response {
-                Some(PeerResponse::Text(found)) if found == token.to_string() => continue,
-                Some(PeerResponse::Text(_)) => OTHER_SERVER.to_owned(),
-                Some(PeerResponse::Refused(reason)) => reason,
-                _ => {
-                    all_can_read = false;
-                    continue;
-                }
-            };
-            return Err(TierError::Failed(format!(
-                "{}: {reason}",
-                self.cluster.name_of(node)
-            )));
-        }
-        Ok(all_can_read || is_used || self.may_write.load(Relaxed))
-    }
-
-    /// Ends a conflict, if there is one.
+    /// Makes the set the owner of all objects in its directory, and ends a conflict if there is one.
     pub(super) async fn claim(&self) -> Result<(), TierError> {
+        let _turn = self.ownership_turn.lock().await;
         let Ok((home, bucket)) = self.home() else {
             return Ok(());
         };
-        let [owner, conflict] = [OWNER, CONFLICT].map(|name| home.key(name));
-        let token = read_token(bucket, &owner).await?;
-        let has_conflict = read_token(bucket, &conflict).await?.is_some()
-            || self
-                .read(|machine| token.is_some_and(|token| !machine.tier().knows_token(token)))?;
-        if has_conflict {
-            self.commit(TierAction::SetOwner(OwnerId(rand::random())))
-                .await?;
-            self.is_token_due.store(true, Relaxed);
-            self.write_token(token).await?;
-            bucket.delete(&[conflict]).await?;
-            self.note(TierJob::Ownership, Ok(()));
+        if self.can_record_identity()? {
+            self.record_identity().await?;
+            self.commit(TierAction::Claim).await?;
         }
+        let token = read_token(bucket, &home.key(OWNER)).await?;
+        self.is_token_due.store(true, Relaxed);
+        self.write_token(token).await?;
+        bucket.delete(&[home.key(CONFLICT)]).await?;
+        self.note(TierJob::Ownership, Ok(()));
         Ok(())
-    }
-}
-
-impl Cluster {
-    /// Handles [`PeerRequest::ReadBucket`].
-    pub(in crate::run) async fn read_bucket(&self, set: SetId) -> PeerResponse {
-        let Some(home) = self.read_tier(set, |tier| tier.home().cloned()).flatten() else {
-            return PeerResponse::Acknowledged;
-        };
-        match async { read_token(self.tier().node.bucket_of(&home)?, &home.key(OWNER)).await }.await
-        {
-            Ok(token) => PeerResponse::Text(token.unwrap_or(0).to_string()),
-            Err(error) => PeerResponse::Refused(error.to_string()),
-        }
-    }
-
-    /// Returns each node's response, if it has come in time. `respond` gives that of this node.
-    /// It does not ask the members that a recovery has excluded.
-    pub(super) async fn ask_each_node<F: Future<Output = PeerResponse>>(
-        &self,
-        nodes: impl IntoIterator<Item = NodeId>,
-        request: &PeerRequest,
-        respond: impl Fn() -> F,
-    ) -> Vec<(NodeId, Option<PeerResponse>)> {
-        let (links, respond) = (&self.options().links, &respond);
-        let ask = |node| async move {
-            let response = match node == self.node() {
-                true => timeout(MEMBER_TIMEOUT, respond()).await.ok(),
-                false => links.ask(node, request.clone(), MEMBER_TIMEOUT).await.ok(),
-            };
-            (node, response)
-        };
-        join_all(nodes.into_iter().map(ask)).await
-    }
-
-    async fn ask_members_to_read(&self, set: SetId) -> Vec<(NodeId, Option<PeerResponse>)> {
-        self.ask_each_node(self.members_of(set), &PeerRequest::ReadBucket(set), || {
-            self.read_bucket(set)
-        })
-        .await
-    }
-
-    /// Returns whether a set has deleted all its objects, so that its removal leaves only its token in the bucket.
-    pub(in crate::run) async fn has_left_bucket(&self, set: SetId) -> bool {
-        self.tier().bucket().is_none()
-            || self
-                .ask_members_to_read(set)
-                .await
-                .iter()
-                .all(|(_, response)| *response == Some(PeerResponse::Acknowledged))
     }
 }

@@ -1,7 +1,6 @@
 //! Frees space in the bucket once in each round, and finds the objects that it lacks or should not have.
 //!
 //! An object is rewritten if less than a quarter of it is live. One that has just lost a quarter of its messages is left to its consumers.
-//! Likewise, the set leaves an inherited subdirectory when it uses less than a quarter of the objects there.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -49,7 +48,7 @@ impl TierLeader {
             }
             self.is_check_due.fetch_and(!is_requested, Relaxed);
             // Objects are released even without a listing, so that they count towards the limit of unused objects.
-            let freed = self.free_space(&mut counts).await;
+            let freed = self.replace_sparse(&mut counts).await;
             let is_done = self.note(TierJob::Rewrite, compared.and(freed)).is_some();
             due = if is_done {
                 next_round
@@ -60,11 +59,14 @@ impl TierLeader {
     }
 
     async fn compare_with_bucket(&self) -> Result<(), TierError> {
-        let Ok((home, _)) = self.home() else {
+        let Ok((home, bucket)) = self.home() else {
             return Ok(());
         };
         let expected: Vec<_> = self.read(|machine| machine.tier().in_bucket().collect())?;
-        let listed = self.list_objects().await?;
+        let listed = bucket.list(&home.directory).await?.into_iter();
+        let listed: BTreeMap<_, _> = listed
+            .filter_map(|(key, bytes)| Some((ObjectId::from_key(&key)?, bytes)))
+            .collect();
         let corrupt = &self.reader.tier.corrupt;
         for object in expected {
             let was_corrupt = corrupt.lock().contains(&object.id);
@@ -74,8 +76,7 @@ impl TierLeader {
                 corrupt.lock().remove(&object.id);
             }
         }
-        let mut deleted: Vec<_> =
-            self.read(|machine| machine.tier().unused_inherited().collect())?;
+        let mut deleted: Vec<_> = self.read(|machine| machine.tier().unclaimed().collect())?;
         deleted.retain(|id| !listed.contains_key(id));
         for some in deleted.chunks(IDS_PER_ACTION_MAX) {
             self.commit(TierAction::Forget(some.to_vec())).await?;
@@ -93,28 +94,6 @@ impl TierLeader {
             .collect::<Vec<_>>()
         {
             self.commit(TierAction::Sweep(some.to_vec())).await?;
-        }
-        Ok(())
-    }
-
-    async fn free_space(&self, counts: &mut ObjectCounts) -> Result<(), TierError> {
-        self.replace_sparse(counts).await?;
-        let deadline = Instant::now() + self.options().round();
-        for object in self.read(|machine| machine.tier().objects_to_copy())? {
-            let may_copy =
-                self.may_write.load(Relaxed) && self.destination() == ObjectPlace::Bucket;
-            // The next pass continues the copying.
-            if !may_copy || self.is_check_due.load(Relaxed) || Instant::now() > deadline {
-                break;
-            }
-            let is_corrupt = self.reader.tier.corrupt.lock().contains(&object.id);
-            if is_corrupt || self.read(|machine| machine.reduced_count(object.id))? == Some(0) {
-                continue;
-            }
-            match self.relocate(object, ObjectPlace::Bucket).await {
-                Err(TierError::Corrupt(_)) => {}
-                copied => copied?,
-            }
         }
         Ok(())
     }

@@ -70,19 +70,20 @@ impl TierLeader {
             .load()
             .summary()
             .is_some_and(|load| load.disk_used(&self.members()) > self.options().disk_use);
-        let (files, may_write) = (
-            self.due_files(is_disk_full).await?,
-            self.may_write.load(Relaxed),
-        );
+        let files = self.due_files(is_disk_full).await?;
         self.pending_bytes
             .store(files.iter().map(|file| file.bytes).sum(), Relaxed);
+        let is_failing = failures > 0
+            || self.has_problem(TierJob::Ownership)
+            || self.has_problem(TierJob::UnusedLimit);
         self.group.want_block_files(
-            may_write && failures == 0 && (is_disk_full || self.options().after < CLEANER_DELAY),
+            !is_failing && (is_disk_full || self.options().after < CLEANER_DELAY),
         );
-        if !may_write {
+        let in_log = self.read(|machine| machine.tier().any_in_log())?;
+        if (in_log.is_none() && files.is_empty()) || !self.want_directory() {
             return Ok(false);
         }
-        if let Some(object) = self.read(|machine| machine.tier().any_in_log())? {
+        if let Some(object) = in_log {
             return self
                 .relocate(object, ObjectPlace::Bucket)
                 .await
@@ -142,24 +143,12 @@ impl TierLeader {
             .map(|()| true)
     }
 
-    pub(super) async fn relocate(
-        &self,
-        old: TierObject,
-        place: ObjectPlace,
-    ) -> Result<(), TierError> {
+    async fn relocate(&self, old: TierObject, place: ObjectPlace) -> Result<(), TierError> {
         let (_permit, (home, _)) = (self.cluster.tier().writes.acquire().await, self.home()?);
         self.store(self.reader.whole(old, Some(&home)).await?, place, |new| {
             TierAction::Relocate(old.id, new)
         })
         .await
-    }
-
-    async fn new_id(&self, place: ObjectPlace) -> Result<ObjectId, TierError> {
-        let id = self.read(|machine| machine.tier().new_id(rand::random()))?;
-        if place == ObjectPlace::Bucket {
-            self.commit(TierAction::BeginUpload(id)).await?;
-        }
-        Ok(id)
     }
 
     /// Reads a new object's index back. It is at the end, so this also proves the size.
@@ -187,13 +176,11 @@ impl TierLeader {
         };
         sleep_until(start).await;
         let (index_at, _) = BlockIndex::find(&bytes).map_err(TierError::failed)?;
-        let object = TierObject {
-            id: self.new_id(place).await?,
-            place,
-            bytes: bytes.len() as u64,
-            index_at,
-            index_crc: crc32fast::hash(&bytes[index_at as usize..]),
+        let id = match place {
+            ObjectPlace::Bucket => self.begin_upload().await?,
+            _ => self.read(|machine| machine.tier().new_id(rand::random()))?,
         };
+        let object = TierObject::of(id, place, &bytes, index_at);
         if place != ObjectPlace::Bucket {
             return self.commit_with(action(object), &bytes).await;
         }
@@ -218,12 +205,7 @@ impl TierService {
             reference.object.id = original.id.with_random(rand::random());
             return Ok(());
         }
-        let leader = self
-            .leaders
-            .lock()
-            .get(&set)
-            .filter(|leader| leader.may_write.load(Relaxed))
-            .cloned();
+        let leader = self.leaders.lock().get(&set).cloned();
         let leader =
             leader.ok_or_else(|| TierError::failed("the target cannot write to the bucket"))?;
         if let Some(&copy) = copies.get(&original.id)
@@ -236,7 +218,7 @@ impl TierService {
             .home
             .as_ref()
             .ok_or(TierError::Corrupt(original.id))?;
-        reference.object.id = leader.new_id(ObjectPlace::Bucket).await?;
+        reference.object.id = leader.begin_upload().await?;
         self.node
             .bucket_of(source)?
             .copy(

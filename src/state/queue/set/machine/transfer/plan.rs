@@ -218,12 +218,12 @@ impl SetMachine {
         store: &mut PageContext,
     ) -> Vec<LiveRun> {
         let (mut found, mut limit) = (Vec::<LiveRun>::new(), 4 * RUNS_MAX);
-        self.visit_queue(queue, (first, *last), store, &mut |_, run, size| {
+        self.visit_queue(queue, (first, *last), store, &mut |lane, run, size| {
             if (first..=*last).contains(&run.first.index()) {
                 found.push(LiveRun {
                     run,
                     size,
-                    lane: 0,
+                    lane,
                     rank: 0,
                 });
             }
