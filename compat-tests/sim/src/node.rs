@@ -150,6 +150,10 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
         }
     };
     let node = broker(at, &cluster, &supervisor);
+    // Every fourth seed has no memory for waiting messages, so that its connections drop them and read them again.
+    if world.seed % 4 == 3 {
+        node.memory.set_limit(0);
+    }
     let amqp = AmqpServer::new(Arc::clone(&node), AmqpSettings::default());
     let responder = Arc::downgrade(&node);
     cluster.stats_service().handler(move |request| {

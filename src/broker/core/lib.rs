@@ -57,10 +57,11 @@ pub use node::access::login::{
 pub use node::attempts::ReceiveAttempts;
 pub use node::events::BrokerEvent;
 pub use node::forwarding::{HeldUpList, Obstacle};
-pub use node::limits::alarm;
 pub use node::limits::descriptors::{
     ConnectionSlot, descriptor_limit, open_descriptors, raise_descriptor_limit,
 };
+pub use node::limits::output_files::OutputFile;
+pub use node::limits::{alarm, memory};
 pub use node::links::LINK_PRODUCT;
 pub use node::lost_queues::watch_lost_queues;
 pub use node::mqtt_shards::ShardAccess;

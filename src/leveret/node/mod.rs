@@ -252,6 +252,8 @@ impl Running {
             front.clone(),
         );
         authentication.install(&node);
+        let budget = broker::memory::follow_limit(Arc::clone(&node), limits.clone());
+        core.spawn_cancellable("memory budget", budget);
         front.spawn("access", broker::watch_access(Arc::clone(&node)));
         front.spawn("lost queues", broker::watch_lost_queues(Arc::clone(&node)));
         front.spawn(

@@ -15,6 +15,8 @@ pub struct SessionOutput {
     pub bytes: BytesMut,
     /// The bodies that are sent without a copy.
     pub large_bodies: LargeBodies,
+    /// The size of the earlier output that waits in a file.
+    pub(crate) bytes_in_file: usize,
     /// Set for WebSocket: whether a packet that is valid UTF-8 is sent as text.
     pub(crate) prefers_text: Option<bool>,
 }
@@ -46,15 +48,19 @@ impl SessionOutput {
         self.unsent_bytes() < ROOM_BYTES
     }
 
-    /// Returns the size of the output.
+    /// Returns the size of the output. While a part of it is in a file, it counts as too large for any further delivery.
     #[must_use]
     #[inline]
     pub fn unsent_bytes(&self) -> usize {
-        self.bytes.len() + self.large_bodies.bytes()
+        match self.bytes_in_file {
+            0 => self.bytes.len() + self.large_bodies.bytes(),
+            in_file => in_file + ROOM_BYTES,
+        }
     }
 
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();
+        self.bytes_in_file = 0;
         self.large_bodies = LargeBodies::default();
     }
 

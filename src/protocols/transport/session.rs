@@ -183,6 +183,11 @@ pub trait ProtocolSession: Frontend + Sized + 'static {
         false
     }
 
+    /// Returns the size of the messages that the session keeps outside its output buffer, because the client does not accept them yet.
+    fn held_bytes(&self) -> usize {
+        0
+    }
+
     /// Sends a heartbeat.
     fn send_heartbeat(&mut self) {}
 

@@ -52,6 +52,11 @@ impl ReadCache {
         self.bytes += record.weight();
         self.by_age.insert(self.tick, record.index);
         self.records.insert(record.index, (record, self.tick));
+        self.resize(self.bytes_max);
+    }
+
+    pub(super) fn resize(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
         while self.bytes > self.bytes_max
             && let Some((_, oldest)) = self.by_age.first_key_value()
         {

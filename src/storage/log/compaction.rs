@@ -87,6 +87,7 @@ pub(super) fn open(
         }
     }
     let blocks = BlockStore::default();
+    blocks.resize_cache(options.read_cache_bytes);
     *blocks.files.lock() = BlockFiles::open(&*disk, &dir)?;
     let tail = TailCache::recovered(options.cache_bytes, &found.recovered);
     let shared = Arc::new(LogShared {

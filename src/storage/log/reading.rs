@@ -134,6 +134,27 @@ impl Log {
         Ok(record)
     }
 
+    /// Returns the size of all its caches, according to its options.
+    #[must_use]
+    pub fn full_cache_bytes(&self) -> usize {
+        let options = &self.shared().options;
+        options.cache_bytes + 2 * options.read_cache_bytes
+    }
+
+    /// Sets each cache to this fraction of its size in the options.
+    pub fn scale_caches(&self, fraction: f64) {
+        let (shared, scaled) = (self.shared(), |bytes: usize| {
+            (bytes as f64 * fraction) as usize
+        });
+        let read_bytes = scaled(shared.options.read_cache_bytes);
+        shared
+            .tail
+            .write()
+            .resize(scaled(shared.options.cache_bytes));
+        shared.cache.lock().resize(read_bytes);
+        shared.blocks.resize_cache(read_bytes);
+    }
+
     /// A record of the tail cache. Never touches the disk. O(1).
     #[must_use]
     pub fn cached(&self, index: u64) -> Option<Record> {

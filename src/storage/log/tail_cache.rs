@@ -100,6 +100,11 @@ impl TailCache {
         self.records.shrink_to(2 * self.records.len());
     }
 
+    pub(super) fn resize(&mut self, bytes_max: usize) {
+        self.bytes_max = bytes_max;
+        self.trim(bytes_max);
+    }
+
     /// Evicts the oldest durable records until at most `bytes` remain.
     fn trim(&mut self, bytes: usize) {
         while self.bytes > bytes

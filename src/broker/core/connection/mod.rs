@@ -141,11 +141,8 @@ impl Connection {
         io.context.mailbox.take(&mut self.events);
         for event in self.events.drain(..) {
             match event {
-                Event::Deliver(set, delivery, body) => {
-                    let body = body.filter(|entry| !io.can_read_later(set, entry));
-                    receivers
-                        .consumers
-                        .on_delivery(&mut io.work, set, delivery, body)
+                Event::Deliver(set, delivery, entry) => {
+                    receivers.consumers.on_delivery(io, set, delivery, entry)
                 }
                 Event::Applied(..)
                 | Event::Refused(..)
@@ -165,15 +162,19 @@ impl Connection {
         }
     }
 
-    /// Processes the pending work until it is done or has to wait: for room in the output buffer, for bodies from disk, or for a broker
-    /// set to confirm the leases of a node that was unreachable for so long that they may have been revoked.
     fn process_work_queue(&mut self) {
+        self.do_work();
+        self.receivers.consumers.charge_payloads(&self.io);
+    }
+
+    /// Processes the pending work until it is done or has to wait: for room in the output buffer, for reads, or for a broker set to confirm
+    /// its leases.
+    fn do_work(&mut self) {
         while self.io.frontend.has_room() {
             let (consumers, io) = (&mut self.receivers.consumers, &mut self.io);
             match io.work.pop() {
                 None => return,
                 Some(Work::Posted(posted)) => self.on_posted(posted),
-                Some(Work::Announce(consumer)) => consumers.announce(io, consumer),
                 Some(Work::ReadStream(consumer)) => consumers.read_stream(io, consumer),
                 Some(Work::Next(consumer)) => {
                     if let Some(end) = consumers.pool_end(consumer) {
@@ -182,17 +183,9 @@ impl Connection {
                     }
                 }
                 Some(Work::Get { channel, queue }) => self.get(channel, queue, false),
-                Some(Work::Deliver(set, delivery, body)) => {
-                    let rest = if io.node.cluster.leases_valid(set) {
-                        consumers.deliver(io, set, delivery, body.as_ref())
-                    } else {
-                        Some(delivery)
-                    };
-                    if let Some(rest) = rest {
-                        io.work.push_front(Work::Deliver(set, rest, body));
-                        if !io.work.waits_for_read(rest.consumer) {
-                            return;
-                        }
+                Some(Work::Send(consumer, until)) => {
+                    if !consumers.send(io, consumer, until) {
+                        return io.work.push_front(Work::Send(consumer, until));
                     }
                 }
             }
@@ -224,6 +217,7 @@ impl Connection {
             Posted::Consumer(consumer, result) => {
                 self.receivers.consumers.on_result(io, consumer, result)
             }
+            Posted::Read(consumer, read) => self.receivers.consumers.on_read(io, consumer, *read),
             Posted::Reply(reply) => self.receivers.replies.deliver(io, &reply),
         }
     }
@@ -251,26 +245,20 @@ impl Connection {
         if let Some(at) = deadlines.into_iter().flatten().min() {
             self.signals.arm(at);
         }
-        if self.io.work.is_loading() || self.gate.is_backpressured() {
+        if self.gate.is_backpressured() {
             // Boxed, because few connections ever wait here.
             return Box::pin(self.ready_or_resumed()).await;
         }
         poll_fn(|context| self.poll_mailbox(context)).await;
     }
 
-    /// Also waits for the body that is being read, for room in an outbox, and for the queue of a paused request.
+    /// Also waits for room in an outbox, and for the queue of a paused request.
     async fn ready_or_resumed(&mut self) {
         let (node, full) = (Arc::clone(&self.io.node), self.gate.full_outbox());
         let paused = self.gate.awaited_version();
-        let event = poll_fn(|context| match self.io.work.poll_loading(&node, context) {
-            Poll::Ready(Some(failed)) => {
-                self.receivers
-                    .consumers
-                    .on_failed_read(&mut self.io, &failed);
-                Poll::Ready(())
-            }
-            Poll::Pending if !self.gate.poll_fetch(context) => self.poll_mailbox(context),
-            _ => Poll::Ready(()),
+        let event = poll_fn(|context| match self.gate.poll_fetch(context) {
+            true => Poll::Ready(()),
+            false => self.poll_mailbox(context),
         });
         tokio::select! {
             () = event => {}
@@ -290,7 +278,10 @@ impl Connection {
         for posted in self.io.tasks.take_results() {
             // A result follows the events that the replicas produced before it.
             self.take_events();
-            self.io.work.push(Work::Posted(posted));
+            match posted {
+                Posted::Read(..) => self.on_posted(posted),
+                _ => self.io.work.push(Work::Posted(posted)),
+            }
         }
         for command in self.signals.take_commands() {
             match command {

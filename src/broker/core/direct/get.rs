@@ -60,7 +60,8 @@ impl Caller {
                 return Err(BrokerError::new(ErrorCode::ResourceError, text));
             }
         };
-        let payload = handle.load(delivery.run()).await;
+        let memory = &self.node.memory;
+        let payload = memory.load(handle, delivery.run(), delivery.size).await;
         if no_ack && !payload.as_ref().is_err_and(ReadError::may_pass) {
             // Otherwise the error closes the holder, which returns the message to its queue.
             let sent = Command::Grant {

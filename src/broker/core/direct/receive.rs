@@ -434,7 +434,11 @@ impl DirectClient {
             tracing::error!(?position, %error, "a message cannot be read");
             node.stats.unreadable.inc();
         };
-        let payload = match handle.load(delivery.run()).await {
+        let payload = match node
+            .memory
+            .load(handle, delivery.run(), delivery.size)
+            .await
+        {
             Ok(payload) => payload,
             Err(leveret_cluster::ReadError::Tiered) => return None,
             Err(error) => {

@@ -51,6 +51,7 @@ use crate::node::lease_pool::LeasePools;
 use crate::node::limits::alarm::{Alarm, Alarms};
 use crate::node::limits::back_pressure::BackPressure;
 use crate::node::limits::descriptors::DescriptorBudget;
+use crate::node::limits::memory::MemoryBudget;
 use crate::node::polls::LongPolls;
 use crate::node::replies::ReplyRegistry;
 use crate::observe::log_limit::LogLimit;
@@ -139,6 +140,8 @@ pub struct Broker {
     pub alarm: watch::Receiver<Alarm>,
     /// The alarms of each node.
     pub alarms: Arc<Alarms>,
+    /// The memory for messages on their way to clients.
+    pub memory: MemoryBudget,
     /// The message trace.
     pub trace: Arc<Trace>,
     /// Spawns and tracks the node's tasks.
@@ -235,6 +238,7 @@ impl Broker {
             attempts: ReceiveAttempts::default(),
             alarm: alarms.subscribe(),
             alarms,
+            memory: MemoryBudget::default(),
             trace,
             supervisor,
             descriptors: DescriptorBudget::default(),

@@ -2,18 +2,16 @@
 //!
 //! | Type | Job |
 //! | --- | --- |
-//! | [`PendingWork`] | Keeps deliveries and results in the order that the replicas produced them, and reads bodies from disk |
+//! | [`PendingWork`] | Keeps deliveries and results in the order that the replicas produced them |
+//! | [`MessageRead`] | Reads messages that are not in memory |
 //! | [`RequestTasks`] | Runs the parts of requests that have to wait |
-//! | [`ClientIo`] | Both of these, with the front end and the pipes to the broker sets |
+//! | [`ClientIo`] | The pending work and the tasks, with the front end and the pipes to the broker sets |
 
-mod loader;
 mod queue;
-mod reads;
+mod read;
 mod tasks;
 
 use std::sync::Arc;
-
-use bytes::Bytes;
 
 use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
 use leveret_client::{ChannelAnswer, CreditReport, Frontend, SettleOutcome};
@@ -26,9 +24,10 @@ use crate::node::replies::DirectReply;
 use crate::publish::context::ClientContext;
 use crate::rules::answers::settle_command;
 
+pub(crate) use queue::PendingWork;
 #[cfg(test)]
 pub(crate) use queue::test;
-pub(crate) use queue::{FailedRead, PendingWork};
+pub(crate) use read::{FinishedRead, LoadedRuns, MessageRead};
 pub(crate) use tasks::RequestTasks;
 
 /// A message to a connection from its own tasks, or from the sender of a direct reply.
@@ -54,6 +53,8 @@ pub(crate) enum Posted {
     LeaseRenewed,
     /// A result for a consumer.
     Consumer(ConsumerId, ConsumerResult),
+    /// A consumer's read has ended. This does not wait for its place among the pending work.
+    Read(ConsumerId, Box<FinishedRead>),
     /// A direct reply.
     Reply(DirectReply),
 }
@@ -90,8 +91,8 @@ pub(crate) enum ConsumerResult {
     StreamRead(u32, Option<Box<StreamView>>),
     /// Its no-ack deliveries up to this number may be sent.
     Announced(u64),
-    /// Its announcement has kept other consumers from reading for too long.
-    AnnouncementOverdue,
+    /// The pause after its failed read or announcement has ended.
+    RetryDue,
     /// It is a no-ack consumer, and its queue was deleted.
     QueueDeleted,
     /// It is a no-ack consumer, its broker set has cancelled it, and nothing more may be sent to it.
@@ -103,12 +104,10 @@ pub(crate) enum ConsumerResult {
 /// An item in the connection's ordered queue of deliveries and results.
 #[derive(Debug)]
 pub(crate) enum Work {
-    /// Send a run of messages. A remote broker set has sent their log entry with it.
-    Deliver(SetId, Delivery, Option<Bytes>),
+    /// Send this consumer's deliveries, up to this place in its list.
+    Send(ConsumerId, u64),
     /// Send this consumer's pooled messages, as far as its prefetch allows.
     Next(ConsumerId),
-    /// Announce this no-ack consumer's held deliveries to its broker set.
-    Announce(ConsumerId),
     /// Read the next messages of this consumer's stream.
     ReadStream(ConsumerId),
     /// Repeat a `basic.get` that waited for a lease pool.
@@ -123,9 +122,8 @@ impl Work {
     /// Returns the consumer whose earlier work this must follow.
     fn consumer(&self) -> Option<ConsumerId> {
         match self {
-            Self::Deliver(_, Delivery { consumer, .. }, _)
+            Self::Send(consumer, _)
             | Self::Next(consumer)
-            | Self::Announce(consumer)
             | Self::ReadStream(consumer)
             | Self::Posted(Posted::Consumer(consumer, _)) => Some(*consumer),
             Self::Get { .. } | Self::Posted(_) => None,
@@ -145,12 +143,6 @@ pub(crate) struct ClientIo<F: ?Sized = dyn Frontend> {
 }
 
 impl ClientIo {
-    /// Returns whether a new delivery should let go of its entry, so that a stalled client does not keep the local set from freeing it.
-    #[inline]
-    pub fn can_read_later(&self, set: SetId, entry: &Bytes) -> bool {
-        !self.work.may_hold(entry) && set.local_node() == Some(self.node.cluster.pipe().node)
-    }
-
     /// Returns the connection's identity, for work that runs outside its task.
     pub fn caller(&self) -> Caller {
         self.context.caller.clone()

@@ -152,6 +152,9 @@ impl Default for TierOptions {
 }
 
 impl TierOptions {
+    /// The least memory for fetched messages.
+    pub const CACHE_BYTES_MIN: u64 = 16 << 20;
+
     pub(crate) fn round(&self) -> Duration {
         self.delete_after / TierState::DELETION_ROUNDS as u32
     }

@@ -32,7 +32,7 @@ use bytes::BytesMut;
 use parking_lot::Mutex;
 
 use crate::run::health::Absences;
-use crate::run::options::ClusterOptions;
+use crate::run::options::{ClusterOptions, TierOptions};
 use leveret_base::{ClusterLevel, NodeId, PipeId, SetId};
 use leveret_log::LogError;
 use leveret_queue::set::{Command, Reply};
@@ -397,6 +397,22 @@ impl Cluster {
     #[must_use]
     pub fn topology_group(&self) -> &Group {
         &self.topology_group
+    }
+
+    /// Reduces the caches of the logs and of the bucket alike, so that together they have about `bytes`. Returns their full size.
+    pub fn limit_caches(&self, bytes: u64) -> u64 {
+        /// Smaller caches could not hold what one read fetches.
+        const LOG_FRACTION_MIN: f64 = 0.125;
+        let groups: Vec<_> = self.broker_groups().map(|(_, group)| group).collect();
+        let logs = || groups.iter().map(|group| group.log());
+        let tier_bytes = self.options.tier.cache_bytes;
+        let full = logs().map(|log| log.full_cache_bytes() as u64).sum::<u64>()
+            + self.tier.bucket().map_or(0, |_| tier_bytes);
+        let fraction = (bytes as f64 / full.max(1) as f64).min(1.0);
+        logs().for_each(|log| log.scale_caches(fraction.max(LOG_FRACTION_MIN)));
+        let scaled = (tier_bytes as f64 * fraction) as u64;
+        (self.tier.node).set_memory(scaled.max(TierOptions::CACHE_BYTES_MIN).min(tier_bytes));
+        full
     }
 
     /// Compacts each replica's log in turn, to free disk space.

@@ -153,13 +153,16 @@ mod test {
     use super::*;
     use leveret_base::{Millis, NodeId, PipeId, QueueId, Timestamp};
     use leveret_log::{Disk, OpenMode, OsDisk};
-    use leveret_queue::set::{Command, Enqueue, MemoryPages, Source};
     use leveret_queue::Meta;
+    use leveret_queue::set::{Command, Enqueue, MemoryPages, Source};
 
     /// Returns a set whose two queues have 50,000 messages with scattered delays. Every third is in both.
     fn with_delayed_messages() -> SetMachine {
         let mut machine = SetMachine::new(Box::new(MemoryPages::default()));
-        let create = |id| Command::Create { queue: QueueId(id), config: Box::default() };
+        let create = |id| Command::Create {
+            queue: QueueId(id),
+            config: Box::default(),
+        };
         let enqueue = |queue, number: u64| {
             Command::Enqueue(Enqueue {
                 queue: QueueId(queue),
@@ -180,10 +183,19 @@ mod test {
             let commands = numbers.map(|number| enqueue(1, number));
             Vec::from_iter(commands.chain(shared.map(|number| enqueue(2, number))))
         });
-        let pipe = PipeId { node: NodeId(1), incarnation: 1 };
+        let pipe = PipeId {
+            node: NodeId(1),
+            incarnation: 1,
+        };
         let (first, mut numbers) = (vec![Command::OpenPipe, create(1), create(2)], 1..);
         for (commands, index) in [first].into_iter().chain(entries).zip(1..) {
-            machine.begin(Meta { index, now: Timestamp(1) }, &mut Vec::new());
+            machine.begin(
+                Meta {
+                    index,
+                    now: Timestamp(1),
+                },
+                &mut Vec::new(),
+            );
             for (command, seq) in commands.into_iter().zip(&mut numbers) {
                 _ = machine.apply(Source { pipe, seq }, command, &mut Vec::new());
             }
@@ -194,7 +206,9 @@ mod test {
     #[test]
     fn the_index_agrees_with_a_search_and_detects_corruption() {
         let (machine, directory) = (with_delayed_messages(), tempfile::tempdir().unwrap());
-        let file = OsDisk.open(&directory.path().join("index"), OpenMode::Write).unwrap();
+        let file = OsDisk
+            .open(&directory.path().join("index"), OpenMode::Write)
+            .unwrap();
         let index = PositionIndex::write(&machine, Arc::clone(&file)).unwrap();
         assert!(index.parts.len() > 1);
         let in_delivery_order = |mut runs: Vec<LiveRun>| {
@@ -203,7 +217,10 @@ mod test {
         };
         for (first, last) in [(0, 5001), (2, 2), (100, 3000), (4000, 9000)] {
             let searched = in_delivery_order(machine.live_positions(first, last).unwrap());
-            assert_eq!(in_delivery_order(index.live_runs(first, last).unwrap()), searched);
+            assert_eq!(
+                in_delivery_order(index.live_runs(first, last).unwrap()),
+                searched
+            );
             assert!(!searched.is_empty());
         }
         file.write_at(b"corrupt", 100).unwrap();

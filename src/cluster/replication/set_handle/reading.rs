@@ -263,6 +263,12 @@ impl SetHandle {
             .is_some()
     }
 
+    /// Returns whether reading these messages needs neither the bucket nor another node.
+    #[must_use]
+    pub fn has_on_this_node(&self, run: PositionRun) -> bool {
+        self.with_current(|current| !matches!(current, Self::Remote { .. })) && !self.is_tiered(run)
+    }
+
     /// Returns the first of these runs that may be in an object. A node without a replica has to assume that of every run.
     pub fn first_maybe_tiered(
         &self,

@@ -58,7 +58,16 @@ impl ObjectCache {
         if self.get(key).is_some() {
             return;
         }
-        while self.weight > self.weight_max
+        self.resize(self.weight_max);
+        self.weight += part.weight();
+        self.uses += 1;
+        self.by_use.insert(self.uses, key);
+        self.parts.insert(key, (part, self.uses));
+    }
+
+    pub fn resize(&mut self, weight_max: u64) {
+        self.weight_max = weight_max;
+        while self.weight > weight_max
             && let Some((_, oldest)) = self.by_use.pop_first()
         {
             self.weight -= self
@@ -66,10 +75,6 @@ impl ObjectCache {
                 .remove(&oldest)
                 .map_or(0, |(part, _)| part.weight());
         }
-        self.weight += part.weight();
-        self.uses += 1;
-        self.by_use.insert(self.uses, key);
-        self.parts.insert(key, (part, self.uses));
     }
 
     pub fn clear_if_idle(&mut self) {

@@ -70,7 +70,7 @@ pub struct NodeTier {
     pub cache_hits: AtomicU64,
     cache: Mutex<cache::ObjectCache>,
     portion_bytes: AtomicU64,
-    portion_bytes_max: u64,
+    portion_bytes_max: AtomicU64,
     reads: tokio::sync::Semaphore,
     supervisor: Supervisor,
 }
@@ -84,16 +84,21 @@ impl NodeTier {
             cache_hits: AtomicU64::new(0),
             cache: Mutex::new(cache::ObjectCache::new(memory / 4)),
             portion_bytes: AtomicU64::new(0),
-            portion_bytes_max: memory / 4 * 3,
+            portion_bytes_max: AtomicU64::new(memory / 4 * 3),
             reads: tokio::sync::Semaphore::new(read::READS_MAX),
             supervisor,
         }
     }
 
+    /// Changes the `memory` of [`Self::new`].
+    pub fn set_memory(&self, memory: u64) {
+        self.cache.lock().resize(memory / 4);
+        self.portion_bytes_max.store(memory / 4 * 3, Relaxed);
+    }
+
     /// Returns the memory that is left for portions.
     pub fn free_bytes(&self) -> u64 {
-        self.portion_bytes_max
-            .saturating_sub(self.portion_bytes.load(Relaxed))
+        (self.portion_bytes_max.load(Relaxed)).saturating_sub(self.portion_bytes.load(Relaxed))
     }
 
     /// Empties the cache if nothing has been added since the last call.

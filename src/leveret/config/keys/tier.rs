@@ -182,9 +182,13 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "leveret.tier.cache_size",
         "bytes",
         "256MiB",
-        "memory for messages that the node has fetched, at least 16 MiB",
+        "the most memory for messages that the node has fetched, at least 16 MiB; the memory budget may lower it",
         |d, _, v| {
-            d.config.tier.cache_bytes = value::within(value::own_bytes(v), 16 << 20, u64::MAX)?;
+            d.config.tier.cache_bytes = value::within(
+                value::own_bytes(v),
+                leveret_cluster::TierOptions::CACHE_BYTES_MIN,
+                u64::MAX,
+            )?;
             Ok(None)
         },
     ),

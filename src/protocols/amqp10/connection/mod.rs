@@ -204,6 +204,10 @@ impl ProtocolSession for Amqp10Connection {
         &mut self.io
     }
 
+    fn held_bytes(&self) -> usize {
+        self.sessions.values().map(LinkSession::held_bytes).sum()
+    }
+
     fn poll_request(&mut self, input: &mut BytesMut) -> Option<Amqp10Request> {
         (self.io.needs_input, self.io.is_settled) = (false, false);
         loop {

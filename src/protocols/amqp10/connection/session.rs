@@ -137,6 +137,15 @@ impl LinkSession {
         }
     }
 
+    /// Returns the size of the transfers that wait for the client's window.
+    pub fn held_bytes(&self) -> usize {
+        let size = |(_, frame): &(u32, HeldFrame)| match frame {
+            HeldFrame::Transfer(frame, _) => frame.len(),
+            _ => 0,
+        };
+        self.held.iter().map(size).sum()
+    }
+
     fn send_now(&mut self, io: &mut SessionIo, frame: HeldFrame) {
         match frame {
             HeldFrame::Transfer(frame, _) => {

@@ -4,6 +4,7 @@
 //! The socket is read only when the session needs more input, so the input buffer holds at most one packet and one read. An idle
 //! connection has no buffers. What a client sent before it closed its socket is still handled.
 
+mod blocked_output;
 mod close;
 mod login;
 mod socket;
@@ -25,6 +26,7 @@ use leveret_core::{ClientHandle, Principal};
 use leveret_net::wire::{TlsView, Wire};
 use leveret_runtime::BoxedTask;
 
+use self::blocked_output::BlockedOutput;
 pub(crate) use self::close::log_session_close;
 use self::login::LoginStep;
 use self::socket::SocketTraffic;
@@ -68,6 +70,7 @@ struct SessionConnection<S: ProtocolSession, C> {
     websocket: Option<Box<AcceptedUpgrade>>,
     input: BytesMut,
     traffic: SocketTraffic,
+    blocked: Option<Box<BlockedOutput>>,
     /// The user, between the two halves of a login.
     user: Option<Principal>,
     /// See [`IncomingConnection::trusted_user`].
@@ -107,6 +110,7 @@ pub fn run_session<S: ProtocolSession, C: Send + 'static>(
         websocket: websocket.map(Box::new),
         input: incoming.received,
         traffic: SocketTraffic::new(),
+        blocked: None,
         user: None,
         trusted_user: incoming.trusted_user,
         is_logging_in: false,
@@ -164,6 +168,10 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             let has_many_publishes = self.step();
             let had_room = self.session().has_room();
             self.write(wire);
+            if self.blocked.is_some() || self.is_behind() {
+                // Boxed, because few connections ever wait here.
+                Box::pin(self.handle_blocked_output(wire, now)).await;
+            }
             let io = self.client.frontend().io();
             let resumes = io.budget.has_deferred_work() && io.output.bytes.len() < OUTPUT_HIGH;
             if self.traffic.takes_turn(resumes) {
@@ -183,7 +191,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             );
             let io = self.client.frontend().io();
             let has_output =
-                !self.is_unwritable && (!io.output.bytes.is_empty() || wire.has_pending_output());
+                !self.is_unwritable && (io.output.unsent_bytes() > 0 || wire.has_pending_output());
             io.timers.set_unsent(has_output);
             if (self.is_closing && (!has_output || io.socket_end == SocketEnd::Reset))
                 || (self.is_lost && io.needs_input && io.is_settled && !is_paused)
@@ -194,7 +202,12 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             let is_listening = io.needs_input
                 && !(is_paused || is_backpressured || self.is_lost || self.is_closing);
             let is_reading = is_listening && io.output.bytes.len() < OUTPUT_HIGH;
-            let due = [io.timers.next(), self.ends_at, self.traffic.check_at()];
+            let due = [
+                io.timers.next(),
+                self.ends_at,
+                self.traffic.check_at(),
+                self.blocked.as_ref().and_then(|blocked| blocked.check_at()),
+            ];
             let due = due
                 .into_iter()
                 .flatten()
@@ -436,21 +449,61 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
         let (was_full, mut sizes) = (!self.session().has_room(), (0, 0));
         let io = self.client.frontend().io();
         let count = |bytes| sizes = (sizes.0 + 1, sizes.1 + bytes);
-        let result = (!self.is_unwritable).then(|| socket::write(wire, &mut io.output, count));
-        if result.is_none_or(|result| {
-            result.is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock)
-        }) {
-            io.output.clear();
+        let result = match (self.is_unwritable, io.output.bytes_in_file) {
+            (true, _) => Err(io::ErrorKind::BrokenPipe.into()),
+            (false, 0) => socket::write(wire, &mut io.output, count),
+            (false, _) => Ok(()),
+        };
+        self.end_write(result, sizes, was_full);
+    }
+
+    fn end_write(&mut self, result: io::Result<()>, (writes, bytes): (u64, usize), was_full: bool) {
+        if result.is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock) {
+            self.session().io().output.clear();
+            self.blocked = None;
             self.stop_writing();
         }
-        let (writes, bytes) = sizes;
         if writes > 0 {
             let io = self.client.frontend().io();
             io.timers.sent();
             if was_full {
                 io.timers.received();
             }
+            if let Some(blocked) = &mut self.blocked {
+                blocked.record_progress(io.timers.now());
+            }
             self.client.count_writes(writes, bytes);
+        }
+    }
+
+    /// Returns whether the output that the client has not accepted counts towards the memory budget.
+    #[inline]
+    fn is_behind(&mut self) -> bool {
+        let session = self.session();
+        blocked_output::counts(session.io().output.unsent_bytes() + session.held_bytes())
+    }
+
+    /// Sends output from its file, and accounts for the rest.
+    async fn handle_blocked_output(&mut self, wire: &mut Wire, now: Timestamp) {
+        if let Some(blocked) = &mut self.blocked {
+            let output = &mut self.client.frontend().io().output;
+            let result = blocked.send_from_file(wire, output).await;
+            let written = *result.as_ref().unwrap_or(&0);
+            self.end_write(result.map(drop), ((written > 0).into(), written), true);
+        }
+        if self.is_unwritable || !self.is_behind() {
+            self.blocked = None;
+            return;
+        }
+        let (node, session) = (Arc::clone(self.client.broker()), self.client.frontend());
+        let new = || Box::new(BlockedOutput::new(&node.memory, now));
+        let (blocked, held_bytes) = (self.blocked.get_or_insert_with(new), session.held_bytes());
+        let io = session.io();
+        if !blocked
+            .account(&node.memory, (&mut io.output, held_bytes), now)
+            .await
+        {
+            io.abandon("the client does not read, and the node has no memory or disk space for its messages");
         }
     }
 

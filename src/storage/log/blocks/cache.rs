@@ -13,7 +13,7 @@ use leveret_base::{Position, PositionRun};
 const RUN_WEIGHT: usize = 96;
 
 /// A reader counts as sequential if it continues one of this many last reads. More readers would displace what was read ahead for them.
-pub(super) const SEQUENTIAL_READERS_MAX: usize = 8;
+const SEQUENTIAL_READERS_MAX: usize = 8;
 
 /// The first entry of a block file, and the number of a block in it.
 type BlockId = (u64, u32);
@@ -25,6 +25,7 @@ pub(super) struct BlockCache {
     /// The positions and the weight of each block, oldest first.
     blocks: VecDeque<(Vec<Position>, usize)>,
     weight: usize,
+    weight_max: usize,
     /// The block after each of the last reads.
     expected: VecDeque<BlockId>,
 }
@@ -54,16 +55,13 @@ impl BlockCache {
         self.expected.push_front(block);
     }
 
-    /// Adds a block, unless it alone exceeds `weight_max`.
-    pub fn put(&mut self, block: Vec<StoredRun>, weight_max: usize) {
-        let weight = block
-            .iter()
-            .map(|stored| stored.payload.len() + RUN_WEIGHT)
-            .sum();
-        if weight > weight_max {
-            return;
-        }
-        self.weight += weight;
+    /// Returns the bytes that each sequential reader may read ahead.
+    pub fn read_ahead_bytes(&self) -> usize {
+        self.weight_max / SEQUENTIAL_READERS_MAX / 2
+    }
+
+    pub fn resize(&mut self, weight_max: usize) {
+        self.weight_max = weight_max;
         while self.weight > weight_max
             && let Some((positions, weight)) = self.blocks.pop_front()
         {
@@ -72,6 +70,19 @@ impl BlockCache {
                 self.runs.remove(&position);
             }
         }
+    }
+
+    /// Adds a block, unless it alone exceeds the cache's size.
+    pub fn put(&mut self, block: Vec<StoredRun>) {
+        let weight = block
+            .iter()
+            .map(|stored| stored.payload.len() + RUN_WEIGHT)
+            .sum();
+        if weight > self.weight_max {
+            return;
+        }
+        self.weight += weight;
+        self.resize(self.weight_max);
         self.blocks.push_back((
             block.iter().map(|stored| stored.run.first).collect(),
             weight,

@@ -27,7 +27,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use self::cache::{BlockCache, SEQUENTIAL_READERS_MAX};
+use self::cache::BlockCache;
 pub use self::format::{BLOCK_BYTES, BlockFileBuilder, IndexedRun, StoredRun};
 use self::format::{BlockFileHeader, check_file};
 pub use self::index::BlockIndex;
@@ -144,6 +144,12 @@ pub(super) struct BlockStore {
     cache: Mutex<BlockCache>,
     /// Whether the files need not survive a crash.
     is_transient: AtomicBool,
+}
+
+impl BlockStore {
+    pub fn resize_cache(&self, bytes: usize) {
+        self.cache.lock().resize(bytes);
+    }
 }
 
 impl Log {
@@ -308,16 +314,14 @@ impl Log {
                     reader.last_block().unwrap_or(0) + ahead,
                 )
             };
-            if shared.blocks.cache.lock().is_expected(id(reader, 0)) {
-                reader.read_ahead(shared.options.read_cache_bytes / SEQUENTIAL_READERS_MAX / 2);
+            let cache = &shared.blocks.cache;
+            if cache.lock().is_expected(id(reader, 0)) {
+                let bytes = cache.lock().read_ahead_bytes();
+                reader.read_ahead(bytes);
             }
-            shared.blocks.cache.lock().expect(id(reader, 1));
+            cache.lock().expect(id(reader, 1));
             for block in reader.take_blocks() {
-                shared
-                    .blocks
-                    .cache
-                    .lock()
-                    .put(block, shared.options.read_cache_bytes);
+                cache.lock().put(block);
             }
             Ok(stored)
         })

@@ -2,33 +2,28 @@
 //!
 //! A delivery from a replicated queue is held until its broker set has applied [`Command::AnnounceSend`] for it. The message then cannot
 //! return to the queue after a crash of this node. Deliveries are announced only while the client's socket takes more, so a crash loses
-//! little more than the socket holds. A tiered message is announced only with its payload in memory, because the bucket may be down.
+//! little more than the socket holds. A message is read before it is announced, because the read may fail.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use leveret_base::{ConsumerId, PositionRun, SetId};
+use leveret_base::{ConsumerId, SetId};
 use leveret_client::CreditReport;
 use leveret_queue::set::{Command, Delivery, Reply};
 
-use super::HeldDelivery;
 use crate::consume::leases::HeldLeases;
 use crate::work::{ClientIo, ConsumerResult, CreditReply, Posted};
 
 /// The size of one announcement. It also takes the rest of the last run.
-const ANNOUNCED_BYTES_MAX: u64 = 2 * 1024 * 1024;
+pub(super) const ANNOUNCED_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
 /// A message counts with this many bytes besides its body.
 const MESSAGE_OVERHEAD_BYTES: u64 = 256;
 
 /// The pause before a failed announcement or read is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// The longest time that an announcement keeps the connection's other consumers from reading. Its consumer keeps the payloads.
-const HELD_READER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The longest time that a cancellation waits to learn whether the queue was deleted.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,29 +43,12 @@ impl AnnouncementRoom {
     }
 }
 
-pub(super) fn first_maybe_tiered<'a>(
-    io: &ClientIo,
-    leases: &HeldLeases,
-    runs: impl IntoIterator<Item = &'a Delivery>,
-) -> Option<PositionRun> {
-    io.node
-        .cluster
-        .set(leases.set())?
-        .first_maybe_tiered(runs.into_iter().map(Delivery::run))
-}
-
-/// Returns the deliveries that fit into the next announcement.
-fn next_batch(held: &[HeldDelivery]) -> &[HeldDelivery] {
-    let mut room = AnnouncementRoom::default();
-    &held[..held.iter().take_while(|(run, _)| room.take(run)).count()]
-}
-
 /// A no-ack consumer's progress in announcing its deliveries.
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     /// The highest delivery number that may be sent.
     until: u64,
-    /// Whether a [`ConsumerResult::Announced`] will release its held deliveries.
+    /// Whether a [`ConsumerResult::Announced`] or a [`ConsumerResult::RetryDue`] will release its held deliveries.
     is_waiting: bool,
     /// The answer to its client's link credit, which must follow those deliveries.
     report: Option<CreditReply>,
@@ -117,38 +95,16 @@ impl Announcements {
         io.tasks.wait_for(retry(consumer));
     }
 
-    /// Announces the first of the held deliveries.
-    pub fn announce(&self, io: &mut ClientIo, leases: &HeldLeases, held: &[HeldDelivery]) {
-        let batch = next_batch(held).iter();
-        let unread = batch.clone().filter(|(_, payload)| payload.is_none());
-        let end = first_maybe_tiered(io, leases, unread.map(|(run, _)| run));
-        let last = batch
-            .take_while(|(run, payload)| payload.is_some() || Some(run.run()) != end)
-            .last();
-        let (consumer, until) = (
-            leases.id(),
-            last.map_or(self.until, |(run, _)| run.last_no()),
-        );
+    /// Announces the deliveries up to this number.
+    pub fn announce(io: &mut ClientIo, leases: &HeldLeases, until: u64) {
+        let consumer = leases.id();
         let Some(reply) = io.send_request(leases.set(), &Command::AnnounceSend { consumer, until })
         else {
             return;
         };
-        let ends_timer = io.work.is_reader_held(consumer).then(|| {
-            let (sender, dropped) = oneshot::channel::<()>();
-            io.tasks.wait_for(async move {
-                let is_overdue = timeout(HELD_READER_TIMEOUT, dropped).await.is_err();
-                is_overdue.then_some(Posted::Consumer(
-                    consumer,
-                    ConsumerResult::AnnouncementOverdue,
-                ))
-            });
-            sender
-        });
         // Even a late reply counts, because the broker set does not requeue the messages of a committed announcement.
         io.tasks.wait_for(async move {
-            let reply = reply.reply().await;
-            drop(ends_timer);
-            match reply {
+            match reply.reply().await {
                 Ok(Reply::Done) => {
                     Some(Posted::Consumer(consumer, ConsumerResult::Announced(until)))
                 }
@@ -201,7 +157,7 @@ impl Announcements {
 
 async fn retry(consumer: ConsumerId) -> Option<Posted> {
     tokio::time::sleep(RETRY_DELAY).await;
-    Some(Posted::Consumer(consumer, ConsumerResult::Announced(0)))
+    Some(Posted::Consumer(consumer, ConsumerResult::RetryDue))
 }
 
 #[cfg(test)]
@@ -218,7 +174,8 @@ mod test {
         });
         let mut announcements = Announcements::default();
         assert!(announcements.begin_wait() && !announcements.begin_wait());
-        let count = next_batch(&held.map(|run| (run, None))).len();
+        let mut room = AnnouncementRoom::default();
+        let count = held.iter().take_while(|run| room.take(run)).count();
         announcements.end_wait(held[count - 1].last_no());
         assert_eq!(
             held.map(|run| announcements.covers(&run)),

@@ -44,9 +44,9 @@ impl LocalConsumer {
     /// Replaces the unsent deliveries. The connection must have taken its events first, because they may end an earlier replacement.
     pub(in crate::consume) fn repeat_unsent(&mut self, io: &mut ClientIo) {
         let (consumer, set) = (self.leases.id(), self.leases.set());
-        let queued = io.work.remove_deliveries(|one| one == consumer);
-        let held = self.held.drain(..).map(|(run, _)| run.first_no);
-        let first = held.chain(queued).min();
+        let first = self.unsent.take_all().iter().map(|run| run.first_no).min();
+        self.reads = None;
+        io.work.unpark(consumer);
         if let Flow::Cursor(cursor) = &mut self.flow {
             cursor.restart(first.map(|no| no - 1));
             return self.resume(&mut io.work);

@@ -6,11 +6,13 @@ mod announcements;
 mod handover;
 mod link_progress;
 mod prefetch;
+mod reading;
 mod send;
 mod send_window;
 mod settings;
 mod stream_cursor;
 mod unreadable;
+mod unsent;
 
 use std::sync::Arc;
 
@@ -25,17 +27,26 @@ use crate::consume::leases::HeldLeases;
 use crate::observe::stats::QueueType;
 use crate::rules::answers::requeues;
 use crate::work::{ClientIo, ConsumerResult, CreditReply, PendingWork, Posted, Work};
-use announcements::Announcements;
+use announcements::{AnnouncementRoom, Announcements};
 use link_progress::LinkProgress;
 use prefetch::PrefetchFlow;
+use reading::ConsumerReads;
 use send_window::SendWindow;
 use settings::FlowKind;
 use stream_cursor::StreamCursor;
+use unsent::UnsentDeliveries;
 
 pub(super) use settings::ConsumerSettings;
 
-/// A run that has not been sent, with a payload if one has come with it.
-pub(super) type HeldDelivery = (Delivery, Option<Bytes>);
+/// A delivery from this node's local set keeps its entry only while the list is this short, and the entry this small. A stalled client would
+/// otherwise keep the set from freeing it.
+const HOLDING_RUNS_MAX: usize = 64;
+const HELD_ENTRY_BYTES_MAX: usize = 64 * 1024;
+
+/// A backlog with a limit keeps at least this many bytes, so that a burst of small messages reaches a client that is only a little slower.
+const KEPT_BYTES_MIN: usize = 8 * 1024 * 1024;
+/// The estimated size of a message, apart from its body.
+const MESSAGE_OVERHEAD_BYTES: usize = 100;
 
 /// The stages of a consumer's life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +86,8 @@ pub(super) struct LocalConsumer {
     flow: Flow,
     /// The number of messages that were sent and not settled.
     unsettled: u64,
-    /// Deliveries that wait for consume-ok, for link credit or for their announcement.
-    held: Vec<HeldDelivery>,
+    unsent: UnsentDeliveries,
+    reads: Option<Box<ConsumerReads>>,
     /// Whether its last read has failed, and is to be repeated.
     awaits_retry: bool,
     announcements: Announcements,
@@ -115,7 +126,8 @@ impl LocalConsumer {
             resume_seq: None,
             flow,
             unsettled: 0,
-            held: Vec::new(),
+            unsent: UnsentDeliveries::default(),
+            reads: None,
             awaits_retry: false,
         }
     }
@@ -151,7 +163,7 @@ impl LocalConsumer {
 
     /// Returns whether other consumers may have received these messages, because the broker set has taken them back. It does not take back
     /// those that count as consumed before they are sent.
-    pub fn has_lost(&self, io: &ClientIo, delivery: &Delivery) -> bool {
+    fn has_lost(&self, io: &ClientIo, delivery: &Delivery) -> bool {
         self.is_revoked
             && if self.must_announce(io) {
                 !self.announcements.covers(delivery)
@@ -191,7 +203,7 @@ impl LocalConsumer {
 
     /// Subscribes without waiting for a reply, and forgets the deliveries of an earlier subscription.
     pub fn attach(&mut self, io: &mut ClientIo) {
-        self.held.clear();
+        self.unsent.take_all();
         self.is_revoked = false;
         self.attach_seq = io
             .context
@@ -204,14 +216,56 @@ impl LocalConsumer {
         self.resume(work);
     }
 
-    /// Moves its held deliveries to the front of the pending work, and lets its cursor go on.
+    /// Appends a delivery to its list, and gives it its place in the pending work.
+    #[inline]
+    pub fn add_delivery(&mut self, io: &mut ClientIo, delivery: Delivery, entry: Option<Bytes>) {
+        let (count, set) = (self.unsent.len(), self.leases.set());
+        let entry = entry.filter(|entry| {
+            count == 0
+                || (count < HOLDING_RUNS_MAX && entry.len() <= HELD_ENTRY_BYTES_MAX)
+                || set.local_node() != Some(io.node.cluster.pipe().node)
+        });
+        let place = self.unsent.push(delivery, entry);
+        io.work.push(Work::Send(self.leases.id(), place));
+    }
+
+    #[inline]
+    pub fn has_unsent(&self) -> bool {
+        self.unsent.len() > 0
+    }
+
+    /// Returns whether it has deliveries that are not held.
+    pub fn has_queued(&self) -> bool {
+        self.unsent.len() > self.unsent.held_count()
+    }
+
+    /// Drops its oldest deliveries, as far as they exceed both `limit` messages and [`KEPT_BYTES_MIN`]. Credit bounds only their number.
+    #[cold]
+    pub fn drop_excess(&mut self, io: &mut ClientIo, limit: u32) {
+        let (mut messages, mut bytes) = (0, 0);
+        let kept = self.unsent.all().rev().take_while(|run| {
+            let is_kept = messages < limit || bytes < KEPT_BYTES_MIN;
+            messages += run.count;
+            bytes += run.count as usize * (run.size as usize + MESSAGE_OVERHEAD_BYTES);
+            is_kept
+        });
+        let excess = self.unsent.len() - kept.count();
+        for run in self.unsent.take(excess) {
+            io.node.stats.dead_lettered[0].inc_by(run.count.into());
+            self.record_sent(io, run.count, run.count as usize * run.size as usize);
+        }
+        if excess > 0 {
+            io.work.remove_sends(self.leases.id(), self.unsent.start());
+        }
+    }
+
+    /// Lets its held deliveries go on before all other work, and its cursor after that.
     pub fn resume(&mut self, work: &mut PendingWork) {
         if let Flow::Cursor(cursor) = &mut self.flow {
             cursor.schedule(work);
         }
-
-        for (delivery, body) in self.held.drain(..).rev() {
-            work.push_front(Work::Deliver(self.leases.set(), delivery, body));
+        if let Some(until) = self.unsent.release() {
+            work.push_front(Work::Send(self.leases.id(), until));
         }
     }
 
@@ -228,10 +282,8 @@ impl LocalConsumer {
         self.mark_unread(io);
 
         if self.settings.config.keep_leases {
-            let queued = io.work.deliveries(self.leases.id());
-            let unsent = queued.chain(self.held.iter().map(|(run, _)| run));
-            for delivery in unsent.copied().collect::<Vec<_>>() {
-                self.requeue(io, &delivery);
+            for delivery in self.unsent.all() {
+                self.requeue(io, delivery);
             }
         }
     }
@@ -247,7 +299,7 @@ impl LocalConsumer {
                 .push(self.leases.set(), &Command::Detach { consumer });
         }
         self.requeue_held(io);
-        self.held.clear();
+        self.unsent.take(self.unsent.held_count());
         self.stage = ConsumerStage::Cancelled;
     }
 
@@ -257,14 +309,14 @@ impl LocalConsumer {
         if self.settings.config.no_ack {
             return 0;
         }
-        let held = std::mem::take(&mut self.held);
-        if let (Flow::Link(link), Some((last, _))) = (&mut self.flow, held.last()) {
+        let held = self.unsent.take(self.unsent.held_count());
+        if let (Flow::Link(link), Some(last)) = (&mut self.flow, held.last()) {
             link.pass(last.last_no());
         }
-        for (delivery, _) in &held {
+        for delivery in &held {
             self.requeue(io, delivery);
         }
-        held.iter().map(|(run, _)| u64::from(run.count)).sum()
+        held.iter().map(|run| u64::from(run.count)).sum()
     }
 
     fn requeue(&self, io: &mut ClientIo, delivery: &Delivery) {
@@ -273,15 +325,20 @@ impl LocalConsumer {
         }
     }
 
-    pub fn unregister(self, io: &mut ClientIo) {
+    /// Ends it, and requeues the deliveries that are still on their way, unless the broker set has closed its channel.
+    pub fn unregister(self, io: &mut ClientIo, is_closed: bool) {
+        if !is_closed {
+            for delivery in self.unsent.all().skip(self.unsent.held_count()) {
+                self.requeue(io, delivery);
+            }
+        }
         self.leases.unregister(io, self.settings.config.keep_leases);
     }
 
     /// Returns the first delivery number that this connection has not received.
     pub fn first_unseen(&self, work: &PendingWork) -> u64 {
-        let held = self.held.iter().map(|(run, _)| run.last_no()).max();
-
-        self.leases.first_unseen(work).max(held.unwrap_or(0) + 1)
+        let last = self.unsent.all().map(Delivery::last_no).max();
+        self.leases.first_unseen(work).max(last.unwrap_or(0) + 1)
     }
 
     /// Sends a settlement to the broker set. Unless `is_urgent`, it may wait for others while the consumer has enough to do.
@@ -298,7 +355,7 @@ impl LocalConsumer {
         let (set, command) = (self.leases.set(), self.leases.settle(io, settlement));
         if self.has_cursor() {
             // This only frees the prefetch.
-            if self.settings.prefetch > 0 && !self.held.is_empty() {
+            if self.settings.prefetch > 0 && self.unsent.held_count() > 0 {
                 self.resume(&mut io.work);
             }
             return;
@@ -388,13 +445,28 @@ impl LocalConsumer {
             && io.node.has(Feature::AtMostOnceDelivery)
     }
 
-    pub fn announce(&self, io: &mut ClientIo) {
-        self.announcements.announce(io, &self.leases, &self.held);
+    /// Holds the deliveries, and announces those at the front that are in memory. The first has this payload.
+    fn announce(&mut self, io: &mut ClientIo, payload: &Bytes) {
+        self.unsent.hold();
+        if !self.announcements.begin_wait() {
+            return;
+        }
+        let (mut room, set, reads) = (
+            AnnouncementRoom::default(),
+            self.leases.set(),
+            self.reads.as_deref(),
+        );
+        let first_no = self.unsent.all().next().map(|run| run.first_no);
+        let find = |run: &Delivery| match Some(run.first_no) == first_no {
+            true => Some(payload.clone()),
+            false => Self::find_payload(reads, io, (set, run.run())),
+        };
+        let last = self.unsent.load(|run| room.take(run), find);
+        Announcements::announce(io, &self.leases, last.map_or(0, |run| run.last_no()));
     }
 
-    /// Moves the held deliveries to the front of the pending work. Those after `until` are then held again.
-    pub fn on_announced(&mut self, work: &mut PendingWork, until: u64) {
-        work.set_reader_held(self.leases.id(), false);
+    /// Lets the held deliveries go on. Those after `until` need a further announcement.
+    pub fn end_wait(&mut self, work: &mut PendingWork, until: u64) {
         if let Some(reply) = self.announcements.end_wait(until) {
             let report = Posted::Consumer(self.main, ConsumerResult::CreditSet(reply));
             work.push_front(Work::Posted(report));
@@ -439,8 +511,7 @@ impl LocalConsumer {
 
     /// Drops the deliveries that a cursor queued before it moved.
     fn restart_cursor(&mut self, work: &mut PendingWork) {
-        self.held.clear();
-        work.remove_deliveries(|consumer| consumer == self.leases.id());
+        self.unsent.take_all();
         self.resume(work);
     }
 
@@ -453,11 +524,11 @@ impl LocalConsumer {
         let Flow::Cursor(cursor) = &mut self.flow else {
             return None;
         };
-        let is_stalled = credit == Some(0) || !self.held.is_empty();
+        let is_stalled = credit == Some(0) || self.unsent.held_count() > 0;
         if !is_stalled && self.stage == ConsumerStage::Open {
             cursor.read(io, self.leases.set(), self.leases.queue());
         }
-        cursor.take_report(self.held.first().map(|(run, _)| run), is_stalled)
+        cursor.take_report(self.unsent.all().next(), is_stalled)
     }
 
     pub fn on_stream_read(
@@ -467,8 +538,9 @@ impl LocalConsumer {
         view: Option<Box<StreamView>>,
     ) {
         if let (Flow::Cursor(cursor), ConsumerStage::Open) = (&mut self.flow, self.stage)
-            && cursor.on_read(work, self.leases.set(), generation, view)
+            && cursor.on_read(&mut self.unsent, generation, view)
         {
+            work.push_front(Work::Send(self.leases.id(), self.unsent.make_all_due()));
             self.resume(work);
         }
     }
@@ -501,7 +573,13 @@ impl LocalConsumer {
         } else {
             0
         };
-        flow.claim(io, &self.leases, room, end)
+        let count = self.unsent.len();
+        let waits = flow.claim(io, &self.leases, &mut self.unsent, (room, end));
+        if self.unsent.len() > count {
+            io.work
+                .push_front(Work::Send(self.leases.id(), self.unsent.make_all_due()));
+        }
+        waits
     }
 
     pub fn on_pool_available(&mut self) {

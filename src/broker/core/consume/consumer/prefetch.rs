@@ -10,6 +10,7 @@
 use leveret_queue::set::Delivery;
 use tokio::time::Instant;
 
+use super::unsent::UnsentDeliveries;
 use crate::consume::leases::HeldLeases;
 use crate::consume::pace::ClientPace;
 use crate::consume::pool_access::PoolAccess;
@@ -119,19 +120,21 @@ impl PrefetchFlow {
         Some(self.pool.known()?.end())
     }
 
-    /// Moves up to `room` messages before `end` from the pool to the front of the pending work. Returns whether the consumer has begun to
-    /// wait for the pool.
-    pub fn claim(&mut self, io: &mut ClientIo, leases: &HeldLeases, room: u64, end: u64) -> bool {
-        let mut runs = 0;
+    /// Moves up to `room` messages before `end` from the pool to `unsent`. Returns whether the consumer has begun to wait for the pool.
+    pub fn claim(
+        &mut self,
+        io: &mut ClientIo,
+        leases: &HeldLeases,
+        unsent: &mut UnsentDeliveries,
+        (room, end): (u64, u64),
+    ) -> bool {
         let (mut claimed, mut needs_flush, was_waiting) = (0, false, self.waits_for_pool);
         while claimed < room
             && let Some(pool) = self.pool.known()
         {
             match pool.claim(leases.id(), room - claimed, end) {
                 ClaimOutcome::Message(delivery, body, flush) => {
-                    io.work
-                        .insert(runs, Work::Deliver(leases.set(), delivery, body));
-                    runs += 1;
+                    unsent.push(delivery, body);
                     claimed += u64::from(delivery.count);
                     needs_flush |= flush;
                 }

@@ -1,4 +1,4 @@
-//! Sends a run of messages to the client: reads each from its log entry, filters it, adds the broker's headers, and writes it out.
+//! Sends a consumer's due messages to the client: reads each from its log entry, filters it, adds the broker's headers, and writes it out.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,6 @@ use leveret_queue::batch;
 use leveret_queue::batch::MessageView;
 use leveret_queue::set::{Annotations, Delivery};
 
-use crate::consume::consumer::announcements::{AnnouncementRoom, first_maybe_tiered};
 use crate::consume::consumer::{ConsumerStage, Flow, LocalConsumer};
 use crate::consume::leases::{TraceSubject, TracedDeliveries};
 use crate::observe::stats::QueueType;
@@ -26,13 +25,10 @@ use crate::work::{ClientIo, Work};
 /// The most bytes of unwanted messages that fill a gap, which cost less than a round trip. Each message counts 64 more.
 const FILLED_GAP_BYTES_MAX: usize = 16 * 1024;
 
-/// The result of an attempt to send a run.
+/// The result of an attempt to send.
 #[derive(Default)]
-pub(in crate::consume) struct SentRun {
-    /// The number of messages that were sent.
+pub(in crate::consume) struct SentMessages {
     pub count: u32,
-    /// The remainder, which waits for room in the output buffer or for its log entry.
-    pub rest: Option<Delivery>,
     /// Whether the broker set must be allowed more leases for the client's link credit.
     pub needs_leases: bool,
 }
@@ -54,60 +50,59 @@ struct RunHeaders {
 }
 
 impl LocalConsumer {
-    /// Sends as much of a run as the output buffer and the client's link `credit` allow.
+    /// Handles [`Work::Send`]: sends as much as the output buffer and the client's link `credit` allow.
     #[inline]
     pub(in crate::consume) fn send(
         &mut self,
         io: &mut ClientIo,
-        delivery: Delivery,
-        body: Option<&Bytes>,
+        until: u64,
         credit: Option<u32>,
-    ) -> SentRun {
-        let must_wait =
-            self.stage == ConsumerStage::Opening || !self.held.is_empty() || io.is_client_gone;
-        let is_unannounced = !self.announcements.covers(&delivery) && self.must_announce(io);
-        // A tiered message is read before its announcement.
-        if must_wait
-            || (is_unannounced
-                && (body.is_some() || first_maybe_tiered(io, &self.leases, [&delivery]).is_none()))
-        {
-            self.held.push((delivery, body.cloned()));
-            if !must_wait && self.announcements.begin_wait() {
-                // The consumer's other deliveries in the pending work are held first, so that one command covers them too.
-                io.work.push(Work::Announce(delivery.consumer));
+    ) -> SentMessages {
+        self.unsent.make_due(until);
+        let mut sent = SentMessages::default();
+        while let Some((mut delivery, loaded)) = self.unsent.next() {
+            if self.has_lost(io, &delivery) {
+                self.unsent.pop();
+                io.requeue(self.leases.set(), &delivery);
+                continue;
             }
-            return SentRun::default();
-        }
-        self.leases.set_next_no(delivery.last_no() + 1);
-        let payload = body.cloned().or_else(|| {
-            let pooled = self.prefetch().into_iter().flat_map(|flow| flow.upcoming());
-            io.work
-                .payload(&io.node, self.leases.set(), &delivery, pooled)
-        });
-        let Some(payload) = payload else {
-            return SentRun {
-                rest: Some(delivery),
-                ..SentRun::default()
+            if self.stage == ConsumerStage::Opening || io.is_client_gone {
+                self.unsent.hold();
+                break;
+            }
+            self.leases.set_next_no(delivery.last_no() + 1);
+            let loaded = loaded.cloned();
+            let payload =
+                (io.frontend.has_room()).then(|| self.next_payload(io, &delivery, loaded));
+            let Some(Some(payload)) = payload else {
+                io.work.push_front(Work::Send(self.leases.id(), until));
+                return sent;
             };
-        };
-        if self.awaits_retry {
-            self.end_retries(io, &delivery);
+            if self.awaits_retry {
+                self.end_retries(io, &delivery);
+            }
+            if !self.announcements.covers(&delivery) && self.must_announce(io) {
+                self.announce(io, &payload);
+                break;
+            }
+            let (credit, mut run) = (credit.map(|all| all - sent.count), SentMessages::default());
+            match self.send_messages(io, &mut delivery, &payload, credit, &mut run) {
+                RunEnd::NoRoom => self.unsent.set_rest(delivery),
+                RunEnd::NoCredit => {
+                    self.unsent.set_rest(delivery);
+                    self.unsent.hold();
+                }
+                RunEnd::ConsumerGone if !self.settings.config.no_ack => {
+                    self.unsent.pop();
+                    self.requeue(io, &delivery);
+                }
+                RunEnd::ConsumerGone | RunEnd::Complete => _ = self.unsent.pop(),
+            }
+            sent.count += run.count;
+            sent.needs_leases |= run.needs_leases;
         }
-        if is_unannounced {
-            let mut room = AnnouncementRoom::default();
-            room.take(&delivery);
-            io.work
-                .attach_payloads(&io.node, delivery.consumer, |later| room.take(later));
-            return self.send(io, delivery, Some(&payload), credit);
-        }
-        let (mut rest, mut run) = (delivery, SentRun::default());
-        match self.send_messages(io, &mut rest, &payload, credit, &mut run) {
-            RunEnd::NoRoom => run.rest = Some(rest),
-            RunEnd::NoCredit => self.held.push((rest, body.cloned())),
-            RunEnd::ConsumerGone if !self.settings.config.no_ack => self.requeue(io, &rest),
-            RunEnd::ConsumerGone | RunEnd::Complete => {}
-        }
-        run
+        self.end_read_turn();
+        sent
     }
 
     /// Sends the first messages of `delivery`, and leaves the others in it.
@@ -117,7 +112,7 @@ impl LocalConsumer {
         delivery: &mut Delivery,
         payload: &Bytes,
         credit: Option<u32>,
-        run: &mut SentRun,
+        run: &mut SentMessages,
     ) -> RunEnd {
         let (channel, queue, main) = (self.leases.channel(), self.leases.queue(), self.main);
         if credit.is_none() && !io.frontend.has_credit(main) {

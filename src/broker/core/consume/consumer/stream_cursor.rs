@@ -10,6 +10,7 @@ use leveret_base::{ConsumerId, QueueId, SetId};
 use leveret_client::CreditReport;
 use leveret_queue::set::{Delivery, ReadFrom, StreamQuery, StreamStart, StreamView};
 
+use super::unsent::UnsentDeliveries;
 use crate::work::{ClientIo, ConsumerResult, PendingWork, Posted, Work};
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -137,11 +138,10 @@ impl StreamCursor {
         });
     }
 
-    /// Puts the messages of a read at the front of the pending work. Returns `false` if the cursor has moved since the read began.
+    /// Appends the messages of a read to `unsent`. Returns `false` if the cursor has moved since the read began.
     pub fn on_read(
         &mut self,
-        work: &mut PendingWork,
-        set: SetId,
+        unsent: &mut UnsentDeliveries,
         generation: u32,
         view: Option<Box<StreamView>>,
     ) -> bool {
@@ -159,7 +159,7 @@ impl StreamCursor {
         self.from = ReadFrom::Offset(view.next);
         self.end = view.end;
         self.is_at_end = view.next >= view.end || view.runs.is_empty();
-        for run in view.runs.iter().rev() {
+        for run in &view.runs {
             let delivery = Delivery {
                 consumer: self.consumer,
                 first_no: run.offset + 1,
@@ -172,7 +172,7 @@ impl StreamCursor {
                 read_ahead: false,
                 offset: Some(run.offset),
             };
-            work.push_front(Work::Deliver(set, delivery, None));
+            unsent.push(delivery, None);
         }
         true
     }
@@ -184,11 +184,14 @@ mod test {
 
     #[test]
     fn read_that_began_before_a_seek_is_ignored() {
-        let (mut cursor, mut work) = (StreamCursor::new(ConsumerId(1)), PendingWork::default());
+        let (mut cursor, mut unsent) = (
+            StreamCursor::new(ConsumerId(1)),
+            UnsentDeliveries::default(),
+        );
         let before = cursor.generation;
         cursor.seek(StreamStart::Next, None);
-        assert!(!cursor.on_read(&mut work, SetId(1), before, None));
-        assert!(cursor.on_read(&mut work, SetId(1), cursor.generation, None));
+        assert!(!cursor.on_read(&mut unsent, before, None));
+        assert!(cursor.on_read(&mut unsent, cursor.generation, None));
     }
 
     #[test]

@@ -16,8 +16,8 @@ const UNREADABLE_LEASE: Duration = Duration::from_secs(60);
 const TIERED_LEASE_MIN: Millis = Millis(15_000);
 
 impl LocalConsumer {
-    /// Handles a delivery whose messages could not be read.
-    pub(in crate::consume) fn on_unreadable(
+    /// Handles the first unsent delivery, whose messages could not be read.
+    pub(super) fn on_unreadable(
         &mut self,
         io: &mut ClientIo,
         delivery: Delivery,
@@ -35,26 +35,30 @@ impl LocalConsumer {
         }
         if matches!(error, ReadError::Gone) && set.is_local() {
             // Their lease has ended while they waited, and their queue no longer has them.
+            self.unsent.pop();
             return self.pass_over(io, &delivery);
         }
         if matches!(error, ReadError::Tiered) {
             if self.stage == ConsumerStage::Cancelled {
+                self.unsent.pop();
                 return self.requeue(io, &delivery);
             }
             self.extend_unsent(io, &delivery);
             self.mark_from(io, delivery.first_no, SendState::Uncertain);
             self.announcements.withdraw(&delivery);
-            return self.retry_read(io, delivery);
+            return self.retry_read(io);
         }
         tracing::error!(%set, position = ?delivery.first, %error, "messages cannot be read");
         io.node.stats.unreadable.inc_by(u64::from(delivery.count));
         if delivery.offset.is_some() {
+            self.unsent.pop();
             io.requeue(set, &delivery);
         } else if error.may_pass()
             && (self.settings.config.no_ack || self.settings.is_settled_on_send)
         {
-            self.retry_read(io, delivery);
+            self.retry_read(io);
         } else {
+            self.unsent.pop();
             self.skip_unreadable(io, delivery);
         }
     }
@@ -91,15 +95,9 @@ impl LocalConsumer {
 
     /// Keeps the deliveries that wait for a read from counting, when the consumer ends.
     pub(super) fn mark_unread(&self, io: &mut ClientIo) {
-        let consumer = self.leases.id();
-        if !(self.awaits_retry || io.work.awaits_read(consumer)) {
-            return;
-        }
-        let unsent = io
-            .work
-            .deliveries(consumer)
-            .chain(self.held.iter().map(|(run, _)| run));
-        if let Some(first) = unsent.map(|run| run.first_no).min() {
+        if (self.awaits_retry || io.work.is_parked(self.leases.id()))
+            && let Some(first) = self.unsent.all().map(|run| run.first_no).min()
+        {
             self.mark_from(io, first, SendState::Unsent);
         }
     }
@@ -124,11 +122,11 @@ impl LocalConsumer {
         }
     }
 
-    /// Holds this delivery and the later ones, and reads it again after a pause.
-    fn retry_read(&mut self, io: &mut ClientIo, delivery: Delivery) {
-        self.held.insert(0, (delivery, None));
+    /// Holds the deliveries, and reads the first again after a pause.
+    fn retry_read(&mut self, io: &mut ClientIo) {
+        self.unsent.hold();
         self.awaits_retry = true;
-        self.announcements.retry_later(io, delivery.consumer);
+        self.announcements.retry_later(io, self.leases.id());
     }
 
     /// Continues after messages that cannot be read. Their lease may have no deadline, so it is given back after a while. They are then

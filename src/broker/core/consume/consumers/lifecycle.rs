@@ -379,12 +379,17 @@ impl Consumers {
 
     /// Removes all of the connection's state for a consumer.
     pub(super) fn forget(&mut self, io: &mut ClientIo, id: ConsumerId) {
+        self.remove(io, id, false);
+    }
+
+    fn remove(&mut self, io: &mut ClientIo, id: ConsumerId, is_closed: bool) {
         if let Some(subscriber) = self.subscribers.remove(&id) {
             subscriber.end(io);
         }
         if let Some(consumer) = self.all.remove(&id) {
             io.work.remove_part(id);
-            consumer.unregister(io);
+            self.payloads.record(consumer.payload_bytes(), 0);
+            consumer.unregister(io, is_closed);
         }
     }
 
@@ -434,10 +439,8 @@ impl Consumers {
             .leases()
             .filter(|leases| scope.includes(leases.channel()));
         let closed: Vec<ConsumerId> = closed.map(HeldLeases::id).collect();
-        io.work
-            .remove_deliveries(|consumer| closed.binary_search(&consumer).is_ok());
         for consumer in closed {
-            self.forget(io, consumer);
+            self.remove(io, consumer, true);
         }
     }
 }

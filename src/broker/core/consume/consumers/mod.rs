@@ -6,6 +6,7 @@ mod channel_limits;
 mod credit;
 mod handover;
 mod lifecycle;
+mod payloads;
 mod recovery;
 mod subscriber;
 
@@ -23,13 +24,17 @@ use crate::consume::ChannelScope;
 use crate::consume::consumer::{ConsumerStage, LocalConsumer};
 use crate::consume::leases::HeldLeases;
 use crate::node::access::clients::ConsumerView;
-use crate::work::{ClientIo, ConsumerResult, FailedRead, HandoverCount, PendingWork, Posted, Work};
+use crate::work::{ClientIo, ConsumerResult, HandoverCount, PendingWork, Posted, Work};
 use channel_limits::ChannelLimits;
+use payloads::PayloadAccount;
 use subscriber::Subscriber;
 
 /// Messages sent to a no-ack consumer are reported to its broker set within this time, however few they are. Until then, the broker set
 /// keeps them.
 const REPORT_SENT_WITHIN: Duration = Duration::from_secs(1);
+
+/// The number of deliveries after which the backlogs are compared with their limits again.
+const BACKLOG_CHECK_EVERY: u32 = 16;
 
 /// The consumers of a connection.
 #[derive(Default)]
@@ -42,6 +47,8 @@ pub(crate) struct Consumers {
     parts_version: u64,
     /// Whether any consumer is a no-ack consumer of an exclusive or non-durable queue, whose front end may drop messages.
     may_drop: bool,
+    deliveries_since_check: u32,
+    payloads: PayloadAccount,
     channel_limits: ChannelLimits,
     /// Whether any consumer has followed a transfer.
     has_followed_transfer: bool,
@@ -120,86 +127,69 @@ impl Consumers {
         channel.consumers.iter().filter_map(view).collect()
     }
 
-    /// Queues a delivery from a broker set.
+    /// Passes a delivery from a broker set to its consumer.
     #[inline]
     pub fn on_delivery(
-        &mut self,
-        work: &mut PendingWork,
-        set: SetId,
-        delivery: Delivery,
-        body: Option<Bytes>,
-    ) {
-        if !(self.has_followed_transfer
-            && self
-                .all
-                .get(&delivery.consumer)
-                .is_some_and(|one| one.ignores_deliveries_from(set)))
-        {
-            work.push(Work::Deliver(set, delivery, body));
-        }
-    }
-
-    /// Sends a run to the client. Returns the remainder if it has to wait for room or for its log entry.
-    #[inline]
-    pub fn deliver(
         &mut self,
         io: &mut ClientIo,
         set: SetId,
         delivery: Delivery,
-        body: Option<&Bytes>,
-    ) -> Option<Delivery> {
-        let consumer = self.all.get_mut(&delivery.consumer);
-        let Some(consumer) = consumer.filter(|one| !one.has_lost(io, &delivery)) else {
-            io.requeue(set, &delivery);
-            return None;
+        entry: Option<Bytes>,
+    ) {
+        let Some(consumer) = self.all.get_mut(&delivery.consumer) else {
+            return io.requeue(set, &delivery);
         };
-        let main = consumer.main();
+        if !(self.has_followed_transfer && consumer.ignores_deliveries_from(set)) {
+            let before = consumer.payload_bytes();
+            consumer.add_delivery(io, delivery, entry);
+            self.payloads.record(before, consumer.payload_bytes());
+            self.deliveries_since_check = self.deliveries_since_check.saturating_add(1);
+        }
+    }
+
+    /// Handles [`Work::Send`]. Returns `false` if the broker set must first confirm the leases, because this node was unreachable for so
+    /// long that they may have been revoked.
+    #[inline]
+    pub fn send(&mut self, io: &mut ClientIo, id: ConsumerId, until: u64) -> bool {
+        let Some(consumer) = self.all.get_mut(&id) else {
+            return true;
+        };
+        if consumer.has_unsent() && !io.node.cluster.leases_valid(consumer.leases().set()) {
+            return false;
+        }
+        let (main, before) = (consumer.main(), consumer.payload_bytes());
         let subscriber = consumer
             .settings()
             .has_credit
             .then(|| self.subscribers.get_mut(&main));
         let credit = subscriber.flatten().and_then(|one| one.credit.as_mut());
-        let sent = consumer.send(io, delivery, body, credit.as_deref().copied());
+        let sent = consumer.send(io, until, credit.as_deref().copied());
         if let Some(credit) = credit {
             *credit = credit.saturating_sub(sent.count);
         }
+        self.payloads.record(before, consumer.payload_bytes());
+        self.payloads.has_sent |= sent.count > 0;
         expect_report(&mut self.report_sent_at, consumer);
         if sent.needs_leases {
             self.request_leases(io, main, None);
         }
-        sent.rest
+        true
     }
 
-    pub fn on_failed_read(&mut self, io: &mut ClientIo, read: &FailedRead) {
-        let Some(consumer) = self.all.get_mut(&read.delivery.consumer) else {
-            return io.requeue(read.set, &read.delivery);
-        };
-        consumer.on_unreadable(io, read.delivery, &read.error);
-        expect_report(&mut self.report_sent_at, consumer);
-        if consumer.link().is_some() {
-            // The client has not used its credit for these messages.
-            let main = consumer.main();
-            self.request_leases(io, main, None);
-        }
-    }
-
-    /// Drops the oldest waiting deliveries of each consumer that is beyond [`Frontend::backlog_limit`].
+    /// Drops the oldest waiting deliveries of each consumer of a local set that is beyond [`Frontend::backlog_limit`].
     #[inline]
     pub fn drop_excess_backlog(&mut self, io: &mut ClientIo) {
-        if !self.may_drop {
+        if !self.may_drop || self.deliveries_since_check < BACKLOG_CHECK_EVERY {
             return;
         }
-        for dropped in io
-            .work
-            .drop_excess(|consumer| io.frontend.backlog_limit(consumer))
-        {
-            io.node.stats.dead_lettered[0].inc_by(dropped.count.into());
-            if let Some(consumer) = self.all.get_mut(&dropped.consumer) {
-                consumer.record_sent(
-                    io,
-                    dropped.count,
-                    dropped.count as usize * dropped.size as usize,
-                );
+        self.deliveries_since_check = 0;
+        for (id, consumer) in &mut self.all {
+            if let Some(limit) = io.frontend.backlog_limit(*id)
+                && consumer.leases().set().is_local()
+            {
+                let before = consumer.payload_bytes();
+                consumer.drop_excess(io, limit);
+                self.payloads.record(before, consumer.payload_bytes());
             }
         }
     }
@@ -257,14 +247,17 @@ impl Consumers {
 
     /// Fills a consumer's prefetch with pooled messages before `end`, once it has no other deliveries.
     pub fn claim(&mut self, io: &mut ClientIo, id: ConsumerId, end: u64) {
-        if io.work.deliveries(id).next().is_some() {
+        let Some(consumer) = self.all.get_mut(&id) else {
+            return;
+        };
+        if consumer.has_queued() {
             return io.work.push(Work::Next(id));
         }
-        if let Some(consumer) = self.all.get_mut(&id)
-            && consumer.claim(io, end, self.channel_limits.is_empty())
-        {
+        let before = consumer.payload_bytes();
+        if consumer.claim(io, end, self.channel_limits.is_empty()) {
             self.pool_waiters.push((consumer.leases().queue(), id));
         }
+        self.payloads.record(before, consumer.payload_bytes());
     }
 
     pub(super) fn on_pool_available(&mut self, work: &mut PendingWork, queue: QueueId) {
@@ -279,12 +272,6 @@ impl Consumers {
     pub fn on_recalled(&mut self, consumer: ConsumerId) {
         if let Some(consumer) = self.all.get_mut(&consumer) {
             consumer.end_resumption(u64::MAX);
-        }
-    }
-
-    pub fn announce(&self, io: &mut ClientIo, consumer: ConsumerId) {
-        if let Some(consumer) = self.all.get(&consumer) {
-            consumer.announce(io);
         }
     }
 
@@ -332,14 +319,14 @@ impl Consumers {
                 consumer.on_stream_read(&mut io.work, generation, view)
             }
             (ConsumerResult::Announced(until), Some(consumer)) => {
-                consumer.on_announced(&mut io.work, until)
+                consumer.end_wait(&mut io.work, until)
             }
-            (ConsumerResult::AnnouncementOverdue, Some(_)) => io.work.set_reader_held(id, false),
+            (ConsumerResult::RetryDue, Some(consumer)) => consumer.end_wait(&mut io.work, 0),
             (ConsumerResult::QueueDeleted, Some(consumer)) => {
                 // The held deliveries are sent before the cancellation.
                 let cancelled = Posted::Consumer(id, ConsumerResult::Cancelled);
                 io.work.push_front(Work::Posted(cancelled));
-                consumer.on_announced(&mut io.work, u64::MAX);
+                consumer.end_wait(&mut io.work, u64::MAX);
             }
             (_, None) => {}
         }
@@ -348,11 +335,13 @@ impl Consumers {
     /// Returns the time at which [`Self::on_deadline`] has something to do.
     #[inline]
     pub fn deadline(&self) -> Option<Instant> {
-        self.report_sent_at
+        let deadlines = [self.report_sent_at, self.payloads.check_at()];
+        deadlines.into_iter().flatten().min()
     }
 
-    /// Reports sent no-ack messages.
+    /// Reports sent no-ack messages, and checks the payloads that wait.
     pub fn on_deadline(&mut self, io: &mut ClientIo, now: Instant) {
+        self.check_payloads(io, now);
         if self.report_sent_at.take_if(|at| *at <= now).is_some() {
             self.all.values_mut().for_each(|one| one.report_sent(io));
         }

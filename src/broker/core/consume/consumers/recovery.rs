@@ -10,7 +10,7 @@ use crate::consume::consumers::Consumers;
 use crate::consume::leases::HeldLeases;
 use crate::observe::stats::QueueType;
 use crate::rules::answers::settle_command;
-use crate::work::{ClientIo, Work};
+use crate::work::ClientIo;
 
 impl Consumers {
     /// Returns the consumers in a set whose subscription has been answered.
@@ -58,7 +58,7 @@ impl Consumers {
             } else if consumer.ignores_deliveries_from(set) {
                 // Its queue has moved here, and the broker set has yet to repeat all unsent deliveries.
             } else if !reads {
-                missed.for_each(|delivery| io.work.push(Work::Deliver(set, delivery, None)));
+                missed.for_each(|delivery| consumer.add_delivery(io, delivery, None));
             } else if !consumer.has_cursor() {
                 self.resubscribe_or_cancel(io, set, id, held.next_no);
             }

@@ -157,7 +157,8 @@ impl Gets {
                     let queue_use = io.node.topology().uses().begin(queue);
                     io.tasks.spawn_abandonable(async move {
                         let _use = queue_use;
-                        let payload = handle.load(delivery.run()).await;
+                        let memory = &caller.node.memory;
+                        let payload = memory.load(&handle, delivery.run(), delivery.size).await;
                         let answer =
                             caller.get_ok((&handle, payload), (&delivery, ready), &record, no_ack);
                         Posted::Got(channel, queue, answer_or_failure(answer))

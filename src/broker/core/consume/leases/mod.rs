@@ -34,7 +34,7 @@ pub(crate) struct HeldLeases {
     set: SetId,
     queue: QueueId,
     queue_type: QueueType,
-    /// The next delivery number to send, not counting deliveries in the pending work.
+    /// The next delivery number to send, not counting the deliveries that wait.
     next_no: u64,
     /// Set if the deliveries carry receipts.
     receipts: Option<Box<ReceiptTags>>,

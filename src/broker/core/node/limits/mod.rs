@@ -4,4 +4,6 @@ pub mod alarm;
 pub(crate) mod alarm_scope;
 pub(crate) mod back_pressure;
 pub(crate) mod descriptors;
+pub mod memory;
+pub(crate) mod output_files;
 pub(crate) mod resources;

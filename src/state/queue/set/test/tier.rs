@@ -436,11 +436,19 @@ impl TierModel {
         let mut reply = get(set);
         while !matches!(reply, Reply::Got { .. }) && set.machine.tier().windows.is_waiting(Q) {
             let portion = set.machine.next_portion(Q, 1000).unwrap();
-            let kept = Vec::from_iter(self.ready.iter().step_by(2).map(|index| Position::new(*index, 0)));
-            act(set, match set.index % 2 {
-                0 => TierAction::Fetched(Q, portion),
-                _ => TierAction::AddPortion(Q, portion, kept),
-            });
+            let kept = Vec::from_iter(
+                self.ready
+                    .iter()
+                    .step_by(2)
+                    .map(|index| Position::new(*index, 0)),
+            );
+            act(
+                set,
+                match set.index % 2 {
+                    0 => TierAction::Fetched(Q, portion),
+                    _ => TierAction::AddPortion(Q, portion, kept),
+                },
+            );
             reply = get(set);
         }
         let got = match reply {

@@ -1,0 +1,90 @@
+"""Consumers that do not read use a bounded amount of memory, delay no other consumer, and still get their messages intact."""
+
+import os
+import random
+import re
+import time
+from pathlib import Path
+
+import pytest
+
+from brokers import GUEST
+from nodes import Leveret
+from processes import DEADLINE, wait_for
+
+pytestmark = pytest.mark.long
+
+MIB = 2**20
+LIMIT_MIB = int(os.environ.get("COMPAT_MEMORY_MIB", "256"))
+CONSUMERS = int(os.environ.get("COMPAT_STALLED_CONSUMERS", "100"))
+# More than the buffers of a socket hold.
+BACKLOG_BYTES = 12 * MIB
+
+
+def peak_mib(node) -> int:
+    return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{node.process.pid}/status").read_text())[1]) // 1024
+
+
+def output_files(node) -> list[Path]:
+    return list((node.directory / "data" / "unsent").glob("*"))
+
+
+class Consumer:
+    """Reads from its socket only during `receive`."""
+
+    def __init__(self, node, queue, auto_ack):
+        self.channel, self.bodies = node.connect(*GUEST).channel(), []
+        self.channel.basic_consume(queue, lambda _channel, _method, _properties, body: self.bodies.append(body), auto_ack=auto_ack)
+
+    def receive(self, count):
+        deadline = time.monotonic() + DEADLINE
+        while len(self.bodies) < count:
+            assert time.monotonic() < deadline, f"{len(self.bodies)} of {count} messages have arrived"
+            self.channel.connection.process_data_events(1)
+        bodies, self.bodies = self.bodies, []
+        return bodies
+
+
+def declare_queues(channel, count, durable=True):
+    queues = [f"copy-{number}" for number in range(count)]
+    for queue in queues:
+        channel.queue_declare(queue, durable=durable)
+        channel.queue_bind(queue, "amq.fanout")
+    return queues
+
+
+@pytest.mark.parametrize(
+    ("size", "auto_ack", "durable", "has_backlog"),
+    [(4 * MIB, False, True, True), (4 * MIB, True, True, False), (4 * MIB, True, False, False), (32 * 1024, False, True, True)],
+)
+def test_stalled_consumers_stay_within_the_memory_limit(tmp_path, size, auto_ack, durable, has_backlog):
+    bodies = [random.randbytes(size) for _ in range(BACKLOG_BYTES // size)]
+    with Leveret(tmp_path, {"total_memory_available_override_value": f"{LIMIT_MIB}MiB"}).start() as node:
+        channel = node.channel(*GUEST)
+        reading, *queues = declare_queues(channel, CONSUMERS + 1, durable)
+        stalled = [] if has_backlog else [Consumer(node, queue, auto_ack) for queue in queues]
+        for body in bodies:
+            channel.basic_publish("amq.fanout", "", body)
+        stalled = stalled or [Consumer(node, queue, auto_ack) for queue in queues]
+
+        assert Consumer(node, reading, auto_ack).receive(len(bodies)) == bodies
+        wait_for(lambda: output_files(node), "output to move to a file")
+        for consumer in stalled[:10]:
+            assert consumer.receive(len(bodies)) == bodies
+        print(f"peak memory: {peak_mib(node)} MiB, with {len(output_files(node))} files")
+        assert peak_mib(node) < LIMIT_MIB
+        assert "memory resource limit alarm set" not in node.log()
+
+
+def test_a_stalled_consumer_is_disconnected_if_neither_memory_nor_disk_has_room(tmp_path):
+    body = random.randbytes(BACKLOG_BYTES)
+    with Leveret(tmp_path, {"total_memory_available_override_value": "256MiB"}).start() as node:
+        channel = node.channel(*GUEST)
+        reading, queue = declare_queues(channel, 2)
+        for _ in range(2):
+            channel.basic_publish("amq.fanout", "", body)
+        assert node.cli("ctl", "set_disk_free_limit", "1000000GB")[0] == 0
+        _stalled = Consumer(node, queue, False)
+        wait_for(lambda: "the node has no memory or disk space" in node.log(), "the consumer to be disconnected")
+        for name in [reading, queue]:
+            assert Consumer(node, name, False).receive(2) == [body] * 2

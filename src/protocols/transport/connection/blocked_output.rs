@@ -1,0 +1,151 @@
+//! Counts the output that a socket has not accepted towards the node's [memory budget](leveret_core::memory). If that has no room, the
+//! output moves to a file, and is sent from there.
+
+use std::io;
+use std::task::{Context, Waker};
+
+use bytes::BytesMut;
+use tokio::io::Interest;
+
+use leveret_base::{Millis, Timestamp};
+use leveret_core::OutputFile;
+use leveret_core::memory::{MemoryBudget, MemoryCharge, STALLED_AFTER};
+use leveret_net::wire::Wire;
+
+use super::spare_buffers::SPARE_BYTES_MAX;
+use crate::SessionOutput;
+
+const CHECK_AFTER: Millis = Millis(STALLED_AFTER.as_millis() as u64);
+/// A stalled client is disconnected if its output has had room neither in the budget nor in a file for this long.
+const OVERDRAWN_TIMEOUT: Millis = Millis(10_000);
+/// The size of one read from the file.
+const PART_BYTES: usize = 128 * 1024;
+
+/// The state of a connection whose client is behind.
+#[derive(Debug)]
+pub(super) struct BlockedOutput {
+    charge: MemoryCharge,
+    /// Output that has no room anywhere. It makes the deliveries of large messages wait.
+    overdraft: Option<MemoryCharge>,
+    had_room_at: Timestamp,
+    /// The output that precedes the buffer.
+    file: Option<OutputFile>,
+    progress_at: Timestamp,
+    check_at: Timestamp,
+}
+
+/// Returns whether this much unsent output has to be counted.
+#[inline]
+pub(super) fn counts(bytes: usize) -> bool {
+    bytes > SPARE_BYTES_MAX
+}
+
+impl BlockedOutput {
+    pub fn new(budget: &MemoryBudget, now: Timestamp) -> Self {
+        Self {
+            charge: budget.waiting.charge(0),
+            overdraft: None,
+            had_room_at: now,
+            file: None,
+            progress_at: now,
+            check_at: now,
+        }
+    }
+
+    pub fn record_progress(&mut self, now: Timestamp) {
+        self.progress_at = now;
+    }
+
+    /// Returns when [`Self::account`] must be called again.
+    pub fn check_at(&self) -> Option<Timestamp> {
+        (self.charge.bytes() > 0 || self.overdraft.is_some()).then_some(self.check_at)
+    }
+
+    /// Accounts for the output buffer, and for `held_bytes` that the session keeps. Returns `false` if the client must be disconnected.
+    pub async fn account(
+        &mut self,
+        budget: &MemoryBudget,
+        (output, held_bytes): (&mut SessionOutput, usize),
+        now: Timestamp,
+    ) -> bool {
+        let is_due = self.check_at <= now;
+        if is_due {
+            self.check_at = now.plus(CHECK_AFTER);
+        }
+        let is_stalled = now.since(self.progress_at) >= CHECK_AFTER;
+        if self.overdraft.is_none() {
+            self.had_room_at = now;
+        }
+        // A buffer that has been sent in part keeps its size.
+        let buffer_bytes = match counts(output.bytes.len()) {
+            true => (output.bytes.capacity()).max(self.charge.bytes().saturating_sub(held_bytes)),
+            false => 0,
+        };
+        if self
+            .charge
+            .try_resize(buffer_bytes + held_bytes, is_stalled)
+        {
+            self.overdraft = None;
+            return true;
+        }
+        self.charge.resize(0);
+        let may_move = buffer_bytes > 0
+            && self.file.is_none()
+            && output.large_bodies.bytes() == 0
+            && (is_due || self.overdraft.is_none());
+        let has_moved = may_move && self.move_to_file(budget, output).await;
+        let bytes = held_bytes + if has_moved { 0 } else { buffer_bytes };
+        let has_room = self.charge.try_resize(bytes, is_stalled);
+        self.overdraft = (!has_room).then(|| budget.transit(usize::MAX).charge(bytes));
+        has_room || !is_stalled || now.since(self.had_room_at) < OVERDRAWN_TIMEOUT
+    }
+
+    /// Returns whether it has succeeded.
+    async fn move_to_file(&mut self, budget: &MemoryBudget, output: &mut SessionOutput) -> bool {
+        let Some(files) = budget.output_files.get() else {
+            return false;
+        };
+        let bytes = std::mem::take(&mut output.bytes).freeze();
+        let _charge = budget.transit(bytes.len()).charge(bytes.len());
+        match files.write(bytes.clone()).await {
+            Ok(file) => (output.bytes_in_file, self.file) = (bytes.len(), Some(file)),
+            Err(error) => {
+                tracing::debug!(%error, "cannot move a client's output to a file");
+                output.bytes = BytesMut::from(bytes);
+            }
+        }
+        self.file.is_some()
+    }
+
+    /// Sends the next part of the file, if the socket has room. Returns the number of bytes written.
+    pub async fn send_from_file(
+        &mut self,
+        wire: &mut Wire,
+        output: &mut SessionOutput,
+    ) -> io::Result<usize> {
+        let Some(file) = self.file.as_mut().filter(|_| is_writable(wire)) else {
+            return Ok(0);
+        };
+        let part = file.read(PART_BYTES).await?;
+        let mut written = 0;
+        while written < part.len() {
+            match wire.flush().and_then(|()| wire.write(&part[written..])) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(count) => written += count,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error),
+            }
+        }
+        file.advance(written);
+        output.bytes_in_file = file.unsent_bytes();
+        self.file.take_if(|file| file.unsent_bytes() == 0);
+        Ok(written)
+    }
+}
+
+fn is_writable(wire: &Wire) -> bool {
+    let ready = std::pin::pin!(wire.ready(Some(Interest::WRITABLE)));
+    ready
+        .poll(&mut Context::from_waker(Waker::noop()))
+        .is_ready()
+}
