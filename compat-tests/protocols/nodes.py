@@ -70,4 +70,7 @@ def cluster(directory, size, settings=None):
             node.environment["RABBITMQ_NODENAME"] = f"node{number}@localhost"
             nodes.append(stack.enter_context(node.start()))
         wait_for(lambda: is_replicated(nodes[0], size), "every broker set to have its replicas")
+        # A new replica is a learner at first.
+        is_dispensable = "health/checks/node-is-quorum-critical"
+        wait_for(lambda: size < 3 or nodes[0].request("GET", is_dispensable)[0] == 200, "the replicas to become voters")
         yield nodes

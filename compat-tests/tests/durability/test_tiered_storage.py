@@ -218,7 +218,8 @@ def test_a_drain_fetches_at_most_twice_its_bytes(tmp_path, s3, prefix, kind):
         before, busy = fetched_bytes(), []
         with channel_of(node) as channel:
             channel.basic_qos(prefetch_count=cursors)
-            for number, (method, *_) in enumerate(itertools.islice(channel.consume("backlog", inactivity_timeout=DEADLINE), count - cursors)):
+            deliveries = channel.consume("backlog", inactivity_timeout=DEADLINE)
+            for number, (method, *_) in enumerate(itertools.islice(deliveries, count - cursors)):
                 assert method, f"the queue stalled after {number} messages"
                 # The oldest message is done first, so all groups advance in turn.
                 busy.append(method.delivery_tag)

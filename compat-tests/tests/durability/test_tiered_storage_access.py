@@ -83,7 +83,7 @@ def serving(authority=None):
 
 
 def node_for(directory, source, url, token=TOKEN, **settings):
-    settings |= {"bucket": "messages", "endpoint": url, "credentials": source}
+    settings = {"bucket": "messages", "endpoint": url, "credentials": source} | settings
     settings |= {} if source == "pod_identity" else {"credentials_endpoint": url}
     node = Leveret(directory / "node", {f"leveret.tier.{key}": value for key, value in settings.items()})
     (token_file := directory / "token").write_text(token)
@@ -102,7 +102,7 @@ def test_a_node_signs_with_temporary_credentials(tmp_path, source):
     with serving() as server, serving() as proxy:
         assert "leveret.tier" not in check(node_for(tmp_path, source, server.url))
         assert server.seen[-1][1].startswith("/messages?")
-        check(node_for(tmp_path, source, server.url, proxy=proxy.url))
+        check(node_for(tmp_path, source, server.url, proxy=proxy.url, endpoint=proxy.url))
         assert len(proxy.seen) == (2 if source == "web_identity" else 1), "only STS and the bucket are behind the proxy"
 
 
@@ -121,7 +121,9 @@ def test_only_the_proxy_sees_its_password(tmp_path, has_tls):
     with serving(authority) as server, serving() as proxy:
         settings = {"proxy": proxy.url.replace("://", f"://{LOGIN}@")} | ({"cacertfile": authority.file} if has_tls else {})
         node = node_for(tmp_path, "web_identity", server.url, **settings)
-        assert "leveret.tier" not in check(node) and LOGIN not in succeeds(node, "config", "show")
+        assert "leveret.tier" not in check(node)
         assert {method == "CONNECT" for method, *_ in proxy.seen} == {has_tls}
         assert {headers["Proxy-Authorization"] for *_, headers in proxy.seen} == {f"Basic {base64.b64encode(LOGIN.encode()).decode()}"}
         assert [headers["Proxy-Authorization"] for *_, headers in server.seen] == ([None, None] if has_tls else [])
+        with node.start():
+            assert LOGIN not in succeeds(node, "config", "show") + node.log()

@@ -38,8 +38,8 @@ use unsent::UnsentDeliveries;
 
 pub(super) use settings::ConsumerSettings;
 
-/// A delivery from this node's local set keeps its entry only while the list is this short, and the entry this small. A stalled client would
-/// otherwise keep the set from freeing it.
+/// A delivery from this node's local set keeps its entry only while the list is this short, and the entry this small. A stalled client
+/// would otherwise keep the set from freeing it.
 const HOLDING_RUNS_MAX: usize = 64;
 const HELD_ENTRY_BYTES_MAX: usize = 64 * 1024;
 

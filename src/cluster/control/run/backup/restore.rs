@@ -147,10 +147,9 @@ pub fn restore_to_bucket(
     let (options, set) = (&default_options, SetId::TOPOLOGY);
     let restored = restore_sets(input, sets, (founder, random), options, Some(&mut uploads));
     let recorded = restored.and_then(|restored| {
-        let recorded = record_location(
-            &options(set, sets.join(set.to_string())),
-            uploads.location(),
-        );
+        let files = options(set, sets.join(set.to_string()));
+        let location = uploads.location();
+        let recorded = location.map_or(Ok(()), |_| record_location(&files, location));
         let failed = |error: log::LogError| RestoreError::Set {
             set,
             reason: error.to_string(),
