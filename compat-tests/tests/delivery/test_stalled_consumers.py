@@ -76,15 +76,18 @@ def test_stalled_consumers_stay_within_the_memory_limit(tmp_path, size, auto_ack
         assert "memory resource limit alarm set" not in node.log()
 
 
-def test_a_stalled_consumer_is_disconnected_if_neither_memory_nor_disk_has_room(tmp_path):
-    body = random.randbytes(BACKLOG_BYTES)
+def test_without_disk_space_only_the_stalled_consumers_beyond_the_limit_are_disconnected(tmp_path):
+    body, refusal = random.randbytes(BACKLOG_BYTES), "the node has no room to keep them"
     with Leveret(tmp_path, {"total_memory_available_override_value": "256MiB"}).start() as node:
         channel = node.channel(*GUEST)
-        reading, queue = declare_queues(channel, 2)
+        patient, reading, *queues = declare_queues(channel, 12)
         for _ in range(2):
             channel.basic_publish("amq.fanout", "", body)
         assert node.cli("ctl", "set_disk_free_limit", "1000000GB")[0] == 0
-        _stalled = Consumer(node, queue, False)
-        wait_for(lambda: "the node has no memory or disk space" in node.log(), "the consumer to be disconnected")
-        for name in [reading, queue]:
-            assert Consumer(node, name, False).receive(2) == [body] * 2
+        slow = Consumer(node, patient, False)
+        assert Consumer(node, reading, False).receive(2) == [body] * 2
+        assert slow.receive(2) == [body] * 2 and refusal not in node.log()
+
+        _stalled = [Consumer(node, queue, False) for queue in queues]
+        wait_for(lambda: refusal in node.log(), "a consumer to be disconnected")
+        assert not output_files(node)

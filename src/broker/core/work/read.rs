@@ -67,12 +67,11 @@ pub(crate) struct FinishedRead {
     pub first: PositionRun,
     pub result: Result<LoadedRuns, ReadError>,
     pub turn: Option<OwnedSemaphorePermit>,
-    /// Covers the result until the connection has sent it, or counts it itself.
-    pub charge: Option<MemoryCharge>,
 }
 
 impl MessageRead {
-    pub async fn run(self, node: &Broker, handle: &SetHandle) -> FinishedRead {
+    /// Returns the result, and the charge that covers it.
+    pub async fn run(self, node: &Broker, handle: &SetHandle) -> (FinishedRead, MemoryCharge) {
         let first = self.runs[0];
         let bytes = (self.message_bytes * first.count as usize).max(self.wanted_bytes);
         let mib = (bytes >> 20).clamp(1, CONNECTION_READ_MIB / 2);
@@ -85,13 +84,13 @@ impl MessageRead {
             .read((handle, first), sizes, self.load(handle))
             .await;
         charge.resize(result.as_ref().map_or(0, LoadedRuns::bytes));
-        FinishedRead {
+        let finished = FinishedRead {
             set: self.set,
             first,
             result,
             turn,
-            charge: Some(charge),
-        }
+        };
+        (finished, charge)
     }
 
     async fn load(&self, handle: &SetHandle) -> Result<LoadedRuns, ReadError> {

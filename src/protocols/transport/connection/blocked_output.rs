@@ -16,8 +16,6 @@ use super::spare_buffers::SPARE_BYTES_MAX;
 use crate::SessionOutput;
 
 const CHECK_AFTER: Millis = Millis(STALLED_AFTER.as_millis() as u64);
-/// A stalled client is disconnected if its output has had room neither in the budget nor in a file for this long.
-const OVERDRAWN_TIMEOUT: Millis = Millis(10_000);
 /// The size of one read from the file.
 const PART_BYTES: usize = 128 * 1024;
 
@@ -25,9 +23,8 @@ const PART_BYTES: usize = 128 * 1024;
 #[derive(Debug)]
 pub(super) struct BlockedOutput {
     charge: MemoryCharge,
-    /// Output that has no room anywhere. It makes the deliveries of large messages wait.
-    overdraft: Option<MemoryCharge>,
-    had_room_at: Timestamp,
+    /// See [`MemoryBudget::overflow`].
+    overflow: MemoryCharge,
     /// The output that precedes the buffer.
     file: Option<OutputFile>,
     progress_at: Timestamp,
@@ -44,12 +41,15 @@ impl BlockedOutput {
     pub fn new(budget: &MemoryBudget, now: Timestamp) -> Self {
         Self {
             charge: budget.waiting.charge(0),
-            overdraft: None,
-            had_room_at: now,
+            overflow: budget.overflow.charge(0),
             file: None,
             progress_at: now,
             check_at: now,
         }
+    }
+
+    fn bytes(&self) -> usize {
+        self.charge.bytes() + self.overflow.bytes()
     }
 
     pub fn record_progress(&mut self, now: Timestamp) {
@@ -58,7 +58,7 @@ impl BlockedOutput {
 
     /// Returns when [`Self::account`] must be called again.
     pub fn check_at(&self) -> Option<Timestamp> {
-        (self.charge.bytes() > 0 || self.overdraft.is_some()).then_some(self.check_at)
+        (self.bytes() > 0).then_some(self.check_at)
     }
 
     /// Accounts for the output buffer, and for `held_bytes` that the session keeps. Returns `false` if the client must be disconnected.
@@ -73,31 +73,27 @@ impl BlockedOutput {
             self.check_at = now.plus(CHECK_AFTER);
         }
         let is_stalled = now.since(self.progress_at) >= CHECK_AFTER;
-        if self.overdraft.is_none() {
-            self.had_room_at = now;
-        }
         // A buffer that has been sent in part keeps its size.
         let buffer_bytes = match counts(output.bytes.len()) {
-            true => (output.bytes.capacity()).max(self.charge.bytes().saturating_sub(held_bytes)),
+            true => (output.bytes.capacity()).max(self.bytes().saturating_sub(held_bytes)),
             false => 0,
         };
         if self
             .charge
             .try_resize(buffer_bytes + held_bytes, is_stalled)
         {
-            self.overdraft = None;
+            self.overflow.resize(0);
             return true;
         }
         self.charge.resize(0);
         let may_move = buffer_bytes > 0
             && self.file.is_none()
             && output.large_bodies.bytes() == 0
-            && (is_due || self.overdraft.is_none());
+            && (is_due || self.overflow.bytes() == 0);
         let has_moved = may_move && self.move_to_file(budget, output).await;
         let bytes = held_bytes + if has_moved { 0 } else { buffer_bytes };
         let has_room = self.charge.try_resize(bytes, is_stalled);
-        self.overdraft = (!has_room).then(|| budget.transit(usize::MAX).charge(bytes));
-        has_room || !is_stalled || now.since(self.had_room_at) < OVERDRAWN_TIMEOUT
+        (self.overflow).try_resize(if has_room { 0 } else { bytes }, is_stalled)
     }
 
     /// Returns whether it has succeeded.

@@ -503,7 +503,9 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             .account(&node.memory, (&mut io.output, held_bytes), now)
             .await
         {
-            io.abandon("the client does not read, and the node has no memory or disk space for its messages");
+            io.abandon(
+                "the client does not accept its messages, and the node has no room to keep them",
+            );
         }
     }
 

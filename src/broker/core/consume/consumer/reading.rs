@@ -11,6 +11,7 @@ use leveret_queue::set::Delivery;
 
 use super::LocalConsumer;
 use super::announcements::ANNOUNCED_BYTES_MAX;
+use crate::node::limits::memory::STALLED_AFTER;
 use crate::work::{ClientIo, FinishedRead, LoadedRuns, MessageRead, Posted};
 
 /// The number of runs that one read may include.
@@ -181,8 +182,10 @@ impl LocalConsumer {
         };
         let (node, results) = (Arc::clone(&io.node), io.tasks.sender());
         let task = io.node.supervisor.spawn("read bodies", async move {
-            let finished = read.run(&node, &handle).await;
+            let (finished, _charge) = read.run(&node, &handle).await;
             results.send(Posted::Read(consumer, Box::new(finished)));
+            // The connection aborts this task when it takes the result. A handover may keep it from that for long.
+            tokio::time::sleep(STALLED_AFTER).await;
         });
         let reads = self.reads.get_or_insert_default();
         reads.running = Some(AbortOnDropHandle::new(task));

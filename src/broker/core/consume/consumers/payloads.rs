@@ -18,8 +18,6 @@ pub(super) struct PayloadAccount {
     /// Their size. It may be too high until the next check.
     bytes: usize,
     charge: Option<MemoryCharge>,
-    /// The charges of the reads that have ended in this turn.
-    reads: Vec<MemoryCharge>,
     /// The time of the next check, while there are payloads.
     check_at: Option<Instant>,
     /// Whether a message has been sent since the last check, and whether none had been at that check.
@@ -42,11 +40,10 @@ impl PayloadAccount {
 
 impl Consumers {
     /// Handles [`crate::work::Posted::Read`].
-    pub fn on_read(&mut self, io: &mut ClientIo, id: ConsumerId, mut read: FinishedRead) {
+    pub fn on_read(&mut self, io: &mut ClientIo, id: ConsumerId, read: FinishedRead) {
         let Some(consumer) = self.all.get_mut(&id) else {
             return;
         };
-        self.payloads.reads.extend(read.charge.take());
         let before = consumer.payload_bytes();
         let has_failed = consumer.on_read(io, read);
         self.payloads.record(before, consumer.payload_bytes());
@@ -62,14 +59,13 @@ impl Consumers {
     #[inline]
     pub fn charge_payloads(&mut self, io: &ClientIo) {
         let account = &mut self.payloads;
-        if account.bytes > 0 || account.charge.is_some() || !account.reads.is_empty() {
+        if account.bytes > 0 || account.charge.is_some() {
             self.update_charge(io);
         }
     }
 
     fn update_charge(&mut self, io: &ClientIo) {
         let account = &mut self.payloads;
-        account.reads.clear();
         if account.bytes == 0 {
             (account.charge, account.was_stalled) = (None, false);
             return;

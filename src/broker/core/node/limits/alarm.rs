@@ -237,7 +237,7 @@ impl AlarmLimits {
     }
 
     /// Returns how much of this free space can be used before the disk alarm, or `None` if the alarm is due.
-    pub(super) fn disk_headroom(&self, free: u64) -> Option<u64> {
+    fn disk_headroom(&self, free: u64) -> Option<u64> {
         let is_in_use = self.reserve.as_deref().is_some_and(DiskReserve::is_in_use);
         free.checked_sub(self.disk_free_bytes())
             .filter(|_| !is_in_use)

@@ -4,9 +4,9 @@
 //! | --- | --- | --- |
 //! | A half | The caches of the logs and of the bucket | The oldest content is evicted |
 //! | A quarter | Messages and output that wait for their client | Messages are dropped and read again; output moves to a file |
-//! | Two eighths | Small and large messages in transit: being read, or being written to such a file | Further reads wait their turn |
+//! | Three twelfths | Messages in transit: small ones, large ones, and those from other nodes or the bucket | Further reads wait their turn |
 //!
-//! Nothing waits for a client while it holds memory that another client waits for. Stalled clients therefore delay nobody.
+//! A message is in transit while it is read, or written to such a file. Nothing holds that memory while it waits for a client.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -29,7 +29,7 @@ pub const STALLED_AFTER: Duration = Duration::from_secs(1);
 const LARGE_MESSAGE_BYTES: usize = 1024 * 1024;
 /// The log reads this much at a time.
 const READ_BYTES_MIN: usize = 1024 * 1024;
-/// A read from the bucket or from another node stops counting after this time, so that an outage there delays no other read.
+/// A read from the bucket or from another node stops counting after this time, so that one outage does not stop all such reads.
 const REMOTE_READ_COUNTS_FOR: Duration = Duration::from_millis(500);
 const ADJUST_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -144,6 +144,9 @@ pub struct MemoryBudget {
     pub waiting: Arc<MemoryShare>,
     /// The shares for small and for large messages in transit, so that small ones do not wait behind large ones.
     transit: [Arc<MemoryShare>; 2],
+    remote_reads: Arc<MemoryShare>,
+    /// Output that can go neither to [`Self::waiting`] nor to a file. This is beyond the budget, because the alternative is to disconnect.
+    pub overflow: Arc<MemoryShare>,
     /// The place for output that [`Self::waiting`] has no room for.
     pub output_files: OnceLock<OutputFiles>,
 }
@@ -153,9 +156,10 @@ impl MemoryBudget {
     pub fn set_limit(&self, alarm_bytes: u64) {
         let budget = alarm_bytes / 3;
         self.waiting.set_limit(budget / 4);
-        for share in &self.transit {
-            share.set_limit(budget / 8);
+        for share in self.transit.iter().chain([&self.remote_reads]) {
+            share.set_limit(budget / 12);
         }
+        self.overflow.set_limit(2 * budget);
     }
 
     /// Returns the share for a message of this size while it is in transit.
@@ -173,10 +177,14 @@ impl MemoryBudget {
         (message_bytes, bytes): (usize, usize),
         read: impl Future<Output = T>,
     ) -> (T, MemoryCharge) {
-        let share = self.transit(message_bytes);
+        let is_remote = !handle.has_on_this_node(first);
+        let share = match is_remote {
+            true => &self.remote_reads,
+            false => self.transit(message_bytes),
+        };
         let mut charge = share.reserve(bytes.max(READ_BYTES_MIN)).await;
         let mut read = std::pin::pin!(read);
-        if !handle.has_on_this_node(first) {
+        if is_remote {
             match tokio::time::timeout(REMOTE_READ_COUNTS_FOR, &mut read).await {
                 Ok(result) => return (result, charge),
                 Err(_) => charge.resize(0),

@@ -43,13 +43,14 @@ impl OutputFiles {
     /// Writes output to a new file.
     ///
     /// # Errors
-    /// The file would raise the disk alarm, or it cannot be written.
+    /// Less than half of the disk alarm's limit would stay free, or the file cannot be written.
     pub async fn write(&self, output: Bytes) -> io::Result<OutputFile> {
         let number = self.next_number.fetch_add(1, Relaxed);
         let (dir, limits) = (self.dir.clone(), self.limits.clone());
         let write = move || {
             let size = output.len() as u64;
-            if limits.disk_headroom(disk_free(&limits.data_dir)) < Some(size) {
+            // Consumers must go on during a disk alarm, because only they can end it.
+            if disk_free(&limits.data_dir) < size + limits.disk_free_bytes() / 2 {
                 return Err(ErrorKind::StorageFull.into());
             }
             DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
@@ -115,7 +116,7 @@ mod test {
     use super::*;
 
     #[tokio::test]
-    async fn output_is_read_in_order_and_never_raises_the_disk_alarm() {
+    async fn output_is_read_in_order_and_never_fills_the_disk() {
         let dir = tempfile::tempdir().unwrap();
         let limits = AlarmLimits::new(0, 0, dir.path().to_owned());
         let files = OutputFiles::create(limits.clone()).await;

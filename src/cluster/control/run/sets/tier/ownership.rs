@@ -71,7 +71,7 @@ impl TierLeader {
         self.write_token(found).await?;
         let deleted = match (may_delete, found) {
             (false, _) => Err(TierError::Failed(format!(
-                "{MAY_BE_COPY}; it deletes no objects below feature level 8"
+                "{MAY_BE_COPY}; it deletes no objects until this node has started at feature level 8"
             ))),
             (true, None) => Ok(()),
             (true, Some(_)) => self.delete_released().await,
@@ -84,7 +84,7 @@ impl TierLeader {
         self.read(|machine| machine.level().has(Feature::BucketOwnership))
     }
 
-    /// Takes a new owner ID if the set may be a copy. Returns `false` if that is due, but the feature level is too low.
+    /// Takes a new owner ID if the set may be a copy. Returns `false` if that is due, but not yet possible.
     async fn record_identity(&self) -> Result<bool, TierError> {
         let (recorded, epoch) = self.read(|machine| {
             let tier = machine.tier();
@@ -98,17 +98,18 @@ impl TierLeader {
         let registered = SetIdentity { epoch, names };
         let mut current = registered.clone();
         current.epoch = leveret_raft::epoch_of(self.term);
-        // Below level 8, the topology keeps a node's first name.
-        let own_name = self.cluster.options().name.clone();
-        current.names.insert(self.cluster.node(), own_name);
+        // The topology learns a node's new name only at a start at level 8.
+        let own_name = current.names.get(&self.cluster.node());
+        let has_own_name = own_name.is_none_or(|name| *name == self.cluster.options().name);
         let is_original = current.continues(recorded.as_ref().unwrap_or(&registered));
+        let is_empty = !self.read(|machine| machine.tier().occupies_bucket())?;
         if !self.can_record_identity()? {
-            return Ok(is_original || !self.read(|machine| machine.tier().occupies_bucket())?);
+            return Ok((is_original && has_own_name) || is_empty);
         }
         if !is_original {
             let owner = OwnerId(rand::random());
             self.commit(TierAction::SetOwner(owner)).await?;
-            if self.read(|machine| machine.tier().occupies_bucket())? {
+            if !is_empty {
                 let set = self.set.0;
                 tracing::warn!(set, "tiered storage: {MAY_BE_COPY}; {NEW_DIRECTORY}");
             }
@@ -116,7 +117,7 @@ impl TierLeader {
         if recorded.as_ref() != Some(&current) {
             self.commit(TierAction::SetIdentity(current)).await?;
         }
-        Ok(true)
+        Ok(has_own_name || is_empty)
     }
 
     /// Returns the token in the bucket, if there is one. Fails if another cluster has used the directory.
