@@ -3,6 +3,7 @@
 import os
 import random
 import re
+import socket
 import time
 from pathlib import Path
 
@@ -74,6 +75,20 @@ def test_stalled_consumers_stay_within_the_memory_limit(tmp_path, size, auto_ack
         print(f"peak memory: {peak_mib(node)} MiB, with {len(output_files(node))} files")
         assert peak_mib(node) < LIMIT_MIB
         assert "memory resource limit alarm set" not in node.log()
+
+
+def test_a_buffer_that_was_sent_in_part_counts_with_its_whole_size(tmp_path):
+    """STOMP copies a whole message into its buffer, and the socket takes most of it."""
+    with Leveret(tmp_path, {"total_memory_available_override_value": f"{LIMIT_MIB}MiB"}).start() as node:
+        channel, stalled = node.channel(*GUEST), []
+        queues = declare_queues(channel, CONSUMERS)
+        for _ in range(3):
+            channel.basic_publish("amq.fanout", "", random.randbytes(4 * MIB))
+        for queue in queues:
+            stalled.append(socket.create_connection(("127.0.0.1", node.ports["stomp"]), DEADLINE))
+            stalled[-1].sendall(f"CONNECT\nlogin:guest\npasscode:guest\n\n\0SUBSCRIBE\ndestination:/amq/queue/{queue}\n\n\0".encode())
+        wait_for(lambda: all(b"MESSAGE" in client.recv(4096, socket.MSG_PEEK) for client in stalled), "all deliveries to begin")
+        assert peak_mib(node) < LIMIT_MIB * 3 // 4
 
 
 def test_without_disk_space_only_the_stalled_consumers_beyond_the_limit_are_disconnected(tmp_path):

@@ -351,6 +351,26 @@ def test_a_backup_outlasts_an_outage_and_is_restored_into_the_bucket(node, s3, p
         assert "all messages go to the disk" in succeeds(without_bucket, "restore", tmp_path / "backup")
 
 
+def test_a_backlog_that_was_never_tiered_is_restored_into_the_bucket(s3, prefix, tmp_path):
+    queues, padding = {"plain": None, "delayed": None, "stream": STREAM}, 100_000
+    with Leveret(tmp_path / "original").start() as node, channel_of(node) as channel:
+        channel.confirm_delivery()
+        for name, arguments in (queues | {"padding": None}).items():
+            channel.queue_declare(name, durable=True, arguments=arguments)
+            move(node, name, 1)
+        for number, name in itertools.product(range(COUNT), queues):
+            channel.basic_publish("", "padding", random.randbytes(padding))
+            channel.basic_publish("", name, body_of(number), pika.BasicProperties(headers={"x-delay": 1} if name == "delayed" else None))
+        succeeds(node, "backup", tmp_path / "backup")
+    restored = Leveret(tmp_path / "restored", s3.settings(prefix))
+    succeeds(restored, "restore", tmp_path / "backup")
+    stored = sum(path.stat().st_size for path in (restored.directory / "data/sets/1").rglob("*") if path.is_file())
+    assert stored < (tmp_path / "backup").stat().st_size / 3
+    with restored.start():
+        for queue in queues:
+            assert_whole(restored, queue)
+
+
 def test_a_running_original_and_its_copy_stop_until_one_is_claimed(node, s3, prefix, tmp_path):
     fill([node], {"plain": None})
     node.stop()

@@ -1,4 +1,4 @@
-//! Backs up one broker set as a stream of frames, and restores a single-member set from such frames.
+//! Backs up one broker set as a stream of frames, which [`super::restore`] reads.
 //!
 //! The frames are those that a new member would receive ([`super::transfer`]): the state machine's state, its pages, and the entries that
 //! hold its messages. The node that takes a backup drives a [`SetBackup`] through four steps, which the set's leader performs
@@ -19,7 +19,6 @@
 
 use std::future::ready;
 use std::sync::Arc;
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
@@ -31,16 +30,10 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::codec;
-use super::receiving::stage_snapshot;
-use super::rescue::single_member;
 use super::shipping::{self, BackupState, ShippingProgress, SnapshotPin, SnapshotRecipient};
-use super::snapshot::{DurableSnapshot, blocking, decode, encode};
-use super::store::encode_vote;
-use super::transfer::SnapshotPart;
+use super::snapshot::{DurableSnapshot, blocking};
 use super::types::{LogId, SnapshotMeta, StoredMembers, Vote};
-use super::{BoxStream, Group, GroupOptions, MachineError, PageStore, PeerFrame, RaftError};
-use leveret_base::NodeId;
-use leveret_log::Log;
+use super::{BoxStream, Group, PeerFrame};
 
 const PREPARE: u8 = 1;
 const CAPTURE: u8 = 2;
@@ -171,7 +164,7 @@ struct Captured {
     state: BackupState,
     last: LogId,
     vote: Vote,
-    /// The value of [`Log::installs`] at the capture.
+    /// The value of [`leveret_log::Log::installs`] at the capture.
     installs: u64,
 }
 
@@ -351,89 +344,4 @@ impl Group {
         backup.resume().await.map_err(SetBackupError::Failed)?;
         Ok(backup.frames())
     }
-}
-
-/// The state machine's part in a [`restore`].
-pub trait RestoredState {
-    /// Receives the state of the backup, before any message.
-    ///
-    /// # Errors
-    /// The state is invalid.
-    fn begin(&mut self, state: &[u8]) -> Result<(), MachineError>;
-
-    /// Returns whether the replica must store these messages, because the state has not taken them elsewhere.
-    ///
-    /// # Errors
-    /// They could not be stored elsewhere.
-    fn needs(&mut self, _messages: RestoredMessages<'_>) -> Result<bool, MachineError> {
-        Ok(true)
-    }
-
-    /// Returns the state to store, and the ID of the only member.
-    fn finish(&mut self) -> (Vec<u8>, NodeId);
-}
-
-/// A part of a backup that has messages.
-#[derive(Clone, Copy, Debug)]
-pub enum RestoredMessages<'a> {
-    /// A whole block file.
-    BlockFile(&'a Bytes),
-    /// The index and the payload of an entry.
-    Entry(u64, &'a Bytes),
-}
-
-/// Restores a backup's frames into the empty directory of `options`, as the only replica of a broker set, and returns the index of its last
-/// entry. That member is at `address`. Blocks.
-///
-/// # Errors
-/// [`RaftError`] if the frames are incomplete or corrupt, or cannot be written.
-pub fn restore(
-    options: &GroupOptions,
-    address: &str,
-    pages: Option<Arc<dyn PageStore>>,
-    frame: impl FnMut() -> Option<Bytes>,
-    state: &mut dyn RestoredState,
-) -> Result<u64, RaftError> {
-    let failed = |error: &dyn std::fmt::Display| RaftError::Log(error.to_string());
-    let (disk, dir) = (Arc::clone(&options.disk), options.dir.clone());
-    let opened = Log::open(disk, dir, options.log.clone());
-    let (log, _) = opened.map_err(|error| failed(&error))?;
-    let mut filter = |item: &SnapshotPart| match item {
-        SnapshotPart::State(file) => {
-            let (_, bytes) = decode(file).map_err(|error| MachineError::new(error.to_string()))?;
-            state.begin(&bytes).map(|()| true)
-        }
-        SnapshotPart::BlockFile(file) => state.needs(RestoredMessages::BlockFile(file)),
-        SnapshotPart::Record(one) => state.needs(RestoredMessages::Entry(one.index, &one.payload)),
-        _ => Ok(true),
-    };
-    let staged = stage_snapshot(&log, pages, frame, &mut filter);
-    let (vote, meta, arrived) = staged.map_err(RaftError::Snapshot)?;
-    let last = meta.last_log_id;
-    let last = last.ok_or_else(|| RaftError::Snapshot("the backup of this set is empty".into()))?;
-    let (state, node) = state.finish();
-    let durable = DurableSnapshot::new(SnapshotMeta {
-        last_log_id: Some(last),
-        last_membership: StoredMembers::new(Some(last), single_member(node, address)?),
-    });
-    if let Some(pages) = arrived.pages() {
-        pages.commit_staged().map_err(|error| failed(&error))?;
-    }
-    let snapshot = encode(&durable.meta, &state);
-    let mark = codec::purge_mark_meta(&last);
-    let installed = log.install(arrived.records, last.index, mark, durable.name(), &snapshot);
-    installed.map_err(|error| failed(&error))?;
-    let (done, saved) = channel();
-    let vote = Vote::new_committed(vote.leader_id.term + 1, node.0);
-    log.save_hard_state(
-        encode_vote(&vote),
-        Box::new(move |result| drop(done.send(result))),
-    );
-    // This also runs a writer that has no thread of its own.
-    log.sync_barrier().map_err(|error| failed(&error))?;
-    for saved in saved {
-        saved.map_err(|error| failed(&error))?;
-    }
-    log.close().map_err(|error| failed(&error))?;
-    Ok(last.index)
 }

@@ -83,9 +83,17 @@ pub(super) struct BlockJob<'a> {
 
 impl<'a> BlockJob<'a> {
     pub(super) fn new(host: &'a dyn CleanerHost, supplied: &'a SuppliedEntries) -> Self {
+        Self::for_log(host.log(), host.slot_extractor(), supplied)
+    }
+
+    pub(super) fn for_log(
+        log: &'a Log,
+        extract: ExtractSlots,
+        supplied: &'a SuppliedEntries,
+    ) -> Self {
         Self {
-            log: host.log(),
-            extract: host.slot_extractor(),
+            log,
+            extract,
             supplied,
             builder: BlockFileBuilder::default(),
             message_bytes_max: 0,

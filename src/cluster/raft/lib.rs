@@ -40,6 +40,7 @@ mod receiving;
 mod repair;
 mod request_handler;
 mod rescue;
+mod restore;
 mod room;
 mod runtime;
 mod shared;
@@ -58,9 +59,7 @@ mod types;
 mod watch;
 mod wire;
 
-pub use backup::{
-    BackupFrames, RestoredMessages, RestoredState, SetBackup, SetBackupError, restore,
-};
+pub use backup::{BackupFrames, SetBackup, SetBackupError};
 pub use checksums::StateChecksum;
 pub use cleaner::{CleanerTurns, MeasuredFiles};
 pub use direct_write::record_activity;
@@ -76,6 +75,7 @@ pub use rebuild::mark_for_rebuild;
 pub use rescue::{
     accept_damage, epoch_of, recorded_members, request_rescue, rescue, rewrite_snapshot,
 };
+pub use restore::{RestoredMessages, RestoredState, restore};
 pub use room::accept_deleted_messages;
 pub use shipping::TransferProgress;
 pub use spill::{Spill, SpillSnapshot, SpillTurn};

@@ -53,6 +53,12 @@ impl SetPages {
         Box::new(Snapshot(self.clone()))
     }
 
+    /// Returns the reader of a snapshot that refers to these pages.
+    #[must_use]
+    pub fn snapshot_reader(&self) -> raft::SnapshotReader {
+        crate::replica::liveness::snapshot_reader(Some(self.clone()))
+    }
+
     /// See [`PageFiles::unwritten_bytes`].
     #[must_use]
     pub fn unwritten_bytes(&self) -> u64 {

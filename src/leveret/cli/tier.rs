@@ -74,6 +74,17 @@ fn problems(report: &TierReport) -> String {
     of_nodes.chain(unknown).chain(of_sets).collect()
 }
 
+fn claim(config: &Config) -> Result<String, String> {
+    let report = report(config, "POST", &["claim"])?;
+    match (report.unknown_sets.first(), report.may_claim) {
+        (Some(set), _) => Err(format!("broker set {set} has no leader; repeat the command later")),
+        (None, true) => Ok("this cluster now owns its objects, and deletes the unused ones\n".to_owned()),
+        (None, false) => Ok(
+            "any conflict has ended, but the earlier objects stay; repeat the command when the cluster is at feature level 8\n".to_owned(),
+        ),
+    }
+}
+
 fn describe(report: &TierReport, location: &str) -> String {
     let state = match report.recalling {
         false => "in use",
@@ -172,14 +183,7 @@ pub fn tier(config: &Config, command: &TierCommand) -> Result<String, String> {
             )?)?;
             Ok("started the recall; `leveret tier status` shows its progress\n".to_owned())
         }
-        (TierCommand::Claim, _) => match report(config, "POST", &["claim"])?.unknown_sets.first() {
-            None => {
-                Ok("this cluster now owns its objects, and deletes the unused ones\n".to_owned())
-            }
-            Some(set) => Err(format!(
-                "broker set {set} has no leader; repeat the command later"
-            )),
-        },
+        (TierCommand::Claim, _) => claim(config),
         (TierCommand::Discard { key }, _) => match api_request(
             config,
             "DELETE",

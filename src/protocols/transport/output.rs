@@ -58,6 +58,12 @@ impl SessionOutput {
         }
     }
 
+    /// Returns the memory that it needs if the socket accepts nothing.
+    #[inline]
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.bytes.capacity() + self.large_bodies.bytes()
+    }
+
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();
         self.bytes_in_file = 0;

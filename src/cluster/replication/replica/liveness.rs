@@ -73,7 +73,7 @@ impl SnapshotState {
     }
 }
 
-pub(super) fn snapshot_reader(pages: Option<SetPages>) -> SnapshotReader {
+pub(crate) fn snapshot_reader(pages: Option<SetPages>) -> SnapshotReader {
     Box::new(|bytes| SnapshotState::open(bytes, Box::new(ReadOnlyPages(pages.clone())), pages))
 }
 

@@ -80,6 +80,11 @@ impl StreamSubscription {
         stalled_at.or((self.run.end > 0).then_some(self.run.end))
     }
 
+    /// Returns the memory of the chunk that waits for credit.
+    pub fn held_bytes(&self) -> usize {
+        usize::from(self.chunk.count > 0) * self.chunk.entries.capacity()
+    }
+
     pub fn activity(&self) -> &'static str {
         match (&self.member, self.is_active) {
             (None, _) => "up",
@@ -335,9 +340,10 @@ impl StreamSession {
                     (*id, self.takes_deliver_v2),
                     subscription.chunk.entries.len(),
                 );
-                if subscription
-                    .last_offset
-                    .is_some_and(|last| last + 1 >= subscription.run.stream_end)
+                let end = subscription.run.stream_end;
+                // A client that is behind may stall.
+                if subscription.last_offset.is_some_and(|last| last + 1 >= end)
+                    || !self.io.output.has_room()
                 {
                     subscription.chunk.entries = BytesMut::new();
                 }

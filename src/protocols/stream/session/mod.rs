@@ -381,6 +381,13 @@ impl ProtocolSession for StreamSession {
         self.publish_records(append);
     }
 
+    fn held_bytes(&self) -> usize {
+        self.subscriptions
+            .values()
+            .map(|one| one.held_bytes())
+            .sum()
+    }
+
     fn flush_output(&mut self) {
         self.send_confirms();
         self.send_chunks();

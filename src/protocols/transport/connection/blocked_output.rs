@@ -61,11 +61,13 @@ impl BlockedOutput {
         (self.bytes() > 0).then_some(self.check_at)
     }
 
-    /// Accounts for the output buffer, and for `held_bytes` that the session keeps. Returns `false` if the client must be disconnected.
+    /// Accounts for the output buffer, which had `size_before` before the last write, and for `held_bytes` that the session keeps. Returns
+    /// `false` if the client must be disconnected.
     pub async fn account(
         &mut self,
         budget: &MemoryBudget,
-        (output, held_bytes): (&mut SessionOutput, usize),
+        output: &mut SessionOutput,
+        (size_before, held_bytes): (usize, usize),
         now: Timestamp,
     ) -> bool {
         let is_due = self.check_at <= now;
@@ -75,7 +77,7 @@ impl BlockedOutput {
         let is_stalled = now.since(self.progress_at) >= CHECK_AFTER;
         // A buffer that has been sent in part keeps its size.
         let buffer_bytes = match counts(output.bytes.len()) {
-            true => (output.bytes.capacity()).max(self.bytes().saturating_sub(held_bytes)),
+            true => size_before.max(self.bytes().saturating_sub(held_bytes)),
             false => 0,
         };
         if self
@@ -90,7 +92,10 @@ impl BlockedOutput {
             && self.file.is_none()
             && output.large_bodies.bytes() == 0
             && (is_due || self.overflow.bytes() == 0);
-        let has_moved = may_move && self.move_to_file(budget, output).await;
+        let has_moved = may_move && {
+            let _charge = budget.transit(buffer_bytes).charge(buffer_bytes);
+            self.move_to_file(budget, output).await
+        };
         let bytes = held_bytes + if has_moved { 0 } else { buffer_bytes };
         let has_room = self.charge.try_resize(bytes, is_stalled);
         (self.overflow).try_resize(if has_room { 0 } else { bytes }, is_stalled)
@@ -102,7 +107,6 @@ impl BlockedOutput {
             return false;
         };
         let bytes = std::mem::take(&mut output.bytes).freeze();
-        let _charge = budget.transit(bytes.len()).charge(bytes.len());
         match files.write(bytes.clone()).await {
             Ok(file) => (output.bytes_in_file, self.file) = (bytes.len(), Some(file)),
             Err(error) => {

@@ -167,10 +167,11 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             }
             let has_many_publishes = self.step();
             let had_room = self.session().has_room();
+            let buffer_bytes = self.session().io().output.memory_bytes();
             self.write(wire);
-            if self.blocked.is_some() || self.is_behind() {
+            if self.blocked.is_some() || self.is_behind(buffer_bytes) {
                 // Boxed, because few connections ever wait here.
-                Box::pin(self.handle_blocked_output(wire, now)).await;
+                Box::pin(self.handle_blocked_output(wire, buffer_bytes, now)).await;
             }
             let io = self.client.frontend().io();
             let resumes = io.budget.has_deferred_work() && io.output.bytes.len() < OUTPUT_HIGH;
@@ -476,22 +477,38 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
         }
     }
 
-    /// Returns whether the output that the client has not accepted counts towards the memory budget.
+    /// Returns whether the output that the client has not accepted counts towards the memory budget, if it is in a buffer of this size.
     #[inline]
-    fn is_behind(&mut self) -> bool {
+    fn is_behind(&mut self, buffer_bytes: usize) -> bool {
         let session = self.session();
-        blocked_output::counts(session.io().output.unsent_bytes() + session.held_bytes())
+        let unsent = session.io().output.unsent_bytes();
+        let kept = if unsent > 0 {
+            unsent.max(buffer_bytes)
+        } else {
+            0
+        };
+        blocked_output::counts(kept + session.held_bytes())
     }
 
-    /// Sends output from its file, and accounts for the rest.
-    async fn handle_blocked_output(&mut self, wire: &mut Wire, now: Timestamp) {
+    /// Sends output from its file, and accounts for the rest. The buffer had `buffer_bytes` before the last write.
+    async fn handle_blocked_output(
+        &mut self,
+        wire: &mut Wire,
+        buffer_bytes: usize,
+        now: Timestamp,
+    ) {
         if let Some(blocked) = &mut self.blocked {
             let output = &mut self.client.frontend().io().output;
             let result = blocked.send_from_file(wire, output).await;
             let written = *result.as_ref().unwrap_or(&0);
             self.end_write(result.map(drop), ((written > 0).into(), written), true);
         }
-        if self.is_unwritable || !self.is_behind() {
+        let bytes = &mut self.session().io().output.bytes;
+        if blocked_output::counts(buffer_bytes) && !blocked_output::counts(bytes.len()) {
+            // A small rest must not keep a large buffer.
+            *bytes = BytesMut::from(&bytes[..]);
+        }
+        if self.is_unwritable || !self.is_behind(0) {
             self.blocked = None;
             return;
         }
@@ -500,7 +517,12 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
         let (blocked, held_bytes) = (self.blocked.get_or_insert_with(new), session.held_bytes());
         let io = session.io();
         if !blocked
-            .account(&node.memory, (&mut io.output, held_bytes), now)
+            .account(
+                &node.memory,
+                &mut io.output,
+                (buffer_bytes, held_bytes),
+                now,
+            )
             .await
         {
             io.abandon(

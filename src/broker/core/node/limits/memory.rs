@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | A half | The caches of the logs and of the bucket | The oldest content is evicted |
 //! | A quarter | Messages and output that wait for their client | Messages are dropped and read again; output moves to a file |
-//! | Three twelfths | Messages in transit: small ones, large ones, and those from other nodes or the bucket | Further reads wait their turn |
+//! | Three twelfths | Messages in transit: small ones, large ones, and remote ones | Further reads wait their turn |
 //!
 //! A message is in transit while it is read, or written to such a file. Nothing holds that memory while it waits for a client.
 

@@ -20,9 +20,11 @@ use crate::run::membership::formation::{Candidate, Membership, single_node_clust
 use crate::run::sets::tier::record_location;
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_log::{self as log, OsDisk, PageFiles};
+use leveret_queue::batch;
 use leveret_queue::set::{MemoryPages, SetMachine};
 use leveret_raft::{
-    self as raft, GroupOptions, MachineError, PageStore, RestoredMessages, RestoredState,
+    self as raft, ExtractSlots, GroupOptions, Liveness, MachineError, PageStore, RestoredMessages,
+    RestoredState,
 };
 use leveret_replication::pages::SetPages;
 use leveret_replication::topology_replica::snapshot_for_new_cluster;
@@ -232,20 +234,27 @@ fn restore_sets(
                     node: NodeId(0),
                     cluster: 0,
                 };
-                let restored = restore_set(&mut parts, &options(set), founder, &mut topology);
+                let restored =
+                    restore_set(&mut parts, (&options(set), None), founder, &mut topology);
                 restored.inspect(|_| founded = Some((topology.node, topology.cluster)))
             }
-            (_, Some((node, cluster))) => {
+            (_, Some((node, cluster))) => open_pages(&options(set)).and_then(|pages| {
                 let machine = SetMachine::new(Box::new(MemoryPages::default()));
                 let mut state = RestoredSet {
                     set,
                     node,
                     cluster,
                     machine,
+                    pages: pages.clone(),
                     uploads: uploads.as_deref_mut(),
                 };
-                restore_set(&mut parts, &options(set), founder, &mut state)
-            }
+                restore_set(
+                    &mut parts,
+                    (&options(set), Some(pages)),
+                    founder,
+                    &mut state,
+                )
+            }),
             (_, None) => Err("the topology did not come first".to_owned()),
         };
         parts.skip(set);
@@ -279,22 +288,25 @@ fn is_resent<R>(parts: &BackupReader<R>, set: SetId) -> bool {
 
 fn restore_set<R: Read>(
     parts: &mut BackupReader<R>,
-    options: &GroupOptions,
+    (options, pages): (&GroupOptions, Option<SetPages>),
     founder: &Candidate,
     state: &mut dyn RestoredState,
 ) -> Result<u64, String> {
-    let (set, disk, dir) = (options.set, &options.disk, &options.dir);
-    let pages = match set == SetId::TOPOLOGY {
-        true => None,
-        false => {
-            let files = PageFiles::open(Arc::clone(disk), dir.join(PageFiles::DIRECTORY));
-            let files = files.map_err(|error| error.to_string())?;
-            Some(Arc::new(SetPages::new(files)) as Arc<dyn PageStore>)
-        }
-    };
+    let (set, pages) = (
+        options.set,
+        pages.map(|pages| Arc::new(pages) as Arc<dyn PageStore>),
+    );
     let frames = || parts.frame(set);
     let last = raft::restore(options, &founder.address, pages, frames, state);
     last.map_err(|error| error.to_string())
+}
+
+fn open_pages(options: &GroupOptions) -> Result<SetPages, String> {
+    let files = PageFiles::open(
+        Arc::clone(&options.disk),
+        options.dir.join(PageFiles::DIRECTORY),
+    );
+    files.map(SetPages::new).map_err(|error| error.to_string())
 }
 
 /// The topology, which becomes that of a new cluster.
@@ -329,6 +341,7 @@ struct RestoredSet<'a, 'b> {
     node: NodeId,
     cluster: u64,
     machine: SetMachine,
+    pages: SetPages,
     uploads: Option<&'a mut RestoreUploads<'b>>,
 }
 
@@ -350,6 +363,15 @@ impl RestoredState for RestoredSet<'_, '_> {
         };
         let is_uploaded = uploads.take((self.cluster, self.set), &mut self.machine, messages);
         Ok(!is_uploaded.map_err(|error| MachineError::new(error.to_string()))?)
+    }
+
+    fn takes_entries(&mut self, first: u64, last: u64) -> bool {
+        let uploads = self.uploads.as_mut();
+        uploads.is_some_and(|uploads| uploads.takes_entries(&self.machine, first, last))
+    }
+
+    fn open(&self, state: &[u8]) -> Result<(Box<dyn Liveness>, ExtractSlots), MachineError> {
+        Ok((self.pages.snapshot_reader()(state)?, batch::extract))
     }
 
     fn finish(&mut self) -> (Vec<u8>, NodeId) {

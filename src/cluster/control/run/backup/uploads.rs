@@ -110,6 +110,13 @@ impl<'a> RestoreUploads<'a> {
         Ok(machine.tier().object(id).is_some())
     }
 
+    /// Returns whether [`Self::take`] would take a block file for these entries.
+    pub(super) fn takes_entries(&mut self, machine: &SetMachine, first: u64, last: u64) -> bool {
+        machine.tier().may_add(first, last, machine.applied_index())
+            && self.in_log.range(first..=last).next().is_none()
+            && self.is_bucket_usable()
+    }
+
     /// A restore must also work while the bucket is down, or with a read-only key.
     fn is_bucket_usable(&mut self) -> bool {
         *self.is_usable.get_or_insert_with(|| {
