@@ -80,7 +80,7 @@ fn claim(config: &Config) -> Result<String, String> {
         (Some(set), _) => Err(format!("broker set {set} has no leader; repeat the command later")),
         (None, true) => Ok("this cluster now owns its objects, and deletes the unused ones\n".to_owned()),
         (None, false) => Ok(
-            "any conflict has ended, but the earlier objects stay; repeat the command when the cluster is at feature level 8\n".to_owned(),
+            "uploads continue, but earlier objects cannot be deleted before feature level 8; run this command again then\n".to_owned(),
         ),
     }
 }

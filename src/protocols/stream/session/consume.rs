@@ -80,9 +80,9 @@ impl StreamSubscription {
         stalled_at.or((self.run.end > 0).then_some(self.run.end))
     }
 
-    /// Returns the memory of the chunk that waits for credit.
+    /// Returns the size of the chunk that waits for credit.
     pub fn held_bytes(&self) -> usize {
-        usize::from(self.chunk.count > 0) * self.chunk.entries.capacity()
+        self.chunk.entries.len()
     }
 
     pub fn activity(&self) -> &'static str {
@@ -334,6 +334,11 @@ impl StreamSession {
 
     pub(super) fn send_chunks(&mut self) {
         for (id, subscription) in &mut self.subscriptions {
+            let entries = &mut subscription.chunk.entries;
+            if subscription.credit == 0 && entries.capacity() > 2 * entries.len() {
+                // The wait for credit may be long.
+                *entries = BytesMut::from(&entries[..]);
+            }
             if subscription.chunk.count > 0 && subscription.credit > 0 && self.io.closed.is_none() {
                 subscription.send_chunk(
                     &mut self.io,

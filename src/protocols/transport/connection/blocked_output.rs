@@ -98,6 +98,8 @@ impl BlockedOutput {
         };
         let bytes = held_bytes + if has_moved { 0 } else { buffer_bytes };
         let has_room = self.charge.try_resize(bytes, is_stalled);
+        // A client that has read everything is only withholding credit.
+        let is_stalled = is_stalled && output.unsent_bytes() > 0;
         (self.overflow).try_resize(if has_room { 0 } else { bytes }, is_stalled)
     }
 

@@ -32,7 +32,7 @@ use self::login::LoginStep;
 use self::socket::SocketTraffic;
 use crate::websocket::put_close;
 use crate::{
-    AcceptedUpgrade, CloseCode, IncomingConnection, ProtocolSession, SessionPublish,
+    AcceptedUpgrade, CloseCode, IncomingConnection, ProtocolSession, SessionOutput, SessionPublish,
     SessionRequest, SocketEnd,
 };
 
@@ -172,6 +172,11 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             if self.blocked.is_some() || self.is_behind(buffer_bytes) {
                 // Boxed, because few connections ever wait here.
                 Box::pin(self.handle_blocked_output(wire, buffer_bytes, now)).await;
+                if self.session().io().socket_end == SocketEnd::Reset {
+                    // The release of its resources may take long.
+                    (self.session().io().output, self.blocked) = (SessionOutput::default(), None);
+                    return;
+                }
             }
             let io = self.client.frontend().io();
             let resumes = io.budget.has_deferred_work() && io.output.bytes.len() < OUTPUT_HIGH;
