@@ -281,7 +281,7 @@ arguments=("$@") binary='' unoptimised='' base=base
 while (($#)); do
     case $1 in
         --binary) binary=$(realpath -e "${2:?$usage}"); shift ;;
-        --base) base=$(realpath "${2:?$usage}"); shift ;;
+        --base) base=$(realpath -m "${2:?$usage}"); shift ;;
         --unoptimised) unoptimised=yes ;;
         *) echo "$usage" >&2; exit 2 ;;
     esac
