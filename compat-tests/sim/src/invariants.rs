@@ -233,10 +233,11 @@ fn check_empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String
             .members()
             .sets()
             .filter(|set| set.members.contains(&own));
+        // Nobody consumes the bank's messages, so a redirected queue keeps its old partition.
         let drains = topology
             .queue_table()
             .draining()
-            .next()
+            .find(|queue| !crate::bank::QUEUES.contains(&queue.name.as_str()))
             .map(|queue| queue.name.clone());
         (sets.map(|set| set.id).collect::<Vec<_>>(), drains)
     });
