@@ -1,4 +1,4 @@
-//! Backs up one broker set as a stream of frames, which [`super::restore`] reads.
+//! Backs up one broker set as a stream of frames, which [`mod@super::restore`] reads.
 //!
 //! The frames are those that a new member would receive ([`super::transfer`]): the state machine's state, its pages, and the entries that
 //! hold its messages. The node that takes a backup drives a [`SetBackup`] through four steps, which the set's leader performs

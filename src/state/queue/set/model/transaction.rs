@@ -1,4 +1,4 @@
-//! The commands of a [transaction](crate::set::machine::transaction), and their encoding.
+//! The commands of a transaction, and their encoding.
 
 use super::command::Outcome;
 use super::publish::PublishOptions;
