@@ -233,7 +233,7 @@ fn check_empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String
             .members()
             .sets()
             .filter(|set| set.members.contains(&own));
-        // Nobody consumes the bank's messages, so a redirected queue keeps its old partition.
+        // The bank's queues have no consumers after the load, so a redirected queue keeps its old partition.
         let drains = topology
             .queue_table()
             .draining()

@@ -96,7 +96,7 @@ impl Portion {
         portion
     }
 
-    /// Returns the number of its messages that nobody has read.
+    /// Returns the number of its messages that have not been read yet.
     #[must_use]
     pub fn unread(&self) -> u64 {
         self.unread.load(Relaxed)
