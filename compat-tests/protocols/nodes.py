@@ -3,7 +3,9 @@
 import contextlib
 import json
 import os
+import re
 import shutil
+from pathlib import Path
 
 import brokers
 from processes import DEADLINE, free_port, wait_for
@@ -42,6 +44,10 @@ class RabbitMQ(ProtocolListeners, brokers.RabbitMQ):
     PLUGINS = "management mqtt stomp web_mqtt web_stomp stream stream_management"
     # Only the commercial edition has AMQP 1.0 over WebSocket.
     LISTENERS = tuple(name for name in LISTENER_KEYS if name != "web_amqp")
+
+
+def peak_mib(node) -> int:
+    return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{node.process.pid}/status").read_text())[1]) // 1024
 
 
 def copy_files(source, target):

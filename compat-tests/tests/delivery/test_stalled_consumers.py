@@ -1,16 +1,17 @@
 """Consumers that do not read use a bounded amount of memory, delay no other consumer, and still get their messages intact."""
 
+import contextlib
 import os
 import random
-import re
 import socket
 import time
 from pathlib import Path
 
+import pika
 import pytest
 
 from brokers import GUEST
-from nodes import Leveret
+from nodes import Leveret, peak_mib
 from processes import DEADLINE, wait_for
 
 pytestmark = pytest.mark.long
@@ -20,10 +21,6 @@ LIMIT_MIB = int(os.environ.get("COMPAT_MEMORY_MIB", "256"))
 CONSUMERS = int(os.environ.get("COMPAT_STALLED_CONSUMERS", "100"))
 # More than the buffers of a socket hold.
 BACKLOG_BYTES = 12 * MIB
-
-
-def peak_mib(node) -> int:
-    return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{node.process.pid}/status").read_text())[1]) // 1024
 
 
 def output_files(node) -> list[Path]:
@@ -44,6 +41,15 @@ class Consumer:
             self.channel.connection.process_data_events(1)
         bodies, self.bodies = self.bodies, []
         return bodies
+
+
+def stall_until_disconnected(node, queues):
+    """Returns the consumers that have started. The node may disconnect one before it has read `consume-ok`."""
+    consumers = []
+    for queue in queues:
+        with contextlib.suppress(pika.exceptions.StreamLostError):
+            consumers.append(Consumer(node, queue, False))
+    return consumers
 
 
 def declare_queues(channel, count, durable=True):
@@ -103,6 +109,32 @@ def test_without_disk_space_only_the_stalled_consumers_beyond_the_limit_are_disc
         assert Consumer(node, reading, False).receive(2) == [body] * 2
         assert slow.receive(2) == [body] * 2 and refusal not in node.log()
 
-        _stalled = [Consumer(node, queue, False) for queue in queues]
+        _stalled = stall_until_disconnected(node, queues)
         wait_for(lambda: refusal in node.log(), "a consumer to be disconnected")
         assert not output_files(node)
+
+
+def test_a_disconnected_consumer_frees_its_output_at_once(tmp_path):
+    with Leveret(tmp_path, {"total_memory_available_override_value": "427MiB"}).start() as node:
+        channel = node.channel(*GUEST)
+        queues = declare_queues(channel, 60)
+        channel.basic_publish("amq.fanout", "", random.randbytes(BACKLOG_BYTES))
+        assert node.cli("ctl", "set_disk_free_limit", "1000000GB")[0] == 0
+        _stalled = stall_until_disconnected(node, queues)
+        wait_for(lambda: node.log().count("the node has no room to keep them") >= 45, "most consumers to be disconnected")
+        assert peak_mib(node) < 427
+
+
+def test_stream_consumers_that_only_withhold_credit_stay_connected(start_streams):
+    streams = start_streams({"total_memory_available_override_value": "427MiB"})
+    publisher = streams.create()
+    for _ in range(6):
+        publisher.publish(*[b"x" * 1000] * 900)
+    clients = [streams.connect() for _ in range(40)]
+    for client in clients:
+        for subscription in range(12):
+            client.subscribe(streams.name, credit=1, subscription=subscription).chunk(subscription)
+    # A client counts as stalled after one second.
+    time.sleep(3)
+    for client in clients:
+        client.sync()

@@ -1,14 +1,12 @@
 """The memory, disk and time that one client's input can take are bounded by its size or by a stated limit."""
 
-import re
-from pathlib import Path
-
 import pytest
 
 import amqp10_wire
 from amqp10_types import Raw, compound
 from amqp10_wire import Management, ended, message, modified
 from mqtt_wire import connect_packet
+from nodes import peak_mib
 from stream_wire import RESPONSE, Code, Key, batch, batch_header, frame, sized, text, u32
 
 pytest_plugins = ["amqp10_fixtures", "stream_fixtures"]
@@ -23,10 +21,6 @@ def zstd_zeros(mebibytes: int, head: bytes = b"") -> bytes:
     """Returns a zstd frame of `head` and then zeros. It takes 32 bytes for each MiB."""
     blocks = b"\x02\0\x10\0" * (8 * mebibytes - 1) + b"\x03\0\x10\0"
     return b"\x28\xb5\x2f\xfd\0\x38" + (len(head) << 3).to_bytes(3, "little") + head + blocks
-
-
-def peak_mib(node) -> int:
-    return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{node.process.pid}/status").read_text())[1]) // 1024
 
 
 def test_a_small_amqp10_frame_with_a_huge_array_is_refused(leveret_amqp):

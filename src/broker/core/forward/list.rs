@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use leveret_base::{PositionRun, QueueId, SetId};
 use leveret_cluster::{LeaseStatus, SetHandle};
-use leveret_queue::set::{OutgoingBatch, OutgoingList};
+use leveret_queue::set::{DeadLetter, OutgoingBatch, OutgoingList};
 
 use super::attempt::{Attempt, MessageOutcome};
 use super::routing::BatchRouter;
@@ -165,14 +165,10 @@ impl ListForwarder {
             return self.await_messages(after, is_retry).await;
         }
         let bytes = limit_size(&mut batch);
-        let runs = batch
-            .messages
-            .iter()
-            .map(|message| PositionRun::single(message.position));
-        let memory = node
-            .forwarding
-            .reserve(bytes, handle.first_maybe_tiered(runs).is_some())
-            .await;
+        let is_here =
+            |letter: &DeadLetter| handle.has_on_this_node(PositionRun::single(letter.position));
+        let is_tiered = !batch.messages.iter().all(is_here);
+        let memory = node.forwarding.reserve(bytes, is_tiered).await;
         let proven_id = if node.cluster.topology_group().is_up_to_date() {
             u64::MAX
         } else {

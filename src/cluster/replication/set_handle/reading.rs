@@ -269,27 +269,6 @@ impl SetHandle {
         self.with_current(|current| !matches!(current, Self::Remote { .. })) && !self.is_tiered(run)
     }
 
-    /// Returns the first of these runs that may be in an object. A node without a replica has to assume that of every run.
-    pub fn first_maybe_tiered(
-        &self,
-        runs: impl IntoIterator<Item = PositionRun>,
-    ) -> Option<PositionRun> {
-        let mut runs = runs.into_iter().peekable();
-        if self.outbox().set().is_local() || runs.peek().is_none() {
-            return None;
-        }
-        self.with(|replica| {
-            runs.find(|run| {
-                replica
-                    .machine()
-                    .tier()
-                    .object_of(run.first.index())
-                    .is_some()
-            })
-        })
-        .unwrap_or_else(|| runs.next())
-    }
-
     /// Returns the reader of objects, if this is the handle of a replica.
     #[must_use]
     pub fn object_reader(&self) -> Option<ObjectReader> {

@@ -19,8 +19,8 @@ use crate::work::{ClientIo, ConsumerResult, CreditReply, Posted};
 /// The size of one announcement. It also takes the rest of the last run.
 pub(super) const ANNOUNCED_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
-/// A message counts with this many bytes besides its body.
-const MESSAGE_OVERHEAD_BYTES: u64 = 256;
+/// A message counts with this many bytes besides its body, so that an announcement of empty messages has a limit too.
+const ANNOUNCED_OVERHEAD_BYTES: u64 = 256;
 
 /// The pause before a failed announcement or read is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -38,7 +38,7 @@ impl AnnouncementRoom {
     /// Returns whether the announcement takes this run too.
     pub fn take(&mut self, run: &Delivery) -> bool {
         let has_room = self.used_bytes < ANNOUNCED_BYTES_MAX;
-        self.used_bytes += u64::from(run.count) * (u64::from(run.size) + MESSAGE_OVERHEAD_BYTES);
+        self.used_bytes += u64::from(run.count) * (u64::from(run.size) + ANNOUNCED_OVERHEAD_BYTES);
         has_room
     }
 }

@@ -388,7 +388,7 @@ impl Consumers {
         }
         if let Some(consumer) = self.all.remove(&id) {
             io.work.remove_part(id);
-            self.payloads.record(consumer.payload_bytes(), 0);
+            self.payloads.forget(&consumer);
             consumer.unregister(io, is_closed);
         }
     }

@@ -140,9 +140,8 @@ impl Consumers {
             return io.requeue(set, &delivery);
         };
         if !(self.has_followed_transfer && consumer.ignores_deliveries_from(set)) {
-            let before = consumer.payload_bytes();
-            consumer.add_delivery(io, delivery, entry);
-            self.payloads.record(before, consumer.payload_bytes());
+            self.payloads
+                .track(consumer, |one| one.add_delivery(io, delivery, entry));
             self.deliveries_since_check = self.deliveries_since_check.saturating_add(1);
         }
     }
@@ -157,17 +156,18 @@ impl Consumers {
         if consumer.has_unsent() && !io.node.cluster.leases_valid(consumer.leases().set()) {
             return false;
         }
-        let (main, before) = (consumer.main(), consumer.payload_bytes());
+        let main = consumer.main();
         let subscriber = consumer
             .settings()
             .has_credit
             .then(|| self.subscribers.get_mut(&main));
         let credit = subscriber.flatten().and_then(|one| one.credit.as_mut());
-        let sent = consumer.send(io, until, credit.as_deref().copied());
+        let sent = self.payloads.track(consumer, |one| {
+            one.send(io, until, credit.as_deref().copied())
+        });
         if let Some(credit) = credit {
             *credit = credit.saturating_sub(sent.count);
         }
-        self.payloads.record(before, consumer.payload_bytes());
         self.payloads.has_sent |= sent.count > 0;
         expect_report(&mut self.report_sent_at, consumer);
         if sent.needs_leases {
@@ -187,9 +187,8 @@ impl Consumers {
             if let Some(limit) = io.frontend.backlog_limit(*id)
                 && consumer.leases().set().is_local()
             {
-                let before = consumer.payload_bytes();
-                consumer.drop_excess(io, limit);
-                self.payloads.record(before, consumer.payload_bytes());
+                self.payloads
+                    .track(consumer, |one| one.drop_excess(io, limit));
             }
         }
     }
@@ -253,11 +252,13 @@ impl Consumers {
         if consumer.has_queued() {
             return io.work.push(Work::Next(id));
         }
-        let before = consumer.payload_bytes();
-        if consumer.claim(io, end, self.channel_limits.is_empty()) {
+        let may_claim = self.channel_limits.is_empty();
+        if self
+            .payloads
+            .track(consumer, |one| one.claim(io, end, may_claim))
+        {
             self.pool_waiters.push((consumer.leases().queue(), id));
         }
-        self.payloads.record(before, consumer.payload_bytes());
     }
 
     pub(super) fn on_pool_available(&mut self, work: &mut PendingWork, queue: QueueId) {

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use leveret_base::ConsumerId;
 
 use super::{Consumers, expect_report};
+use crate::consume::consumer::LocalConsumer;
 use crate::node::limits::memory::{MemoryCharge, STALLED_AFTER};
 use crate::work::{ClientIo, FinishedRead};
 
@@ -26,10 +27,21 @@ pub(super) struct PayloadAccount {
 }
 
 impl PayloadAccount {
-    /// Notes that the payloads of a consumer have changed their size.
+    /// Runs `change`, and notes by how much it has changed the size of the consumer's payloads.
     #[inline]
-    pub fn record(&mut self, before: usize, now: usize) {
-        self.bytes = (self.bytes + now).saturating_sub(before);
+    pub fn track<T>(
+        &mut self,
+        consumer: &mut LocalConsumer,
+        change: impl FnOnce(&mut LocalConsumer) -> T,
+    ) -> T {
+        let before = consumer.payload_bytes();
+        let result = change(consumer);
+        self.bytes = (self.bytes + consumer.payload_bytes()).saturating_sub(before);
+        result
+    }
+
+    pub fn forget(&mut self, consumer: &LocalConsumer) {
+        self.bytes = self.bytes.saturating_sub(consumer.payload_bytes());
     }
 
     #[inline]
@@ -44,9 +56,7 @@ impl Consumers {
         let Some(consumer) = self.all.get_mut(&id) else {
             return;
         };
-        let before = consumer.payload_bytes();
-        let has_failed = consumer.on_read(io, read);
-        self.payloads.record(before, consumer.payload_bytes());
+        let has_failed = self.payloads.track(consumer, |one| one.on_read(io, read));
         expect_report(&mut self.report_sent_at, consumer);
         if has_failed && consumer.link().is_some() {
             // The client has not used its credit for these messages.
