@@ -79,7 +79,12 @@ PARTS = {
     ),
     "cluster": Part(
         "Membership, placement and queue moves",
-        [Suites("clustering:: delivery::redeclaration:: delivery::workers:: links::shovel_nodes:: operating::kubernetes::")],
+        [
+            Suites("""
+                clustering:: delivery::redeclaration:: delivery::unchanged_requests:: delivery::workers:: links::shovel_nodes::
+                operating::kubernetes::
+            """)
+        ],
     ),
     "faults": Part(
         "Random faults and outages",

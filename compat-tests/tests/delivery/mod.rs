@@ -8,4 +8,5 @@ mod repeated_work;
 mod rewind;
 mod stale_commands;
 mod streams;
+mod unchanged_requests;
 mod workers;

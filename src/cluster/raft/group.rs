@@ -262,15 +262,29 @@ impl Group {
     #[must_use]
     pub fn is_up_to_date(&self) -> bool {
         let shared = &self.inner.shared;
+        let last = shared.log.last_index();
+        shared.applied_index() >= last && self.has_leader_lease()
+    }
+
+    /// Waits until this replica has applied every entry that was committed before the call. Returns false unless it leads the group.
+    pub async fn catch_up_as_leader(&self) -> bool {
+        let last = self.has_leader_lease().then(|| self.log().last_index());
+        match last.flatten() {
+            Some(last) => self.wait_applied(last).await.is_ok(),
+            None => false,
+        }
+    }
+
+    /// Whether this replica leads, and its followers cannot have elected another yet.
+    fn has_leader_lease(&self) -> bool {
+        let shared = &self.inner.shared;
         let state = *shared.leadership.borrow();
         let is_transferring = shared
             .pending_transfer
             .lock()
             .is_some_and(|(term, _)| term == state.term);
-        let last = shared.log.last_index();
         state.leading
             && !is_transferring
-            && shared.applied_index() >= last
             && self
                 .last_contact()
                 .majority
@@ -290,10 +304,7 @@ impl Group {
     #[must_use]
     pub fn entries_left(&self) -> u64 {
         let shared = &self.inner.shared;
-        shared
-            .commit_lag
-            .lock()
-            .entries_left(shared.applied_index().map_or(0, |index| index + 1))
+        shared.commit_lag.lock().entries_left(shared.applied_end())
     }
 
     /// Returns whether this replica leads, or has applied what was committed when it first heard from a leader.
@@ -304,7 +315,7 @@ impl Group {
             || shared
                 .commit_lag
                 .lock()
-                .has_caught_up_once(shared.applied_index().map_or(0, |index| index + 1))
+                .has_caught_up_once(shared.applied_end())
     }
 
     /// Completes when the disk has stored a write that began with this call, or has failed to.

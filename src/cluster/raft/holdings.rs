@@ -149,7 +149,7 @@ impl GroupShared {
     /// Deletes the files of an interrupted transfer once the replica has caught up without them. Blocks.
     pub(super) fn discard_obsolete_transfer(&self) -> Result<(), leveret_log::LogError> {
         let epoch = self.epoch.load(std::sync::atomic::Ordering::Acquire);
-        let applied_end = self.applied_index().map_or(0, |index| index + 1);
+        let applied_end = self.applied_end();
         self.log.discard_staged_unless(|staged: Checkpoint| {
             (epoch_of(staged.snapshot.0), staged.next) > (epoch, applied_end)
         })

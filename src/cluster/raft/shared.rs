@@ -223,10 +223,8 @@ impl GroupShared {
 
     /// Records the commit index that the leader of `term` has named.
     pub(super) fn observe_commit(&self, term: u64, committed: Option<LogId>) {
-        let (committed_end, applied_end) = (
-            committed.map_or(0, |id| id.index + 1),
-            self.applied_end.load(Ordering::Acquire),
-        );
+        let (committed_end, applied_end) =
+            (committed.map_or(0, |id| id.index + 1), self.applied_end());
         self.commit_lag
             .lock()
             .observe(term, committed_end, applied_end, Instant::now());
@@ -236,7 +234,7 @@ impl GroupShared {
     pub(super) fn lag(&self) -> std::time::Duration {
         self.commit_lag
             .lock()
-            .lag(self.applied_end.load(Ordering::Acquire), Instant::now())
+            .lag(self.applied_end(), Instant::now())
     }
 
     /// Records the core's view of the leadership.
@@ -303,9 +301,14 @@ impl GroupShared {
         self.applied_end.store(index + 1, Ordering::Release);
     }
 
+    /// Returns the index after the last applied entry.
+    pub(super) fn applied_end(&self) -> u64 {
+        self.applied_end.load(Ordering::Acquire)
+    }
+
     /// Index of the last applied entry.
     pub(super) fn applied_index(&self) -> Option<u64> {
-        self.applied_end.load(Ordering::Acquire).checked_sub(1)
+        self.applied_end().checked_sub(1)
     }
 
     /// Index of the last entry in the newest durable snapshot.

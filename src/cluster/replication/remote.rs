@@ -163,8 +163,11 @@ impl RemoteSet {
         let may_retry =
             || begin.elapsed() < FETCH_RETRY_MAX && self.losses.load(Ordering::Acquire) == losses;
         loop {
-            let leader = *self.leader.borrow();
-            match self.peers.messages(self.set(), runs, owner, leader).await {
+            match self
+                .peers
+                .messages(self.set(), runs, owner, self.leader())
+                .await
+            {
                 Err(ReadError::NoResponse) if may_retry() => tokio::time::sleep(RETRY_MAX).await,
                 fetched => return fetched,
             }
@@ -179,6 +182,10 @@ impl RemoteSet {
             is_removed: true,
         });
         self.notify_consumers_lost();
+    }
+
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        *self.leader.borrow()
     }
 
     fn set(&self) -> SetId {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use leveret_base::{QueueId, SetId};
+use leveret_base::{NodeId, QueueId, SetId};
 use leveret_queue::batch::{MessageParts, PublishOptions};
 use leveret_queue::set::{Command, QueueCounters, QueueStats, Reply};
 use leveret_raft::Group;
@@ -158,6 +158,16 @@ impl SetHandle {
             Self::Remote { remote, .. } => remote.attached_group(),
             _ => self.group(),
         }
+    }
+
+    /// Returns the broker set's leader, as far as this node knows.
+    #[must_use]
+    pub fn leader(&self) -> Option<NodeId> {
+        self.with_current(|current| match current {
+            Self::Replica { group, .. } => group.leader(),
+            Self::Remote { remote, .. } => remote.leader(),
+            Self::Local { .. } => None,
+        })
     }
 
     /// Whether the set's state is on this node.

@@ -22,6 +22,7 @@ mod parameters;
 mod pattern;
 mod policy;
 mod queue;
+mod repeated;
 mod restore;
 pub mod route;
 mod scheduling;

@@ -49,8 +49,26 @@ impl Caller {
         ))
     }
 
+    /// Marks a queue as used, and returns the counts of each partition that is not skipped.
+    pub(super) async fn touch_and_count(
+        &self,
+        record: &QueueRecord,
+    ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
+        let (_use, record) = &self.node.use_queue(record).await;
+        let counts = self
+            .node
+            .usable_sets(record)
+            .into_iter()
+            .map(|set| async move {
+                let counts = self.node.cluster.touch_and_count(self.set(set)?, record.id);
+                let counts = self.node.unless_skipped(record.id, set, counts).await;
+                Ok::<_, BrokerError>(counts.transpose()?.map(|counts| (set, counts)))
+            });
+        Ok(try_join_all(counts).await?.into_iter().flatten().collect())
+    }
+
     /// Like [`Self::request_all_parts`], with a command for each broker set.
-    pub(super) async fn request_parts<C: Borrow<Command>>(
+    async fn request_parts<C: Borrow<Command>>(
         &self,
         record: &QueueRecord,
         command_for: impl Fn(SetId) -> C,

@@ -229,46 +229,15 @@ impl Caller {
         &self,
         request: client::QueueDeclaration,
     ) -> Result<(QueueRecord, bool), BrokerError> {
-        let server_named = request.queue.is_empty() || self.may_use_reserved_names;
-        let name = if request.queue.is_empty() {
-            format!("amq.gen-{}", random_name())
-        } else {
-            request.queue
-        };
-        self.authorized_change(|topology| {
-            let resource = Resource::Queue(&name);
-            topology.access(&self.user).check_permission(
-                &self.vhost,
-                resource,
-                Permission::Configure,
-            )?;
-            let limit = self.node.options.objects.queues;
-            match limit.filter(|_| topology.queue(&self.vhost, &name).is_none()) {
-                Some(limit) if topology.has_reached_queue_limit(None, limit.into()) => {
-                    let text = format!(
-                        "cannot declare queue '{name}': queue limit in cluster ({limit}) is reached"
-                    );
-                    Err(channel_error(ErrorCode::PreconditionFailed, text))
-                }
-                _ => Ok(()),
-            }
-        })
-        .await?;
-        self.require_message_groups(&name, &request.arguments, Duration::ZERO)
-            .await?;
         let cluster = &self.node.cluster;
-        let transient = request.exclusive || !request.durable;
-        let sets = if transient {
-            vec![cluster.local()]
-        } else {
-            let parts = QueueRecord::requested_parts(&request.arguments);
-            cluster.place_new(&self.vhost, &name, parts).await
-        };
-        let declare = DeclareQueue {
+        let mut declare = DeclareQueue {
             vhost: self.vhost.to_string(),
-            name,
             relaxed: self.node.options.objects.relaxed_redeclaration,
-            server_named,
+            server_named: request.queue.is_empty() || self.may_use_reserved_names,
+            name: match request.queue.is_empty() {
+                true => format!("amq.gen-{}", random_name()),
+                false => request.queue,
+            },
             durable: request.durable,
             exclusive: request.exclusive,
             auto_delete: request.auto_delete,
@@ -276,10 +245,24 @@ impl Caller {
             session: self.session,
             node: cluster.pipe().node,
             incarnation: cluster.pipe().incarnation,
-            sets,
+            sets: vec![cluster.local()],
             user: String::new(),
         };
+        let repeated = self.authorized_declaration(
+            |topology| self.check_may_declare(topology, &declare.name),
+            |topology| topology.repeated_queue(&declare).cloned(),
+        );
+        let repeated = repeated.await?;
         self.node.stats.queues_declared.inc();
+        if let Some(record) = repeated {
+            return Ok((record, false));
+        }
+        self.require_message_groups(&declare.name, &declare.arguments, Duration::ZERO)
+            .await?;
+        if declare.durable && !declare.exclusive {
+            let parts = QueueRecord::requested_parts(&declare.arguments);
+            declare.sets = cluster.place_new(&self.vhost, &declare.name, parts).await;
+        }
         let existing = self.authorized(|topology| {
             let existing = topology
                 .access(&self.user)
@@ -295,6 +278,25 @@ impl Caller {
         {
             TopologyReply::Queue { record, created } => Ok((*record, created)),
             _ => Err(channel_error(ErrorCode::InternalError, String::new())),
+        }
+    }
+
+    /// Checks the user's permission, and the cluster's limit on queues.
+    fn check_may_declare(&self, topology: &Topology, name: &str) -> Result<(), BrokerError> {
+        topology.access(&self.user).check_permission(
+            &self.vhost,
+            Resource::Queue(name),
+            Permission::Configure,
+        )?;
+        let limit = self.node.options.objects.queues;
+        match limit.filter(|_| topology.queue(&self.vhost, name).is_none()) {
+            Some(limit) if topology.has_reached_queue_limit(None, limit.into()) => {
+                let text = format!(
+                    "cannot declare queue '{name}': queue limit in cluster ({limit}) is reached"
+                );
+                Err(channel_error(ErrorCode::PreconditionFailed, text))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -318,11 +320,7 @@ impl Caller {
 
     /// Returns `None` if the queue has been deleted.
     async fn declare_ok(&self, record: &QueueRecord) -> Result<Option<ChannelAnswer>, BrokerError> {
-        let inspect = Command::Inspect {
-            queue: record.id,
-            touch: true,
-        };
-        let mut replies = self.request_parts(record, |_| &inspect).await?;
+        let mut replies = self.touch_and_count(record).await?;
         let has_skipped_home =
             record.parts.len() > 1 && replies.iter().all(|(set, _)| *set != record.home);
         if has_skipped_home
@@ -330,7 +328,11 @@ impl Caller {
             && self.node.queue_config(record).deletes_itself()
         {
             // Behind a network partition, the home may have deleted the queue.
-            replies.push((record.home, self.set(record.home)?.request(&inspect).await?));
+            let counts = self
+                .node
+                .cluster
+                .touch_and_count(self.set(record.home)?, record.id);
+            replies.push((record.home, counts.await?));
         }
         let is_missing_in = |set| replies.contains(&(set, Reply::NoQueue));
         if is_missing_in(record.home) && (is_missing_in(record.set()) || record.ends_with_home()) {

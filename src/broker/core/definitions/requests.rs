@@ -6,7 +6,9 @@ use leveret_base::{BrokerError, ErrorCode, QueueId};
 use leveret_client::{self as client, ChannelAnswer};
 use leveret_cluster::SetUnavailable;
 use leveret_queue::set::Command;
-use leveret_topology::{DeclareExchange, QueueRecord, Resource, TopologyCommand, TopologyReply};
+use leveret_topology::{
+    DeclareExchange, QueueRecord, Resource, Topology, TopologyCommand, TopologyReply,
+};
 
 use crate::node::caller::Caller;
 use crate::rules::answers::channel_error;
@@ -32,25 +34,6 @@ impl Caller {
             .await?;
             return Ok(ChannelAnswer::Done);
         }
-        self.authorized_change(|t| {
-            let (name, limit) = (&request.exchange, self.node.options.objects.exchanges);
-            t.access(&self.user)
-                .check_declare_exchange(&self.vhost, &request.kind, name)?;
-            if request.kind == "x-delayed-message" {
-                let queue_limit = self.node.options.objects.queues.map(u64::from);
-                t.check_room_for_delayed_exchange(&self.vhost, name, queue_limit)?;
-            }
-            match limit.filter(|limit| t.vhost_table().exchange_count() >= u64::from(*limit)) {
-                Some(limit) if t.check_exchange_passive(&self.vhost, name).is_err() => {
-                    let text = format!(
-                        "cannot declare exchange '{name}' in vhost '{}': exchange limit of {limit} is reached",
-                        self.vhost
-                    );
-                    Err(BrokerError::new(ErrorCode::PreconditionFailed, text))
-                }
-                _ => Ok(()),
-            }
-        }).await?;
         let pipe = self.node.cluster.pipe();
         let name = request.exchange.clone();
         let declare = DeclareExchange {
@@ -65,19 +48,52 @@ impl Caller {
             node: pipe.node,
             incarnation: pipe.incarnation,
         };
-        if self
-            .authorized(|t| {
-                t.access(&self.user)
-                    .authorize_exchange_declaration(&declare)
-            })
-            .await?
-        {
-            return Ok(ChannelAnswer::Done);
+        let repeated = self.authorized_declaration(
+            |t| self.check_may_declare_exchange(t, &declare),
+            |t| t.is_repeated_exchange(&declare).then_some(()),
+        );
+        if repeated.await?.is_none() {
+            if self
+                .authorized(|t| {
+                    t.access(&self.user)
+                        .authorize_exchange_declaration(&declare)
+                })
+                .await?
+            {
+                return Ok(ChannelAnswer::Done);
+            }
+            self.change_topology(TopologyCommand::DeclareExchange(declare))
+                .await?;
         }
-        self.change_topology(TopologyCommand::DeclareExchange(declare))
-            .await?;
         self.create_exchange_queue(&name).await?;
         Ok(ChannelAnswer::Done)
+    }
+
+    /// Checks the user's permission, and the cluster's limits.
+    fn check_may_declare_exchange(
+        &self,
+        topology: &Topology,
+        declare: &DeclareExchange,
+    ) -> Result<(), BrokerError> {
+        let (vhost, name, limits) = (&self.vhost, &declare.name, &self.node.options.objects);
+        topology
+            .access(&self.user)
+            .check_declare_exchange(vhost, &declare.kind, name)?;
+        if declare.kind == "x-delayed-message" {
+            topology.check_room_for_delayed_exchange(vhost, name, limits.queues.map(u64::from))?;
+        }
+        match limits
+            .exchanges
+            .filter(|limit| topology.vhost_table().exchange_count() >= u64::from(*limit))
+        {
+            Some(limit) if topology.check_exchange_passive(vhost, name).is_err() => {
+                let text = format!(
+                    "cannot declare exchange '{name}' in vhost '{vhost}': exchange limit of {limit} is reached"
+                );
+                Err(BrokerError::new(ErrorCode::PreconditionFailed, text))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(crate) async fn delete_exchange(

@@ -19,12 +19,15 @@ impl DirectClient {
         stops_at_refusal: bool,
     ) -> Vec<Result<(), BrokerError>> {
         let (mut started, mut refusal) = (Vec::new(), None::<BrokerError>);
+        // A binding that exists now may be removed before its turn.
+        let only_adds = changes.iter().flatten().all(|(_, binds)| *binds);
         for change in changes {
             let authorize = async {
                 refusal.clone().map_or(Ok(()), Err)?;
                 let mut commands = Vec::new();
                 for (request, binds) in change {
-                    commands.push((self.0.authorize_binding(request, true).await?, binds));
+                    let command = self.0.authorize_binding(request, true, only_adds).await?;
+                    commands.extend(command.map(|command| (command, binds)));
                 }
                 Ok::<_, BrokerError>(commands)
             };

@@ -128,16 +128,19 @@ impl Caller {
         queue: bool,
         bind: bool,
     ) -> Result<ChannelAnswer, BrokerError> {
-        self.change_binding(self.authorize_binding(request, queue).await?, bind)
-            .await?;
+        if let Some(command) = self.authorize_binding(request, queue, bind).await? {
+            self.change_binding(command, bind).await?;
+        }
         Ok(ChannelAnswer::Done)
     }
 
+    /// Returns the binding to add or remove, or `None` if it exists and `skips_existing`.
     pub(super) async fn authorize_binding(
         &self,
         request: BindingRequest,
         queue: bool,
-    ) -> Result<Bind, BrokerError> {
+        skips_existing: bool,
+    ) -> Result<Option<Bind>, BrokerError> {
         let destination = if queue {
             Destination::Queue(request.destination)
         } else {
@@ -151,8 +154,10 @@ impl Caller {
             arguments: request.arguments,
             session: self.session,
         };
-        self.authorized_change(|t| t.access(&self.user).check_bind(&command))
-            .await?;
-        Ok(command)
+        let repeated = self.authorized_declaration(
+            |t| t.access(&self.user).check_bind(&command),
+            |t| (skips_existing && t.is_repeated_binding(&command)).then_some(()),
+        );
+        Ok(repeated.await?.is_none().then_some(command))
     }
 }

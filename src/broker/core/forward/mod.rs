@@ -23,9 +23,11 @@ mod target_check;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use leveret_base::{Feature, QueueId, SetId};
 use leveret_queue::set::{OutgoingList, Overflow};
@@ -36,6 +38,9 @@ use crate::definitions::delayed_queues::maintain_delayed_queues;
 use crate::node::Broker;
 use crate::node::caller::Caller;
 use list::ListForwarder;
+
+/// The connection that has caused an auto-deletion removes the queue's record itself. A second removal would be another log entry.
+const REMOVAL_GRACE: Duration = Duration::from_millis(50);
 
 /// Runs the effects of the sets that this node leads, until the node stops.
 ///
@@ -117,7 +122,13 @@ async fn forget_deleted_queues(node: &Arc<Broker>) {
             let caller = Caller::new(node, Principal::operator(), "");
             node.supervisor
                 .spawn_cancellable("forget queue", async move {
-                    caller.forget_queues([queue]).await
+                    let is_removed = caller
+                        .node
+                        .topology()
+                        .until(|topology| topology.queue_by_id(queue).is_none());
+                    if timeout(REMOVAL_GRACE, is_removed).await.is_err() {
+                        caller.forget_queues([queue]).await;
+                    }
                 });
         }
     }

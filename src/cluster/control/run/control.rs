@@ -115,6 +115,12 @@ impl ControlPlane {
                 .flush(set)
                 .await
                 .map(|()| PeerResponse::Acknowledged),
+            PeerRequest::Count(set, queue) => {
+                Ok(match self.cluster.read_counts(set, queue).await {
+                    Some(counts) => PeerResponse::Counts(Box::new(counts)),
+                    None => PeerResponse::Refused("the request needs a log entry".to_owned()),
+                })
+            }
             PeerRequest::AwaitPolicies => {
                 Ok(PeerResponse::Sets(self.cluster.await_policies_here().await))
             }

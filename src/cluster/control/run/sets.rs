@@ -3,6 +3,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod conditions;
+pub(crate) mod counts;
 pub(crate) mod deletion;
 pub(crate) mod exclusion;
 pub(crate) mod flush;

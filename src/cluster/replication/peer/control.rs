@@ -20,8 +20,9 @@ use crate::load_report::{ClusterLoad, Decision, LoadReport};
 use leveret_base::coding::{
     CodecError, Fixed, Format, List, Maybe, Nested, Plain, Reader, Stored, Trailing,
 };
-use leveret_base::{ClusterLevel, NodeId, SetId};
+use leveret_base::{ClusterLevel, NodeId, QueueId, SetId};
 use leveret_base::{fields, variants};
+use leveret_queue::set::Reply;
 use leveret_runtime::audit::{self, Name};
 use leveret_topology::Formation;
 
@@ -115,6 +116,8 @@ pub enum PeerRequest {
         /// The set that the queue leaves.
         set: SetId,
     },
+    /// Asks a set's leader for the counts of a queue. See `run::sets::counts`. Releases up to 0.4.0 refuse it.
+    Count(SetId, QueueId),
     /// Catch up with the topology, and wait until the queues of the sets that this node leads follow its policies.
     /// Releases up to 0.3.0 refuse it.
     AwaitPolicies,
@@ -161,6 +164,8 @@ pub enum PeerResponse {
     Survey(ReplicaSurvey),
     /// The response of a transfer's source.
     Source(SourceReport),
+    /// The response to `Count`.
+    Counts(Box<Reply>),
     /// The response to `Level`.
     Level(ClusterLevel),
     /// The response to `LastSeen`.
@@ -203,6 +208,7 @@ variants!(PeerRequest {
     44 => Transfer(request),
     47 => ReadBucket(set as Fixed),
     48 => Fingerprint(set as Fixed),
+    49 => Count(set as Fixed, queue),
     70 => ReleaseReplica(request),
     80 => Load(report),
     81 => Release { vhost, queue },
@@ -221,6 +227,7 @@ variants!(PeerResponse {
     42 => Lease(grant),
     43 => Survey(survey),
     44 => Source(report),
+    49 => Counts(reply),
     80 => Load(summary, decisions),
 });
 fields!(NodeCondition {

@@ -2,7 +2,7 @@
 
 use crate::Topology;
 use crate::command::{Removed, TopologyCommand};
-use crate::test::{args, binding, declare, long, none, open, queue, run, to_queue};
+use crate::test::{args, binding, declare, exchange, long, none, open, queue, run, to_queue};
 use leveret_amqp::AMQPValue;
 use leveret_base::SessionId;
 
@@ -71,4 +71,42 @@ fn invalid_x_match_is_refused_with_rabbitmqs_text() {
         let refused = run(&mut topology, TopologyCommand::Bind(bind)).unwrap_err();
         assert_eq!(refused, format!("406 Invalid x-match {words}"));
     }
+}
+
+#[test]
+fn a_request_is_repeated_only_if_it_would_succeed_and_change_nothing() {
+    let mut topology = open();
+    let (mut own, mut lasting) = (queue("own", none()), exchange("x", "direct", none()));
+    own.exclusive = true;
+    let mut bind = binding("x", to_queue("own"), "k", none());
+    assert!(topology.repeated_queue(&own).is_none() && !topology.is_repeated_exchange(&lasting));
+    declare(&mut topology, own.clone()).unwrap();
+    run(
+        &mut topology,
+        TopologyCommand::DeclareExchange(lasting.clone()),
+    )
+    .unwrap();
+    assert!(!topology.is_repeated_binding(&bind));
+    run(&mut topology, TopologyCommand::Bind(bind.clone())).unwrap();
+    assert!(
+        topology.repeated_queue(&own).is_some()
+            && topology.is_repeated_exchange(&lasting)
+            && topology.is_repeated_binding(&bind)
+    );
+
+    (own.session, bind.session, lasting.internal) = (SessionId(8), SessionId(8), true);
+    assert!(
+        topology.repeated_queue(&own).is_none()
+            && !topology.is_repeated_exchange(&lasting)
+            && !topology.is_repeated_binding(&bind)
+    );
+
+    let mut temporary = exchange("temporary", "direct", none());
+    temporary.auto_delete = true;
+    run(
+        &mut topology,
+        TopologyCommand::DeclareExchange(temporary.clone()),
+    )
+    .unwrap();
+    assert!(!topology.is_repeated_exchange(&temporary));
 }

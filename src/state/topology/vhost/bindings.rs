@@ -27,7 +27,15 @@ impl Vhost {
 
     /// Returns whether the binding is new.
     pub fn bind(&mut self, bind: Bind, queues: &QueueTable) -> Result<bool, BrokerError> {
-        check_no_default(&bind)?;
+        let target = self.check_bind(&bind, queues)?;
+        Ok(self
+            .exchanges
+            .bind(&bind.source, target, bind.routing_key, bind.arguments))
+    }
+
+    /// Returns the destination of a valid binding.
+    pub fn check_bind(&self, bind: &Bind, queues: &QueueTable) -> Result<Target, BrokerError> {
+        check_no_default(bind)?;
         let Some(source) = self.exchanges.get(&bind.source) else {
             return Err(no_exchange(&bind.vhost, &bind.source));
         };
@@ -39,11 +47,9 @@ impl Vhost {
             })?;
         let queue = queue_of(&target, queues);
         queue.map_or(Ok(()), QueueRecord::check_not_delayed_queue)?;
-        check_binding(source.record().routes_as(), &bind)?;
+        check_binding(source.record().routes_as(), bind)?;
         queue.map_or(Ok(()), |queue| check_owner(queue, bind.session))?;
-        Ok(self
-            .exchanges
-            .bind(&bind.source, target, bind.routing_key, bind.arguments))
+        Ok(target)
     }
 
     /// Returns whether the binding existed.

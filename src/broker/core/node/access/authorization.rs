@@ -1,6 +1,6 @@
 //! Runs a permission check, and waits for the decisions that a remote backend has yet to make.
 
-use leveret_base::BrokerError;
+use leveret_base::{BrokerError, Feature};
 use leveret_cluster::LeaseStatus;
 use leveret_topology::{Permission, Principal, Resource, Topology};
 
@@ -87,6 +87,25 @@ impl Caller {
         check: impl Fn(&Topology) -> Result<T, BrokerError>,
     ) -> Result<T, BrokerError> {
         self.node.authorized_change(&self.user, check).await
+    }
+
+    /// Runs the permission check of a declaration or binding. Returns the result of `find_repeated` if the request would change nothing,
+    /// and so needs neither the topology's log nor its quorum. Otherwise this is [`Self::authorized_change`].
+    pub(crate) async fn authorized_declaration<T>(
+        &self,
+        check: impl Fn(&Topology) -> Result<(), BrokerError>,
+        find_repeated: impl Fn(&Topology) -> Option<T>,
+    ) -> Result<Option<T>, BrokerError> {
+        if self.node.has(Feature::TopologyLeases)
+            && let Some(found) = self
+                .authorized(|topology| check(topology).map(|()| find_repeated(topology)))
+                .await?
+        {
+            // Another client's change may have created the object just now, and not be visible on all nodes yet.
+            crate::node::deadline::record_topology_change();
+            return Ok(Some(found));
+        }
+        self.authorized_change(check).await.map(|()| None)
     }
 
     /// See [`Broker::authorized`].

@@ -365,12 +365,25 @@ impl SetMachine {
     }
 
     pub(super) fn inspect(&mut self, id: QueueId, touch: bool) -> Reply {
-        let Some(queue) = self.queues.get_mut(&id) else {
-            return Reply::NoQueue;
-        };
-        if touch {
+        if let Some(queue) = self.queues.get_mut(&id).filter(|_| touch) {
             queue.header_mut().touch(&mut self.context);
         }
+        self.counts(id)
+    }
+
+    /// Returns the reply to a [`Command::Inspect`] that touches the queue, if the queue exists and the touch would have no effect.
+    #[must_use]
+    pub fn counts_without_touch(&self, id: QueueId) -> Option<Reply> {
+        let queue = self.queues.get(&id)?;
+        let needs_touch =
+            queue.config().expires.is_some() || queue.header().abandonment().is_some();
+        (!needs_touch).then(|| self.counts(id))
+    }
+
+    fn counts(&self, id: QueueId) -> Reply {
+        let Some(queue) = self.queues.get(&id) else {
+            return Reply::NoQueue;
+        };
         let stats = queue.stats();
         let requeuing = self.requeuing(id).min(stats.unsettled);
         Reply::Counts {
