@@ -33,15 +33,6 @@ impl From<PipeEnd> for WireStream {
 }
 
 impl WireStream {
-    pub fn try_read(&self, into: &mut [u8]) -> io::Result<usize> {
-        match self {
-            Self::Tcp(stream) => stream.try_read(into),
-            // Only TLS uses this method.
-            #[cfg(feature = "sim")]
-            Self::Memory(_) => Err(io::ErrorKind::Unsupported.into()),
-        }
-    }
-
     pub fn try_read_buf(&self, into: &mut BytesMut) -> io::Result<usize> {
         match self {
             Self::Tcp(stream) => read_socket(stream, into),

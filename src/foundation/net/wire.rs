@@ -6,7 +6,7 @@
 //!
 //! rustls buffers at most 64 KiB of output and one record of input. The handshake is complete before a [`Wire`] is created.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, Write};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -51,19 +51,18 @@ pub struct TlsView {
     pub peer: Option<PeerCertificate>,
 }
 
-/// Adapts the socket to the `Read` and `Write` traits that rustls uses.
+/// Adapts the socket to the `Write` trait that rustls uses.
 struct Socket<'a>(&'a WireStream);
-
-impl Read for Socket<'_> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.0.try_read(into)
-    }
-}
 
 impl Write for Socket<'_> {
     fn write(&mut self, from: &[u8]) -> io::Result<usize> {
         self.0.try_write(from)
     }
+
+    fn write_vectored(&mut self, records: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        self.0.try_write_vectored(records)
+    }
+
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -238,24 +237,22 @@ impl Wire {
 }
 
 impl TlsState {
+    /// rustls would read the socket 4 KiB at a time, so this reads it once and passes the bytes on.
     fn read(&mut self, stream: &WireStream, into: &mut BytesMut, want: usize) -> io::Result<usize> {
         let before = into.len();
-        loop {
-            let end = self.drain(into, before + want)?;
-            let got = into.len() - before;
-            if end || got >= want {
-                return Ok(got);
-            }
-            match self.connection.read_tls(&mut Socket(stream)) {
-                // Treat an end of stream without `close_notify` as a normal close. AMQP has its own closing handshake.
-                Ok(0) => return Ok(got),
-                Ok(_) => self.process(stream)?,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock && got > 0 => {
-                    return Ok(got);
-                }
-                Err(error) => return Err(error),
+        let mut has_ended = self.drain(into)?;
+        while !has_ended && into.len() == before {
+            let mut received = BytesMut::with_capacity(want);
+            // An end of stream without `close_notify` counts as a normal close. AMQP has its own closing handshake.
+            has_ended = stream.try_read_buf(&mut received)? == 0;
+            let mut rest = &received[..];
+            while !has_ended && !rest.is_empty() {
+                self.connection.read_tls(&mut rest)?;
+                self.process(stream)?;
+                has_ended = self.drain(into)?;
             }
         }
+        Ok(into.len() - before)
     }
 
     fn process(&mut self, stream: &WireStream) -> io::Result<()> {
@@ -268,21 +265,20 @@ impl TlsState {
         Ok(())
     }
 
-    /// Reads plaintext until none is left or `into` reaches `limit` bytes. Returns whether the client has closed the stream.
-    fn drain(&mut self, into: &mut BytesMut, limit: usize) -> io::Result<bool> {
-        const CHUNK_BYTES: usize = 4096;
-        while self.has_plaintext && into.len() < limit {
-            let at = into.len();
-            into.resize(at + CHUNK_BYTES, 0);
-            let read = self.connection.reader().read(&mut into[at..]);
-            into.truncate(at + read.as_ref().map_or(0, |count| *count));
-            match read {
-                Ok(0) => return Ok(true),
-                Ok(_) => {}
+    /// Appends all plaintext. Returns whether the client has closed the stream.
+    fn drain(&mut self, into: &mut BytesMut) -> io::Result<bool> {
+        while self.has_plaintext {
+            let mut reader = self.connection.reader();
+            match reader.fill_buf() {
+                Ok([]) => return Ok(true),
+                Ok(plaintext) => {
+                    into.extend_from_slice(plaintext);
+                    let count = plaintext.len();
+                    reader.consume(count);
+                }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.has_plaintext = false
                 }
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(true),
                 Err(error) => return Err(error),
             }
         }

@@ -19,6 +19,8 @@ use leveret_net::tls::{self, ClientStream, InterNodeTls, ServerStream, Watched};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of a TLS connection.
 const HANDSHAKE_RECORD: u8 = 22;
+/// Without a buffer of this size, rustls would read the socket 4 KiB at a time.
+const READ_BYTES: usize = 128 * 1024;
 
 /// Opens TLS connections to other nodes.
 pub(super) struct TlsConnector {
@@ -37,7 +39,7 @@ impl TlsConnector {
 }
 
 impl Service<Uri> for TlsConnector {
-    type Response = TokioIo<ClientStream<TcpStream>>;
+    type Response = TokioIo<ClientStream<BufReader<TcpStream>>>;
     type Error = Box<dyn std::error::Error + Send + Sync>;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
@@ -51,7 +53,7 @@ impl Service<Uri> for TlsConnector {
             Arc::clone(&self.tls.current().client),
         );
         Box::pin(async move {
-            let stream = connecting.await?.into_inner();
+            let stream = BufReader::with_capacity(READ_BYTES, connecting.await?.into_inner());
             let handshake = tls::connect(config, to.host().unwrap_or_default(), stream);
             let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
             Ok(TokioIo::new(stream.map_err(|_| "TLS handshake timeout")??))
@@ -60,7 +62,7 @@ impl Service<Uri> for TlsConnector {
 }
 
 /// A connection from another node, without or with TLS.
-pub(super) type AcceptedIo<IO> = Either<BufReader<IO>, Box<ServerStream<BufReader<IO>>>>;
+pub(super) type AcceptedIo<IO> = Either<BufReader<IO>, Box<ServerStream<BufReader<BufReader<IO>>>>>;
 
 /// Performs the handshake if this node has certificates and the peer begins one. [`super::unauthenticated`] limits the number and the
 /// duration of handshakes.
@@ -72,6 +74,7 @@ pub(super) async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(
     let mut io = BufReader::with_capacity(1, io);
     match tls {
         Some(tls) if io.fill_buf().await? == [HANDSHAKE_RECORD] => {
+            let io = BufReader::with_capacity(READ_BYTES, io);
             let stream = tls::accept(Arc::clone(&tls.current().server), io).await?;
             Ok(Either::Right(Box::new(stream)))
         }
