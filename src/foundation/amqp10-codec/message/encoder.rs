@@ -55,7 +55,10 @@ impl MessageEncoder {
             [message.exchange, message.routing_key, message.properties],
             (message.body.len(), facts),
         );
-        if self.reusable_for == Some(key) && self.source == source {
+        // An empty vector has no address. With AVX-512, `memcmp` then takes as long as the rest of a delivery.
+        let is_same =
+            |(kept, part): (&Vec<u8>, &[u8])| (kept.is_empty() && part.is_empty()) || kept == part;
+        if self.reusable_for == Some(key) && self.source.iter().zip(source).all(is_same) {
             return [&self.prefix, message.body];
         }
         self.prefix.clear();

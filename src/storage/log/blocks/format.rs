@@ -23,8 +23,10 @@
 //!
 //! The copies keep one corrupt byte from making the whole file unreadable.
 
+use std::cell::RefCell;
+
 use bytes::{BufMut, Bytes};
-use zstd::bulk::Compressor;
+use zstd::bulk::{Compressor, Decompressor};
 
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{Position, PositionRun};
@@ -131,15 +133,21 @@ fn check_frame(number: u32, frame: &[u8]) -> Result<(u8, usize), Truncated> {
     Ok((reader.u8()?, reader.u32()? as usize))
 }
 
+thread_local! {
+    /// Creating one takes longer than decompressing a block, because a virtual machine traps its check of the CPU's features.
+    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
+}
+
 /// Verifies a frame, and returns its content.
 pub(super) fn decode_frame(number: u32, frame: &Bytes) -> Result<Bytes, Truncated> {
     let (codec, size) = check_frame(number, frame)?;
     let encoded = frame.slice(FRAME_HEADER_BYTES..);
     let content = match codec {
         PLAIN => Some(encoded),
-        ZSTD if size <= COMPRESSED_BYTES_MAX => {
-            zstd::bulk::decompress(&encoded, size).ok().map(Bytes::from)
-        }
+        ZSTD if size <= COMPRESSED_BYTES_MAX => DECOMPRESSOR
+            .with_borrow_mut(|decompressor| decompressor.decompress(&encoded, size))
+            .ok()
+            .map(Bytes::from),
         _ => None,
     };
     content
