@@ -46,6 +46,8 @@ class Cluster:
         self.is_floor = broker.name == "leveret-bench"
         self.processes: list[subprocess.Popen[bytes]] = []
         self.pids: list[int] = []
+        # Lines for each node's rabbitmq.conf.
+        self.further_settings: list[str] = []
 
     def start(self, nodes: range = NODES) -> None:
         self.directory.mkdir()
@@ -80,7 +82,8 @@ class Cluster:
         else:
             self.configure_leveret(node, settings)
             command = [str(self.broker), "--data-dir", f"{home}/data"]
-        (home / "rabbitmq.conf").write_text("".join(f"{key} = {value}\n" for key, value in settings.items()))
+        lines = [f"{key} = {value}" for key, value in settings.items()] + self.further_settings
+        (home / "rabbitmq.conf").write_text("\n".join(lines) + "\n")
         self.launch(command, environment, home, "Server startup complete")
 
     def launch(self, command: list[str], environment: dict[str, str], home: Path, ready: str) -> None:
@@ -133,7 +136,7 @@ class Cluster:
 
     def uris(self) -> list[str]:
         scheme, offset = ("amqps", AMQPS) if self.deployment.certificates else ("amqp", 0)
-        return [f"{scheme}://127.0.0.1:{self.port + node + offset}" for node in (NODES[-1:] if self.is_floor else NODES)]
+        return [f"{scheme}://127.0.0.1:{self.port + node + offset}" for node in (NODES[-1:] if self.is_floor else NODES[: len(self.pids)])]
 
     def request(self, method: str, path: str, body: object = None, offset: int = MANAGEMENT) -> str:
         if self.is_floor:

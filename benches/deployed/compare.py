@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Compares brokers as they are deployed: three nodes, slow disks, a policy, and each client of RabbitMQ's PerfTest on a random node.
 
-It needs root, Java, Maven and a C compiler, and prints the medians of the rounds. The costs are those of all nodes per consumed message.
+It needs root, Java, Maven, pika and a C compiler, and prints the medians of the rounds.
+The costs are those of all nodes for each consumed message, or for each step of a classic case.
 """
 
 import argparse
@@ -11,12 +12,15 @@ import re
 import subprocess
 import tempfile
 import time
-from itertools import islice
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import islice, pairwise
 from pathlib import Path
-from statistics import mean, median
+from statistics import mean, median, quantiles
 
 import network
-from cluster import NODES, Cluster, Deployment, parse_brokers
+from cluster import AMQPS, NODES, Cluster, Deployment, parse_brokers
+from habits import HABITS, Steps
 
 SOURCES = Path(__file__).resolve().parent
 TOOLS = SOURCES.parents[1] / "target" / "deployed"
@@ -28,13 +32,14 @@ CASES = {
     "1 worker": (1, "--producers 1 --consumers 1 --confirm 100 --rate 6000 --qos 1"),
     "3 clients poll": (1, "--producers 1 --consumers 3 --confirm 100 --rate 4000 --polling --polling-interval 0"),
     "60 publishers wait": (12, "--producers 60 --consumers 12 --confirm 1 --qos 20"),
+    "60 publishers, 1 queue": (1, "--producers 60 --consumers 12 --confirm 1 --qos 20"),
     "1 publisher waits": (1, "--producers 1 --consumers 1 --confirm 1 --qos 10"),
     "600/s over 60 queues": (60, "--producers 60 --consumers 60 --confirm 1 --rate 10 --qos 10 --producer-random-start-delay 1"),
     "pipelined": (3, "--producers 3 --consumers 3 --confirm 500 --qos 500 --multi-ack-every 50"),
 }
 # PerfTest reports once a second. The groups are the rate and the 99th percentile of the latency, in microseconds.
 REPORT = re.compile(r"received: ([\d.]+) msg/s.*?consumer latency: (?:\d+/){4}(\d+)")
-ROW = "{:21} {:9} {:6.0f}/s {:7.1f} µs  p99 {:7.1f} ms {:5.0f} writes/s {:5.2f} entries {:5.2f} writes {:5.2f} packets {:5.2f} wake-ups"
+ROW = "{:7.0f}/s {:7.1f} µs  p99 {:7.1f} ms {:5.0f} writes/s {:5.2f} entries {:5.2f} writes {:5.2f} packets {:5.2f} wake-ups"
 
 
 def install_tools() -> None:
@@ -44,7 +49,7 @@ def install_tools() -> None:
 
 
 def create_certificates(directory: Path, address: str) -> Path:
-    node = f"-CA cacertfile.pem -CAkey ca.key -addext subjectAltName=IP:{address} -addext basicConstraints=CA:FALSE"
+    node = f"-CA cacertfile.pem -CAkey ca.key -addext subjectAltName=IP:{address},IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
     for options in ("-subj /CN=ca -keyout ca.key -out cacertfile.pem", f"-subj /CN=node -keyout keyfile.pem -out certfile.pem {node}"):
         subprocess.run(f"openssl req -x509 -newkey rsa:2048 -nodes {options}".split(), cwd=directory, check=True, capture_output=True)
     return directory
@@ -54,32 +59,70 @@ def totals(cluster: Cluster) -> list[float]:
     return [time.monotonic(), cluster.cpu_seconds(), cluster.durable_writes(), network.data_packets(), cluster.entries()]
 
 
-def measure(cluster: Cluster, queues: int, options: str, seconds: int) -> list[float]:
-    """Runs one round, and returns the figures of `ROW`."""
-    pattern = f"load-{time.time_ns()}-%d"
-    paths = [f"/api/queues/%2F/{pattern % (number + 1)}" for number in range(queues)]
-    for path in paths:
-        cluster.request("PUT", path, {"durable": True, "arguments": {"x-queue-type": "quorum"}})
-    if len(json.loads(cluster.request("GET", paths[0])).get("members", NODES)) != len(NODES):
-        raise SystemExit(f"a queue of {cluster.broker} lacks replicas")
-    options += f" --uris {','.join(cluster.uris())} --predeclared --flag persistent --time {seconds + 60} -vs 300:1 -vs 1100:1 -vs 2900:1"
-    options += f" --queue-pattern {pattern} --queue-pattern-from 1 --queue-pattern-to {queues}"
-    java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{TOOLS}/lib/*", "com.rabbitmq.perf.PerfTest"]
-    with subprocess.Popen(java + options.split(), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as load:
-        reports = (found for line in load.stdout or [] if (found := REPORT.search(line)))
-        list(islice(reports, WARM_UP_S))
-        slept, before = cluster.wake_ups(), totals(cluster)
-        measured = list(islice(reports, seconds))
+def start_meter(cluster: Cluster) -> Callable[[float, float], list[float]]:
+    """Returns a function that takes the rate since this call and the p99 in milliseconds, and returns the figures of `ROW`."""
+    slept, before = cluster.wake_ups(), totals(cluster)
+
+    def read(rate: float, p99_ms: float) -> list[float]:
         elapsed, cpu, writes, packets, entries = (now - then for now, then in zip(totals(cluster), before, strict=True))
         wake_ups = sum(count - slept.get(thread, 0) for thread, count in cluster.wake_ups().items())
-        load.kill()
-    if len(measured) < seconds:
-        raise SystemExit(f"PerfTest ended early: {options}")
+        messages = max(rate * elapsed, 1)
+        return [rate, cpu * 1e6 / messages, p99_ms, writes / elapsed, *(n / messages for n in (entries, writes, packets, wake_ups))]
+
+    return read
+
+
+@contextlib.contextmanager
+def declared(cluster: Cluster, prefix: str, count: int, queue_type: str) -> Iterator[str]:
+    """Yields the name of `count` new queues, without their numbers."""
+    prefix = f"{prefix}-{time.time_ns()}-"
+    paths = [f"/api/queues/%2F/{prefix}{number}" for number in range(count)]
+    for path in paths:
+        cluster.request("PUT", path, {"durable": True, "arguments": {"x-queue-type": queue_type}})
+    if len(json.loads(cluster.request("GET", paths[0])).get("members", cluster.pids)) != len(cluster.pids):
+        raise SystemExit(f"a queue of {cluster.broker} lacks replicas")
+    yield prefix
     for path in paths:
         cluster.request("DELETE", path)
-    rate, p99_us = mean(float(report[1]) for report in measured), median(int(report[2]) for report in measured)
-    messages = max(rate * elapsed, 1)
-    return [rate, cpu * 1e6 / messages, p99_us / 1000, writes / elapsed, *(n / messages for n in (entries, writes, packets, wake_ups))]
+
+
+def run_perf_test(queues: int, options: str, cluster: Cluster, seconds: int) -> list[float]:
+    java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{TOOLS}/lib/*", "com.rabbitmq.perf.PerfTest"]
+    options += f" --uris {','.join(cluster.uris())} --predeclared --flag persistent --time {seconds + 60} -vs 300:1 -vs 1100:1 -vs 2900:1"
+    with declared(cluster, "load", queues, "quorum") as prefix:
+        options += f" --queue-pattern {prefix}%d --queue-pattern-from 0 --queue-pattern-to {queues - 1}"
+        with subprocess.Popen(java + options.split(), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as load:
+            reports = (found for line in load.stdout or [] if (found := REPORT.search(line)))
+            list(islice(reports, WARM_UP_S))
+            read_meter, measured = start_meter(cluster), list(islice(reports, seconds))
+            if len(measured) < seconds:
+                raise SystemExit(f"PerfTest ended early: {options}")
+            figures = read_meter(mean(float(report[1]) for report in measured), median(int(report[2]) for report in measured) / 1000)
+            load.kill()
+    return figures
+
+
+def run_habit(habit: Callable[[list[str], str], Steps], cluster: Cluster, seconds: int) -> list[float]:
+    with declared(cluster, "classic", 1, "classic") as prefix, contextlib.closing(habit(cluster.uris(), f"{prefix}0")) as steps:
+        next(steps)
+        read_meter, times = start_meter(cluster), [time.monotonic()]
+        while times[-1] < times[0] + seconds:
+            next(steps)
+            times.append(time.monotonic())
+        durations = [end - start for start, end in pairwise(times)]
+        return read_meter(1 / mean(durations), quantiles(durations, n=100)[-1] * 1000)
+
+
+def run_leveret_bench(program: Path, cluster: Cluster, seconds: int) -> list[float]:
+    """The load of the case `pipelined` on one node, from a client that needs far less CPU time than PerfTest."""
+    authorities = cluster.deployment.tls_files().get("cacertfile")
+    options = f"--port {cluster.port + AMQPS} --tls {authorities}" if authorities else f"--port {cluster.port}"
+    options += " --publishers 3 --consumers 3 --queues 3 --confirm 500 --prefetch 500 --ack-every 50 --size 300 --size-max 2900"
+    with declared(cluster, "load", 3, "quorum") as prefix:
+        options += f" --queue-type quorum --queue-prefix {prefix} --warmup 0 --seconds {seconds} --json"
+        read_meter = start_meter(cluster)
+        report = json.loads(subprocess.run([program, *options.split()], capture_output=True, check=True).stdout)
+        return read_meter(report["consumed_per_s"], report["consume_us"]["p99"] / 1000)
 
 
 def main() -> None:
@@ -87,28 +130,40 @@ def main() -> None:
     parser.add_argument("--cases", default="", help="a regular expression for the names of the cases")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=10)
+    parser.add_argument("--nodes", type=int, choices=[1, len(NODES)], default=len(NODES))
     parser.add_argument("--disk-delay-us", type=int, default=1000, help="added to each durable write")
     parser.add_argument("--round-trip-us", type=int, default=0, help="added between the nodes")
-    parser.add_argument("--tls", action="store_true", help="for clients and between the nodes")
-    parser.add_argument("brokers", nargs="+", metavar="NAME=PATH", help="Leveret, leveret-bench as the floor, or RabbitMQ's conda prefix")
+    parser.add_argument("--tls", action="store_true", help="for clients and between the nodes; it leaves out the classic cases")
+    parser.add_argument("--bench", type=Path, help="the program leveret-bench, for a further case")
+    parser.add_argument(
+        "brokers", nargs="+", metavar="NAME=PATH[,KEY=VALUE]", help="Leveret, leveret-bench as the floor, or RabbitMQ's conda prefix"
+    )
     arguments = parser.parse_args()
-    brokers = parse_brokers(parser, arguments.brokers)
-    if (arguments.tls or arguments.round_trip_us) and any(path.name == "leveret-bench" for path in brokers.values()):
-        parser.error("the floor supports neither --tls nor --round-trip-us")
+    brokers = parse_brokers(parser, [broker.split(",")[0] for broker in arguments.brokers])
+    has_floor = any(path.name == "leveret-bench" for path in brokers.values())
+    if has_floor and (arguments.tls or arguments.round_trip_us or arguments.nodes == 1):
+        parser.error("the floor supports none of --tls, --round-trip-us and --nodes")
+    cases: dict[str, Callable[[Cluster, int], list[float]]] = {case: partial(run_perf_test, *load) for case, load in CASES.items()}
+    if arguments.bench:
+        cases["pipelined, leveret-bench"] = partial(run_leveret_bench, arguments.bench.resolve())
+    if not (arguments.tls or has_floor):
+        cases |= {case: partial(run_habit, habit) for case, habit in HABITS.items()}
     install_tools()
     address = network.isolate(arguments.round_trip_us / 1e6)
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as running:
         certificates = create_certificates(Path(directory), address) if arguments.tls else None
         deployment = Deployment(address, TOOLS / "cloud_disk.so", arguments.disk_delay_us, certificates)
         clusters = [Cluster(path, 21000 + 100 * at, Path(directory, str(at)), deployment) for at, path in enumerate(brokers.values())]
-        for cluster in clusters:
+        for cluster, broker in zip(clusters, arguments.brokers, strict=True):
             running.callback(cluster.stop)
-            cluster.start()
+            cluster.further_settings = broker.split(",")[1:]
+            cluster.start(range(arguments.nodes))
             cluster.request("PUT", "/api/policies/%2F/limits", {"pattern": "^load", "definition": POLICY, "apply-to": "queues"})
-        for case in filter(re.compile(arguments.cases).search, CASES):
-            rounds = [[measure(cluster, *CASES[case], arguments.seconds) for cluster in clusters] for _ in range(arguments.rounds)]
+        for case in filter(re.compile(arguments.cases).search, cases):
+            rounds = [[cases[case](cluster, arguments.seconds) for cluster in clusters] for _ in range(arguments.rounds)]
             for name, results in zip(brokers, zip(*rounds, strict=True), strict=True):
-                print(ROW.format(case, name, *map(median, zip(*results, strict=True))), flush=True)
+                rates, medians = [figures[0] for figures in results], map(median, zip(*results, strict=True))
+                print(f"{case:24} {name:9} {ROW.format(*medians)}  ({min(rates):.0f} to {max(rates):.0f}/s)", flush=True)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ import signal
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -148,7 +148,12 @@ async def for_each(numbers: Sequence[int], action: Callable[[int], Awaitable[Non
 
 
 def payload(number: int, size: int = PAYLOAD_BYTES) -> bytes:
-    return number.to_bytes(size)
+    """Neighbouring messages differ in size, by up to a tenth."""
+    return number.to_bytes(size + (number % 3 - 1) * size // 10)
+
+
+def publications(topic: bytes, numbers: Iterable[int], qos: int = 1, retain: bool = False) -> list[tuple[bytes, bytes]]:
+    return [(publish_prefix(topic, len(body), qos, retain), body) for body in map(payload, numbers)]
 
 
 async def rate(run: Run, name: str, qos: int, retain: bool) -> Stage:
@@ -161,10 +166,11 @@ async def rate(run: Run, name: str, qos: int, retain: bool) -> Stage:
 
     async def exchange(number: int) -> None:
         publisher, subscriber, topic = publishers[number], subscribers[number], topics[number]
-        prefix, received = publish_prefix(topic, PAYLOAD_BYTES, qos, retain), 0
+        received = 0
         while (sending := time.monotonic() < end) or received < publisher.sent:
             if sending:
-                publisher.send([(prefix, payload(publisher.sent + n)) for n in range(await publisher.room(WINDOW))])
+                room = await publisher.room(WINDOW)
+                publisher.send(publications(topic, range(publisher.sent, publisher.sent + room), qos, retain))
             for message in await subscriber.receive(0 if sending else 1):
                 check(message == (topic, payload(received)), "a message is missing, repeated or out of order")
                 received += 1
@@ -217,7 +223,7 @@ async def retained_topics(run: Run) -> None:
 
     async def retain(stage: Stage, site: int) -> None:
         publisher, batch = publishers.pop(), messages(site)
-        publisher.send([(publish_prefix(topic, RETAINED_BYTES, retain=True), body) for topic, body in batch])
+        publisher.send([(publish_prefix(topic, len(body), retain=True), body) for topic, body in batch])
         await publisher.room(1)
         stage.done += len(batch)
         publishers.append(publisher)
@@ -280,7 +286,7 @@ async def offline_sessions(run: Run, version_5: bool) -> None:
 async def subscriptions(run: Run) -> None:
     hub, publisher = await run.connect(b"hub"), await run.connect(b"gateway")
     topics = [b"gateway/device-%d/state" % number for number in range(max(100, run.scaled(5000)))]
-    prefixes, costs = [publish_prefix(topic, PAYLOAD_BYTES) for topic in topics], []
+    costs = []
     for subscribed, count in ((0, 50), (50, len(topics))):
         with run.stage("subscribing") as stage:
             for first in range(subscribed, count, 50):
@@ -290,7 +296,7 @@ async def subscriptions(run: Run) -> None:
         with run.stage(f"deliveries with {count:,} subscriptions") as stage:
             while time.monotonic() < end:
                 numbers = range(stage.done, stage.done + 100)
-                publisher.send([(prefixes[n % count], payload(n)) for n in numbers])
+                publisher.send([one for n in numbers for one in publications(topics[n % count], [n])])
                 check(await hub.receive(len(numbers)) == [(topics[n % count], payload(n)) for n in numbers], "the deliveries are wrong")
                 stage.done = numbers.stop
         costs.append(stage.cpu_us)
@@ -339,7 +345,7 @@ async def node_death(run: Run) -> None:
     run.report(f"{states[b'online']:,} retained as online, {states[b'offline']:,} as offline; {resumed:,} connected to their old session")
     check(states[b"online"] == resumed == len(numbers), "not all devices are online with their sessions")
     with run.stage("commands delivered") as stage:
-        (await run.connect(b"backend", 1)).send([(publish_prefix(command % n, PAYLOAD_BYTES), payload(n)) for n in numbers])
+        (await run.connect(b"backend", 1)).send([one for n in numbers for one in publications(command % n, [n])])
         for number, device in devices.items():
             check(await device.receive() == [(command % number, payload(number))], "a device received the wrong commands")
             stage.done += 1

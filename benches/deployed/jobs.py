@@ -28,8 +28,7 @@ CPU_CASES = ["", "--arg x-max-in-flight=1000", "--arg x-max-delivery-rate=100000
 CPU_CASES += [f"{GROUPS} --arg x-max-in-flight-per-group=10", f"{GROUPS} --arg x-max-delivery-rate-per-group=1000000"]
 CPU_CASES += [KEYS, f"{KEYS} --arg x-message-keys=keep-first"]
 # A queue ignores this header, so it shows the cost of storing the group.
-IGNORED, MIXED = GROUPS.replace("x-group-id", "x-other-id"), "--size 100 --size-max 1900"
-CPU_CASES += [IGNORED, f"{IGNORED} {MIXED}", f"{GROUPS} {MIXED}"]
+CPU_CASES += [GROUPS.replace("x-group-id", "x-other-id")]
 
 
 class RestartableCluster(Cluster):

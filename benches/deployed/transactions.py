@@ -4,6 +4,7 @@
 import argparse
 import contextlib
 import multiprocessing
+import random
 import subprocess
 import tempfile
 import time
@@ -17,7 +18,7 @@ import pika  # type: ignore[import-untyped]
 from cluster import NODES, Cluster, Deployment, parse_brokers
 
 PORT, DEAD_LETTERS = 21000, 200_000
-BODY = bytes(1024)
+BODIES = [bytes(size) for size in (900, 1024, 1150)]
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
 # Each case has a number of workers, and the broker sets of the results that a worker publishes for each job. The jobs are in set 1.
 TRANSACTIONS = {
@@ -77,7 +78,7 @@ def transactions(cluster: Cluster, seconds: float) -> Iterator[tuple[str, tuple[
         declare(cluster, f"results-{number}", number, {"x-max-length": 1000})
     channel = channel_to()
     for _ in range(100):
-        channel.basic_publish("", "jobs", BODY, PERSISTENT)
+        channel.basic_publish("", "jobs", random.choice(BODIES), PERSISTENT)
     channel.connection.close()
     for name, (workers, results) in TRANSACTIONS.items():
         yield name, run_workers(cluster, workers, results, seconds)
@@ -101,7 +102,7 @@ def dead_letters(cluster: Cluster, target_set: int) -> tuple[float, float]:
         return await_length(target)
 
     for _ in range(DEAD_LETTERS):
-        channel.basic_publish("", source, BODY, PERSISTENT)
+        channel.basic_publish("", source, random.choice(BODIES), PERSISTENT)
     await_length(source)
     result = measure(cluster, limit)
     channel.queue_delete(target)

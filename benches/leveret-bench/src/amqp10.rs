@@ -93,7 +93,7 @@ fn put(socket: &mut FramedSocket, descriptor: u8, fields: &[&[u8]]) {
 
 /// Opens a connection with one session and one link.
 fn attach(options: &Options, number: u32, is_consumer: bool) -> Result<FramedSocket, Error> {
-    if options.size > BODY_BYTES_MAX {
+    if options.largest_size() > BODY_BYTES_MAX {
         return Err(Error::Response(
             0,
             format!("--amqp10 sends bodies of at most {BODY_BYTES_MAX} bytes"),
@@ -168,7 +168,7 @@ struct Publisher {
 }
 
 impl FramedPublisher for Publisher {
-    fn put_messages(&mut self, message: &[u8], count: u64) -> u64 {
+    fn put_messages(&mut self, messages: &mut framed::Messages<'_>, count: u64) -> u64 {
         let count = self
             .limits
             .iter()
@@ -182,7 +182,7 @@ impl FramedPublisher for Publisher {
                 &[0xa0, 4],
                 &id,
                 &[0x43, 0x42],
-                message,
+                messages.get(self.sent.into()),
             ]);
             self.sent += 1;
         }
@@ -264,7 +264,7 @@ pub fn consume(options: &Options, shared: &Shared, number: u32) -> Result<Consum
         let (before, mut sent_at) = (received, None);
         while let Some(frame) = socket.next_frame() {
             if performative(frame)?.0 == TRANSFER {
-                (received, sent_at) = (received + 1, framed::sent_at(options, frame));
+                (received, sent_at) = (received + 1, framed::sent_at(frame));
             }
             if received - settled >= batch {
                 if options.ack_every > 0 {

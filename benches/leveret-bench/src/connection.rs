@@ -1,15 +1,14 @@
 //! One connection with one channel over a blocking socket.
 
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::io;
 use std::time::Duration;
 
 use crate::options::Options;
+use crate::socket::Socket;
 use crate::wire::{ArgReader, Frame, FrameWriter, HEARTBEAT, METHOD, frame, method_id};
 
 pub const CHANNEL: u16 = 1;
 const READ_BYTES: usize = 256 * 1024;
-const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An error that ends a run early.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +29,7 @@ pub enum Error {
 
 /// A blocking AMQP connection with one channel.
 pub struct Connection {
-    pub socket: TcpStream,
+    pub socket: Socket,
     pub out: FrameWriter,
     pub frame_max: usize,
     buffer: Vec<u8>,
@@ -41,9 +40,7 @@ pub struct Connection {
 impl Connection {
     /// Connects, logs in and opens a channel.
     pub fn open(options: &Options) -> Result<Self, Error> {
-        let socket = TcpStream::connect((options.host.as_str(), options.port))?;
-        socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        let socket = Socket::connect(options)?;
         let mut this = Self {
             socket,
             out: FrameWriter::default(),
@@ -84,8 +81,8 @@ impl Connection {
     }
 
     /// Wraps the socket of an already open connection, for reading.
-    pub fn from_socket(socket: TcpStream, timeout: Duration) -> Result<Self, Error> {
-        socket.set_read_timeout(Some(timeout))?;
+    pub fn from_socket(socket: Socket, timeout: Duration) -> Result<Self, Error> {
+        socket.set_read_timeout(timeout)?;
         let buffer = vec![0; READ_BYTES];
         Ok(Self {
             socket,

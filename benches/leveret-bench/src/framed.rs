@@ -105,24 +105,52 @@ pub fn refusal(frame: &[u8]) -> Error {
     Error::Response(0, frame[..frame.len().min(300)].escape_ascii().to_string())
 }
 
-/// Returns the AMQP 1.0 sections of a message up to its body. Both protocols carry such messages.
-fn message_head(options: &Options, body_bytes: usize) -> Vec<u8> {
-    let header: &[u8] = if options.stream || options.transient {
-        b""
-    } else {
-        b"\0\x53\x70\xc0\x02\x01\x41"
-    };
-    [
-        header,
-        b"\0\x53\x75\xb0",
-        &body_bytes.to_be_bytes()[size_of::<usize>() - 4..],
-    ]
-    .concat()
+/// Generates the AMQP 1.0 messages that both protocols carry. Each body ends with a time stamp.
+pub struct Messages<'a> {
+    options: &'a Options,
+    /// The sections up to the body, which end with its length, and then the largest body.
+    bytes: Vec<u8>,
+    body_at: usize,
+    now: u64,
+}
+
+impl<'a> Messages<'a> {
+    fn new(options: &'a Options) -> Self {
+        let header: &[u8] = if options.stream || options.transient {
+            b""
+        } else {
+            b"\0\x53\x70\xc0\x02\x01\x41"
+        };
+        let mut bytes = [header, b"\0\x53\x75\xb0\0\0\0\0"].concat();
+        let body_at = bytes.len();
+        bytes.resize(body_at + options.largest_size().max(8), b'x');
+        Self {
+            options,
+            bytes,
+            body_at,
+            now: 0,
+        }
+    }
+
+    /// Returns the size of the largest message.
+    pub fn largest_size(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Returns the message with this number.
+    pub fn get(&mut self, number: u64) -> &[u8] {
+        let size = self.options.body_size(0, number).max(8);
+        let message = &mut self.bytes[..self.body_at + size];
+        message[self.body_at - 4..self.body_at]
+            .copy_from_slice(&size.to_be_bytes()[size_of::<usize>() - 4..]);
+        message[self.body_at + size - 8..].copy_from_slice(&self.now.to_be_bytes());
+        message
+    }
 }
 
 pub trait FramedPublisher {
-    /// Appends up to `count` copies of a message, and returns their number.
-    fn put_messages(&mut self, message: &[u8], count: u64) -> u64;
+    /// Appends up to `count` messages, and returns their number.
+    fn put_messages(&mut self, messages: &mut Messages<'_>, count: u64) -> u64;
     /// Sends them, reads once, and returns the number of new confirms.
     fn exchange(&mut self) -> Result<u64, Error>;
 }
@@ -134,8 +162,7 @@ pub fn publish(
     shared: &Shared,
     quota: Option<u64>,
 ) -> Result<Histogram<u64>, Error> {
-    let head = message_head(options, options.size.max(8));
-    let mut message = [&head[..], &vec![b'x'; options.size.max(8)]].concat();
+    let mut messages = Messages::new(options);
     let (mut latency, mut writes, mut sent, mut confirmed) = (histogram(), VecDeque::new(), 0, 0);
     let start = Instant::now();
     while !shared.stopped() && quota != Some(confirmed) {
@@ -153,8 +180,8 @@ pub fn publish(
             .flatten()
             .fold(confirmed + options.confirm.max(1), u64::min);
         let now = shared.now_us();
-        message[head.len()..][..8].copy_from_slice(&now.to_be_bytes());
-        let count = publisher.put_messages(&message, until.saturating_sub(sent));
+        messages.now = now;
+        let count = publisher.put_messages(&mut messages, until.saturating_sub(sent));
         sent += count;
         writes.extend((count > 0).then_some((sent, now)));
         shared.published.fetch_add(count, Relaxed);
@@ -208,10 +235,6 @@ pub fn consume(
 }
 
 /// Returns the time stamp of a message that ends these bytes.
-pub fn sent_at(options: &Options, bytes: &[u8]) -> Option<u64> {
-    bytes
-        .get(bytes.len().checked_sub(options.size.max(8))?..)?
-        .first_chunk()
-        .copied()
-        .map(u64::from_be_bytes)
+pub fn sent_at(bytes: &[u8]) -> Option<u64> {
+    bytes.last_chunk().copied().map(u64::from_be_bytes)
 }

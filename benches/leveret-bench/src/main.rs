@@ -13,6 +13,7 @@ mod framed;
 mod options;
 mod plugins;
 mod run;
+mod socket;
 mod sqs;
 mod stream;
 mod waiting;

@@ -47,6 +47,9 @@ pub struct Options {
     /// Password
     #[arg(long, default_value = "guest")]
     pub pass: String,
+    /// Use TLS, and trust the CAs in this PEM file
+    #[arg(long, value_name = "FILE", conflicts_with_all = OTHER_PROTOCOLS)]
+    pub tls: Option<std::path::PathBuf>,
     /// Speak Amazon SQS, in batches of ten; user and password are an access key's id and secret
     #[arg(long)]
     pub sqs: bool,
@@ -83,11 +86,11 @@ pub struct Options {
     /// Queue names are this and a number
     #[arg(long, default_value = "bench-")]
     pub queue_prefix: String,
-    /// Body size, bytes; from 8 on the body carries a time stamp, from 20 on also publisher and number
+    /// Average body size in bytes, from which each differs by up to an eighth; from 8 on the body carries a time stamp, from 20 on also publisher and number
     #[arg(long, default_value_t = 1024)]
     pub size: usize,
-    /// Vary the body size at random, up to this many bytes
-    #[arg(long, conflicts_with_all = OTHER_PROTOCOLS)]
+    /// Vary the body size between --size and this instead; give both the same value for equal sizes
+    #[arg(long)]
     pub size_max: Option<usize>,
     /// Fill each body with random bytes, so that it cannot be compressed
     #[arg(long, conflicts_with_all = OTHER_PROTOCOLS)]
@@ -187,9 +190,30 @@ impl Options {
         self.mqtt.is_some() || self.stomp
     }
 
+    /// The sizes of the smallest and of the largest body. Equal sizes would let Leveret merge neighbouring messages into runs.
+    fn sizes(&self) -> (usize, usize) {
+        // No body loses its room for the time stamp, or for the publisher and the number.
+        let needed = [20, 8]
+            .into_iter()
+            .find(|needed| *needed <= self.size)
+            .unwrap_or(0);
+        let spread = (self.size / 8).min(self.size - needed);
+        self.size_max
+            .map_or((self.size - spread, self.size + spread), |largest| {
+                (self.size, largest.max(self.size))
+            })
+    }
+
     /// The size of the largest body.
     pub fn largest_size(&self) -> usize {
-        self.size.max(self.size_max.unwrap_or(0))
+        self.sizes().1
+    }
+
+    /// The size of a publisher's message with this number.
+    pub fn body_size(&self, publisher: u32, number: u64) -> usize {
+        let (smallest, largest) = self.sizes();
+        smallest
+            + (crate::run::scramble(publisher, number) >> 32) as usize % (largest - smallest + 1)
     }
 
     /// The queue of a publisher or consumer.
@@ -216,4 +240,27 @@ fn argument(text: &str) -> Result<(String, Value), String> {
             .map_or_else(|_| Value::Text(value.to_owned()), Value::Int),
     };
     Ok((key.to_owned(), value))
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn sizes_vary_around_the_average_unless_a_range_is_given() {
+        for (line, expected) in [
+            ("--size 1024", (896, 1152)),
+            ("--size 21", (20, 22)),
+            ("--size 0", (0, 0)),
+            ("--size 9 --size-max 9", (9, 9)),
+        ] {
+            let options = Options::parse_from(["bench"].into_iter().chain(line.split(' ')));
+            let sizes = (0..10_000).map(|number| options.body_size(1, number));
+            assert_eq!(
+                (sizes.clone().min().unwrap(), sizes.max().unwrap()),
+                expected,
+                "{line}"
+            );
+        }
+    }
 }

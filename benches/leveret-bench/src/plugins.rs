@@ -248,11 +248,13 @@ impl Client {
 
     async fn publish(mut self, shared: Arc<Shared>, number: u32) -> Result<Histogram<u64>, Error> {
         let options = Arc::clone(&self.options);
-        let (queue, mut body) = (options.queue(number), vec![b'x'; options.size.max(8)]);
+        let (queue, mut body) = (
+            options.queue(number),
+            vec![b'x'; options.largest_size().max(8)],
+        );
         let head = format!(
-            "SEND\ndestination:/amq/queue/{queue}\npersistent:{}\ncontent-length:{}\nreceipt:",
-            !options.transient,
-            body.len()
+            "SEND\ndestination:/amq/queue/{queue}\npersistent:{}",
+            !options.transient
         );
         let (topic, start, mut sent) = (mqtt_text(&queue), Instant::now(), 0_u64);
         let (mut latency, mut unconfirmed) = (histogram(), VecDeque::new());
@@ -266,16 +268,21 @@ impl Client {
                 let now = shared.now_us();
                 body[..8].copy_from_slice(&now.to_be_bytes());
                 sent += 1;
+                let body = &body[..options.body_size(number, sent).max(8)];
                 match options.mqtt {
-                    Some(0) => put_packet(&mut self.output, 0x30, &[&topic, &body]),
+                    Some(0) => put_packet(&mut self.output, 0x30, &[&topic, body]),
                     Some(_) => put_packet(
                         &mut self.output,
                         0x32,
-                        &[&topic, &(sent % 65_535 + 1).to_be_bytes()[6..], &body],
+                        &[&topic, &(sent % 65_535 + 1).to_be_bytes()[6..], body],
                     ),
                     None => {
-                        write!(self.output, "{head}{sent}\n\n")?;
-                        self.output.extend_from_slice(&body);
+                        write!(
+                            self.output,
+                            "{head}\ncontent-length:{}\nreceipt:{sent}\n\n",
+                            body.len()
+                        )?;
+                        self.output.extend_from_slice(body);
                         self.output.push(0);
                     }
                 }

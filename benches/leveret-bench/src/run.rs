@@ -221,13 +221,7 @@ pub fn append_message(
     (now, publisher, number): (u64, u32, u64),
 ) {
     let random = scramble(publisher, number);
-    let body = match options.size_max {
-        Some(_) => {
-            &mut body
-                [..options.size + random as usize % (options.largest_size() - options.size + 1)]
-        }
-        None => body,
-    };
+    let body = &mut body[..options.body_size(publisher, number)];
     if options.random {
         for (word, at) in body.as_chunks_mut::<8>().0.iter_mut().zip(0..) {
             *word = scramble(0, random.wrapping_add(at)).to_le_bytes();
@@ -266,7 +260,7 @@ pub fn append_message(
 }
 
 /// Returns a number for a message that looks random.
-fn scramble(publisher: u32, number: u64) -> u64 {
+pub fn scramble(publisher: u32, number: u64) -> u64 {
     let mixed = (number ^ u64::from(publisher) << 40).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     (mixed ^ mixed >> 31).wrapping_mul(0xBF58_476D_1CE4_E5B9)
 }
@@ -410,7 +404,7 @@ pub fn consume(options: &Options, shared: &Arc<Shared>, number: u32) -> Result<C
         out.table(|_| ());
     });
     connection.wait((60, 21), |_| ())?;
-    connection.socket.set_read_timeout(Some(POLL_INTERVAL))?;
+    connection.socket.set_read_timeout(POLL_INTERVAL)?;
     let mut state = Consuming::new(options);
     let mut last_received = Instant::now();
     while !shared.stopped() {

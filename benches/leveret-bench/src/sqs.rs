@@ -303,9 +303,14 @@ struct BatchTemplate {
 }
 
 impl BatchTemplate {
-    fn new(url: &str, count: u64, size: usize) -> Self {
-        let body = "x".repeat(size.max(STAMP));
-        let text = batch(url, "MessageBody", &vec![body.as_str(); count as usize]);
+    fn new(url: &str, count: u64, size_of: impl Fn(u64) -> usize) -> Self {
+        let bodies =
+            Vec::from_iter((0..count).map(|number| "x".repeat(size_of(number).max(STAMP))));
+        let text = batch(
+            url,
+            "MessageBody",
+            &Vec::from_iter(bodies.iter().map(String::as_str)),
+        );
         let at = text.len() - r#""}]}"#.len() - STAMP;
         let mut before = Context::new(&SHA256);
         before.update(&text.as_bytes()[..at]);
@@ -342,7 +347,8 @@ pub async fn publish(
     let mut client = Client::open(&options).await?;
     let url = client.create_queue(&options.queue(number)).await?;
     let (mut histogram, begin, mut sent) = (histogram(), Instant::now(), 0);
-    let mut request = BatchTemplate::new(&url, BATCH, options.size);
+    let size_of = |message| options.body_size(number, message);
+    let mut request = BatchTemplate::new(&url, BATCH, size_of);
     while !shared.stopped() && quota.is_none_or(|quota| sent < quota) {
         let due = (begin.elapsed().as_secs_f64() * options.rate as f64) as u64;
         if options.rate > 0 && due < sent + BATCH {
@@ -352,7 +358,7 @@ pub async fn publish(
         let now = shared.now_us();
         let count = quota.map_or(BATCH, |quota| BATCH.min(quota - sent));
         if count != request.count {
-            request = BatchTemplate::new(&url, count, options.size);
+            request = BatchTemplate::new(&url, count, size_of);
         }
         let digest = request.stamp(now);
         let response = client
@@ -423,13 +429,13 @@ mod test {
 
     #[test]
     fn reused_request_has_a_fresh_digest_and_timestamp() {
-        let mut request = BatchTemplate::new("url", 3, 100);
+        let mut request = BatchTemplate::new("url", 3, |number| 98 + number as usize);
         for now in [123_456_789, 7] {
             let digest = request.stamp(now);
             assert_eq!(digest.as_ref(), sha256(&request.text).as_ref());
             let bodies = string_fields(&request.text, "MessageBody").into_iter();
             let bodies: Vec<_> = bodies.map(|body| (body.len(), parse_stamp(body))).collect();
-            assert_eq!(bodies, [(100, None), (100, None), (100, Some(now))]);
+            assert_eq!(bodies, [(98, None), (99, None), (100, Some(now))]);
         }
     }
 

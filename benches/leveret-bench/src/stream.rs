@@ -130,19 +130,23 @@ struct Publisher {
 }
 
 impl FramedPublisher for Publisher {
-    fn put_messages(&mut self, message: &[u8], count: u64) -> u64 {
-        let (head, message) = self
+    fn put_messages(&mut self, messages: &mut framed::Messages<'_>, count: u64) -> u64 {
+        let largest = self
             .batch
             .as_ref()
-            .map_or((&[][..], message), |(head, data)| (head, data));
+            .map_or(messages.largest_size(), |(_, data)| data.len());
         let (end, batch) = (
             self.sent + count,
-            BATCH_MAX.min(1 + 500_000 / message.len() as u64),
+            BATCH_MAX.min(1 + 500_000 / largest as u64),
         );
         while self.sent < end {
             let ids = self.sent..end.min(self.sent + batch);
             self.entries.clear();
             for id in ids.clone() {
+                let (head, message) = match &self.batch {
+                    Some((head, data)) => (&head[..], &data[..]),
+                    None => (&[][..], messages.get(id)),
+                };
                 [&id.to_be_bytes(), head, &length(message.len())[..], message]
                     .iter()
                     .for_each(|part| self.entries.extend_from_slice(part));
@@ -228,7 +232,7 @@ pub fn consume(options: &Options, shared: &Shared, number: u32) -> Result<Consum
                 [0, HEARTBEAT, ..] => continue,
                 _ => return Err(refusal(frame)),
             }
-            sent_at = framed::sent_at(options, frame);
+            sent_at = framed::sent_at(frame);
             socket.put(&[&[0, CREDIT, 0, 1, 0, 0, 1]]);
         }
         Ok((count, sent_at))

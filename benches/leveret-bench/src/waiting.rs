@@ -28,7 +28,7 @@ pub fn publish(
         }
     });
     connection.wait((class, 11), |_| ())?;
-    connection.socket.set_read_timeout(Some(POLL_INTERVAL))?;
+    connection.socket.set_read_timeout(POLL_INTERVAL)?;
     let (queue, mut body) = (options.queue(number), vec![b'x'; options.largest_size()]);
     let (mut latency, mut sent, begin) = (histogram(), 0, Instant::now());
     let quota = quota.unwrap_or(u64::MAX);
@@ -81,7 +81,7 @@ pub fn publish(
 /// Takes one message at a time with `basic.get`, until the run stops or, with `--consume-only`, until the queue is empty.
 pub fn poll(options: &Options, shared: &Shared, number: u32) -> Result<Consumed, Error> {
     let mut connection = Connection::open(options)?;
-    connection.socket.set_read_timeout(Some(POLL_INTERVAL))?;
+    connection.socket.set_read_timeout(POLL_INTERVAL)?;
     let (queue, no_ack) = (options.queue(number), options.ack_every == 0);
     let mut state = Consuming::new(options);
     let mut last_received = Instant::now();
