@@ -20,7 +20,10 @@ async fn queues_work_in_broker_sets_that_are_still_starting() {
     }
     const SETS: usize = 64;
     let sets = SETS.to_string();
-    let broker = Broker::start_with(&[("leveret.cluster.sets_per_node", &sets)]);
+    let broker = Broker::start_with(&[
+        ("leveret.cluster.sets_per_node", &sets),
+        ("leveret.cluster.balance", "off"),
+    ]);
     let connection = connect(broker.url()).await;
     let channel = channel_with_queue(&connection, "first", FieldTable::default()).await;
     // A new queue goes to the broker set with the fewest queues, so each set is used as soon as it is known, long before its replica runs.
