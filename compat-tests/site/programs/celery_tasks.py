@@ -32,7 +32,7 @@ def call(number):
     except Exception as error:
         report("failed", number, repr(error))
         # If the result backend's connection breaks during a wait, Celery never replaces it.
-        if isinstance(error, (RecoverableConnectionError, OperationalError)):
+        if isinstance(error, (RecoverableConnectionError, OperationalError)) or "must be restarted" in str(error):
             app.backend.result_consumer.on_after_fork()
 
 
