@@ -197,7 +197,9 @@ def main():
         site.close()
     except AssertionError as error:
         site.verdict.fail(f"the calendar: {error}")
-        print(site.hosts[0].attempt("leveret ctl list_queues name messages consumers")[1])
+        # A message that only its queue counts as unacknowledged has been leased, but not sent.
+        print(site.hosts[0].attempt("leveret ctl list_queues name messages messages_unacknowledged consumers")[1])
+        print(site.hosts[0].attempt("leveret ctl list_channels name consumer_count prefetch_count messages_unacknowledged")[1])
     announce("results")
     for application in site.applications:
         site.verdict.check_application(application)
