@@ -1,11 +1,9 @@
 //! Sends an operation on a whole queue to each of its partitions.
 
-use std::borrow::Borrow;
-
 use futures_util::future::try_join_all;
 
 use leveret_base::{BrokerError, ErrorCode, Feature, QueueId, SetId};
-use leveret_cluster::LeaseStatus;
+use leveret_cluster::{LeaseStatus, SetHandle, SetUnavailable};
 use leveret_queue::set::LateReason;
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{QueueRecord, TopologyCommand};
@@ -30,7 +28,9 @@ impl Caller {
         command: &Command,
     ) -> Result<(Vec<Reply>, bool), BrokerError> {
         let (queue_use, record) = self.node.use_queue(record).await;
-        let replies = self.request_used_parts(&record, |_| command).await?;
+        let replies = self
+            .ask_parts(&record, |_, set| set.send_request(command).reply())
+            .await?;
         drop(queue_use);
         let is_complete = replies.len() == record.parts.len();
         if is_complete && replies.iter().all(|(_, reply)| *reply == Reply::NoQueue) {
@@ -55,60 +55,51 @@ impl Caller {
         record: &QueueRecord,
     ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
         let (_use, record) = &self.node.use_queue(record).await;
-        let counts = self
-            .node
-            .usable_sets(record)
-            .into_iter()
-            .map(|set| async move {
-                let counts = self.node.cluster.touch_and_count(self.set(set)?, record.id);
-                let counts = self.node.unless_skipped(record.id, set, counts).await;
-                Ok::<_, BrokerError>(counts.transpose()?.map(|counts| (set, counts)))
-            });
-        Ok(try_join_all(counts).await?.into_iter().flatten().collect())
+        let (cluster, queue) = (&self.node.cluster, record.id);
+        // The use of a queue that can expire must be in the log.
+        if self.node.queue_config(record).expires.is_some() {
+            let touch = Command::Inspect { queue, touch: true };
+            return self.ask_parts(record, |_, set| set.request(&touch)).await;
+        }
+        self.ask_parts(record, |_, set| cluster.touch_and_count(set, queue))
+            .await
     }
 
-    /// Like [`Self::request_all_parts`], with a command for each broker set.
-    async fn request_parts<C: Borrow<Command>>(
-        &self,
+    /// Returns the replies of the partitions that are not skipped. The caller must have begun a use of the queue.
+    async fn ask_parts<'a, F: Future<Output = Result<Reply, SetUnavailable>>>(
+        &'a self,
         record: &QueueRecord,
-        command_for: impl Fn(SetId) -> C,
-    ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
-        let (_use, record) = &self.node.use_queue(record).await;
-        self.request_used_parts(record, command_for).await
-    }
-
-    /// Like [`Self::request_parts`], for a caller that has begun a use of the queue.
-    async fn request_used_parts<C: Borrow<Command>>(
-        &self,
-        record: &QueueRecord,
-        command_for: impl Fn(SetId) -> C,
+        ask: impl Fn(SetId, &'a SetHandle) -> F,
     ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
         let mut pending = Vec::new();
         for set in self.node.usable_sets(record) {
-            pending.push(self.set(set)?.send_request(command_for(set).borrow()));
-        }
-        let mut replies = Vec::with_capacity(pending.len());
-        for answer in pending {
-            let set = answer.set();
-            if let Some(reply) = self
+            let reply = self
                 .node
-                .unless_skipped(record.id, set, answer.reply())
-                .await
-            {
-                replies.push((set, reply?));
-            }
+                .unless_skipped(record.id, set, ask(set, self.set(set)?));
+            pending.push(async move {
+                reply
+                    .await
+                    .map(|reply| reply.map(|reply| (set, reply)))
+                    .transpose()
+            });
         }
-        Ok(replies)
+        Ok(try_join_all(pending).await?.into_iter().flatten().collect())
     }
 
-    /// Like [`Self::request_parts`], for commands with a configuration. They are repeated if a set's leader knows a newer topology.
+    /// Sends each partition a command with a configuration. The commands are repeated if a set's leader knows a newer topology.
     pub(super) async fn send_configurations(
         &self,
         record: &QueueRecord,
         command_for: impl Fn(SetId) -> Command,
     ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
         loop {
-            let replies = self.request_parts(record, &command_for).await?;
+            let (queue_use, current) = self.node.use_queue(record).await;
+            let replies = self
+                .ask_parts(&current, |id, set| {
+                    set.send_request(&command_for(id)).reply()
+                })
+                .await?;
+            drop(queue_use);
             if replies
                 .iter()
                 .all(|(_, reply)| !matches!(reply, Reply::Late(_)))

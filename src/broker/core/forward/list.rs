@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use leveret_base::{PositionRun, QueueId, SetId};
 use leveret_cluster::{LeaseStatus, SetHandle};
-use leveret_queue::set::{DeadLetter, OutgoingBatch, OutgoingList};
+use leveret_queue::set::{OutgoingBatch, OutgoingList};
 
 use super::attempt::{Attempt, MessageOutcome};
 use super::routing::BatchRouter;
@@ -165,9 +165,11 @@ impl ListForwarder {
             return self.await_messages(after, is_retry).await;
         }
         let bytes = limit_size(&mut batch);
-        let is_here =
-            |letter: &DeadLetter| handle.has_on_this_node(PositionRun::single(letter.position));
-        let is_tiered = !batch.messages.iter().all(is_here);
+        let runs = batch
+            .messages
+            .iter()
+            .map(|letter| PositionRun::single(letter.position));
+        let is_tiered = !handle.has_on_this_node(runs);
         let memory = node.forwarding.reserve(bytes, is_tiered).await;
         let proven_id = if node.cluster.topology_group().is_up_to_date() {
             u64::MAX

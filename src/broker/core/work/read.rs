@@ -101,7 +101,7 @@ impl MessageRead {
             loaded.extend(read, payloads);
             rest = later;
             // The messages that have been read must not wait for the bucket.
-            let goes_on = |next: &PositionRun| handle.has_on_this_node(*next);
+            let goes_on = |next: &PositionRun| handle.has_on_this_node([*next]);
             if loaded.bytes >= self.wanted_bytes || !rest.first().is_some_and(goes_on) {
                 break;
             }

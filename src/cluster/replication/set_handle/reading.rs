@@ -265,8 +265,13 @@ impl SetHandle {
 
     /// Returns whether reading these messages needs neither the bucket nor another node.
     #[must_use]
-    pub fn has_on_this_node(&self, run: PositionRun) -> bool {
-        self.with_current(|current| !matches!(current, Self::Remote { .. })) && !self.is_tiered(run)
+    pub fn has_on_this_node(&self, runs: impl IntoIterator<Item = PositionRun>) -> bool {
+        let has_all = self.with(|replica| {
+            let tier = replica.machine().tier();
+            runs.into_iter()
+                .all(|run| tier.object_of(run.first.index()).is_none())
+        });
+        has_all == Some(true)
     }
 
     /// Returns the reader of objects, if this is the handle of a replica.

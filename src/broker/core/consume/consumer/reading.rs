@@ -56,7 +56,7 @@ impl LocalConsumer {
     fn can_read_again(&self, io: &ClientIo) -> bool {
         let is_here = |run: &Delivery| {
             let handle = io.node.cluster.set(self.leases.set());
-            handle.is_some_and(|handle| handle.has_on_this_node(run.run()))
+            handle.is_some_and(|handle| handle.has_on_this_node([run.run()]))
         };
         io.node.has(Feature::FetchingRuns) || self.unsent.all().next().is_none_or(is_here)
     }

@@ -177,7 +177,7 @@ impl MemoryBudget {
         (message_bytes, bytes): (usize, usize),
         read: impl Future<Output = T>,
     ) -> (T, MemoryCharge) {
-        let is_remote = !handle.has_on_this_node(first);
+        let is_remote = !handle.has_on_this_node([first]);
         let share = match is_remote {
             true => &self.remote_reads,
             false => self.transit(message_bytes),

@@ -63,9 +63,10 @@ impl Cluster {
         let has_caught_up = timeout(READ_TIMEOUT, handle.group()?.catch_up_as_leader())
             .await
             .ok()?;
+        has_caught_up.then_some(())?;
         handle.with(|replica| {
             let counts = replica.machine().counts_without_touch(queue);
-            counts.filter(|_| has_caught_up && !replica.has_deadline_soon())
+            counts.filter(|_| !replica.has_deadline_soon())
         })?
     }
 }
