@@ -1,7 +1,7 @@
 //! Client connections to other nodes. The server side is in [`super::service`].
 //!
-//! There is one HTTP/2 connection per node and lane. It is opened on first use, and tonic reconnects it after a failure. Pings detect an
-//! unreachable peer, so that recovery from a network partition does not wait for TCP timeouts.
+//! Each kind of call to a node has its own HTTP/2 connections. One is opened on first use, and tonic reconnects it after a failure. Pings
+//! detect an unreachable peer, so that recovery from a network partition does not wait for TCP timeouts.
 //!
 //! Every request names its cluster and its sender, and carries proof of the shared secret. A connection is for one member, which its
 //! requests name. If another node responds, the next call looks the address up again.
@@ -44,6 +44,8 @@ pub(super) const STREAM_WINDOW: u32 = 16 << 20;
 pub(super) const CONNECTION_WINDOW: u32 = 1 << 30;
 /// The maximum size of an HTTP/2 frame. Each frame costs a write, a read and a task switch, so most batches should fit in one.
 pub(super) const HTTP_FRAME_BYTES: u32 = 1 << 20;
+/// The most connections of one kind to a node. The number is a prime, because a node may lead every third or fourth broker set.
+const DATA_CONNECTIONS_MAX: u64 = 7;
 /// The error text of a call to a host that runs, but on which no process listens.
 pub const CONNECTION_REFUSED: &str = "connection refused";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,6 +59,16 @@ pub(super) enum ChannelKind {
     Entries,
     Snapshot,
     Pipe,
+}
+
+impl ChannelKind {
+    /// Returns which connection carries a broker set's messages. A single one would limit all sets to one core and one TCP flow.
+    fn connection_for(self, set: u64) -> u64 {
+        match self {
+            Self::Entries | Self::Pipe => set % DATA_CONNECTIONS_MAX,
+            Self::Urgent | Self::Snapshot => 0,
+        }
+    }
 }
 
 /// The recipient of a call.
@@ -114,8 +126,8 @@ impl OwnIdentity {
 #[derive(Clone)]
 pub struct PeerLinks(Arc<Inner>);
 
-/// The open connections, by the expected node, its address and their kind.
-type Channels = HashMap<(Option<NodeId>, String, ChannelKind), Channel>;
+/// The open connections, by the expected node, its address, their kind and their number.
+type Channels = HashMap<(Option<NodeId>, String, (ChannelKind, u64)), Channel>;
 
 struct Inner {
     own: Arc<OwnIdentity>,
@@ -306,11 +318,13 @@ impl PeerLinks {
         &self,
         node: Option<NodeId>,
         address: &str,
-        kind: ChannelKind,
+        (kind, number): (ChannelKind, u64),
     ) -> Result<Channel, TransportError> {
-        let mut channels = self.0.channels.lock();
-
-        if let Some(channel) = channels.get(&(node, address.to_owned(), kind)) {
+        let (mut channels, key) = (
+            self.0.channels.lock(),
+            (node, address.to_owned(), (kind, number)),
+        );
+        if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
         // The scheme is `http` under TLS too, because the connector performs the handshake and not tonic.
@@ -336,7 +350,7 @@ impl PeerLinks {
             }
             None => endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),
         };
-        channels.insert((node, address.to_owned(), kind), channel.clone());
+        channels.insert(key, channel.clone());
         Ok(channel)
     }
 
@@ -404,7 +418,8 @@ impl PeerLinks {
         kind: ChannelKind,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, TransportError> {
-        let mut channel = self.channel(node, address, kind)?;
+        let set = super::service::numeric_header(request.headers(), &SET).unwrap_or(0);
+        let mut channel = self.channel(node, address, (kind, kind.connection_for(set)))?;
         let failed = |error: tonic::transport::Error| {
             self.0.failed.lock().insert(address.to_owned());
             if is_refusal(&error) {
