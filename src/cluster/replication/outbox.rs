@@ -30,7 +30,7 @@ use leveret_queue::set::{Command, OriginalPublish, Refusal};
 use self::batches::Batches;
 pub use self::reroute::ReroutedPublish;
 pub use self::reroute::Reroutes;
-pub(crate) use self::timing::DEFERRAL_MAX;
+pub(crate) use self::timing::{BatchSize, DEFERRAL_MAX};
 pub use self::withdraw::AbandonOnDrop;
 use super::latency::Latency;
 use super::mailbox::{Event, Mailbox};

@@ -10,6 +10,7 @@
 //! that began in one tenure, locally or on a peer's stream, never continues in another.
 
 mod entries;
+mod pacing;
 mod tenure;
 
 use std::pin::pin;
@@ -29,6 +30,7 @@ use leveret_queue::set::{Command, Reply};
 use leveret_raft::{Group, Leadership};
 use leveret_runtime::{BoxedTask, LazyTimer, Supervisor};
 
+pub use self::pacing::SetTurns;
 use self::tenure::TenureProposals;
 use super::clock::SharedLeaderClock;
 use super::outage::{LEADERLESS_MIN, OutageTracker, SUSPENSION_CHECK_INTERVAL};
@@ -103,6 +105,8 @@ pub struct Proposer<R> {
     pub may_merge: Box<dyn Fn() -> bool + Send + Sync>,
     /// Returns the commands with which a new leader must begin, before it takes any from the pipes.
     pub first_commands: Option<FirstCommands>,
+    /// The turns of this node's replicas.
+    pub turns: Arc<SetTurns>,
     /// The state machine's next deadline.
     pub deadline: Arc<Deadline>,
     /// Appends a tick. Does nothing for a state machine without deadlines.
@@ -228,7 +232,7 @@ impl<R: Send + 'static> Proposer<R> {
         });
         let mut timer = LazyTimer::default();
         let mut last_turn = Instant::now();
-        let mut proposals = TenureProposals::begin(tenure.term, &self.forwarded);
+        let mut proposals = TenureProposals::begin(tenure.term, &self.forwarded, &self.turns);
         let mut may_merge = false;
         outbox.resend();
         loop {
@@ -250,10 +254,10 @@ impl<R: Send + 'static> Proposer<R> {
                 .propose(&self.group, outbox, may_merge, (stamp, now))
                 .is_none()
             {
-                proposals = TenureProposals::begin(tenure.term, &self.forwarded);
+                proposals = TenureProposals::begin(tenure.term, &self.forwarded, &self.turns);
                 outbox.resend();
             }
-            if let Some(deadline) = proposals.deadline() {
+            if let Some(deadline) = proposals.deadline(now) {
                 timer.expire_by(deadline);
             }
             if let Some(due) = self.deadline.get() {

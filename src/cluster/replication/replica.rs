@@ -35,6 +35,7 @@ use super::local_set::LocalEntries;
 use super::mailbox::{Event, Mailbox, SkippedEntries};
 use super::outbox::Outbox;
 use super::pages::SetPages;
+use super::proposer::SetTurns;
 use super::registry::{Registry, node_of};
 use super::ring::{Acknowledger, EventRing, PipeEvent};
 use super::tier::SetTier;
@@ -89,6 +90,7 @@ pub struct SetReplica {
     last_mailbox: Option<(ConsumerId, Arc<Mailbox>)>,
     pages: Option<SetPages>,
     tier: Option<Arc<SetTier>>,
+    turns: Option<Arc<SetTurns>>,
     /// The local set's entries. A delivery carries its entry unless that is spilled, because it may be swept before it is read.
     entries: Option<Arc<LocalEntries>>,
     ring: Arc<EventRing>,
@@ -142,6 +144,7 @@ impl SetReplica {
             last_mailbox: None,
             pages: None,
             tier: None,
+            turns: None,
             entries: None,
         }
     }
@@ -157,6 +160,13 @@ impl SetReplica {
     #[must_use]
     pub fn with_tier(mut self, tier: Arc<SetTier>) -> Self {
         self.tier = Some(tier);
+        self
+    }
+
+    /// Lets it take part in the pacing of this node's broker sets.
+    #[must_use]
+    pub fn with_turns(mut self, turns: Arc<SetTurns>) -> Self {
+        self.turns = Some(turns);
         self
     }
 
@@ -310,6 +320,9 @@ impl SetReplica {
             self.machine.apply_tier_action(action, &mut self.effects);
         } else {
             self.apply_commands(index, payload)?;
+        }
+        if let Some(turns) = &self.turns {
+            turns.record(self.set);
         }
         self.run_effects(index);
         self.wake_last_consumer();

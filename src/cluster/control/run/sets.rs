@@ -52,6 +52,7 @@ use crate::run::sets::stats::StatsService;
 use crate::run::sets::topology_lease::TopologyLease;
 use leveret_replication::outbox::{Outbox, Reroutes, SetUnavailable};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::proposer::SetTurns;
 use leveret_replication::registry::Registry;
 use leveret_replication::replica::SetEffects;
 use leveret_replication::set_handle::SetHandle;
@@ -113,6 +114,7 @@ pub struct Cluster {
     table: SetTable,
     registry: Arc<Registry>,
     effects: SetEffects,
+    turns: Arc<SetTurns>,
     reroutes: Reroutes,
     completed_transfers: tokio::sync::broadcast::Sender<QueueTransfer>,
     placement: Placement,
@@ -168,6 +170,7 @@ impl Cluster {
             table: SetTable::default(),
             registry: Arc::new(Registry::new(pipe)),
             effects,
+            turns: Arc::default(),
             reroutes: Reroutes::default(),
             completed_transfers: tokio::sync::broadcast::Sender::new(64),
             placement: Placement::new(pipe.node),

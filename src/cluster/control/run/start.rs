@@ -272,6 +272,7 @@ async fn start_topology(
         forwarded,
         may_merge: Box::new(|| false),
         first_commands: None,
+        turns: Arc::default(),
         deadline: Arc::default(),
         tick: |_| (),
         links: options.links.clone(),

@@ -35,6 +35,13 @@ const MANY_CONNECTIONS: f32 = 4.0;
 /// The proposer then yields this often: once for tokio to check the sockets, and once for the connections to read them.
 const SOCKET_CHECK_ROUNDS: u32 = 2;
 
+/// The size of some commands, and the number of the messages that they publish.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BatchSize {
+    pub bytes: usize,
+    pub messages: u32,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct SendTiming {
     /// The number of deferred commands in the open batch. They alone do not cause it to be sent.
@@ -124,6 +131,15 @@ impl<R> Outbox<R> {
     #[must_use]
     pub fn may_send(&self) -> bool {
         self.inner.lock().may_send()
+    }
+
+    /// Returns the size of the pending commands, if the proposer should seal them now.
+    pub(crate) fn sendable(&self) -> Option<BatchSize> {
+        let inner = self.inner.lock();
+        inner.may_send().then(|| BatchSize {
+            bytes: inner.pending_bytes(),
+            messages: inner.builder.messages(),
+        })
     }
 
     /// Has the proposer woken when the last batch in flight has been applied, even if no command is pending.

@@ -73,6 +73,7 @@ async fn leader_retries_its_proposal_and_ends_the_pipes_of_peers_after_a_rejecti
         forwarded: Arc::clone(&forwarded),
         may_merge: Box::new(|| true),
         first_commands: None,
+        turns: Arc::default(),
         outbox: Arc::clone(&outbox),
         group: group.clone(),
         clock: Arc::default(),

@@ -2,7 +2,7 @@
 //!
 //! An entry costs every replica a durable write, and a disk does one at a time. So a batch that arrives during a commit loses little by
 //! waiting for its end, and all that have waited become one entry. A deferrable batch waits for any other, so that no publish queues behind
-//! the write of an acknowledgement.
+//! the write of an acknowledgement. On a busy node, batches also [wait for the publishers](super::pacing) that a commit has confirmed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,14 +10,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::outbox::DEFERRAL_MAX;
+use super::pacing::{ExpectedMessages, PacedCommit, SetTurns};
+use crate::outbox::{BatchSize, DEFERRAL_MAX};
 use leveret_base::Timestamp;
-use leveret_queue::batch::{is_deferrable, merge, restamp};
+use leveret_queue::batch::{is_deferrable, merge, message_count, restamp};
 
 /// Batches of this size do not wait, because their entry costs little compared to its contents.
 const WORTHWHILE_BYTES: usize = 256 * 1024;
 const MERGED_BYTES_MAX: u32 = 2 * WORTHWHILE_BYTES as u32;
-/// No batch waits longer for a commit, which may be slow because the replicas are far apart.
+/// No batch waits longer, although a commit may be slow because the replicas are far apart.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(10);
 const SHARED_FOR: Duration = Duration::from_millis(50);
 
@@ -25,11 +26,12 @@ const SHARED_FOR: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub(super) struct WaitingBatches {
     batches: VecDeque<Vec<u8>>,
-    bytes: usize,
+    size: BatchSize,
     is_urgent: bool,
     deadline: Option<Instant>,
     /// Until this time, other nodes are expected to send batches. Otherwise the outbox alone decides, and no batch waits twice.
     shared_until: Option<Instant>,
+    expected: Option<ExpectedMessages>,
 }
 
 impl WaitingBatches {
@@ -40,7 +42,8 @@ impl WaitingBatches {
             self.mark_urgent(now);
         }
         self.shared_until = Some(now + SHARED_FOR);
-        self.bytes += batch.len();
+        self.size.bytes += batch.len();
+        self.size.messages += message_count(&batch);
         self.batches.push_back(batch);
     }
 
@@ -51,22 +54,34 @@ impl WaitingBatches {
     }
 
     pub fn is_full(&self) -> bool {
-        self.bytes >= WORTHWHILE_BYTES
+        self.size.bytes >= WORTHWHILE_BYTES
     }
 
     pub fn is_urgent(&self) -> bool {
         self.is_urgent
     }
 
-    pub fn deadline(&self) -> Option<Instant> {
-        self.deadline
+    pub fn on_committed(&mut self, commit: PacedCommit, turns: &SetTurns, now: Instant) {
+        self.expected = commit.end(self.size.messages, turns, now);
     }
 
-    /// Returns whether the next entry must be proposed now. The leader's own node would add `own_bytes`.
-    pub fn is_due(&self, is_committing: bool, own_bytes: usize, now: Instant) -> bool {
-        let may_wait = is_committing && self.shared_until.is_some_and(|until| now < until);
+    /// Returns the next time at which an entry may become due.
+    pub fn deadline(&self, now: Instant) -> Option<Instant> {
+        let pause_end = self.expected.map(|expected| expected.until);
+        let pause_end = pause_end.filter(|end| self.is_urgent && now < *end);
+        self.deadline.into_iter().chain(pause_end).min()
+    }
+
+    /// Returns whether the next entry must be proposed now. `own` is what the leader's node would add.
+    pub fn is_due(&self, is_committing: bool, own: BatchSize, now: Instant) -> bool {
+        let messages = self.size.messages + own.messages;
+        let expects_more = self
+            .expected
+            .is_some_and(|expected| messages < expected.count && now < expected.until);
+        let may_wait =
+            (is_committing || expects_more) && self.shared_until.is_some_and(|until| now < until);
         (self.is_urgent && !may_wait)
-            || self.bytes + own_bytes >= WORTHWHILE_BYTES
+            || self.size.bytes + own.bytes >= WORTHWHILE_BYTES
             || self.deadline.is_some_and(|at| at <= now)
     }
 
@@ -123,6 +138,28 @@ mod test {
             .to_vec()
     }
 
+    fn own(bytes: usize, messages: u32) -> BatchSize {
+        BatchSize { bytes, messages }
+    }
+
+    #[test]
+    fn paced_entry_waits_until_its_messages_have_come_or_the_pause_has_ended() {
+        let (mut waiting, now) = (WaitingBatches::default(), Instant::now());
+        let until = now + Duration::from_millis(2);
+        waiting.expected = Some(ExpectedMessages { count: 5, until });
+        assert_eq!(waiting.deadline(now), None, "no batch waits");
+        waiting.push(batch(1), now);
+        assert!(!waiting.is_due(false, own(1, 4), now) && waiting.is_due(false, own(1, 5), now));
+        assert_eq!(waiting.deadline(now), Some(until));
+        assert!(waiting.is_due(false, own(0, 0), until));
+        assert_eq!(waiting.take_entries(None, true, Timestamp(0)).count(), 1);
+        waiting.push(batch(1), now);
+        assert!(
+            waiting.is_due(false, own(0, 0), now),
+            "only one entry waits"
+        );
+    }
+
     #[test]
     fn batches_are_merged_in_order_only_if_the_set_allows_it() {
         for (may_merge, expected) in [
@@ -150,7 +187,7 @@ mod test {
             waiting.push(batch(1), now);
             assert_eq!(waiting.take_entries(None, true, Timestamp(0)).count(), 1);
             waiting.mark_urgent(now + pause);
-            assert_eq!(waiting.is_due(true, 1, now + pause), !waits);
+            assert_eq!(waiting.is_due(true, own(1, 0), now + pause), !waits);
         }
     }
 
@@ -160,12 +197,15 @@ mod test {
             (WaitingBatches::default(), Instant::now(), batch(1));
         mark_deferrable(&mut deferrable);
         waiting.push(deferrable, now);
-        assert!(!waiting.is_due(false, 0, now) && waiting.is_due(false, 0, now + DEFERRAL_MAX));
-        waiting.push(batch(2), now);
-        assert!(waiting.is_due(false, 0, now) && !waiting.is_due(true, 0, now));
         assert!(
-            waiting.is_due(true, WORTHWHILE_BYTES, now)
-                && waiting.is_due(true, 0, now + COMMIT_WAIT_MAX)
+            !waiting.is_due(false, own(0, 0), now)
+                && waiting.is_due(false, own(0, 0), now + DEFERRAL_MAX)
+        );
+        waiting.push(batch(2), now);
+        assert!(waiting.is_due(false, own(0, 0), now) && !waiting.is_due(true, own(0, 0), now));
+        assert!(
+            waiting.is_due(true, own(WORTHWHILE_BYTES, 0), now)
+                && waiting.is_due(true, own(0, 0), now + COMMIT_WAIT_MAX)
         );
     }
 }

@@ -13,30 +13,34 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::entries::WaitingBatches;
+use super::pacing::{PacedCommit, SetTurns};
 use crate::outbox::Outbox;
 use crate::peer::ForwardedBatches;
 use leveret_base::Timestamp;
+use leveret_queue::batch::message_count;
 use leveret_raft::{Group, ProposalReceipt};
 
 /// With this many entries in flight, further batches stay in their pipes. Raft accepts more, so a proposal is not refused for that.
 const IN_FLIGHT_MAX: usize = 256;
 
 /// The batches and the entries of one tenure. Dropping it ends the pipes of other nodes.
-pub(super) struct TenureProposals {
+pub(super) struct TenureProposals<'a> {
     /// In a later term, a batch could be committed without an earlier one that was lost with this term.
     term: u64,
     incoming: mpsc::Receiver<Vec<u8>>,
     waiting: WaitingBatches,
-    in_flight: VecDeque<ProposalReceipt>,
+    in_flight: VecDeque<(ProposalReceipt, Option<PacedCommit>)>,
+    turns: &'a SetTurns,
 }
 
-impl TenureProposals {
-    pub fn begin(term: u64, forwarded: &ForwardedBatches) -> Self {
+impl<'a> TenureProposals<'a> {
+    pub fn begin(term: u64, forwarded: &ForwardedBatches, turns: &'a SetTurns) -> Self {
         Self {
             term,
             incoming: forwarded.open(),
             waiting: WaitingBatches::default(),
             in_flight: VecDeque::new(),
+            turns,
         }
     }
 
@@ -44,8 +48,8 @@ impl TenureProposals {
         self.in_flight.len() >= IN_FLIGHT_MAX
     }
 
-    pub fn deadline(&self) -> Option<Instant> {
-        self.waiting.deadline().filter(|_| !self.is_saturated())
+    pub fn deadline(&self, now: Instant) -> Option<Instant> {
+        self.waiting.deadline(now).filter(|_| !self.is_saturated())
     }
 
     /// Proposes the entries that are due. Returns `None` after a failure. A later rejection ends the tenure by itself.
@@ -59,15 +63,15 @@ impl TenureProposals {
         while self
             .in_flight
             .front_mut()
-            .is_some_and(|receipt| receipt.now_or_never().is_some())
+            .is_some_and(|(receipt, _)| receipt.now_or_never().is_some())
         {
-            self.in_flight.pop_front();
+            self.end_commit(now);
         }
         if outbox.take_resend() {
             outbox
                 .unapplied_at(stamp)
                 .into_iter()
-                .try_for_each(|entry| self.submit(group, entry))?;
+                .try_for_each(|entry| self.submit(group, entry, now))?;
         }
         while !self.is_saturated() {
             for _ in 0..IN_FLIGHT_MAX {
@@ -79,43 +83,49 @@ impl TenureProposals {
                 };
                 self.waiting.push(batch, now);
             }
-            let mut own_bytes = 0;
-            if outbox.may_send() {
-                own_bytes = outbox.depth().0;
+            let own = outbox.sendable();
+            if own.is_some() {
                 self.waiting.mark_urgent(now);
             }
-            if !self
-                .waiting
-                .is_due(may_merge && !self.in_flight.is_empty(), own_bytes, now)
-            {
+            if !self.waiting.is_due(
+                may_merge && !self.in_flight.is_empty(),
+                own.unwrap_or_default(),
+                now,
+            ) {
                 break;
             }
             for entry in self
                 .waiting
                 .take_entries(outbox.seal_early(stamp), may_merge, stamp)
             {
-                self.submit(group, entry?)?;
+                self.submit(group, entry?, now)?;
             }
         }
         Some(())
     }
 
-    fn submit(&mut self, group: &Group, entry: Bytes) -> Option<()> {
-        self.in_flight
-            .push_back(group.propose_in(self.term, entry).ok()?);
+    fn end_commit(&mut self, now: Instant) {
+        if let Some((_, Some(commit))) = self.in_flight.pop_front() {
+            self.waiting.on_committed(commit, self.turns, now);
+        }
+    }
+
+    fn submit(&mut self, group: &Group, entry: Bytes, now: Instant) -> Option<()> {
+        let paced = PacedCommit::begin(message_count(&entry), self.turns, now);
+        let receipt = group.propose_in(self.term, entry).ok()?;
+        self.in_flight.push_back((receipt, paced));
         Some(())
     }
 
-    /// Completes when a batch has arrived, or a commit for which batches wait has ended.
+    /// Completes when a batch has arrived, or a commit has ended that batches wait for or that is paced.
     pub async fn changed(&mut self) {
         poll_fn(|context| {
-            if (self.waiting.is_urgent() || self.is_saturated())
-                && self
-                    .in_flight
-                    .front_mut()
-                    .is_some_and(|receipt| receipt.poll_unpin(context).is_ready())
+            let is_awaited = self.waiting.is_urgent() || self.is_saturated();
+            if let Some((receipt, paced)) = self.in_flight.front_mut()
+                && (is_awaited || paced.is_some())
+                && receipt.poll_unpin(context).is_ready()
             {
-                self.in_flight.pop_front();
+                self.end_commit(Instant::now());
             } else if !self.is_saturated()
                 && let Poll::Ready(Some(batch)) = self.incoming.poll_recv(context)
             {

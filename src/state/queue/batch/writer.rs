@@ -51,6 +51,12 @@ impl BatchBuilder {
         self.commands = 0;
     }
 
+    /// Number of messages appended so far.
+    #[must_use]
+    pub fn messages(&self) -> u32 {
+        self.directory.len() as u32
+    }
+
     /// Number of commands appended so far.
     #[must_use]
     #[inline]

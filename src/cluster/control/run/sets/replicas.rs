@@ -96,6 +96,7 @@ async fn start_set(
         Arc::clone(&ring),
     )
     .with_pages(pages.clone())
+    .with_turns(Arc::clone(&cluster.turns))
     .with_tier(Arc::clone(&tier));
     let replica = match muted {
         true => replica.muted(),
@@ -140,6 +141,7 @@ async fn start_set(
         forwarded,
         may_merge: Box::new(may_merge),
         first_commands: Some(first_commands),
+        turns: Arc::clone(&cluster.turns),
         deadline,
         tick: proposer::push_tick,
         links: options.links.clone(),
