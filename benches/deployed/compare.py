@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares brokers as they are deployed: three nodes, slow disks, a policy, and each client of RabbitMQ's PerfTest on a random node.
 
-It needs root, Java, Maven, pika and a C compiler, and prints the medians of the rounds.
+It needs root, Java, Maven, pika and a C compiler, and prints the medians of the rounds. It ends with a table in Markdown.
 The costs are those of all nodes for each consumed message, or for each step of a classic case.
 """
 
@@ -19,6 +19,7 @@ from pathlib import Path
 from statistics import mean, median, quantiles
 
 import network
+import report
 from cluster import AMQPS, NODES, Cluster, Deployment, parse_brokers
 from habits import HABITS, Steps
 
@@ -38,7 +39,7 @@ CASES = {
     "pipelined": (3, "--producers 3 --consumers 3 --confirm 500 --qos 500 --multi-ack-every 50"),
 }
 # PerfTest reports once a second. The groups are the rate and the 99th percentile of the latency, in microseconds.
-REPORT = re.compile(r"received: ([\d.]+) msg/s.*?consumer latency: (?:\d+/){4}(\d+)")
+PERF_TEST_LINE = re.compile(r"received: ([\d.]+) msg/s.*?consumer latency: (?:\d+/){4}(\d+)")
 ROW = "{:7.0f}/s {:7.1f} µs  p99 {:7.1f} ms {:5.0f} writes/s {:5.2f} entries {:5.2f} writes {:5.2f} packets {:5.2f} wake-ups"
 
 
@@ -92,12 +93,12 @@ def run_perf_test(queues: int, options: str, cluster: Cluster, seconds: int) -> 
     with declared(cluster, "load", queues, "quorum") as prefix:
         options += f" --queue-pattern {prefix}%d --queue-pattern-from 0 --queue-pattern-to {queues - 1}"
         with subprocess.Popen(java + options.split(), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as load:
-            reports = (found for line in load.stdout or [] if (found := REPORT.search(line)))
+            reports = (found for line in load.stdout or [] if (found := PERF_TEST_LINE.search(line)))
             list(islice(reports, WARM_UP_S))
             read_meter, measured = start_meter(cluster), list(islice(reports, seconds))
             if len(measured) < seconds:
                 raise SystemExit(f"PerfTest ended early: {options}")
-            figures = read_meter(mean(float(report[1]) for report in measured), median(int(report[2]) for report in measured) / 1000)
+            figures = read_meter(mean(float(line[1]) for line in measured), median(int(line[2]) for line in measured) / 1000)
             load.kill()
     return figures
 
@@ -121,8 +122,8 @@ def run_leveret_bench(program: Path, cluster: Cluster, seconds: int) -> list[flo
     with declared(cluster, "load", 3, "quorum") as prefix:
         options += f" --queue-type quorum --queue-prefix {prefix} --warmup 0 --seconds {seconds} --json"
         read_meter = start_meter(cluster)
-        report = json.loads(subprocess.run([program, *options.split()], capture_output=True, check=True).stdout)
-        return read_meter(report["consumed_per_s"], report["consume_us"]["p99"] / 1000)
+        result = json.loads(subprocess.run([program, *options.split()], capture_output=True, check=True).stdout)
+        return read_meter(result["consumed_per_s"], result["consume_us"]["p99"] / 1000)
 
 
 def main() -> None:
@@ -135,6 +136,7 @@ def main() -> None:
     parser.add_argument("--round-trip-us", type=int, default=0, help="added between the nodes")
     parser.add_argument("--tls", action="store_true", help="for clients and between the nodes; it leaves out the classic cases")
     parser.add_argument("--bench", type=Path, help="the program leveret-bench, for a further case")
+    parser.add_argument("--chart", type=Path, help="an SVG file to write")
     parser.add_argument(
         "brokers", nargs="+", metavar="NAME=PATH[,KEY=VALUE]", help="Leveret, leveret-bench as the floor, or RabbitMQ's conda prefix"
     )
@@ -148,6 +150,10 @@ def main() -> None:
         cases["pipelined, leveret-bench"] = partial(run_leveret_bench, arguments.bench.resolve())
     if not (arguments.tls or has_floor):
         cases |= {case: partial(run_habit, habit) for case, habit in HABITS.items()}
+    cases = {case: run for case, run in cases.items() if re.search(arguments.cases, case)}
+    if not cases:
+        parser.error("no case matches --cases")
+    results: report.Results = {}
     install_tools()
     address = network.isolate(arguments.round_trip_us / 1e6)
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as running:
@@ -159,11 +165,14 @@ def main() -> None:
             cluster.further_settings = broker.split(",")[1:]
             cluster.start(range(arguments.nodes))
             cluster.request("PUT", "/api/policies/%2F/limits", {"pattern": "^load", "definition": POLICY, "apply-to": "queues"})
-        for case in filter(re.compile(arguments.cases).search, cases):
-            rounds = [[cases[case](cluster, arguments.seconds) for cluster in clusters] for _ in range(arguments.rounds)]
-            for name, results in zip(brokers, zip(*rounds, strict=True), strict=True):
-                rates, medians = [figures[0] for figures in results], map(median, zip(*results, strict=True))
-                print(f"{case:24} {name:9} {ROW.format(*medians)}  ({min(rates):.0f} to {max(rates):.0f}/s)", flush=True)
+        for case, run in cases.items():
+            rounds = [[run(cluster, arguments.seconds) for cluster in clusters] for _ in range(arguments.rounds)]
+            results[case] = dict(zip(brokers, zip(*rounds, strict=True), strict=True))
+            for name, own_rounds in results[case].items():
+                print(f"{case:24} {name:15} {ROW.format(*map(median, zip(*own_rounds, strict=True)))}", flush=True)
+    print(f"\n{report.table(results)}")
+    if arguments.chart:
+        arguments.chart.write_text(report.chart(results))
 
 
 if __name__ == "__main__":
