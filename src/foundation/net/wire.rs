@@ -19,6 +19,7 @@ use tokio::io::{Interest, ReadBuf, Ready};
 use super::stream::WireStream;
 use super::tls::{NameFrom, PeerCertificate};
 
+const TLS_READ_BYTES_MIN: usize = 4096;
 /// The interval at which a socket that is not being read is checked for a disconnect.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -237,14 +238,21 @@ impl Wire {
 }
 
 impl TlsState {
-    /// rustls would read the socket 4 KiB at a time, so this reads it once and passes the bytes on.
+    /// Reads until it has `want` bytes of plaintext, or has some and has emptied the socket. rustls would read only 4 KiB at a time.
     fn read(&mut self, stream: &WireStream, into: &mut BytesMut, want: usize) -> io::Result<usize> {
         let before = into.len();
-        let mut has_ended = self.drain(into)?;
-        while !has_ended && into.len() == before {
-            let mut received = BytesMut::with_capacity(want);
-            // An end of stream without `close_notify` counts as a normal close. AMQP has its own closing handshake.
-            has_ended = stream.try_read_buf(&mut received)? == 0;
+        let (mut has_ended, mut may_have_more) = (self.drain(into)?, false);
+        while !has_ended && (into.len() == before || (may_have_more && into.len() - before < want))
+        {
+            let mut received = BytesMut::with_capacity(want.max(TLS_READ_BYTES_MIN));
+            has_ended = match stream.try_read_buf(&mut received) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && into.len() > before => {
+                    break;
+                }
+                // An end of stream without `close_notify` counts as a normal close. AMQP has its own closing handshake.
+                read => read? == 0,
+            };
+            may_have_more = received.len() == received.capacity();
             let mut rest = &received[..];
             while !has_ended && !rest.is_empty() {
                 self.connection.read_tls(&mut rest)?;

@@ -144,6 +144,38 @@ fn client_that_trusts_the_ca_connects_with_either_version() {
     assert!(handshake(build(&case.options).unwrap(), client(&[&other], None)).is_err());
 }
 
+#[tokio::test]
+async fn a_read_of_small_records_returns_the_wanted_bytes_and_then_the_rest() {
+    use std::io::Write;
+    use tokio::io::{AsyncWriteExt, Interest};
+
+    let ca = authority("ca");
+    let config = build(&Case::new(&ca).options).unwrap();
+    let (server, mut client) = handshake(config, client(&[&ca], None)).unwrap();
+    let mut records = Vec::new();
+    for _ in 0..200 {
+        client.writer().write_all(&[7; 100]).unwrap();
+        client.write_tls(&mut records).unwrap();
+    }
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut socket = tokio::net::TcpStream::connect(listener.local_addr().unwrap())
+        .await
+        .unwrap();
+    let (accepted, _) = listener.accept().await.unwrap();
+    socket.write_all(&records).await.unwrap();
+    while accepted.peek(&mut records).await.unwrap() < records.len() {
+        tokio::task::yield_now().await;
+    }
+    let (mut wire, mut input) = (
+        crate::wire::Wire::tls(accepted, server),
+        bytes::BytesMut::new(),
+    );
+    assert!(wire.read(&mut input, 8192).unwrap() >= 8192);
+    wire.ready(Some(Interest::READABLE)).await.unwrap();
+    wire.read(&mut input, 65536).unwrap();
+    assert_eq!(input, [7; 20_000][..]);
+}
+
 #[test]
 fn ciphers_are_named_as_openssl_or_iana_names_them() {
     for valid in [
