@@ -44,8 +44,6 @@ pub(super) const STREAM_WINDOW: u32 = 16 << 20;
 pub(super) const CONNECTION_WINDOW: u32 = 1 << 30;
 /// The maximum size of an HTTP/2 frame. Each frame costs a write, a read and a task switch, so most batches should fit in one.
 pub(super) const HTTP_FRAME_BYTES: u32 = 1 << 20;
-/// The most connections of one kind to a node. The number is a prime, because a node may lead every third or fourth broker set.
-const DATA_CONNECTIONS_MAX: u64 = 7;
 /// The error text of a call to a host that runs, but on which no process listens.
 pub const CONNECTION_REFUSED: &str = "connection refused";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,16 +57,6 @@ pub(super) enum ChannelKind {
     Entries,
     Snapshot,
     Pipe,
-}
-
-impl ChannelKind {
-    /// Returns which connection carries a broker set's messages. A single one would limit all sets to one core and one TCP flow.
-    fn connection_for(self, set: u64) -> u64 {
-        match self {
-            Self::Entries | Self::Pipe => set % DATA_CONNECTIONS_MAX,
-            Self::Urgent | Self::Snapshot => 0,
-        }
-    }
 }
 
 /// The recipient of a call.
@@ -126,13 +114,14 @@ impl OwnIdentity {
 #[derive(Clone)]
 pub struct PeerLinks(Arc<Inner>);
 
-/// The open connections, by the expected node, its address, their kind and their number.
-type Channels = HashMap<(Option<NodeId>, String, (ChannelKind, u64)), Channel>;
+/// The open connections, by the expected node, its address, their kind and the rank of their broker sets.
+type Channels = HashMap<(Option<NodeId>, String, (ChannelKind, usize)), Channel>;
 
 struct Inner {
     own: Arc<OwnIdentity>,
     security: PeerSecurity,
     channels: Mutex<Channels>,
+    ranks: RwLock<HashMap<SetId, usize>>,
     /// Node addresses from the topology. The addresses in a Raft membership may be older.
     addresses: RwLock<HashMap<NodeId, String>>,
     /// The routes to the addresses that cannot be reached directly.
@@ -200,6 +189,7 @@ impl PeerLinks {
             own,
             security,
             channels: Mutex::default(),
+            ranks: RwLock::default(),
             addresses: RwLock::default(),
             relays: RwLock::default(),
             fences: Fences::default(),
@@ -251,6 +241,22 @@ impl PeerLinks {
         if !known && !address.is_empty() {
             self.0.addresses.write().insert(node, address.to_owned());
         }
+    }
+
+    /// Gives the broker sets of each rank their own connections, so that a node's sets are not limited to one core and one TCP flow.
+    ///
+    /// Every node leads a set of each rank. A new leader therefore finds its connections open, even while DNS is down.
+    pub fn set_ranks(&self, ranks: HashMap<SetId, usize>) {
+        *self.0.ranks.write() = ranks;
+    }
+
+    fn rank_of(&self, request: &HeaderMap) -> Option<usize> {
+        let set = SetId(
+            super::service::numeric_header(request, &SET)?
+                .try_into()
+                .ok()?,
+        );
+        self.0.ranks.read().get(&set).copied()
     }
 
     /// Returns a node's address, if it is known.
@@ -318,11 +324,11 @@ impl PeerLinks {
         &self,
         node: Option<NodeId>,
         address: &str,
-        (kind, number): (ChannelKind, u64),
+        (kind, rank): (ChannelKind, usize),
     ) -> Result<Channel, TransportError> {
         let (mut channels, key) = (
             self.0.channels.lock(),
-            (node, address.to_owned(), (kind, number)),
+            (node, address.to_owned(), (kind, rank)),
         );
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
@@ -418,8 +424,13 @@ impl PeerLinks {
         kind: ChannelKind,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, TransportError> {
-        let set = super::service::numeric_header(request.headers(), &SET).unwrap_or(0);
-        let mut channel = self.channel(node, address, (kind, kind.connection_for(set)))?;
+        let rank = match kind {
+            ChannelKind::Entries | ChannelKind::Pipe => {
+                self.rank_of(request.headers()).unwrap_or(0)
+            }
+            ChannelKind::Urgent | ChannelKind::Snapshot => 0,
+        };
+        let mut channel = self.channel(node, address, (kind, rank))?;
         let failed = |error: tonic::transport::Error| {
             self.0.failed.lock().insert(address.to_owned());
             if is_refusal(&error) {

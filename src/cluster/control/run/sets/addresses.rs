@@ -21,7 +21,7 @@ pub(crate) fn add_from_membership(group: &Group, links: &PeerLinks) {
     }
 }
 
-/// Applies the addresses and incarnations in the topology until the node stops.
+/// Applies the addresses, incarnations and ranks in the topology until the node stops.
 pub(crate) async fn follow_topology(
     topology: Arc<SharedTopology>,
     links: PeerLinks,
@@ -47,6 +47,8 @@ pub(crate) async fn follow_topology(
                     );
                 }
             }
+            let ranks = topology.members().ranked_sets();
+            links.set_ranks(ranks.map(|(set, rank)| (set.id, rank)).collect());
             initialized |= topology.members().nodes().next().is_some();
         });
         tokio::select! {

@@ -1,7 +1,7 @@
 //! Chooses the broker sets for a new durable queue: among those with a quorum and disk space, the ones with the fewest queues, weighted by
 //! their utilisation.
 //!
-//! Every set in use costs its own entries, writes and packets. New queues therefore go to no more sets than there are nodes. The
+//! Every set in use costs its own entries, writes and packets. New queues therefore go to each node's first set. The
 //! [controller](crate::run::balance) brings the others into use, by moving queues away from a busy set.
 //!
 //! A set can lose its quorum while the topology keeps its own only in a cluster with more nodes than a set has replicas.
@@ -66,9 +66,9 @@ impl Cluster {
         let unreachable = self.health().unreachable();
         let load = self.load().summary().unwrap_or_default();
         let uses_load = load.waiting.is_empty() && self.options.balance.mode != BalanceMode::Off;
-        let rotation = self.placement.rotation.fetch_add(1, Ordering::Relaxed);
-        self.topology.read(|topology| {
-            let sets = topology.members().sets().map(|set| {
+        let keeps_spares = self.options.balance.mode == BalanceMode::On;
+        let sets = self.topology.read(|topology| {
+            let sets = topology.members().ranked_sets().map(|(set, rank)| {
                 let is_down = topology.scheduling().is_unavailable(set.id)
                     || !has_quorum(&set.members, &unreachable)
                     || self.placement.probed_within(set.id, AVOID_FOR, false);
@@ -80,8 +80,9 @@ impl Cluster {
                     _ => Obstacle::None,
                 };
                 Choice {
-                    set,
+                    set: set.id,
                     obstacle,
+                    is_spare: keeps_spares && rank > 0,
                     utilisation: load
                         .set(set.id)
                         .filter(|_| uses_load)
@@ -89,13 +90,10 @@ impl Cluster {
                     queues: topology.queue_table().partitions_in(set.id),
                 }
             });
-            least_loaded(
-                sets.collect(),
-                parts,
-                rotation,
-                self.options.balance.mode == BalanceMode::On,
-            )
-        })
+            sets.collect()
+        });
+        let rotation = self.placement.rotation.fetch_add(1, Ordering::Relaxed);
+        least_loaded(sets, parts, rotation)
     }
 
     /// Chooses up to `parts` responsive broker sets for the queue `name`. No set is probed if the queue already exists.
@@ -146,9 +144,11 @@ enum Obstacle {
 
 /// A set that a queue could be placed in.
 #[derive(Clone, Copy)]
-struct Choice<'a> {
-    set: &'a SetRecord,
+struct Choice {
+    set: SetId,
     obstacle: Obstacle,
+    /// Whether it is left to the controller, unless the other sets do not suffice.
+    is_spare: bool,
     utilisation: u64,
     queues: u64,
 }
@@ -157,80 +157,39 @@ struct Choice<'a> {
 ///
 /// Utilisation only weights the number of queues, and only from 60 % on, because the syncs of light traffic already keep a disk busy. A set
 /// at 90 % gets a little over half as many queues as an idle one, so the first queues are spread evenly under any load.
-///
-/// If it `keeps_spares`, empty sets come last once as many sets have queues as there are nodes. Until then, it prefers an empty set whose
-/// leader and members have the fewest sets in use.
-fn least_loaded(
-    mut sets: Vec<Choice<'_>>,
-    count: usize,
-    rotation: usize,
-    keeps_spares: bool,
-) -> Vec<SetId> {
+fn least_loaded(mut sets: Vec<Choice>, count: usize, rotation: usize) -> Vec<SetId> {
     let weakest = sets.iter().map(|choice| choice.obstacle).min();
     sets.retain(|choice| Some(choice.obstacle) == weakest);
-    let used: Vec<&SetRecord> = sets
-        .iter()
-        .filter(|choice| choice.queues > 0)
-        .map(|choice| choice.set)
-        .collect();
-    let nodes: BTreeSet<&NodeId> = sets.iter().flat_map(|choice| &choice.set.members).collect();
-    let has_enough = keeps_spares && used.len() >= nodes.len();
-    let crowding = |set: &SetRecord| {
-        let replicas = used
-            .iter()
-            .flat_map(|other| &other.members)
-            .filter(|node| set.members.contains(node));
-        (
-            used.iter()
-                .filter(|other| other.leader == set.leader)
-                .count(),
-            replicas.count(),
-        )
-    };
-    let length = sets.len().max(1);
-    sets.rotate_left(rotation % length);
-    sets.sort_by_cached_key(|choice| {
-        let (weight, is_empty) = (choice.utilisation.clamp(50, 90) / 10, choice.queues == 0);
-        (
-            is_empty && has_enough,
-            weight * choice.queues,
-            weight,
-            is_empty.then(|| crowding(choice.set)),
-        )
+    // Concurrent declarations see the same numbers of queues, so the turns alone must spread them.
+    sets.sort_by_key(|choice| choice.is_spare);
+    let preferred = sets.partition_point(|choice| !choice.is_spare);
+    sets[..preferred].rotate_left(rotation % preferred.max(1));
+    sets.sort_by_key(|choice| {
+        let weight = choice.utilisation.clamp(50, 90) / 10;
+        (choice.is_spare, weight * choice.queues, weight)
     });
     let chosen = sets.into_iter().take(count.max(1));
-    chosen.map(|choice| choice.set.id).collect()
+    chosen.map(|choice| choice.set).collect()
 }
 
 #[cfg(test)]
 mod test {
     use super::*;
 
-    /// Returns sets 1, 2, … on the same nodes, which take turns as their leaders.
-    fn records(count: usize, nodes: u64) -> Vec<SetRecord> {
-        let record = |id: u32| SetRecord {
-            id: SetId(id),
-            members: (1..=nodes).map(NodeId).collect(),
-            leader: NodeId(1 + u64::from(id) % nodes),
-            generation: 0,
-        };
-        (1..).take(count).map(record).collect()
-    }
-
-    /// Places a queue among sets 1, 2, … with these numbers of queues, of which those in `down` are unavailable.
+    /// Places a queue among sets 1, 2, … with these numbers of queues, of which those in `down` are unavailable. Those after 3 are spare.
     fn place(queues: &[u64], down: &[u32], count: usize, rotation: usize) -> Vec<u32> {
-        let records = records(queues.len(), 3);
-        let sets = records.iter().zip(queues).map(|(set, queues)| Choice {
-            set,
+        let sets = (1..).zip(queues).map(|(id, queues)| Choice {
+            set: SetId(id),
             queues: *queues,
-            obstacle: if down.contains(&set.id.0) {
+            obstacle: if down.contains(&id) {
                 Obstacle::NoQuorum
             } else {
                 Obstacle::None
             },
+            is_spare: id > 3,
             utilisation: 0,
         });
-        let chosen = least_loaded(sets.collect(), count, rotation, true);
+        let chosen = least_loaded(sets.collect(), count, rotation);
         chosen.iter().map(|set| set.0).collect()
     }
 
@@ -246,24 +205,17 @@ mod test {
     }
 
     #[test]
-    fn new_queues_use_one_set_for_each_leader_and_those_that_the_controller_has_brought_into_use() {
-        let mut queues = [0; 12];
-        for rotation in (0..).step_by(3).take(30) {
-            queues[place(&queues, &[], 1, rotation)[0] as usize - 1] += 1;
-        }
-        assert_eq!(queues, [10, 0, 0, 0, 10, 0, 0, 0, 10, 0, 0, 0]);
+    fn a_spare_set_is_chosen_only_if_the_others_do_not_suffice() {
+        let concurrent = [0, 1, 2, 3, 4, 5].map(|rotation| place(&[0; 12], &[], 1, rotation)[0]);
+        assert_eq!(concurrent, [1, 2, 3, 1, 2, 3]);
+        let queues = [9, 8, 7, 1, 0];
+        assert_eq!(place(&queues, &[], 1, 0), [3]);
         assert_eq!(
             place(&queues, &[], 4, 0),
-            [1, 5, 9, 2],
+            [3, 2, 1, 5],
             "partitions need a set each"
         );
-        assert_eq!(
-            place(&queues, &[1], 1, 0),
-            [4],
-            "a spare set replaces one without a quorum"
-        );
-        queues[1] = 1;
-        assert_eq!(place(&queues, &[], 1, 0), [2]);
+        assert_eq!(place(&queues, &[1, 2, 3], 1, 0), [5]);
     }
 
     #[test]
@@ -281,20 +233,16 @@ mod test {
             (Obstacle::None, 10, 9),
             (Obstacle::None, 59, 8),
         ];
-        let records = records(4, 3);
-        let sets = records
-            .iter()
+        let sets = (1..)
             .zip(sets)
-            .map(|(set, (obstacle, utilisation, queues))| Choice {
-                set,
+            .map(|(id, (obstacle, utilisation, queues))| Choice {
+                set: SetId(id),
                 obstacle,
+                is_spare: false,
                 utilisation,
                 queues,
             });
-        assert_eq!(
-            least_loaded(sets.collect(), 4, 0, true),
-            [4, 3, 2].map(SetId)
-        );
+        assert_eq!(least_loaded(sets.collect(), 4, 0), [4, 3, 2].map(SetId));
     }
 
     #[test]
