@@ -383,7 +383,7 @@ impl<R> Outbox<R> {
         let payload = inner.send(self.set, stamp, Some(Instant::now()))?;
         self.in_flight.fetch_add(1, Ordering::AcqRel);
         self.waiting_bytes
-            .store(inner.pending_bytes(), Ordering::Relaxed);
+            .store(inner.pending_bytes(), Ordering::Release);
         drop(inner);
         self.room.notify_waiters();
         Some(payload)
@@ -518,13 +518,26 @@ impl<R> Outbox<R> {
     /// Returns whether any command is pending or in flight.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        self.in_flight() > 0 || self.depth().0 > 0
+        // A batch that is being sealed counts as in flight before it stops counting as waiting.
+        self.waiting_bytes.load(Ordering::Acquire) > 0 || self.in_flight() > 0
+    }
+
+    /// Returns the sequence number of the last command.
+    #[must_use]
+    pub fn last_seq(&self) -> u64 {
+        self.inner.lock().next_seq - 1
+    }
+
+    /// Returns whether the command with this number has neither been applied nor failed.
+    #[must_use]
+    pub fn is_pending(&self, seq: u64) -> bool {
+        self.applied_seq() < seq && self.is_busy()
     }
 
     /// Returns a test for whether the commands that are pending now have been applied or have failed.
     pub fn watch_pending(&self) -> impl Fn() -> bool {
-        let next = self.inner.lock().next_seq;
-        move || self.applied_seq() + 1 >= next || !self.is_busy()
+        let last = self.last_seq();
+        move || !self.is_pending(last)
     }
 
     /// How long batches took, for metrics.

@@ -32,6 +32,20 @@ fn applied(mailbox: &Mailbox) -> Vec<u64> {
 }
 
 #[test]
+fn a_command_is_pending_until_it_is_applied_whatever_follows_it() {
+    let outbox = Outbox::<()>::new(SetId(1), PIPE);
+    assert!(!outbox.is_pending(outbox.last_seq()));
+    outbox.push(&Command::Tick);
+    let seq = outbox.last_seq();
+    assert!(outbox.is_pending(seq));
+    outbox.seal(Timestamp(1)).unwrap();
+    outbox.push(&Command::Tick);
+    assert!(outbox.is_pending(seq));
+    outbox.applied(seq);
+    assert!(!outbox.is_pending(seq) && outbox.is_busy());
+}
+
+#[test]
 fn many_large_messages_at_once_become_several_entries() {
     let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let from = Arc::new(Mailbox::default());

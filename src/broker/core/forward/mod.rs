@@ -113,12 +113,14 @@ async fn forget_deleted_queues(node: &Arc<Broker>) {
     loop {
         for (set, queue) in node.cluster.effects().deleted.take().await {
             // An interrupted move or a recovery may have left a partition behind. Its expiry says nothing about the queue.
-            if node.record_of(queue).is_some_and(|record| {
+            let record = node.record_of(queue);
+            if record.as_ref().is_some_and(|record| {
                 !record.has_part_in(set)
                     || (node.has(Feature::HomeSetDeletesQueue) && record.home != set)
             }) {
                 continue;
             }
+            let has_expired = record.is_some_and(|record| !record.auto_delete);
             let caller = Caller::new(node, Principal::operator(), "");
             node.supervisor
                 .spawn_cancellable("forget queue", async move {
@@ -126,7 +128,7 @@ async fn forget_deleted_queues(node: &Arc<Broker>) {
                         .node
                         .topology()
                         .until(|topology| topology.queue_by_id(queue).is_none());
-                    if timeout(REMOVAL_GRACE, is_removed).await.is_err() {
+                    if has_expired || timeout(REMOVAL_GRACE, is_removed).await.is_err() {
                         caller.forget_queues([queue]).await;
                     }
                 });

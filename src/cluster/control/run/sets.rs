@@ -27,6 +27,7 @@ pub(crate) mod topology_lease;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -110,6 +111,8 @@ pub struct Cluster {
     lifecycle: Lifecycle,
     topology: Arc<SharedTopology>,
     topology_outbox: Arc<Outbox<TopologyReply>>,
+    /// The sequence number there of the last removal of a binding or an exchange.
+    last_removal: AtomicU64,
     topology_group: Group,
     table: SetTable,
     registry: Arc<Registry>,
@@ -166,6 +169,7 @@ impl Cluster {
             ),
             topology: topology.shared,
             topology_outbox: topology.outbox,
+            last_removal: AtomicU64::new(0),
             topology_group: topology.group,
             table: SetTable::default(),
             registry: Arc::new(Registry::new(pipe)),
@@ -352,11 +356,26 @@ impl Cluster {
         let mut bytes = BytesMut::new();
         command.encode(&mut bytes);
         loop {
+            let reply = self.topology_outbox.request_opaque(&bytes);
+            if matches!(
+                command,
+                TopologyCommand::Unbind(_) | TopologyCommand::DeleteExchange { .. }
+            ) {
+                self.last_removal
+                    .fetch_max(self.topology_outbox.last_seq(), Ordering::AcqRel);
+            }
             // If this replica skipped the entry, the reply is lost. Topology commands are idempotent, so the command is sent again.
-            if let Ok(reply) = self.topology_outbox.request_opaque(&bytes).await {
+            if let Ok(reply) = reply.await {
                 return Ok(reply);
             }
         }
+    }
+
+    /// Returns whether this node has asked for the removal of a binding or an exchange, and has not applied it yet.
+    #[must_use]
+    pub fn has_pending_removal(&self) -> bool {
+        self.topology_outbox
+            .is_pending(self.last_removal.load(Ordering::Acquire))
     }
 
     /// Completes when this node's copy has everything that was committed before the call.

@@ -120,9 +120,11 @@ impl<'a> TenureProposals<'a> {
     /// Completes when a batch has arrived, or a commit has ended that batches wait for or that is paced.
     pub async fn changed(&mut self) {
         poll_fn(|context| {
-            let is_awaited = self.waiting.is_urgent() || self.is_saturated();
-            if let Some((receipt, paced)) = self.in_flight.front_mut()
-                && (is_awaited || paced.is_some())
+            let is_awaited = self.waiting.is_urgent()
+                || self.is_saturated()
+                || self.in_flight.iter().any(|(_, paced)| paced.is_some());
+            if is_awaited
+                && let Some((receipt, _)) = self.in_flight.front_mut()
                 && receipt.poll_unpin(context).is_ready()
             {
                 self.end_commit(Instant::now());
