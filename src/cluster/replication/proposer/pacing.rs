@@ -1,8 +1,8 @@
 //! Paces the broker sets of a node together, so that more sets do not mean more and smaller entries.
 //!
-//! Publishers that wait for their confirms return just after a commit. A leader that proposes at once splits them into several groups, which
-//! take turns. That keeps a node busy if it has nothing else to do. But if other sets keep it busy, each further entry only costs CPU time
-//! and durable writes. The leader then waits for the returning publishers, at most for as long as the commit has taken.
+//! Publishers that wait for their confirms return just after a commit. A leader that proposes at once splits them into several groups,
+//! which take turns. That keeps a node busy if it has nothing else to do. But if other sets keep it busy, each further entry only costs CPU
+//! time and durable writes. The leader then waits for the returning publishers, at most for as long as the commit has taken.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
