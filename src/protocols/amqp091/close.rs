@@ -27,10 +27,23 @@ impl Session {
         self.core.io.timers.limit_writes(SHORT_CLOSE_WAIT);
     }
 
-    /// Calls [`Self::shutdown`] because the broker is stopping. The client gets only a short time to respond.
+    /// Calls [`Self::shutdown`] because the broker is stopping. The client gets only a short time to complete its login and to respond.
     // RabbitMQ: rabbit_reader.erl, handle_other 'EXIT' of the parent does not wait at all.
     pub fn stop(&mut self) {
-        if !std::mem::replace(&mut self.stopping, true) {
+        if std::mem::replace(&mut self.stopping, true) {
+            return;
+        }
+        match self.state {
+            // The Java client takes any end of the connection during its login for a refusal, after which Spring's listeners give up.
+            SessionState::Starting | SessionState::LoggingIn => {
+                self.wait_before_close(SHORT_CLOSE_WAIT)
+            }
+            _ => self.close_if_stopping(),
+        }
+    }
+
+    pub(super) fn close_if_stopping(&mut self) {
+        if self.stopping {
             self.shutdown("broker forced connection closure with reason 'shutdown'");
         }
     }

@@ -131,6 +131,27 @@ fn stopping_broker_waits_only_briefly_for_close_ok() {
 }
 
 #[test]
+fn stopping_broker_lets_a_login_finish_for_a_short_time() {
+    let stopped_during_login = || {
+        let mut peer = Peer::new(SessionConfig::default());
+        peer.bytes(HEADER);
+        peer.session.stop();
+        peer.send(0, start_ok("PLAIN", "\0guest\0secret", true));
+        peer.expect(&["Login"], &["0 Start"]);
+        peer
+    };
+    let mut peer = stopped_during_login();
+    peer.session.answer(logged_in());
+    peer.send(0, tune_ok(100, 4096, 0));
+    peer.session.answer(ConnectionAnswer::Done);
+    peer.expect(&["CloseConnection"], &["0 Tune", "0 Close…320"]);
+
+    let mut peer = stopped_during_login();
+    peer.advance_to(3_000);
+    assert!(peer.session.is_closed());
+}
+
+#[test]
 fn hard_errors_close_the_connection_with_the_ids_of_the_method() {
     let queue_ok = AMQPClass::Queue(amq_protocol::protocol::queue::AMQPMethod::BindOk(
         amq_protocol::protocol::queue::BindOk {},
