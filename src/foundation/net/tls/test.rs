@@ -112,8 +112,10 @@ fn handshake(
         while client.wants_write() {
             client.write_tls(&mut wire).unwrap();
         }
-        server.read_tls(&mut wire.as_slice()).unwrap();
-        server.process_new_packets()?;
+        if !wire.is_empty() {
+            server.read_tls(&mut wire.as_slice()).unwrap();
+            server.process_new_packets()?;
+        }
         wire.clear();
         while server.wants_write() {
             server.write_tls(&mut wire).unwrap();
