@@ -7,9 +7,10 @@ use bytes::Bytes;
 
 use crate::node::test_node::TestNode;
 use leveret_amqp::{FieldTable, Properties};
-use leveret_base::{BrokerError, ErrorCode};
+use leveret_base::{BrokerError, ErrorCode, SetId};
 use leveret_core::{DirectClient, ReceiptResult, ReceiveRequest, ReceivedMessage};
 use leveret_queue::set::Outcome;
+use leveret_topology::{DeclareQueue, TopologyCommand};
 
 const LONG: Duration = Duration::from_secs(600);
 
@@ -128,6 +129,39 @@ async fn each_message_goes_to_one_live_poll_among_thousands() {
     polls.iter().for_each(tokio::task::JoinHandle::abort);
     let record = direct.find_readable_queue("q").unwrap();
     assert_eq!(direct.counts(&record).await.unwrap()[..2], [0, 200]);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_poll_that_begins_between_the_steps_of_a_declaration_gets_the_first_message() {
+    let node = TestNode::start(&[]).await;
+    let (direct, pipe) = (
+        Arc::new(declared(&node, "other", true).await),
+        node.node().cluster.pipe(),
+    );
+    let first_step = TopologyCommand::DeclareQueue(DeclareQueue {
+        vhost: "/".to_owned(),
+        name: "q".to_owned(),
+        server_named: false,
+        durable: true,
+        exclusive: false,
+        auto_delete: false,
+        arguments: FieldTable::default(),
+        session: node.node().new_session_id(),
+        node: pipe.node,
+        incarnation: pipe.incarnation,
+        sets: vec![SetId(1)],
+        relaxed: false,
+        user: String::new(),
+    });
+    direct.change_topology(first_step).await.unwrap();
+    let poller = Arc::clone(&direct);
+    let poll = tokio::spawn(async move { poller.receive("q", &request(1, LONG / 10)).await });
+    while node.node().stats.get_empty.get() == 0 {
+        tokio::task::yield_now().await;
+    }
+    publish(&declared(&node, "q", true).await, "q", "first").await;
+    assert_eq!(bodies(&poll.await.unwrap().unwrap()), ["first"]);
     node.stop().await;
 }
 

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use leveret_amqp::RawProperties;
 use leveret_amqp::value::as_int;
@@ -34,6 +34,9 @@ use crate::rules::answers::{channel_error, saturating_count, settle_command};
 use crate::rules::death::{EARLIER_RECEIVES, FIRST_SENT};
 use crate::rules::headers::{first_location, with_count_headers};
 use crate::rules::stream::check_not_stream;
+
+/// The pause before a long poll asks a broker set again that does not have its queue.
+const MISSING_PARTITION_RETRY: Duration = Duration::from_millis(500);
 
 /// The parameters of a receive.
 #[derive(Clone, Copy, Debug)]
@@ -291,6 +294,8 @@ impl DirectClient {
                 () = poll.wait_for_wakeup() => {}
                 // The topology will show what happened to the missing partition.
                 _ = changes.changed(), if missing => {}
+                // Its creation does not change the topology, though.
+                () = sleep(MISSING_PARTITION_RETRY), if missing => {}
                 // A new partition does not know of this poll yet.
                 () = node.topology().until(|topology| topology.queue_by_id(record.id).is_some_and(|now| now.parts != record.parts)) => {}
                 () = sleep_until(deadline) => return Ok((received, batch)),
