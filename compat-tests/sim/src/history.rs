@@ -462,10 +462,12 @@ impl History {
             return Ok(());
         }
         let group = self.records[&id].message.group;
+        // A purge also ends the lease of a message that is still on its way to its consumer.
+        let locks_group = queue.groups && self.sqs_purges_of(id) == 0;
         for (holder, held, held_group) in self.held.iter().filter(|held| held.1.queue == id.queue) {
             let rule = if queue.single_active && *holder != consumer {
                 "single active consumer"
-            } else if queue.groups && *held_group == group && self.sqs_purges_of(*held) == 0 {
+            } else if locks_group && *held_group == group && self.sqs_purges_of(*held) == 0 {
                 "message group"
             } else {
                 continue;
