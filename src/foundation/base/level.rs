@@ -249,6 +249,8 @@ features! {
         BucketOwnership = "deletion of tiered objects after restarts",
         /// A queue's window keeps its fetched messages until they have been read.
         WideFetchWindows,
+        /// A broker set's record has its rank.
+        SetRanks,
     }
 }
 

@@ -48,7 +48,7 @@ pub struct NodeRecord {
 }
 
 /// A broker set.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SetRecord {
     /// Its id, from 1.
     pub id: SetId,
@@ -58,6 +58,8 @@ pub struct SetRecord {
     pub leader: NodeId,
     /// How often its members were changed.
     pub generation: u64,
+    /// Each rank has one set for each storage node. New queues go to rank 0, and the other ranks are spare. Always 0 below feature level 8.
+    pub rank: usize,
 }
 
 /// The cluster as it was formed.
@@ -84,7 +86,7 @@ impl Formation {
                 id: SetId(at as u32 + 1),
                 members,
                 leader: ids[at],
-                generation: 0,
+                ..SetRecord::default()
             }
         })
     }
@@ -250,21 +252,27 @@ impl Topology {
     }
 }
 
+/// A set's record with the fields of feature level 8.
+struct WithRank;
+
 variants!(MembersCommand {
     1 => Form(formation),
     2 => AddNode { name, address, token as Fixed },
     3 => RemoveNode { node },
     4 => SetState { node, state },
     5 => CloseNode { node, incarnation },
-    6 => PutSet(set),
     7 => SetParts { queue, parts },
     8 => EnableLevel { level },
     20 => ReplaceParts { queue, expected, parts },
     50 => SetProfile { node, profile },
     70 => RetireSet(request),
     71 => AssignRunners(runners),
+    72 => PutSet(set as WithRank),
+} + {
+    6 => [PutSet(SetRecord { id, members, leader, generation, rank: 0 })] (id as Fixed, members, leader, generation),
 });
 fields!(Formation { cluster as Fixed, nodes });
 fields!(NodeRecord { id, name, address, token as Fixed, incarnation, state });
-fields!(SetRecord { id as Fixed, members, leader, generation });
+fields!(SetRecord { id as Fixed, members, leader, generation } + { rank });
+fields!(WithRank for SetRecord { id as Fixed, members, leader, generation, rank });
 variants!(NodeState { 0 => Active, 1 => Draining, 2 => Leaving });

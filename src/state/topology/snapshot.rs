@@ -9,7 +9,8 @@
 //! - Version 5 is written at feature levels 4 and 5, and also appends access keys, queue settings and account numbers.
 //! - Version 6 is written at feature level 6, and also appends the pause states of queues, the retiring sets, the nodes of
 //!   shovels, the layout of the nodes, the scheduling state, and the state of MQTT if there is any.
-//! - Version 7 is written from feature level 7 on, and has the records of deleted queues and MQTT's shards before the other state of MQTT.
+//! - Version 7 is written at feature level 7, and has the records of deleted queues and MQTT's shards before the other state of MQTT.
+//! - Version 8 is written from feature level 8 on, and has the ranks of the broker sets in the same place.
 
 use std::sync::Arc;
 
@@ -25,7 +26,9 @@ use leveret_base::coding::{CodecError, Fixed, Format, List, Maybe, Reader, Store
 use leveret_base::{ClusterLevel, Digest, QueueId, SessionId};
 use leveret_base::{fields, stored_as};
 
-const VERSION: u8 = 7;
+const VERSION: u8 = 8;
+/// The format without ranks.
+const VERSION_WITH_DELETED_QUEUES: u8 = 7;
 /// The format without deleted queues and home sets.
 const VERSION_WITH_LAYOUT: u8 = 6;
 /// The format without pause states.
@@ -48,6 +51,7 @@ impl Topology {
             level if level < ClusterLevel::FOURTH => VERSION_WITH_LEVEL,
             level if level < ClusterLevel::SIXTH => VERSION_WITH_KEYS,
             ClusterLevel::SIXTH => VERSION_WITH_LAYOUT,
+            ClusterLevel::SEVENTH => VERSION_WITH_DELETED_QUEUES,
             _ => VERSION,
         });
         out.put_varint(self.version.all());
@@ -86,6 +90,9 @@ impl Topology {
                 self.queues.encode_homes(&mut out);
                 self.queues.transfers.encode(&mut out);
                 self.mqtt.encode_level_7(&mut out);
+            }
+            if self.level >= ClusterLevel::EIGHTH {
+                self.members.encode_ranks(&mut out);
             }
             self.mqtt.encode(&mut out);
         }
@@ -156,11 +163,14 @@ impl Topology {
             topology.members.decode_retirements(reader)?;
             topology.parameters.decode_runners(reader)?;
             topology.scheduling = Stored::get(reader)?;
-            if version == VERSION {
+            if version >= VERSION_WITH_DELETED_QUEUES {
                 topology.deleted = DeletedQueues::decode(reader, &topology)?;
                 topology.queues.decode_homes(reader)?;
                 topology.queues.transfers.decode(reader)?;
                 topology.mqtt.decode_level_7(reader)?;
+            }
+            if version == VERSION {
+                topology.members.decode_ranks(reader)?;
             }
             topology.mqtt.decode(reader)?;
         }

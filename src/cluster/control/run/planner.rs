@@ -4,7 +4,7 @@
 //! with their reasons. [`crate::run::controller`] runs it, and [`crate::run::reconcile`] applies the records to the Raft groups.
 //!
 //! Its goals in order are a majority, the number of replicas ([`voters`]), zones and disk space ([`replica_moves`]), load ([`leaders`])
-//! and equal counts. No step undoes an earlier goal, so constant input leads to a state in which nothing changes.
+//! and equal counts within each [rank](ranks). No step undoes an earlier goal, so constant input leads to a state in which nothing changes.
 //!
 //! Rules:
 //! - A set's record changes only while the set has a leader, because only a leader can change a Raft group.
@@ -16,6 +16,7 @@
 
 mod leaders;
 mod nodes;
+mod ranks;
 mod replica_moves;
 mod voters;
 
@@ -55,6 +56,8 @@ pub(super) struct ClusterState {
     pub load: PlannerInput,
     /// The number of broker sets for each active storage node.
     pub sets_per_node: usize,
+    /// Whether the feature level lets a set have a rank above 0.
+    pub has_ranks: bool,
     /// The sets without queues. Their replicas cost little to move, so the limits on concurrent moves do not apply.
     pub empty_sets: BTreeSet<SetId>,
     /// The sets whose leader stays where it is, unless it fails or is drained.
@@ -97,9 +100,13 @@ pub(super) struct Change {
 pub(super) fn topology_voters(state: &ClusterState, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let planner = Planner::new(state);
     let current: Vec<NodeId> = voters.iter().copied().collect();
-    let mut chosen = planner.choose_voters(SetId::TOPOLOGY, &current);
+    let topology = SetRecord {
+        id: SetId::TOPOLOGY,
+        ..SetRecord::default()
+    };
+    let mut chosen = planner.choose_voters(&topology, &current);
     if planner.may_rebalance() && chosen.iter().all(|node| planner.is_reachable(*node)) {
-        while let Some((from, to)) = planner.swap_for_zones(&chosen, None, |_, _| true) {
+        while let Some((from, to)) = planner.swap_for_zones(&topology, &chosen, |_, _| true) {
             chosen = nodes::swapped(&chosen, from, to);
         }
     }
@@ -127,6 +134,8 @@ pub(super) fn plan(state: &ClusterState, groups: &BTreeMap<SetId, GroupStatus>) 
         }
     }
     if planner.may_rebalance() {
+        planner.correct_ranks(&stable);
+        stable.retain(|set| !planner.is_changed(set.id));
         planner.add_missing_sets();
         planner.move_replicas(&stable);
         // Replicas move first: a node must hold a replica before it can lead.
@@ -136,7 +145,7 @@ pub(super) fn plan(state: &ClusterState, groups: &BTreeMap<SetId, GroupStatus>) 
     }
     let is_needed = |node: NodeId| {
         state.sets.iter().any(|set| set.members.contains(&node))
-            || planner.replicas_on(node) > 0
+            || planner.replicas.total(node) > 0
             || groups.values().any(|group| group.voters.contains(&node))
     };
     let removed = state.nodes.iter().filter(|node| node.is_leaving());

@@ -245,18 +245,20 @@ impl PeerLinks {
 
     /// Gives the broker sets of each rank their own connections, so that a node's sets are not limited to one core and one TCP flow.
     ///
-    /// Every node leads a set of each rank. A new leader therefore finds its connections open, even while DNS is down.
-    pub fn set_ranks(&self, ranks: HashMap<SetId, usize>) {
-        *self.0.ranks.write() = ranks;
+    /// Every node leads a set of each rank. If all nodes hold all sets, a new leader thus finds its connections open even without DNS.
+    pub fn set_ranks(&self, ranks: impl Iterator<Item = (SetId, usize)>) {
+        let mut known = self.0.ranks.write();
+        known.clear();
+        known.extend(ranks.filter(|(_, rank)| *rank > 0));
     }
 
-    fn rank_of(&self, request: &HeaderMap) -> Option<usize> {
-        let set = SetId(
-            super::service::numeric_header(request, &SET)?
-                .try_into()
-                .ok()?,
-        );
-        self.0.ranks.read().get(&set).copied()
+    /// Returns the rank whose connection a request uses.
+    fn rank_of(&self, kind: ChannelKind, request: &HeaderMap) -> usize {
+        let set = super::service::numeric_header(request, &SET)
+            .filter(|_| matches!(kind, ChannelKind::Entries | ChannelKind::Pipe))
+            .and_then(|set| set.try_into().ok());
+        let rank = set.and_then(|set| self.0.ranks.read().get(&SetId(set)).copied());
+        rank.unwrap_or(0)
     }
 
     /// Returns a node's address, if it is known.
@@ -424,12 +426,7 @@ impl PeerLinks {
         kind: ChannelKind,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, TransportError> {
-        let rank = match kind {
-            ChannelKind::Entries | ChannelKind::Pipe => {
-                self.rank_of(request.headers()).unwrap_or(0)
-            }
-            ChannelKind::Urgent | ChannelKind::Snapshot => 0,
-        };
+        let rank = self.rank_of(kind, request.headers());
         let mut channel = self.channel(node, address, (kind, rank))?;
         let failed = |error: tonic::transport::Error| {
             self.0.failed.lock().insert(address.to_owned());

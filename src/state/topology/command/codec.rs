@@ -131,6 +131,7 @@ impl TopologyCommand {
             Self::ForgetDeletedQueues { .. }
             | Self::CompleteDeletion { .. }
             | Self::Transfer(_) => ClusterLevel::SEVENTH,
+            Self::Members(MembersCommand::PutSet(set)) if set.rank > 0 => ClusterLevel::EIGHTH,
             _ => ClusterLevel::FIRST,
         }
     }

@@ -86,6 +86,7 @@ mod test {
             members: vec![NodeId(1)],
             leader: NodeId(1),
             generation: 0,
+            rank: 0,
         };
         change(topology, MembersCommand::PutSet(record))
     }

@@ -60,21 +60,6 @@ impl MemberTable {
         self.sets.values()
     }
 
-    /// Returns the broker sets with their ranks. A node's first set has rank 0, its second rank 1, and so on. If a node leads more than
-    /// its share of the sets, the ranks begin at 0 again.
-    pub fn ranked_sets(&self) -> impl Iterator<Item = (&SetRecord, usize)> {
-        let nodes: BTreeSet<_> = self.sets().flat_map(|set| &set.members).collect();
-        let share = self.sets.len().div_ceil(nodes.len().max(1));
-        let mut led = BTreeMap::new();
-        self.sets().map(move |set| {
-            let earlier = *led
-                .entry(set.leader)
-                .and_modify(|count| *count += 1)
-                .or_insert(0);
-            (set, earlier % share)
-        })
-    }
-
     /// A broker set.
     #[must_use]
     pub fn set(&self, id: SetId) -> Option<&SetRecord> {
@@ -369,6 +354,17 @@ impl MemberTable {
         Ok(())
     }
 
+    pub(crate) fn encode_ranks(&self, out: &mut Vec<u8>) {
+        self.sets().for_each(|set| set.rank.put(out));
+    }
+
+    pub(crate) fn decode_ranks(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+        for set in self.sets.values_mut() {
+            set.rank = Stored::get(reader)?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn encode_retirements(&self, out: &mut Vec<u8>) {
         Fixed::put(&self.highest_removed, out);
         List::<Fixed>::put(&self.retiring, out);
@@ -383,34 +379,6 @@ impl MemberTable {
 #[cfg(test)]
 mod test {
     use super::*;
-
-    #[test]
-    fn ranks_count_the_sets_of_each_leader_up_to_its_share() {
-        let ranks = |leaders: &[u64]| {
-            let mut table = MemberTable::default();
-            for (id, leader) in (1..).map(SetId).zip(leaders.iter().copied().map(NodeId)) {
-                let members = [1, 2, 3].map(NodeId).to_vec();
-                table.sets.insert(
-                    id,
-                    SetRecord {
-                        id,
-                        members,
-                        leader,
-                        generation: 0,
-                    },
-                );
-            }
-            Vec::from_iter(table.ranked_sets().map(|(_, rank)| rank))
-        };
-        assert_eq!(ranks(&[1, 1, 2, 3, 2, 3]), [0, 1, 0, 0, 1, 1]);
-        assert_eq!(
-            ranks(&[1, 1, 2, 1, 2, 2]),
-            [0, 1, 0, 0, 1, 0],
-            "node 3 has failed"
-        );
-        assert_eq!(ranks(&[1, 1, 2]), [0; 3]);
-        assert!(ranks(&[]).is_empty());
-    }
 
     #[test]
     fn node_that_returns_without_its_data_gets_a_new_id_and_replaces_the_old_record() {

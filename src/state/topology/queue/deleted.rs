@@ -223,6 +223,7 @@ mod test {
                 members: vec![node],
                 leader: node,
                 generation: 0,
+                rank: 0,
             };
             let form = MembersCommand::Form(Formation { cluster: 1, nodes });
             for command in [form, MembersCommand::PutSet(record)] {

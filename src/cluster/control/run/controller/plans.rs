@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use leveret_base::SetId;
+use leveret_base::{Feature, SetId};
 use leveret_topology::{MembersCommand, SetRecord, TopologyCommand, TopologyReply};
 
 use super::damping::PlanHistory;
@@ -62,6 +62,7 @@ impl Controller {
                 nodes: topology.members().nodes().cloned().collect(),
                 sets: topology.members().sets().cloned().collect(),
                 layout: topology.members().layout().clone(),
+                has_ranks: topology.has(Feature::SetRanks),
                 empty_sets: sets
                     .filter(|set| topology.queue_table().partitions_in(*set) == 0)
                     .collect(),
@@ -174,7 +175,8 @@ impl Controller {
             let from = self.cluster.name_of(old.leader);
             format!("transfers its leadership from {from} to {leader}")
         });
-        let parts: Vec<String> = replicas.into_iter().chain(leadership).collect();
+        let rank = (old.rank != new.rank).then(|| format!("gets rank {}", new.rank));
+        let parts: Vec<String> = [replicas, leadership, rank].into_iter().flatten().collect();
         parts.join(" and ")
     }
 }

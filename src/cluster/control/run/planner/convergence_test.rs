@@ -19,6 +19,7 @@ fn random_cluster(random: &mut StdRng, nodes: u64) -> ClusterState {
     });
     let mut state = cluster(&zones.collect::<String>());
     state.layout.replicas = [3, 3, 5, 7][random.random_range(0..4)];
+    (state.has_ranks, state.sets_per_node) = (true, 1 + usize::from(nodes % 4 == 1));
     let disks: Vec<u8> = (0..nodes).map(|_| random.random_range(5..100)).collect();
     set_disks(&mut state, &disks);
     let load = &mut state.load;

@@ -2,7 +2,7 @@
 
 use super::test::{active, groups, ids, lost, replicas_on, ring, set};
 use super::*;
-use leveret_topology::{NodeProfile, NodeRole};
+use leveret_topology::{NodeProfile, NodeRole, NodeState};
 
 const GIB: u64 = 1 << 30;
 
@@ -260,4 +260,44 @@ fn a_busy_set_leaves_an_overloaded_node_and_does_not_return_for_its_clients() {
     assert_eq!(settle(&mut state)[0].goal, Goal::Cpu(NodeId(1)));
     // An idle set takes its place, which keeps the counts equal.
     assert_eq!(leaders(&state), [3, 2, 1]);
+}
+
+/// Returns how many sets of rank 0 each node leads.
+fn first_sets_led(state: &ClusterState) -> Vec<usize> {
+    let first = || state.sets.iter().filter(|set| set.rank == 0);
+    let led = |node: &NodeRecord| first().filter(|set| set.leader == node.id).count();
+    state.nodes.iter().map(led).collect()
+}
+
+#[test]
+fn every_node_leads_a_set_of_rank_0_after_an_upgrade_a_drain_and_growth() {
+    for zones in ["abc", "abcde"] {
+        let (mut state, nodes) = (cluster(zones), zones.len());
+        state.sets_per_node = 4;
+        settle(&mut state);
+        assert_eq!(first_sets_led(&state), vec![4; nodes]);
+        state.has_ranks = true;
+        let changes = settle(&mut state);
+        assert_eq!(first_sets_led(&state), vec![1; nodes]);
+        assert_eq!(
+            changes[0].reason,
+            format!("rank 0 had {} sets and needs {nodes}", nodes * 4)
+        );
+        let ranks = |state: &ClusterState| {
+            Vec::from_iter(state.sets.iter().take(nodes * 4).map(|set| set.rank))
+        };
+        let before = ranks(&state);
+        for node in [0, 1] {
+            for change in [NodeState::Draining, NodeState::Active] {
+                state.nodes[node].state = change;
+                settle(&mut state);
+            }
+            assert_eq!(first_sets_led(&state), vec![1; nodes], "{:?}", state.sets);
+        }
+        let grown = cluster(&format!("{zones}xyz"));
+        (state.nodes, state.layout) = (grown.nodes, grown.layout);
+        settle(&mut state);
+        assert_eq!(first_sets_led(&state), vec![1; nodes + 3]);
+        assert_eq!(ranks(&state), before);
+    }
 }

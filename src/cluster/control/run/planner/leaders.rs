@@ -100,7 +100,7 @@ impl<'a> Planner<'a> {
         if cpu < CPU_HIGH || utilisation < BUSY || is_relieved {
             return None;
         }
-        let others = self.candidates(Fitness::Active).into_iter();
+        let others = self.candidates(Fitness::Active, set.rank).into_iter();
         let others = others.filter(|node| *node != from);
         let others: Vec<u64> = others.filter_map(|node| self.cpu(node)).collect();
         let mean = others
@@ -128,7 +128,7 @@ impl<'a> Planner<'a> {
         }
         let mut successors = self.successors(set);
         successors.retain(is_near);
-        let to = self.best_leader(&successors)?;
+        let to = self.best_leader(&successors, set.rank)?;
         let reason = format!(
             "clients in zone {zone} send {share}% of the set's {} KiB/s",
             total >> 10
@@ -136,7 +136,7 @@ impl<'a> Planner<'a> {
         Some((to, Goal::Traffic, reason))
     }
 
-    /// Chooses a member that leads at least two sets fewer than the present leader.
+    /// Chooses a member that leads at least two sets fewer than the present leader, in all or in the set's rank.
     fn leader_for_counts(&self, set: &SetRecord) -> Option<Transfer> {
         let zone_of = |node: NodeId| self.state.layout.zone(node);
         let mut successors = self.successors(set);
@@ -147,12 +147,11 @@ impl<'a> Planner<'a> {
         {
             successors.retain(|node| zone_of(*node) == Some(zone));
         }
-        let to = self.best_leader(&successors)?;
-        let (most, fewest) = (self.sets_led_by(set.leader), self.sets_led_by(to));
-        (most >= fewest + 2).then(|| {
-            let (giver, taker) = (self.name(set.leader), self.name(to));
-            let reason = format!("{giver} led {most} sets and {taker} led {fewest}");
-            (to, Goal::Counts, reason)
-        })
+        let to = self.best_leader(&successors, set.rank)?;
+        let [giver, taker] = [set.leader, to].map(|node| self.leaderships.of(node, set.rank));
+        let (most, fewest) = giver.excess_over(taker)?;
+        let (giver, taker) = (self.name(set.leader), self.name(to));
+        let reason = format!("{giver} led {most} sets and {taker} led {fewest}");
+        Some((to, Goal::Counts, reason))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::ranks::Counts;
 use super::{Change, ClusterState, Goal};
 use leveret_base::{NodeId, SetId};
 use leveret_topology::{MembersCommand, NodeRecord, NodeState, SetRecord};
@@ -29,8 +30,8 @@ pub(super) struct Planner<'a> {
     /// The changes so far.
     pub changes: Vec<Change>,
     fitness: BTreeMap<NodeId, Fitness>,
-    replicas: BTreeMap<NodeId, usize>,
-    leaderships: BTreeMap<NodeId, usize>,
+    pub replicas: Counts,
+    pub leaderships: Counts,
     /// The sets that are copying a replica, each with the nodes that receive or give up one.
     moves: BTreeMap<SetId, Vec<NodeId>>,
 }
@@ -60,8 +61,8 @@ impl<'a> Planner<'a> {
             fitness: fitness.collect(),
             storage,
             changes: Vec::new(),
-            replicas: BTreeMap::new(),
-            leaderships: BTreeMap::new(),
+            replicas: Counts::default(),
+            leaderships: Counts::default(),
             moves: BTreeMap::new(),
         };
         for set in &state.sets {
@@ -72,14 +73,10 @@ impl<'a> Planner<'a> {
 
     /// Adds a set to the counts (`by` is 1) or removes it from them (`by` is -1).
     fn count(&mut self, set: &SetRecord, by: isize) {
-        let add = |counts: &mut BTreeMap<NodeId, usize>, node: NodeId| {
-            let count = counts.entry(node).or_default();
-            *count = count.saturating_add_signed(by);
-        };
         for node in &set.members {
-            add(&mut self.replicas, *node);
+            self.replicas.add(*node, set.rank, by);
         }
-        add(&mut self.leaderships, set.leader);
+        self.leaderships.add(set.leader, set.rank, by);
     }
 
     /// Adds the change from `old` to `new` to the plan. A new set has no `old` record.
@@ -145,16 +142,8 @@ impl<'a> Planner<'a> {
         self.fitness(node) == Fitness::Active && self.is_reachable(node)
     }
 
-    pub fn replicas_on(&self, node: NodeId) -> usize {
-        self.replicas.get(&node).copied().unwrap_or(0)
-    }
-
-    pub fn sets_led_by(&self, node: NodeId) -> usize {
-        self.leaderships.get(&node).copied().unwrap_or(0)
-    }
-
-    /// Returns the nodes of this fitness that can receive a replica, those with the fewest replicas first.
-    pub fn candidates(&self, fitness: Fitness) -> Vec<NodeId> {
+    /// Returns the nodes of this fitness that can receive a replica, those with the fewest replicas of this rank first.
+    pub fn candidates(&self, fitness: Fitness, rank: usize) -> Vec<NodeId> {
         let fit = |node: &NodeId| {
             self.fitness(*node) == fitness
                 && self.is_reachable(*node)
@@ -162,14 +151,14 @@ impl<'a> Planner<'a> {
                 && !self.state.failed_nodes.contains(node)
         };
         let mut nodes: Vec<NodeId> = self.storage.iter().copied().filter(fit).collect();
-        nodes.sort_by_key(|node| self.replicas_on(*node));
+        nodes.sort_by_key(|node| self.replicas.of(*node, rank));
         nodes
     }
 
-    /// Returns the active, reachable member that leads the fewest sets.
-    pub fn best_leader(&self, members: &[NodeId]) -> Option<NodeId> {
+    /// Returns the active, reachable member that leads the fewest sets of this rank.
+    pub fn best_leader(&self, members: &[NodeId], rank: usize) -> Option<NodeId> {
         let fit = members.iter().copied().filter(|node| self.may_lead(*node));
-        fit.min_by_key(|node| self.sets_led_by(*node))
+        fit.min_by_key(|node| self.leaderships.of(*node, rank))
     }
 
     /// Returns how full a node's disk is, in percent.

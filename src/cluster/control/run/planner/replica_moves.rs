@@ -3,6 +3,7 @@
 //! A move for disk space or for equal counts never makes a set's zones worse.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use super::Goal;
 use super::nodes::{Fitness, Planner, swapped};
@@ -30,7 +31,9 @@ impl Planner<'_> {
             }
         }
         if self.changes.is_empty() {
-            while self.move_for_counts(&sets) {}
+            for rank in BTreeSet::from_iter(sets.iter().map(|set| set.rank)) {
+                while self.move_for_counts(&sets, rank) {}
+            }
         }
     }
 
@@ -57,17 +60,22 @@ impl Planner<'_> {
         self.put(Some(set), moved, goal, reason);
     }
 
-    /// Returns a member in a crowded zone and a node that can replace it in another zone. A follower is preferred to `leader`.
+    /// Returns a member in a crowded zone and a node that can replace it in another zone. A follower is preferred to the leader.
     pub fn swap_for_zones(
         &self,
+        set: &SetRecord,
         members: &[NodeId],
-        leader: Option<NodeId>,
         is_allowed: impl Fn(NodeId, NodeId) -> bool,
     ) -> Option<(NodeId, NodeId)> {
         let excess = Some(self.excess(members)).filter(|excess| *excess > 0)?;
         let mut sources = members.to_vec();
-        sources.sort_by_key(|node| (Some(*node) == leader, Reverse(self.replicas_on(*node))));
-        let mut targets = self.candidates(Fitness::Active);
+        sources.sort_by_key(|node| {
+            (
+                *node == set.leader,
+                Reverse(self.replicas.of(*node, set.rank)),
+            )
+        });
+        let mut targets = self.candidates(Fitness::Active, set.rank);
         targets.retain(|node| !members.contains(node));
         let mut pairs = targets
             .iter()
@@ -79,8 +87,7 @@ impl Planner<'_> {
 
     fn move_for_zones(&mut self, set: &SetRecord) {
         let is_allowed = |from, to| self.may_swap(set, from, to);
-        let Some((from, to)) = self.swap_for_zones(&set.members, Some(set.leader), is_allowed)
-        else {
+        let Some((from, to)) = self.swap_for_zones(set, &set.members, is_allowed) else {
             return;
         };
         let layout = &self.state.layout;
@@ -99,7 +106,7 @@ impl Planner<'_> {
             (!self.state.resting_nodes.contains(node)).then_some((used, *node))
         });
         let moves = sources.flat_map(|(used, from)| {
-            let targets = self.candidates(Fitness::Active).into_iter();
+            let targets = self.candidates(Fitness::Active, set.rank).into_iter();
             targets.map(move |to| (used, from, to))
         });
         let moves = moves.filter_map(|(used, from, to)| {
@@ -121,28 +128,37 @@ impl Planner<'_> {
         self.swap(set, (from, to), Goal::Disk(from), reason);
     }
 
-    /// Moves one replica to a node with at least two fewer. Returns false if there is no such move.
-    fn move_for_counts(&mut self, sets: &[&SetRecord]) -> bool {
-        let nodes = self.candidates(Fitness::Active);
+    /// Moves one replica of this rank to a node with at least two fewer, in all or in the rank. Returns false if there is no such move.
+    fn move_for_counts(&mut self, sets: &[&SetRecord], rank: usize) -> bool {
+        let nodes = self.candidates(Fitness::Active, rank);
         let found = nodes.iter().rev().find_map(|from| {
-            let has_fewer = |to: &&NodeId| self.replicas_on(**to) + 2 <= self.replicas_on(*from);
-            nodes.first().filter(has_fewer)?;
+            let excess = |to: &NodeId| {
+                Some((
+                    *to,
+                    self.replicas
+                        .of(*from, rank)
+                        .excess_over(self.replicas.of(*to, rank))?,
+                ))
+            };
+            let mut takers = nodes.iter().map_while(excess).peekable();
+            takers.peek()?;
             let mut held = sets.to_vec();
-            held.retain(|set| set.members.contains(from) && !self.is_changed(set.id));
+            held.retain(|set| {
+                set.rank == rank && set.members.contains(from) && !self.is_changed(set.id)
+            });
             // A follower's replica is moved in preference to a leader's.
             held.sort_by_key(|set| set.leader == *from);
-            nodes.iter().take_while(has_fewer).find_map(|to| {
+            takers.find_map(|(to, counts)| {
                 let is_movable = |set: &&&SetRecord| {
-                    self.may_swap(set, *from, *to) && self.keeps_zones(set, *from, *to)
+                    self.may_swap(set, *from, to) && self.keeps_zones(set, *from, to)
                 };
-                Some((*held.iter().find(is_movable)?, *from, *to))
+                Some((*held.iter().find(is_movable)?, *from, to, counts))
             })
         });
-        let Some((set, from, to)) = found else {
+        let Some((set, from, to, (most, fewest))) = found else {
             return false;
         };
-        let [(giver, most), (taker, fewest)] =
-            [from, to].map(|node| (self.name(node), self.replicas_on(node)));
+        let (giver, taker) = (self.name(from), self.name(to));
         let reason = format!("{giver} held {most} replicas and {taker} held {fewest}");
         self.swap(set, (from, to), Goal::Counts, reason);
         true

@@ -13,7 +13,8 @@ const NEW_SET: SetId = SetId(u32::MAX);
 
 impl Planner<'_> {
     /// Chooses the voters of a group in ascending order. Among equally fit nodes, those early in `current` are kept.
-    pub fn choose_voters(&self, set: SetId, current: &[NodeId]) -> Vec<NodeId> {
+    pub fn choose_voters(&self, record: &SetRecord, current: &[NodeId]) -> Vec<NodeId> {
+        let (set, rank) = (record.id, record.rank);
         let current_that_are = |fitness| -> Vec<NodeId> {
             let nodes = current.iter().copied();
             nodes
@@ -34,9 +35,9 @@ impl Planner<'_> {
         // Nodes in the order of preference, each with the size up to which it may fill the group.
         let preferences: [(&dyn Fn() -> Vec<NodeId>, usize); 6] = [
             (&|| current_that_are(Fitness::Active), wanted),
-            (&|| self.candidates(Fitness::Active), wanted),
+            (&|| self.candidates(Fitness::Active, rank), wanted),
             (&|| current_that_are(Fitness::Draining), needed),
-            (&|| self.candidates(Fitness::Draining), needed),
+            (&|| self.candidates(Fitness::Draining, rank), needed),
             (&|| current_that_are(Fitness::Lost), needed),
             // An access node or a forgotten node that still runs keeps its vote while its successor is unreachable.
             (
@@ -108,7 +109,7 @@ impl Planner<'_> {
         };
         let members: Vec<NodeId> = group.voters.iter().copied().collect();
         let kept = Some(set.leader).filter(|leader| members.contains(leader));
-        let leader = kept.or_else(|| self.best_leader(&members));
+        let leader = kept.or_else(|| self.best_leader(&members, set.rank));
         let Some(leader) = leader.filter(|_| group.committed && self.may_rebalance()) else {
             return false;
         };
@@ -132,9 +133,9 @@ impl Planner<'_> {
         // An unusable node that never became a voter is dropped, and the voter that it was to replace may stay.
         let counts = |node: &NodeId| self.is_usable(*node) || group.voters.contains(node);
         let mut current: Vec<NodeId> = set.members.iter().copied().filter(counts).collect();
-        current.sort_by_key(|node| (*node != set.leader, self.replicas_on(*node)));
+        current.sort_by_key(|node| (*node != set.leader, self.replicas.of(*node, set.rank)));
         current.extend(&group.voters);
-        let chosen = self.choose_voters(set.id, &current);
+        let chosen = self.choose_voters(set, &current);
         if chosen.is_empty() {
             return false;
         }
@@ -151,7 +152,7 @@ impl Planner<'_> {
         let kept = Some(set.leader).filter(|leader| members.contains(leader));
         let leader = kept
             .filter(|leader| self.fitness(*leader) == Fitness::Active)
-            .or_else(|| self.best_leader(&members))
+            .or_else(|| self.best_leader(&members, set.rank))
             .or(kept)
             .unwrap_or(members[0]);
         let repaired = SetRecord {
@@ -186,20 +187,26 @@ impl Planner<'_> {
 
     /// Creates the sets that are missing. The topology gives each its id.
     pub fn add_missing_sets(&mut self) {
-        let nodes = self.candidates(Fitness::Active).len();
+        let nodes = self.candidates(Fitness::Active, 0).len();
         let per_node = self.state.sets_per_node;
         let wanted = (nodes * per_node).min(SetRecord::COUNT_MAX);
         for _ in self.state.sets.len()..wanted {
-            let members = self.choose_voters(NEW_SET, &[]);
+            let rank = self.ranks_with_room().next().unwrap_or(0);
+            let new = SetRecord {
+                id: NEW_SET,
+                rank,
+                ..SetRecord::default()
+            };
+            let members = self.choose_voters(&new, &[]);
             let has_room = members.iter().all(|node| self.has_room(*node, NEW_SET));
-            let Some(leader) = self.best_leader(&members).filter(|_| has_room) else {
+            let Some(leader) = self.best_leader(&members, rank).filter(|_| has_room) else {
                 break;
             };
             let set = SetRecord {
                 id: SetId::TOPOLOGY,
                 members,
                 leader,
-                generation: 0,
+                ..new
             };
             let reason = format!("{nodes} storage nodes need {wanted} sets, {per_node} for each");
             self.put(None, set, Goal::Membership, reason);

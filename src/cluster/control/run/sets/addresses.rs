@@ -47,8 +47,7 @@ pub(crate) async fn follow_topology(
                     );
                 }
             }
-            let ranks = topology.members().ranked_sets();
-            links.set_ranks(ranks.map(|(set, rank)| (set.id, rank)).collect());
+            links.set_ranks(topology.members().sets().map(|set| (set.id, set.rank)));
             initialized |= topology.members().nodes().next().is_some();
         });
         tokio::select! {

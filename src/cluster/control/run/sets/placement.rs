@@ -1,7 +1,7 @@
 //! Chooses the broker sets for a new durable queue: among those with a quorum and disk space, the ones with the fewest queues, weighted by
 //! their utilisation.
 //!
-//! Every set in use costs its own entries, writes and packets. New queues therefore go to each node's first set. The
+//! Every set in use costs its own entries, writes and packets. New queues therefore go to the sets of rank 0. The
 //! [controller](crate::run::balance) brings the others into use, by moving queues away from a busy set.
 //!
 //! A set can lose its quorum while the topology keeps its own only in a cluster with more nodes than a set has replicas.
@@ -68,7 +68,7 @@ impl Cluster {
         let uses_load = load.waiting.is_empty() && self.options.balance.mode != BalanceMode::Off;
         let keeps_spares = self.options.balance.mode == BalanceMode::On;
         let sets = self.topology.read(|topology| {
-            let sets = topology.members().ranked_sets().map(|(set, rank)| {
+            let sets = topology.members().sets().map(|set| {
                 let is_down = topology.scheduling().is_unavailable(set.id)
                     || !has_quorum(&set.members, &unreachable)
                     || self.placement.probed_within(set.id, AVOID_FOR, false);
@@ -82,7 +82,7 @@ impl Cluster {
                 Choice {
                     set: set.id,
                     obstacle,
-                    is_spare: keeps_spares && rank > 0,
+                    is_spare: keeps_spares && set.rank > 0,
                     utilisation: load
                         .set(set.id)
                         .filter(|_| uses_load)
@@ -153,7 +153,7 @@ struct Choice {
     queues: u64,
 }
 
-/// Returns up to `count` of the sets with the weakest obstacle, and at least one set. Equal sets take turns.
+/// Returns up to `count` of the sets with the weakest obstacle, and at least one set. Spare sets come last, and equal sets take turns.
 ///
 /// Utilisation only weights the number of queues, and only from 60 % on, because the syncs of light traffic already keep a disk busy. A set
 /// at 90 % gets a little over half as many queues as an idle one, so the first queues are spread evenly under any load.
