@@ -17,6 +17,9 @@ const SHORT_CLOSE_WAIT: Millis = Millis(3_000);
 /// Longest wait for close-ok.
 const CLOSE_WAIT_MAX: Millis = Millis(30_000);
 
+/// The explanation with which a stopping broker closes its connections.
+pub(super) const STOPPING: &str = "broker forced connection closure with reason 'shutdown'";
+
 impl Session {
     /// Closes the connection with 320 CONNECTION_FORCED and this explanation, or immediately if it is not open yet.
     pub fn shutdown(&mut self, text: &str) {
@@ -35,16 +38,10 @@ impl Session {
         }
         match self.state {
             // The Java client takes any end of the connection during its login for a refusal, after which Spring's listeners give up.
-            SessionState::Starting | SessionState::LoggingIn => {
+            SessionState::Starting | SessionState::LoggingIn | SessionState::Tuning => {
                 self.wait_before_close(SHORT_CLOSE_WAIT)
             }
-            _ => self.close_if_stopping(),
-        }
-    }
-
-    pub(super) fn close_if_stopping(&mut self) {
-        if self.stopping {
-            self.shutdown("broker forced connection closure with reason 'shutdown'");
+            _ => self.shutdown(STOPPING),
         }
     }
 

@@ -167,7 +167,9 @@ impl Session {
             .timers
             .set_heartbeats(interval.map(|one| one / 2), interval.map(|one| one * 5 / 2));
         self.state = SessionState::Tuned;
-        self.close_if_stopping();
+        if self.stopping {
+            self.shutdown(super::close::STOPPING);
+        }
         Ok(())
     }
 
