@@ -120,7 +120,9 @@ async fn forget_deleted_queues(node: &Arc<Broker>) {
             }) {
                 continue;
             }
-            let has_expired = record.is_some_and(|record| !record.auto_delete);
+            let may_have_expired = record.is_some_and(|record| {
+                !record.auto_delete || node.queue_config(&record).expires.is_some()
+            });
             let caller = Caller::new(node, Principal::operator(), "");
             node.supervisor
                 .spawn_cancellable("forget queue", async move {
@@ -128,7 +130,7 @@ async fn forget_deleted_queues(node: &Arc<Broker>) {
                         .node
                         .topology()
                         .until(|topology| topology.queue_by_id(queue).is_none());
-                    if has_expired || timeout(REMOVAL_GRACE, is_removed).await.is_err() {
+                    if may_have_expired || timeout(REMOVAL_GRACE, is_removed).await.is_err() {
                         caller.forget_queues([queue]).await;
                     }
                 });
