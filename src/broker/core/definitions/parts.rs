@@ -56,7 +56,7 @@ impl Caller {
     ) -> Result<Vec<(SetId, Reply)>, BrokerError> {
         let (_use, record) = &self.node.use_queue(record).await;
         let (cluster, queue) = (&self.node.cluster, record.id);
-        // The use of a queue that can expire must be in the log.
+        // The leader would answer that this queue needs a log entry, so asking it first would only add a round trip.
         if self.node.queue_config(record).expires.is_some() {
             let touch = Command::Inspect { queue, touch: true };
             return self.ask_parts(record, |_, set| set.request(&touch)).await;

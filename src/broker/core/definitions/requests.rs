@@ -48,9 +48,10 @@ impl Caller {
             node: pipe.node,
             incarnation: pipe.incarnation,
         };
+        let may_skip = !self.node.cluster.has_pending_removal();
         let repeated = self.authorized_declaration(
             |t| self.check_may_declare_exchange(t, &declare),
-            |t| t.is_repeated_exchange(&declare).then_some(()),
+            |t| (may_skip && t.is_repeated_exchange(&declare)).then_some(()),
         );
         if repeated.await?.is_none() {
             if self

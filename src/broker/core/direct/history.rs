@@ -154,9 +154,10 @@ impl Caller {
             arguments: request.arguments,
             session: self.session,
         };
+        let may_skip = skips_existing && !self.node.cluster.has_pending_removal();
         let repeated = self.authorized_declaration(
             |t| t.access(&self.user).check_bind(&command),
-            |t| (skips_existing && t.is_repeated_binding(&command)).then_some(()),
+            |t| (may_skip && t.is_repeated_binding(&command)).then_some(()),
         );
         Ok(repeated.await?.is_none().then_some(command))
     }

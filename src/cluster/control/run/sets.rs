@@ -372,6 +372,8 @@ impl Cluster {
     }
 
     /// Returns whether this node has asked for the removal of a binding or an exchange, and has not applied it yet.
+    ///
+    /// A repeated declaration of either must not overtake the removal, whose client may have reconnected without waiting for the answer.
     #[must_use]
     pub fn has_pending_removal(&self) -> bool {
         self.topology_outbox

@@ -96,9 +96,7 @@ impl Caller {
         check: impl Fn(&Topology) -> Result<(), BrokerError>,
         find_repeated: impl Fn(&Topology) -> Option<T>,
     ) -> Result<Option<T>, BrokerError> {
-        // The request must not overtake a removal, whose client may have reconnected without waiting for the answer.
         if self.node.has(Feature::TopologyLeases)
-            && !self.node.cluster.has_pending_removal()
             && let Some(found) = self
                 .authorized(|topology| check(topology).map(|()| find_repeated(topology)))
                 .await?
