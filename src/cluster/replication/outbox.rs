@@ -453,7 +453,9 @@ impl<R> Outbox<R> {
         {
             if let Some(batch) = inner.sent.pop_front() {
                 if let Some(since) = batch.sent_at {
-                    inner.latency.record(since.elapsed());
+                    let took = since.elapsed();
+                    inner.latency.record(took);
+                    inner.timing.last_commit = took;
                 }
                 for mailbox in batch.contributors {
                     mailbox.post(Event::Applied(self.set, batch.last_seq));

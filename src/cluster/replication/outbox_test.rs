@@ -172,6 +172,37 @@ async fn small_batch_waits_for_those_in_flight_unless_they_are_slow() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn pipe_is_bounded_by_bytes_if_its_commits_take_long_and_by_four_batches_if_they_stop() {
+    // The last commit's time, the size and interval of the publishes, and the batches in flight.
+    for (commit_ms, size, interval_ms, expected) in [
+        (200, 1 << 20, 1, 16),
+        (200, 100, 5, 42),
+        (2, 1 << 20, 1, 4),
+        (2, 100, 5, 4),
+    ] {
+        let (outbox, client) = (Outbox::<()>::new(SetId(1), PIPE), Arc::default());
+        publish(&outbox, &client, size);
+        outbox.seal(Timestamp(1)).unwrap();
+        tokio::time::advance(std::time::Duration::from_millis(commit_ms)).await;
+        outbox.applied(1);
+        for _ in 0..100 {
+            if outbox.has_room() {
+                publish(&outbox, &client, size);
+            }
+            if outbox.may_send() {
+                outbox.seal(Timestamp(1)).unwrap();
+            }
+            tokio::time::advance(std::time::Duration::from_millis(interval_ms)).await;
+        }
+        assert_eq!(
+            outbox.in_flight(),
+            expected,
+            "{size} bytes after a commit of {commit_ms} ms"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn proposer_yields_to_many_connections_until_its_batch_is_large() {
     let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let yields = || futures_util::FutureExt::now_or_never(outbox.gather_commands()).is_none();

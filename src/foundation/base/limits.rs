@@ -6,7 +6,7 @@ pub const BATCH_SPLIT_BYTES: usize = 8 * 1024 * 1024;
 pub const ENTRY_COMMANDS_MAX: usize = 64 * 1024;
 /// Maximum bytes waiting in one broker set's outbox. Above it, the sockets that feed the outbox are not read.
 pub const OUTBOX_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Maximum number of entries of one broker set that are proposed but not yet applied.
+/// The number of batches that a node may have in flight to one broker set, unless the set's commits take long.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 /// Largest body size that a content header may declare, as in RabbitMQ. A larger one is connection error 501.
 pub const BODY_SIZE_CEILING_BYTES: u64 = 536_870_912;

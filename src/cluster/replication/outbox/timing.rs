@@ -4,6 +4,8 @@
 //! delays them little:
 //!
 //! - A small batch waits for the batches in flight, unless those are slow.
+//! - More than [`ENTRIES_IN_FLIGHT_MAX`] batches are in flight only if each commit takes long, as it does between cities. The pipe is then
+//!   bounded by [`WINDOW_BYTES`]. A set that stops committing gets no further batches, so that they can still fail over.
 //! - While tasks wait for a CPU, they run first and add their commands.
 //! - A deferred command, which no client waits for, is sent with the next other command or after [`DEFERRAL_MAX`].
 //!   A leader on another node then lets it [wait for an entry](crate::proposer) as long again.
@@ -15,7 +17,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
 use leveret_base::Timestamp;
-use leveret_base::limits::ENTRIES_IN_FLIGHT_MAX;
+use leveret_base::limits::{ENTRIES_IN_FLIGHT_MAX, OUTBOX_BYTES_MAX};
 use leveret_queue::set::Command;
 use leveret_runtime::inline::{has_queued_tasks, yield_to_others};
 
@@ -26,6 +28,12 @@ use super::{Outbox, Pushed};
 const WORTHWHILE_BYTES: usize = 64 * 1024;
 /// Commands that arrive this long after the last batch was sent do not wait for it.
 const SLOW_COMMIT: Duration = Duration::from_millis(1);
+/// The limits of the batches in flight, if there are more than [`ENTRIES_IN_FLIGHT_MAX`].
+const WINDOW_BYTES: usize = 16 << 20;
+const WINDOW_BATCHES: usize = 64;
+/// Such a further batch must be this large, or follow the last one after this time.
+const FURTHER_BATCH_BYTES: usize = OUTBOX_BYTES_MAX / 2;
+const FURTHER_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) const DEFERRAL_MAX: Duration = Duration::from_millis(10);
 /// The proposer stops yielding to other tasks after this many rounds or this long.
 const GATHER_ROUNDS_MAX: u32 = 8;
@@ -52,6 +60,8 @@ pub(super) struct SendTiming {
     is_timer_running: bool,
     /// Whether the proposer has work of its own for when no batch is in flight.
     pub wakes_when_idle: bool,
+    /// The time that the last batch took to be applied.
+    pub last_commit: Duration,
     /// Moving averages of the sent batches.
     average_bytes: usize,
     average_connections: f32,
@@ -79,9 +89,30 @@ impl<R> Batches<R> {
     }
 
     fn may_send(&self) -> bool {
-        self.has_urgent_commands()
-            && self.sent.len() < ENTRIES_IN_FLIGHT_MAX
-            && self.is_worth_sending()
+        self.has_urgent_commands() && self.has_window() && self.is_worth_sending()
+    }
+
+    fn has_window(&self) -> bool {
+        if self.sent.len() < ENTRIES_IN_FLIGHT_MAX {
+            return true;
+        }
+        let mut ages = self
+            .sent
+            .iter()
+            .filter_map(|batch| batch.sent_at)
+            .map(|at| at.elapsed());
+        let oldest = ages.next().unwrap_or_default();
+        let newest = ages.next_back().unwrap_or(oldest);
+        self.timing.last_commit >= FURTHER_BATCH_INTERVAL
+            && oldest < self.timing.last_commit * 2
+            && (self.pending_bytes() >= FURTHER_BATCH_BYTES || newest >= FURTHER_BATCH_INTERVAL)
+            && self.sent.len() < WINDOW_BATCHES
+            && self
+                .sent
+                .iter()
+                .map(|batch| batch.payload.len())
+                .sum::<usize>()
+                < WINDOW_BYTES
     }
 
     /// With many publishers, the first commands after a batch would each get an entry and use up the entries in flight. So a further batch
@@ -123,8 +154,11 @@ impl<R> Outbox<R> {
 
     /// Seals the pending commands, including deferred ones, for an entry that is written anyway.
     pub(crate) fn seal_early(&self, stamp: Timestamp) -> Option<Bytes> {
-        self.inner.lock().timing.end_deferral();
-        (self.in_flight() < ENTRIES_IN_FLIGHT_MAX).then(|| self.seal(stamp))?
+        let mut inner = self.inner.lock();
+        inner.timing.end_deferral();
+        let has_window = inner.has_window();
+        drop(inner);
+        has_window.then(|| self.seal(stamp))?
     }
 
     /// Returns whether the proposer should seal a batch now. If commands have to wait, it is woken when a batch has been applied.
