@@ -10,6 +10,8 @@
 //! | follower | it gets an append; or no claim has arrived for an election timeout |
 //! | replica | its vote, role or membership changes, or it stops |
 //!
+//! Waking costs a write one round trip. A leader therefore stays awake once its claims have shown that its quorum is in another city.
+//!
 //! Raft's safety does not depend on any of this. A claim changes no vote, log or commit index, and only postpones elections.
 //! [`super::leadership_monitor`] stops and restarts the core's timers.
 
@@ -23,6 +25,10 @@ use tokio::time::Instant;
 
 use super::{GroupOptions, Peer, Transport};
 use leveret_base::{NodeId, SetId};
+
+/// A quorum is distant if this many claims in a row have each taken at least [`DISTANT_ROUND_TRIP`].
+const DISTANT_CLAIMS: u32 = 10;
+const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(10);
 
 /// A quiet leader's statement that it leads `set` in `term`, and that its log ends with the committed entry `last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +107,8 @@ pub(super) struct AcceptedClaims {
 struct QuietState {
     mode: Mode,
     accepted: AcceptedClaims,
+    /// The voters of the last claim, and the number of claims in a row that their quorum has been slow to accept.
+    slow_claims: (Vec<NodeId>, u32),
 }
 
 /// The work that the node's heartbeat task has for a replica.
@@ -170,16 +178,23 @@ impl Quiet {
         futures_util::future::join(guard, wake).await.0
     }
 
-    /// Makes this replica a quiet leader, unless it is being kept awake. A quorum last responded at `quorum`.
+    /// Makes this replica a quiet leader, unless it is being kept awake or its quorum is distant. A quorum last responded at `quorum`.
     pub(super) fn lead(
         &self,
         leader: QuietLeader,
         quorum: Instant,
     ) -> Option<RwLockWriteGuard<'_, ()>> {
         let mut state = self.state.lock();
-        let guard = self.awake.try_write().ok()?;
+        let same_term = state.accepted.term == leader.claim.term;
+        if !same_term || !leader.voters().eq(state.slow_claims.0.iter().copied()) {
+            state.slow_claims = (leader.voters().collect(), 0);
+        }
+        let guard = self
+            .awake
+            .try_write()
+            .ok()
+            .filter(|_| state.slow_claims.1 < DISTANT_CLAIMS)?;
         let accepted = &mut state.accepted;
-        let same_term = accepted.term == leader.claim.term;
         let is_member = |node: NodeId| leader.members.iter().any(|(peer, _)| peer.node == node);
         accepted
             .members
@@ -196,7 +211,11 @@ impl Quiet {
 
     /// Records that `member` accepted `claim`, which was sent at `sent`.
     pub(super) fn record_accepted(&self, claim: Claim, member: NodeId, sent: Instant) {
-        let QuietState { mode, accepted } = &mut *self.state.lock();
+        let QuietState {
+            mode,
+            accepted,
+            slow_claims: (_, slow),
+        } = &mut *self.state.lock();
         let Mode::Leading(leader) = mode else { return };
         if leader.claim != claim {
             return;
@@ -206,8 +225,13 @@ impl Quiet {
         let since_sent = |voter: &NodeId| accepted.members.get(voter).is_some_and(|at| *at >= sent);
         // The leader is a voter too.
         let (agreed, voters) = (leader.voters().filter(since_sent), leader.voters());
-        if (agreed.count() + 1) * 2 > voters.count() + 1 {
-            accepted.quorum = accepted.quorum.max(Some(sent));
+        if (agreed.count() + 1) * 2 > voters.count() + 1 && accepted.quorum < Some(sent) {
+            accepted.quorum = Some(sent);
+            *slow = if sent.elapsed() < DISTANT_ROUND_TRIP {
+                0
+            } else {
+                *slow + 1
+            };
         }
     }
 
@@ -246,7 +270,9 @@ impl Quiet {
             Mode::Leading(leader) => {
                 let quorum = state.accepted.quorum;
                 let recent = quorum.is_some_and(|at| now - at <= self.timing.wake_after);
-                if recent || leader.voters().next().is_none() {
+                if (recent && state.slow_claims.1 < DISTANT_CLAIMS)
+                    || leader.voters().next().is_none()
+                {
                     return HeartbeatDuty::Send(Arc::clone(leader));
                 }
                 state.mode = Mode::Awake;

@@ -35,6 +35,8 @@ struct QuietNetwork {
     traffic: Arc<Mutex<Traffic>>,
     /// A node that does not support node heartbeats.
     older_release: Option<NodeId>,
+    /// The time that a node heartbeat takes.
+    round_trip: Duration,
 }
 
 const SET: SetId = SetId(7);
@@ -133,6 +135,9 @@ impl Transport for NodeTransport {
     fn node_heartbeat(&self, to: &Peer, request: Bytes) -> Reply<Option<Bytes>> {
         let (network, set, node) = (self.0.clone(), to.set, to.node);
         let call = async move {
+            if !network.round_trip.is_zero() {
+                tokio::time::sleep(network.round_trip).await;
+            }
             let traffic = &network.traffic;
             *traffic.lock().node_heartbeats.entry(node).or_default() += 1;
             network.replica(set, node)?;
@@ -381,4 +386,26 @@ fn malformed_node_heartbeat_is_an_error() {
     for request in [&[][..], &[0xff, 1], &truncated] {
         assert!(NodeHeartbeats::handle(request, |_| None).is_err());
     }
+}
+
+#[tokio::test]
+async fn leader_with_a_distant_quorum_wakes_by_itself_and_stays_awake() {
+    let network = QuietNetwork {
+        round_trip: Duration::from_millis(15),
+        ..QuietNetwork::default()
+    };
+    let nodes = network.start_three(SET).await;
+    until(|| !network.traffic().node_heartbeats.is_empty()).await;
+    let total = |counts: &BTreeMap<NodeId, usize>| counts.values().sum::<usize>();
+    let mut quiet_until = network.traffic();
+    // A set goes quiet after ten heartbeats to each follower.
+    until(|| {
+        if nodes.iter().any(|node| node.group.is_quiet()) {
+            quiet_until = network.traffic();
+        }
+        total(&network.traffic().appends) > total(&quiet_until.appends) + 100
+    })
+    .await;
+    assert!(total(&quiet_until.node_heartbeats) >= 10);
+    commit(&nodes).await;
 }
