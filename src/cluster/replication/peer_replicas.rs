@@ -15,6 +15,14 @@ use super::topology_replica::SharedTopology;
 /// A replica that does not respond within this time is skipped, because a consumer is waiting for the message.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How far away a member of a set is, by the time that its results take to reach this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Distance {
+    OwnZone,
+    LeadersZone,
+    Far,
+}
+
 /// A reader of messages from the replicas on other nodes.
 #[derive(Clone)]
 pub struct PeerReplicas {
@@ -50,6 +58,29 @@ impl PeerReplicas {
         })
     }
 
+    /// Returns the other nodes that hold a set, the nearest first. On a node without a zone, all are equally near.
+    pub(crate) fn by_distance(&self, set: SetId) -> Vec<(Distance, NodeId)> {
+        self.topology.read(|topology| {
+            let (layout, Some(record)) = (topology.members().layout(), topology.members().set(set))
+            else {
+                return Vec::from_iter(set.local_node().map(|owner| (Distance::Far, owner)));
+            };
+            let own_zone = layout.zone(self.own_node);
+            let distance = |node: NodeId| match layout.zone(node) {
+                zone if own_zone.is_none() || zone.is_none() => Distance::Far,
+                zone if zone == own_zone => Distance::OwnZone,
+                zone if zone == layout.zone(record.leader) => Distance::LeadersZone,
+                _ => Distance::Far,
+            };
+            let others = record.members.iter().filter(|node| **node != self.own_node);
+            let mut nodes: Vec<_> = others.map(|node| (distance(*node), *node)).collect();
+            nodes.sort_by_key(|(distance, node)| {
+                (*distance, own_zone.is_some() && *node != record.leader)
+            });
+            nodes
+        })
+    }
+
     /// Returns the cluster's feature level.
     pub(crate) fn level(&self) -> ClusterLevel {
         self.topology.read(|topology| topology.level())
@@ -61,7 +92,8 @@ impl PeerReplicas {
     }
 
     /// Fetches a payload for the first of `runs`, and for some of the next ones, from the first node with an intact copy. `owner` is the
-    /// incarnation of a local set. The `leader` is asked first, because only it reads tiered messages.
+    /// incarnation of a local set. The `watched` member is known to be current, and is asked first if it is in this node's zone. The
+    /// `leader` is next, because only it reads tiered messages.
     ///
     /// # Errors
     /// [`ReadError::Gone`] if the owner of a local set no longer has the first run; [`ReadError::NoResponse`]; [`ReadError::NoReplica`].
@@ -70,7 +102,7 @@ impl PeerReplicas {
         set: SetId,
         runs: &[PositionRun],
         owner: Option<u64>,
-        leader: Option<NodeId>,
+        [watched, leader]: [Option<NodeId>; 2],
     ) -> Result<Vec<Bytes>, ReadError> {
         let Some(position) = runs.first().map(|run| run.first) else {
             return Ok(Vec::new());
@@ -80,17 +112,15 @@ impl PeerReplicas {
             false => EntryRequest::Whole(position.index()),
         };
         let mut failure = ReadError::NoResponse;
-        let mut members = self.topology.read(|topology| {
-            let record = topology.members().set(set);
-            record.map_or_else(Vec::new, |record| record.members.clone())
+        let mut members = self.by_distance(set);
+        members.sort_by_key(|(distance, node)| {
+            (
+                *distance != Distance::OwnZone || Some(*node) != watched,
+                Some(*node) != leader,
+            )
         });
-        members.sort_by_key(|node| Some(*node) != leader);
         let mut is_tiered = false;
-        for node in members
-            .into_iter()
-            .chain(set.local_node())
-            .filter(|node| *node != self.own_node)
-        {
+        for (_, node) in members {
             let call = self.links.entry(node, set, &request);
             let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT, call).await else {
                 tracing::warn!(%set, %node, ?position, "timed out fetching an entry from a peer");

@@ -1,8 +1,8 @@
 //! Access to a set that has no replica on this node: another node's local set, or a broker set on other nodes. [`super::replica`] handles
 //! sets with a replica here.
 //!
-//! One task watches the set on its owner or on any member, and turns the events into confirms, replies and deliveries, as a local replica
-//! would. A second task forwards the outbox to the leader.
+//! One task watches the set on its owner or on the nearest member, and turns the events into confirms, replies and deliveries, as a local
+//! replica would. A second task forwards the outbox to the leader.
 //!
 //! A broken watch resumes where it stopped, on the same member or another. If that is impossible, because no member
 //! [has the events](super::ring) any more, the commands in flight are failed and the connections are notified.
@@ -12,10 +12,11 @@
 
 mod handover;
 pub(crate) mod held_bodies;
+mod nearest;
 mod owner;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -62,8 +63,8 @@ pub struct RemoteSet {
     owner: AtomicU64,
     /// How often this node's consumers were lost.
     losses: AtomicU64,
-    /// Whether a watch is open.
-    is_watching: AtomicBool,
+    /// The node on which a watch is open.
+    watched: Mutex<Option<NodeId>>,
     /// The replica that runs on this node.
     attached: Mutex<Option<AttachedReplica>>,
     /// The same replica, once it has taken over.
@@ -126,7 +127,7 @@ impl RemoteSet {
             last_received: AtomicU64::new(0),
             owner: AtomicU64::new(0),
             losses: AtomicU64::new(0),
-            is_watching: AtomicBool::new(false),
+            watched: Mutex::default(),
             attached: Mutex::default(),
             serving: ArcSwapOption::empty(),
             tasks: watch::Sender::new(Tasks {
@@ -165,7 +166,7 @@ impl RemoteSet {
         loop {
             match self
                 .peers
-                .messages(self.set(), runs, owner, self.leader())
+                .messages(self.set(), runs, owner, [self.watched(), self.leader()])
                 .await
             {
                 Err(ReadError::NoResponse) if may_retry() => tokio::time::sleep(RETRY_MAX).await,
@@ -188,6 +189,10 @@ impl RemoteSet {
         *self.leader.borrow()
     }
 
+    fn watched(&self) -> Option<NodeId> {
+        *self.watched.lock()
+    }
+
     fn set(&self) -> SetId {
         self.outbox.set()
     }
@@ -196,13 +201,8 @@ impl RemoteSet {
         self.outbox.pipe()
     }
 
-    /// Watches the set whenever no replica here serves the clients, until the node stops or the set is removed. `members` returns the nodes
-    /// to try.
-    pub async fn run(
-        self: Arc<Self>,
-        members: impl Fn() -> Vec<NodeId> + Send + Sync,
-        supervisor: Supervisor,
-    ) {
+    /// Watches the set whenever no replica here serves the clients, until the node stops or the set is removed.
+    pub async fn run(self: Arc<Self>, supervisor: Supervisor) {
         let watch_when_needed = async {
             loop {
                 self.wait_for_tasks(|tasks| tasks.watch).await;
@@ -211,9 +211,9 @@ impl RemoteSet {
                     biased;
                     () = self.wait_for_tasks(|tasks| !tasks.watch) => {}
                     incarnation = self.next_owner_incarnation() => self.handle_owner_restart(incarnation, &mut progress),
-                    () = self.watch_any_member(&members, &mut progress) => {}
+                    () = self.watch_any_member(&mut progress) => {}
                 }
-                self.is_watching.store(false, Ordering::Release);
+                self.watched.lock().take();
             }
         };
         tokio::select! {
@@ -224,20 +224,21 @@ impl RemoteSet {
     }
 
     /// Watches the set on one member after another. Never completes.
-    async fn watch_any_member(
-        &self,
-        members: &(impl Fn() -> Vec<NodeId> + Sync),
-        progress: &mut WatchProgress,
-    ) {
+    async fn watch_any_member(&self, progress: &mut WatchProgress) {
         let (mut attempt, mut pause) = (0, RETRY_MIN);
         loop {
-            let candidates = members();
-            if let Some(node) = candidates.get(attempt % candidates.len().max(1)) {
+            let candidates = self.peers.by_distance(self.set());
+            if let Some((_, node)) = candidates.get(attempt % candidates.len().max(1)) {
                 // An attempt on a frozen node takes seconds.
                 let was_established = tokio::select! {
                     biased;
                     () = self.last_queue_deleted(), if attempt > 0 => false,
                     was_established = self.watch(*node, candidates.len(), progress) => was_established,
+                    nearer = self.nearer_member() => {
+                        self.watched.lock().take();
+                        attempt = nearer;
+                        continue;
+                    }
                 };
                 pause = if was_established { RETRY_MIN } else { pause };
             }
@@ -249,28 +250,34 @@ impl RemoteSet {
         }
     }
 
-    /// Watches the set on one of `members` nodes until the stream ends. Returns whether the watch was established.
-    async fn watch(&self, node: NodeId, members: usize, progress: &mut WatchProgress) -> bool {
+    /// Opens a watch that should continue after an entry of this epoch or incarnation.
+    async fn open_watch(
+        &self,
+        node: NodeId,
+        after: Option<u64>,
+        owner: u64,
+    ) -> Option<(WatchHeader, Messages)> {
         let request = WatchRequest {
             pipe: self.pipe(),
-            after: progress.after,
-            owner: progress.owner,
+            after,
+            owner,
             knows_misrouted: true,
         };
         let opened = self
             .links
             .watch(node, self.set(), request.to_bytes().into())
             .await;
-        let mut messages = match opened {
-            Ok(messages) => messages,
-            Err(error) => {
-                tracing::debug!(set = %self.set(), %node, %error, "cannot watch");
-                return false;
-            }
-        };
-        let Some(head) = next(&mut messages)
-            .await
-            .and_then(|bytes| WatchHeader::from_bytes(&bytes).ok())
+        let mut messages = opened
+            .inspect_err(|error| tracing::debug!(set = %self.set(), %node, %error, "cannot watch"))
+            .ok()?;
+        let head = WatchHeader::from_bytes(&next(&mut messages).await?).ok()?;
+        Some((head, messages))
+    }
+
+    /// Watches the set on one of `members` nodes until the stream ends. Returns whether the watch was established.
+    async fn watch(&self, node: NodeId, members: usize, progress: &mut WatchProgress) -> bool {
+        let Some((head, mut messages)) =
+            self.open_watch(node, progress.after, progress.owner).await
         else {
             return false;
         };
@@ -302,7 +309,7 @@ impl RemoteSet {
         }
         progress.refusals = 0;
         self.handle_watch_header(head, progress);
-        self.is_watching.store(true, Ordering::Release);
+        *self.watched.lock() = Some(node);
         while let Some(message) = next(&mut messages).await {
             let Ok(events) = PipeEvents::decode(&message) else {
                 tracing::warn!(set = %self.set(), %node, "failed to decode watch events from a peer");
@@ -320,7 +327,7 @@ impl RemoteSet {
             progress.after = Some(events.index);
             progress.last_received = Instant::now();
         }
-        self.is_watching.store(false, Ordering::Release);
+        self.watched.lock().take();
         progress.last_received = Instant::now();
         true
     }

@@ -49,7 +49,7 @@ impl RemoteSet {
     /// Returns whether a watch is open.
     #[must_use]
     pub fn is_watching(&self) -> bool {
-        self.is_watching.load(Ordering::Acquire)
+        self.watched().is_some()
     }
 
     /// Returns whether a replica is attached.
@@ -91,8 +91,7 @@ impl RemoteSet {
         let received = self.last_received.load(Ordering::Acquire);
         if received > 0 && !was_recovered() {
             // An open watch may still deliver events that the replica skipped with a snapshot.
-            let has_events = !self.is_watching.load(Ordering::Acquire)
-                || replica.lock().has_own_events_after(received);
+            let has_events = !self.is_watching() || replica.lock().has_own_events_after(received);
             if !has_events || applied() == 0 || applied() + LAG_MAX < received {
                 return false;
             }

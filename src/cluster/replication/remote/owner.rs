@@ -4,7 +4,6 @@
 //! dropped, like any publish to a deleted queue, and a request finds no queue. Until then the commands wait, so that no subscriber misses a
 //! message unnoticed.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -57,14 +56,12 @@ impl RemoteSet {
 
     /// Completes if the last queue of this local set is deleted before a watch is established.
     pub(super) async fn last_queue_deleted(&self) {
-        let (topology, is_watching) = (self.peers.topology(), || {
-            self.is_watching.load(Ordering::Acquire)
-        });
+        let topology = self.peers.topology();
         if self.set().is_local() && topology.read(|now| self.has_queues(now)) {
             topology
-                .until(|now| is_watching() || !self.has_queues(now))
+                .until(|now| self.is_watching() || !self.has_queues(now))
                 .await;
-            if !is_watching() {
+            if !self.is_watching() {
                 return;
             }
         }

@@ -230,7 +230,7 @@ impl SetHandle {
                 return self.read_tiered(runs).await;
             }
             return match peers
-                .messages(outbox.set(), runs, None, group.leader())
+                .messages(outbox.set(), runs, None, [None, group.leader()])
                 .await
             {
                 Err(error) if error.may_pass() => Err(ReadError::Tiered),
@@ -245,7 +245,11 @@ impl SetHandle {
             group.report_damage(index);
         }
         // A committed message has the same bytes on every replica.
-        match peers.messages(outbox.set(), &[run], None, None).await.ok() {
+        match peers
+            .messages(outbox.set(), &[run], None, [None; 2])
+            .await
+            .ok()
+        {
             Some(payloads) => {
                 tracing::warn!(set = %outbox.set(), index, %error, "an entry was read from another replica");
                 Ok(payloads)

@@ -49,26 +49,13 @@ impl Cluster {
         outbox: Arc<Outbox<Reply>>,
         replica: Option<AttachedReplica>,
     ) -> SetHandle {
-        let (set, own) = (outbox.set(), self.pipe.node);
         let (registry, links) = (Arc::clone(&self.registry), self.options.links.clone());
         let remote = RemoteSet::new(Arc::clone(&outbox), registry, links, self.peer_replicas());
         let remote = Arc::new(remote);
         if let Some(replica) = replica {
             remote.begin_with_replica(replica);
         }
-        let topology = Arc::clone(&self.topology);
-        let members = move || match set.local_node() {
-            Some(node) => vec![node],
-            None => topology.read(|topology| {
-                let members = topology
-                    .members()
-                    .set(set)
-                    .into_iter()
-                    .flat_map(|set| &set.members);
-                members.copied().filter(|node| *node != own).collect()
-            }),
-        };
-        let run = Arc::clone(&remote).run(members, self.supervisor.clone());
+        let run = Arc::clone(&remote).run(self.supervisor.clone());
         self.supervisor.spawn("watch", run);
         let feed = Arc::clone(&remote).forward_outbox(self.supervisor.clone());
         self.supervisor.spawn("feed", feed);
