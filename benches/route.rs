@@ -30,6 +30,7 @@ fn topology() -> Topology {
             vhost: "/".into(),
             name: name.clone(),
             relaxed: false,
+            is_client_local: false,
             server_named: false,
             durable: true,
             exclusive: false,

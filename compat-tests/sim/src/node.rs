@@ -458,6 +458,8 @@ async fn enter_cluster(
             replicas: world.plan.replace_after,
         },
         profile: world.plan.profile(at),
+        zones: world.plan.zone_settings.clone(),
+        is_client_local: world.plan.is_client_local,
         bucket: world.plan.is_tiered.then(crate::bucket::open),
         tier: crate::bucket::options(),
         balance: world.plan.balance,

@@ -387,7 +387,7 @@ async fn put_rewind_policy(direct: &DirectClient) -> Result<(), BrokerError> {
     put_policy(direct, "past", String::new(), definition).await
 }
 
-/// Sets `max-parts` and `failover` for the queues that have them.
+/// Sets `max-parts`, `failover` and `home-zone` for the queues that have them.
 pub async fn put_policies(world: &World) {
     for queue in &world.plan.queues {
         let mut definition = FieldTable::default();
@@ -397,7 +397,13 @@ pub async fn put_policies(world: &World) {
         if let Some(mode) = queue.failover {
             definition.insert("failover".into(), AMQPValue::LongString(mode.into()));
         }
-        while queue.max_parts.is_some() || queue.failover.is_some() {
+        if let Some(zone) = &queue.home_zone {
+            definition.insert(
+                "home-zone".into(),
+                AMQPValue::LongString(zone.as_str().into()),
+            );
+        }
+        while !definition.inner().is_empty() {
             let (name, definition) = (queue.name.clone(), definition.clone());
             let put = |services: Services| async move {
                 put_policy(&services.direct(), &name, format!("^{name}$"), definition).await

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use leveret::base::{NodeId, SetId};
 use leveret::cluster::Cluster;
-use leveret::model::topology::{SetRecord, Topology};
+use leveret::model::topology::{QuorumPlacement, SetRecord, Topology};
 
 use crate::world::World;
 
@@ -115,7 +115,7 @@ pub fn voters(world: &World) -> BTreeMap<SetId, Vec<NodeId>> {
     voters
 }
 
-/// Checks that all replicas are where they belong: on enough storage nodes, without a majority in one zone, and nowhere else.
+/// Checks that all replicas are where they belong: on enough storage nodes, in the right zones, and nowhere else.
 pub fn settled(world: &World) -> Result<(), String> {
     let plan = &world.plan;
     let controller = controller(world).ok_or("the topology has no leader")?;
@@ -142,7 +142,12 @@ pub fn settled(world: &World) -> Result<(), String> {
         }
     }
     for (set, voters) in &voters {
-        check_voters(world, voters, &storage).map_err(|reason| format!("set {set} {reason}"))?;
+        let home = sets
+            .iter()
+            .find(|record| record.id == *set)
+            .and_then(|record| record.home_zone.as_deref());
+        check_voters(world, voters, home, &storage)
+            .map_err(|reason| format!("set {set} {reason}"))?;
     }
     for (at, cluster) in world.serving() {
         let is_member = |id| {
@@ -159,7 +164,41 @@ pub fn settled(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-fn check_voters(world: &World, voters: &[NodeId], storage: &[usize]) -> Result<(), String> {
+/// Checks that every queue with a home zone and one partition is in a set of that zone, and that the set is led there.
+pub fn queues_are_at_home(world: &World) -> Result<(), String> {
+    let controller = controller(world).ok_or("the topology has no leader")?;
+    controller.topology().read(|topology| {
+        for queue in world
+            .plan
+            .queues
+            .iter()
+            .filter(|queue| queue.parts_allowed() == 1)
+        {
+            let set = topology
+                .queue("/", &queue.name)
+                .and_then(|record| topology.members().set(record.set()));
+            if let (Some(zone), Some(set)) = (queue.home_zone.as_deref(), set)
+                && [
+                    set.home_zone.as_deref(),
+                    topology.members().layout().zone(set.leader),
+                ] != [Some(zone); 2]
+            {
+                return Err(format!(
+                    "{} has the home zone {zone}, and is in {set:?}",
+                    queue.name
+                ));
+            }
+        }
+        Ok(())
+    })
+}
+
+fn check_voters(
+    world: &World,
+    voters: &[NodeId],
+    home: Option<&str>,
+    storage: &[usize],
+) -> Result<(), String> {
     let mut nodes = Vec::new();
     for voter in voters {
         match world.index_of(*voter).filter(|at| storage.contains(at)) {
@@ -172,6 +211,22 @@ fn check_voters(world: &World, voters: &[NodeId], storage: &[usize]) -> Result<(
         zones.filter(|one| *one == Some(zone)).count()
     };
     let (mut zones, minority) = (0..world.plan.zones, (nodes.len() - 1) / 2);
+    let used_zones = zones
+        .clone()
+        .filter(|zone| in_zone(storage, *zone) > 0)
+        .count();
+    let home = home
+        .and_then(|name| name[1..].parse::<usize>().ok())
+        .map(|number| number - 1);
+    if let Some(home) = home
+        && (used_zones == 2 || world.plan.zone_settings.quorum == QuorumPlacement::Home)
+        && in_zone(storage, home) * 2 > nodes.len()
+    {
+        let has_majority = in_zone(&nodes, home) * 2 > nodes.len();
+        return has_majority
+            .then_some(())
+            .ok_or(format!("has no majority in its home zone: {voters:?}"));
+    }
     let room = zones
         .clone()
         .map(|zone| in_zone(storage, zone).min(minority));

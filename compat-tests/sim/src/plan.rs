@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use leveret::base::NodeId;
 use leveret::cluster::BalanceOptions;
-use leveret::model::topology::{NodeProfile, NodeRole};
+use leveret::model::topology::{NodeProfile, NodeRole, QuorumPlacement, ZoneSettings};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -76,6 +76,9 @@ pub struct Plan {
     first_id: u64,
     /// Number of zones, which the nodes take in turn. With 0, no node has a zone.
     pub zones: usize,
+    pub zone_settings: ZoneSettings,
+    /// Whether a queue's home is the zone of the node that declares it.
+    pub is_client_local: bool,
     /// Number of founders that hold replicas. The other founders are access nodes.
     pub storage_founders: usize,
     pub replicas: usize,
@@ -134,7 +137,9 @@ impl Plan {
         let scheduled = scenario == Scenario::Scheduling;
         let failover_after =
             Duration::from_secs(rng.random_range(if scheduled { 3 } else { 1 }..5));
-        Self {
+        let mut plan = Self {
+            zone_settings: ZoneSettings::default(),
+            is_client_local: false,
             is_tiered: seed.is_multiple_of(5),
             scenario,
             founders,
@@ -180,6 +185,25 @@ impl Plan {
                     .collect(),
                 false => vec![0; max_nodes + 1],
             },
+        };
+        if plan.zones > 0 && !idle && !plan.upgrades() && rng.random() {
+            plan.choose_homes(&mut rng);
+        }
+        plan
+    }
+
+    fn choose_homes(&mut self, rng: &mut StdRng) {
+        let zones = self.zones;
+        self.zone_settings = ZoneSettings {
+            quorum: pick(rng, &[QuorumPlacement::Spread, QuorumPlacement::Home]),
+            main_zone: Some(zone_name(rng.random_range(0..zones))),
+        };
+        // A hot spot needs more sets than one zone has, so some queues must have no home.
+        self.is_client_local = self.scenario != Scenario::Scheduling && rng.random();
+        for queue in self.queues.iter_mut().skip(1) {
+            queue.home_zone = rng
+                .random_bool(0.5)
+                .then(|| zone_name(rng.random_range(0..zones)));
         }
     }
 
@@ -211,7 +235,7 @@ impl Plan {
 
     pub fn profile(&self, at: usize) -> NodeProfile {
         NodeProfile {
-            zone: self.zone(at).map(|zone| format!("z{}", zone + 1)),
+            zone: self.zone(at).map(zone_name),
             role: match self.is_storage(at) {
                 true => NodeRole::Storage,
                 false => NodeRole::Access,
@@ -220,6 +244,10 @@ impl Plan {
             ..NodeProfile::default()
         }
     }
+}
+
+fn zone_name(zone: usize) -> String {
+    format!("z{}", zone + 1)
 }
 
 pub fn pick<T: Copy>(rng: &mut StdRng, items: &[T]) -> T {

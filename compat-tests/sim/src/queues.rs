@@ -68,6 +68,8 @@ pub struct Queue {
     pub max_parts: Option<u32>,
     /// The policy key `failover`.
     pub failover: Option<&'static str>,
+    /// The policy key `home-zone`.
+    pub home_zone: Option<String>,
     /// Clients purge the queue and take messages with destructive gets.
     pub purges: bool,
     /// Clients delete the queue and declare it again.

@@ -95,7 +95,7 @@ pub struct AuthSettings {
     /// `auth_oauth2` and `management.oauth_*`
     pub oauth: OAuthSettings,
     /// The keys of `leveret.cluster` that decide which other nodes this one admits.
-    pub peers: PeerAdmission,
+    pub peers: PeerSettings,
 }
 
 impl Default for AuthSettings {
@@ -108,7 +108,7 @@ impl Default for AuthSettings {
             http: HttpAuthSettings::default(),
             ldap: LdapSettings::default(),
             oauth: OAuthSettings::default(),
-            peers: PeerAdmission::default(),
+            peers: PeerSettings::default(),
         }
     }
 }
@@ -144,11 +144,11 @@ impl AuthSettings {
     }
 }
 
-/// The settings that decide which other nodes a node admits, apart from the secret and the certificates.
+/// The settings of a cluster's node that were added after 0.4.0.
 ///
 /// They are not part of `ClusterConfig`, because programs construct that struct and a new field would break them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PeerAdmission {
+pub struct PeerSettings {
     /// `accepted_secret`, or empty.
     pub accepted_secret: String,
     /// `tls.mode`
@@ -157,6 +157,10 @@ pub struct PeerAdmission {
     pub holds_feature_level: bool,
     /// The listener of a node that has a secret, but neither configured peers nor a configured listener.
     pub default_listener: Option<DefaultPeerListener>,
+    /// `quorum` and `main_zone`
+    pub zones: leveret_topology::ZoneSettings,
+    /// `queue_leader_locator = client-local`
+    pub is_client_local: bool,
 }
 
 /// The inter-node listener that lets another node join with `join_cluster`.

@@ -16,6 +16,9 @@ pub struct SetStatus {
     pub leader: Option<String>,
     /// The name of the node that should lead it.
     pub preferred_leader: Option<String>,
+    /// Its home zone. That of the topology is the main zone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub home_zone: Option<String>,
     /// The highest term that a replica reported.
     pub term: Option<u64>,
     /// The number of its queues.

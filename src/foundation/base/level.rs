@@ -251,6 +251,8 @@ features! {
         WideFetchWindows,
         /// A broker set's record has its rank.
         SetRanks,
+        /// Broker sets and queues have home zones, and the nodes store where quorums and the topology's leader should be.
+        HomeZones = "home zones",
     }
 }
 

@@ -77,9 +77,11 @@ pub fn render(text: &str, request: &PeerRequest, json: bool) -> String {
 const DECISIONS_SHOWN: usize = 20;
 
 /// The kinds of status lines, with their titles and the names of their fields in JSON.
-const SECTIONS: [(&str, &str, &[&str]); 12] = [
+const SECTIONS: [(&str, &str, &[&str]); 14] = [
     ("node", "Nodes", &["id", "name", "address", "state", "here"]),
     ("zone", "Zones and roles", &["node", "zone", "role"]),
+    ("zoning", "Settings for zones", &["quorum", "main zone"]),
+    ("home", "Home zones of the broker sets", &["set", "zone"]),
     (
         "set",
         "Broker sets",
@@ -154,7 +156,7 @@ fn rows<'a>(lines: &'a str, kind: &str) -> Vec<Vec<&'a str>> {
     rows.collect()
 }
 
-/// Converts status lines to JSON, with one array of objects per kind of line and one object for `balance`.
+/// Converts status lines to JSON, with one array of objects per kind of line and one object each for `balance` and `zoning`.
 /// Numbers and ID lists get their JSON types.
 fn as_json(lines: &str) -> Value {
     let mut all = serde_json::Map::new();
@@ -167,7 +169,7 @@ fn as_json(lines: &str) -> Value {
         };
         let mut list: Vec<Value> = rows(lines, kind).iter().map(object).collect();
         match kind {
-            "balance" => all.insert(kind.to_owned(), list.pop().unwrap_or_default()),
+            "balance" | "zoning" => all.insert(kind.to_owned(), list.pop().unwrap_or_default()),
             _ => all.insert(format!("{kind}s"), Value::Array(list)),
         };
     }
@@ -183,7 +185,7 @@ fn json_field(name: &str, field: &str) -> Value {
         }
         "name" | "vhost" | "address" | "parts" | "text" => unescape_status_field(field).into(),
         _ if field.is_empty() => Value::Null,
-        "zone" => field.into(),
+        "zone" | "main zone" => field.into(),
         _ => number(field).unwrap_or_else(|_| field.into()),
     }
 }
@@ -228,7 +230,7 @@ fn cell_text(name: &str, field: &str) -> String {
         ("here", _) if field == "away" => "unreachable".to_owned(),
         ("state", _) if field == "no_quorum" => "unavailable".to_owned(),
         ("mode", _) if field.is_empty() => "unknown".to_owned(),
-        ("waiting", _) if field.is_empty() => "-".to_owned(),
+        ("waiting" | "main zone", _) if field.is_empty() => "-".to_owned(),
         _ => {
             let visible = |character: char| match character.is_control() {
                 true => character.escape_default().to_string(),
@@ -345,6 +347,7 @@ mod test {
                               "committed": 10, "applied": 9, "group": [1, 2, 3]}],
                 "queues": [{"vhost": "/", "name": "12", "parts": "1 active, 2 draining"}],
                 "snapshots": [], "moves": [], "pins": [], "balance": null, "loads": [], "resources": [], "decisions": [],
+                "zoning": null, "homes": [],
             })
         );
     }

@@ -326,19 +326,21 @@ fn with_port(host: &str, port: u16) -> String {
     }
 }
 
+/// Returns the name under which the cluster knows a configured zone.
+pub(super) fn zone_name(configured: &str) -> Option<String> {
+    // A tab or a line break would corrupt the lines of `leveret cluster status`.
+    let printable = configured.chars().filter(|char| !char.is_control());
+    Some(printable.take(ZONE_LENGTH_MAX).collect()).filter(|zone: &String| !zone.is_empty())
+}
+
 impl ClusterConfig {
     /// Returns the settings that this node stores in the topology. Its zone is the tag `zone` among `node_tags`.
     #[must_use]
     pub fn profile(&self, node_tags: &[(String, String)]) -> NodeProfile {
         let zone = node_tags.iter().find(|(name, _)| name == "zone");
-        let zone = zone.map(|(_, zone)| {
-            // A tab or a line break would corrupt the lines of `leveret cluster status`.
-            let printable = zone.chars().filter(|char| !char.is_control());
-            printable.take(ZONE_LENGTH_MAX).collect::<String>()
-        });
         let is_configured = !self.sets_follow_cores || self.sets_per_node != 1;
         NodeProfile {
-            zone: zone.filter(|zone| !zone.is_empty()),
+            zone: zone.and_then(|(_, zone)| zone_name(zone)),
             role: self.role,
             replicas: self.replicas,
             sets_per_node: is_configured.then_some(self.sets_per_node.max(1)),

@@ -72,6 +72,8 @@ pub(super) async fn enter_cluster(
         queue_defaults: config.queue_defaults,
         timeouts: config.patience,
         profile: config.cluster.profile(&config.tags[1]),
+        zones: config.auth.peers.zones.clone(),
+        is_client_local: config.auth.peers.is_client_local,
         balance: config.balance,
         bucket: config
             .bucket

@@ -27,7 +27,7 @@ async fn use_up_ids(node: &TestNode) {
         members: vec![NodeId(1)],
         leader: NodeId(1),
         generation: 0,
-        rank: 0,
+        ..SetRecord::default()
     };
     let retire = |step| {
         MembersCommand::RetireSet(RetireSet {

@@ -152,6 +152,7 @@ async fn a_poll_that_begins_between_the_steps_of_a_declaration_gets_the_first_me
         incarnation: pipe.incarnation,
         sets: vec![SetId(1)],
         relaxed: false,
+        is_client_local: false,
         user: String::new(),
     });
     direct.change_topology(first_step).await.unwrap();

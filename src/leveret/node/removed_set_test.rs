@@ -26,7 +26,7 @@ async fn a_removed_set_does_not_stay_marked_as_unavailable() {
             members: vec![absent],
             leader: absent,
             generation: 0,
-            rank: 0,
+            ..SetRecord::default()
         })),
         TopologyCommand::Scheduling(SchedulingCommand::MarkUnavailable {
             set,

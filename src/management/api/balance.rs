@@ -132,6 +132,12 @@ pub fn add_to_queue_row(
     {
         row["move"] = json!({"to": transfer.to.0, "copied_bytes": transfer.copied_bytes, "total_bytes": transfer.total_bytes});
     }
+    if let Some(zone) = cluster
+        .topology()
+        .read(|topology| topology.home_zone_of(record))
+    {
+        row["home_zone"] = json!(zone);
+    }
     row["pinned"] = json!(pinned);
     row["failover"] = json!(failover_name(scheduling.failover));
 }

@@ -81,6 +81,11 @@ impl MigrationHost for Host {
         validate(
             section,
             &JsonBody(row.as_object().cloned().unwrap_or_default()),
+            self.0
+                .node
+                .cluster
+                .topology()
+                .read(|topology| topology.members().layout().has_zones()),
         )
         .map_err(|error| one_line(&error))
     }
@@ -135,7 +140,7 @@ fn one_line(error: &ApiError) -> String {
 }
 
 /// Applies a row to an empty topology. Returns its settings that have no effect.
-fn validate(section: &str, row: &JsonBody) -> Result<Vec<String>, ApiError> {
+fn validate(section: &str, row: &JsonBody, has_zones: bool) -> Result<Vec<String>, ApiError> {
     let (vhost, name) = ("/".to_owned(), row.text("name")?.unwrap_or_default());
     let (user, node, incarnation, mut ignored) = (String::new(), NodeId(1), 1, Vec::new());
     let (durable, auto_delete) = (row.flag("durable")?, row.flag("auto_delete")?);
@@ -182,6 +187,7 @@ fn validate(section: &str, row: &JsonBody) -> Result<Vec<String>, ApiError> {
                 incarnation,
                 sets,
                 relaxed,
+                is_client_local: false,
                 user,
             })
         }
@@ -191,7 +197,7 @@ fn validate(section: &str, row: &JsonBody) -> Result<Vec<String>, ApiError> {
             keys.retain(|key, _| {
                 let is_mirroring = key.as_str().starts_with("ha-");
                 ignored.extend(
-                    (is_mirroring || no_effect::policy_key(key.as_str()).is_some())
+                    (is_mirroring || no_effect::policy_key(key.as_str(), has_zones).is_some())
                         .then(|| key.to_string()),
                 );
                 !is_mirroring
@@ -214,6 +220,7 @@ fn validate(section: &str, row: &JsonBody) -> Result<Vec<String>, ApiError> {
                 "operator_policy" => validate(
                     "policies",
                     &JsonBody(value.as_object().cloned().unwrap_or_default()),
+                    has_zones,
                 ),
                 _ => {
                     policies::parameter_commands(&component, &vhost, &name, value).map(|_| ignored)

@@ -10,7 +10,7 @@ use leveret_endpoint::BrokerUri;
 use leveret_federation::{
     POLICY_KEYS, UPSTREAM_SETS, UPSTREAMS, Upstream, set_members, upstreams_of,
 };
-use leveret_topology::{ApplyTo, Policy, PolicyScope, QueueKind, Topology};
+use leveret_topology::{ApplyTo, HOME_ZONE, Policy, PolicyScope, QueueKind, Topology};
 
 /// The response header with one warning, percent-encoded.
 pub const HEADER: &str = "x-leveret-warning";
@@ -18,15 +18,17 @@ pub const HEADER: &str = "x-leveret-warning";
 /// The reason why a new upstream has no effect.
 pub const UNSELECTED: &str = "no policy selects it yet";
 
-/// Returns why a policy key never has an effect.
-pub fn policy_key(key: &str) -> Option<&'static str> {
+/// Returns why a policy key has no effect in a cluster with or without zones, whatever its value.
+pub fn policy_key(key: &str, has_zones: bool) -> Option<&'static str> {
     Some(match key {
         "queue-mode" | "queue-version" | "max-in-memory-length" | "max-in-memory-bytes" => {
             "every queue keeps its messages in its log on disk"
         }
-        "queue-leader-locator" | "queue-master-locator" | "member-placement-tag" => {
-            "the controller places queues by load"
+        "queue-leader-locator" if !has_zones => {
+            "no node has a zone, so the controller places queues by load"
         }
+        "queue-master-locator" => "use queue-leader-locator",
+        "member-placement-tag" => "the controller places replicas by their nodes' zones",
         "initial-cluster-size" => "every stream has as many replicas as its broker set",
         "stream-max-segment-size-bytes" => {
             "streams share their broker set's log, whose segment size is leveret.segment_size"
@@ -60,15 +62,26 @@ pub fn policy_warnings(topology: &Topology, policy: &Policy) -> Vec<String> {
             _ if is_federation && !topology.has(Feature::Federation) => {
                 Some("links start only when every node has been upgraded")
             }
-            _ => policy_key(key),
+            _ => policy_key(key, topology.members().layout().has_zones()),
         }
+    };
+    let unknown_zone = |key: &str| {
+        let zone = policy.home_zone().filter(|_| key == HOME_ZONE)?;
+        let (layout, nodes) = (
+            topology.members().layout(),
+            Vec::from_iter(topology.members().nodes().cloned()),
+        );
+        (layout.count_in(Some(zone), &layout.storage_nodes(&nodes)) == 0)
+            .then(|| format!("no storage node is in zone {zone:?}"))
     };
     let warning = |key: &str| {
         Some(format!(
             "`{key}` of policy '{}' in vhost '{}' has no effect: {}",
             policy.name,
             policy.vhost,
-            reason(key)?
+            reason(key)
+                .map(str::to_owned)
+                .or_else(|| unknown_zone(key))?
         ))
     };
     policy

@@ -17,6 +17,7 @@ struct PlannedSet {
     id: SetId,
     members: Vec<NodeId>,
     leader: Option<NodeId>,
+    home_zone: Option<String>,
     queues: u64,
     is_retiring: bool,
 }
@@ -62,6 +63,9 @@ pub async fn set_status(context: &Context) -> HandlerResult {
         id: SetId::TOPOLOGY,
         members: voters.into_keys().collect(),
         leader: None,
+        home_zone: cluster
+            .topology()
+            .read(|topology| topology.members().layout().zones.main_zone.clone()),
         queues: 0,
         is_retiring: false,
     };
@@ -74,6 +78,7 @@ pub async fn set_status(context: &Context) -> HandlerResult {
             id: set.id,
             members: set.members.clone(),
             leader: Some(set.leader),
+            home_zone: set.home_zone.clone(),
             queues: leveret_cluster::listed_queues_in(topology, set.id),
             is_retiring: topology.members().is_retiring(set.id),
         });
@@ -157,6 +162,7 @@ fn row(
         },
         leader: leader.and_then(name),
         preferred_leader: set.leader.and_then(name),
+        home_zone: set.home_zone.clone(),
         term,
         queues: set.queues,
         retiring: set.is_retiring,
@@ -176,6 +182,7 @@ mod test {
             id: SetId(1),
             members: vec![NodeId(1), NodeId(2), NodeId(3)],
             leader: Some(NodeId(1)),
+            home_zone: None,
             queues: 7,
             is_retiring: false,
         }

@@ -91,6 +91,8 @@ pub struct DeclareQueue {
     pub sets: Vec<SetId>,
     /// Allows an existing quorum queue to be redeclared as a classic queue with the same limits.
     pub relaxed: bool,
+    /// Whether the zone of the declaring node becomes a new queue's home zone (from feature level 8 on).
+    pub is_client_local: bool,
     /// The declaring user, who needs permissions on a new queue's dead-letter exchange. Empty for the broker itself, which is not checked.
     pub user: String,
 }

@@ -50,11 +50,10 @@ pub use command::{
 pub use delayed::{delayed_queue, delayed_queue_arguments};
 pub use legacy::mqtt::LegacyMqttState;
 pub use leveret_base::coding::CodecError;
-pub use members::layout::{
-    Layout, NodeProfile, NodeRole, TOPOLOGY_VOTERS, ZONES_MIN, without_even_voter,
-};
+pub use members::layout::{Layout, NodeProfile, NodeRole, TOPOLOGY_VOTERS, without_even_voter};
 pub use members::retirement::{RetireSet, RetirementStep};
 pub use members::table::MemberTable;
+pub use members::zones::{QuorumPlacement, ZONES_MIN, ZoneGoal, ZoneSettings};
 pub use members::{Formation, MembersCommand, NodeRecord, NodeState, SetRecord};
 pub use migration::{MIGRATION, MIGRATION_HOLDS, PublishHold};
 pub use mqtt::{
@@ -70,6 +69,7 @@ pub use policy::{ApplyTo, EffectivePolicy, Policy, PolicyError, PolicyScope, val
 pub use queue::arguments::is_extension_argument;
 pub use queue::consumer_arguments::{ConsumerArguments, StreamFilter};
 pub use queue::groups::GroupUsage;
+pub use queue::home_zones::{HOME_ZONE, ZoneQueues};
 pub use queue::lease_timeout::UNLIMITED_LEASE;
 pub use queue::partition_keys::PartitionKeys;
 pub use queue::pause::PauseQueue;

@@ -9,13 +9,15 @@
 pub(crate) mod layout;
 pub(crate) mod retirement;
 pub(crate) mod table;
+pub(crate) mod zones;
 
 use super::command::{Removed, TopologyReply};
 use super::{RetireSet, Runners, Topology};
 use crate::Exchange;
 use crate::members::layout::NodeProfile;
+use crate::members::zones::ZoneSettings;
 use crate::queue::record::{Part, QueueRecord};
-use leveret_base::coding::{CodecError, Fixed, Reader, Stored};
+use leveret_base::coding::{CodecError, DefaultIsNone, Fixed, Reader, Stored};
 use leveret_base::{BrokerError, ClusterLevel, Feature, NodeId, QueueId, SetId};
 use leveret_base::{fields, variants};
 
@@ -60,6 +62,8 @@ pub struct SetRecord {
     pub generation: u64,
     /// Each rank has one set for each storage node. New queues go to rank 0, and the other ranks are spare. Always 0 below feature level 8.
     pub rank: usize,
+    /// The zone whose queues it serves, if its nodes have zones (from feature level 8 on).
+    pub home_zone: Option<String>,
 }
 
 /// The cluster as it was formed.
@@ -181,6 +185,11 @@ pub enum MembersCommand {
     SetState { node: NodeId, state: NodeState },
     /// Stores a node's zone, role and other placement settings (from feature level 6 on). Reply: `Done`.
     SetProfile { node: NodeId, profile: NodeProfile },
+    /// Stores a node's settings for zones (from feature level 8 on). Reply: `Done`.
+    SetZoneSettings {
+        node: NodeId,
+        settings: ZoneSettings,
+    },
     /// Declares a node lost, and deletes the objects owned by its incarnations up to this one. Reply: `Removed`.
     CloseNode { node: NodeId, incarnation: u64 },
     /// Creates (ID 0) or replaces a broker set. Reply: `Set` or `Failed`.
@@ -228,6 +237,9 @@ impl Topology {
             MembersCommand::SetProfile { node, profile } => {
                 Ok(members.set_profile(version, node, profile))
             }
+            MembersCommand::SetZoneSettings { node, settings } => {
+                Ok(members.set_zone_settings(version, node, settings))
+            }
             MembersCommand::CloseNode { node, incarnation } => {
                 Ok(TopologyReply::Removed(self.close_node(node, incarnation)))
             }
@@ -253,7 +265,7 @@ impl Topology {
 }
 
 /// A set's record with the fields of feature level 8.
-struct WithRank;
+struct WithRankAndHome;
 
 variants!(MembersCommand {
     1 => Form(formation),
@@ -267,12 +279,13 @@ variants!(MembersCommand {
     50 => SetProfile { node, profile },
     70 => RetireSet(request),
     71 => AssignRunners(runners),
-    72 => PutSet(set as WithRank),
+    72 => PutSet(set as WithRankAndHome),
+    73 => SetZoneSettings { node, settings },
 } + {
-    6 => [PutSet(SetRecord { id, members, leader, generation, rank: 0 })] (id as Fixed, members, leader, generation),
+    6 => [PutSet(SetRecord { id, members, leader, generation, rank: 0, home_zone: None })] (id as Fixed, members, leader, generation),
 });
 fields!(Formation { cluster as Fixed, nodes });
 fields!(NodeRecord { id, name, address, token as Fixed, incarnation, state });
-fields!(SetRecord { id as Fixed, members, leader, generation } + { rank });
-fields!(WithRank for SetRecord { id as Fixed, members, leader, generation, rank });
+fields!(SetRecord { id as Fixed, members, leader, generation } + { rank, home_zone });
+fields!(WithRankAndHome for SetRecord { id as Fixed, members, leader, generation, rank, home_zone as DefaultIsNone });
 variants!(NodeState { 0 => Active, 1 => Draining, 2 => Leaving });

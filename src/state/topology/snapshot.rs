@@ -10,7 +10,7 @@
 //! - Version 6 is written at feature level 6, and also appends the pause states of queues, the retiring sets, the nodes of
 //!   shovels, the layout of the nodes, the scheduling state, and the state of MQTT if there is any.
 //! - Version 7 is written at feature level 7, and has the records of deleted queues and MQTT's shards before the other state of MQTT.
-//! - Version 8 is written from feature level 8 on, and has the ranks of the broker sets in the same place.
+//! - Version 8 is written from feature level 8 on, and has the ranks, the home zones and the settings for zones in the same place.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use leveret_base::{ClusterLevel, Digest, QueueId, SessionId};
 use leveret_base::{fields, stored_as};
 
 const VERSION: u8 = 8;
-/// The format without ranks.
+/// The format without ranks and home zones.
 const VERSION_WITH_DELETED_QUEUES: u8 = 7;
 /// The format without deleted queues and home sets.
 const VERSION_WITH_LAYOUT: u8 = 6;
@@ -92,7 +92,8 @@ impl Topology {
                 self.mqtt.encode_level_7(&mut out);
             }
             if self.level >= ClusterLevel::EIGHTH {
-                self.members.encode_ranks(&mut out);
+                self.members.encode_level_8(&mut out);
+                self.queues.encode_client_zones(&mut out);
             }
             self.mqtt.encode(&mut out);
         }
@@ -170,7 +171,8 @@ impl Topology {
                 topology.mqtt.decode_level_7(reader)?;
             }
             if version == VERSION {
-                topology.members.decode_ranks(reader)?;
+                topology.members.decode_level_8(reader)?;
+                topology.queues.decode_client_zones(reader)?;
             }
             topology.mqtt.decode(reader)?;
         }
@@ -219,7 +221,7 @@ fields!(QueueRecord {
     node,
     incarnation,
     dead_letter,
-} + { home, has_failed_over, keys, effective, settings, pause });
+} + { home, has_failed_over, keys, effective, settings, pause, client_zone });
 fields!(DeadLetterTarget {
     exchange,
     routing_key

@@ -59,6 +59,7 @@ pub(super) fn queue(name: &str, arguments: FieldTable) -> DeclareQueue {
         vhost: "/".into(),
         name: name.into(),
         relaxed: false,
+        is_client_local: false,
         server_named: false,
         durable: true,
         exclusive: false,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leveret::base::SetId;
+use leveret::base::{NodeId, SetId};
 use leveret::model::topology::SetRecord;
 
 use super::{DEADLINE, Run};
@@ -51,6 +51,7 @@ impl Run<'_> {
         for (index, queue) in live_queues(&world) {
             if let [set] = active_sets(&world, index)[..]
                 && queue.takes_any_load()
+                && queue.home_zone.is_none()
                 && (queue.parts_allowed() > 1) == spreadable
             {
                 by_set.entry(set).or_default().push(index);
@@ -85,17 +86,17 @@ impl Run<'_> {
         let world = self.world.clone();
         let (zone, mut victims) = (world.plan.zone(world.any_node()), world.present());
         victims.retain(|at| world.plan.zone(*at) == zone);
-        self.outage(&victims, |_| true)
+        // A set with its quorum in that zone is lost with it.
+        let voters = placement::voters(&world);
+        self.outage_of_sets(&victims, |set| loses_quorum(&world, &voters[set], &victims))
     }
 
     /// Takes away the quorum of a set that has queues, but not that of the topology or of all other sets.
     fn set_outage(&mut self) -> Result<(), String> {
         let world = self.world.clone();
         let voters = placement::voters(&world);
-        let loses_quorum = |set: &SetId, victims: &[usize]| {
-            let nodes = voters[set].iter().filter_map(|node| world.index_of(*node));
-            nodes.filter(|at| victims.contains(at)).count() * 2 > voters[set].len()
-        };
+        let loses_quorum =
+            |set: &SetId, victims: &[usize]| loses_quorum(&world, &voters[set], victims);
         let mut choices = Vec::new();
         for set in live_queues(&world).flat_map(|(index, _)| active_sets(&world, index)) {
             let mut members = members(&world, set);
@@ -110,9 +111,18 @@ impl Run<'_> {
         }
         let choices: Vec<&[usize]> = choices.iter().map(Vec::as_slice).collect();
         let victims = world.pick(&choices);
-        let lost = |set: &SetId| loses_quorum(set, victims);
+        self.outage_of_sets(victims, |set| loses_quorum(set, victims))
+    }
+
+    /// Like [`Self::outage`], in which all queues must recover, except those that are in a `lost` set and do not fail over.
+    fn outage_of_sets(
+        &mut self,
+        victims: &[usize],
+        lost: impl Fn(&SetId) -> bool,
+    ) -> Result<(), String> {
+        let world = self.world.clone();
         let waits = |index: usize| {
-            !world.plan.queues[index].fails_over() && active_sets(&world, index).iter().any(lost)
+            !world.plan.queues[index].fails_over() && active_sets(&world, index).iter().any(&lost)
         };
         let waiting: Vec<bool> = (0..world.plan.queues.len()).map(waits).collect();
         self.outage(victims, |queue| !waiting[queue])
@@ -190,10 +200,11 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Waits for a time without any decision about a queue, a replica or a leader.
+    /// Waits for a time without any decision about a queue, a replica or a leader, in which all queues are at home.
     fn constant_load(&mut self) -> Result<(), String> {
         let (began, quiet) = (self.world.now(), self.world.plan.load);
         self.run_until(WINDOW * CONVERGENCE_WINDOWS + quiet, |world| {
+            placement::queues_are_at_home(world)?;
             let (at, text) = world.with(|state| state.last_decision.clone());
             match world.now() >= at.max(began) + quiet {
                 true => Ok(()),
@@ -234,6 +245,11 @@ fn check_confirms(
         }
     }
     Ok(())
+}
+
+fn loses_quorum(world: &World, voters: &[NodeId], victims: &[usize]) -> bool {
+    let nodes = voters.iter().filter_map(|node| world.index_of(*node));
+    nodes.filter(|at| victims.contains(at)).count() * 2 > voters.len()
 }
 
 fn live_queues(world: &World) -> impl Iterator<Item = (usize, &Queue)> {

@@ -43,14 +43,11 @@ impl Caller {
         arguments: FieldTable,
     ) -> Result<QueueRecord, BrokerError> {
         let cluster = &self.node.cluster;
-        let sets = match durable {
-            true => cluster.place_new(&self.vhost, &name, 1).await,
-            false => vec![cluster.local()],
-        };
-        let declare = TopologyCommand::DeclareQueue(DeclareQueue {
+        let mut declare = DeclareQueue {
             vhost: self.vhost.to_string(),
             name,
             relaxed: false,
+            is_client_local: false,
             // The name is reserved, so clients cannot declare it.
             server_named: true,
             durable,
@@ -60,9 +57,11 @@ impl Caller {
             session: self.session,
             node: cluster.pipe().node,
             incarnation: cluster.pipe().incarnation,
-            sets,
+            sets: vec![cluster.local()],
             user: String::new(),
-        });
+        };
+        cluster.place_new(&mut declare).await;
+        let declare = TopologyCommand::DeclareQueue(declare);
         while let TopologyReply::Queue { record, .. } =
             self.change_topology(declare.clone()).await?
         {

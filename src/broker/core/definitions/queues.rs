@@ -233,6 +233,7 @@ impl Caller {
         let mut declare = DeclareQueue {
             vhost: self.vhost.to_string(),
             relaxed: self.node.options.objects.relaxed_redeclaration,
+            is_client_local: false,
             server_named: request.queue.is_empty() || self.may_use_reserved_names,
             name: match request.queue.is_empty() {
                 true => format!("amq.gen-{}", random_name()),
@@ -259,10 +260,8 @@ impl Caller {
         }
         self.require_message_groups(&declare.name, &declare.arguments, Duration::ZERO)
             .await?;
-        if declare.durable && !declare.exclusive {
-            let parts = QueueRecord::requested_parts(&declare.arguments);
-            declare.sets = cluster.place_new(&self.vhost, &declare.name, parts).await;
-        }
+        declare.is_client_local = declare.durable && cluster.is_client_local(&declare);
+        cluster.place_new(&mut declare).await;
         let existing = self.authorized(|topology| {
             let existing = topology
                 .access(&self.user)

@@ -213,17 +213,15 @@ impl DirectClient {
         arguments: FieldTable,
         bind: bool,
     ) -> Result<(), BrokerError> {
-        let command = Bind {
-            vhost: self.0.vhost.to_string(),
+        let is_queue = matches!(destination, Destination::Queue(_));
+        let (Destination::Queue(destination) | Destination::Exchange(destination)) = destination;
+        let request = leveret_client::BindingRequest {
             source,
             destination,
             routing_key,
             arguments,
-            session: self.0.session,
         };
-        let topology = self.0.node.cluster.topology();
-        topology.read(|topology| topology.access(&self.0.user).check_bind(&command))?;
-        self.0.change_binding(command, bind).await
+        self.0.bind(request, is_queue, bind).await.map(drop)
     }
 
     /// Returns whether the cluster has this queue, even if another node has only just declared it.
@@ -257,17 +255,11 @@ impl DirectClient {
             .require_message_groups(&name, &arguments, UPGRADE_TIMEOUT)
             .await?;
         let cluster = &self.0.node.cluster;
-        let sets = match durable {
-            true => {
-                let parts = QueueRecord::requested_parts(&arguments);
-                cluster.place_new(&self.0.vhost, &name, parts).await
-            }
-            false => vec![cluster.local()],
-        };
         let mut declare = DeclareQueue {
             vhost: self.0.vhost.to_string(),
             name,
             relaxed: false,
+            is_client_local: false,
             server_named: false,
             durable,
             exclusive: false,
@@ -276,9 +268,10 @@ impl DirectClient {
             session: self.0.session,
             node: cluster.pipe().node,
             incarnation: cluster.pipe().incarnation,
-            sets,
+            sets: vec![cluster.local()],
             user: String::new(),
         };
+        cluster.place_new(&mut declare).await;
         let topology = cluster.topology();
         for error in topology.read(|topology| topology.remove_unusable_limits(&mut declare)) {
             let reason = error.text.as_str();

@@ -9,7 +9,7 @@ mod planner;
 mod test;
 mod view;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::StreamExt;
@@ -17,7 +17,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
 use self::damping::Damping;
-use self::planner::{QUEUES_PER_STEP, Remedy, Step};
+use self::planner::{QUEUES_PER_STEP, Remedy, Step, accepts_returns};
 use self::view::{QueueView, SetView, View};
 use crate::run::load::history::{LoadHistory, SetAverage};
 use crate::run::moves::Mover;
@@ -27,8 +27,8 @@ use crate::run::rules::DISK_ALARM;
 use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::rules::{Movable, QueueRules};
 use crate::run::sets::Cluster;
-use leveret_base::{QueueId, SetId};
-use leveret_topology::{QueueRecord, Topology};
+use leveret_base::{NodeId, QueueId, SetId};
+use leveret_topology::{QueueRecord, SetRecord, Topology};
 
 /// Schedules while this node is the controller, until the node stops.
 pub async fn run(balancer: Arc<Balancer>) {
@@ -49,6 +49,7 @@ pub async fn run(balancer: Arc<Balancer>) {
                 damping.finish(&step, &unchanged, Instant::now());
             }
         }
+        damping.observe_homes(&balancer.healthy_home_sets(), Instant::now());
         let Some(view) = balancer.balance_view(&damping) else {
             continue;
         };
@@ -72,6 +73,67 @@ impl Balancer {
         Self {
             cluster: Arc::clone(cluster),
             mover: Arc::clone(mover),
+        }
+    }
+
+    /// Returns the available sets that have members in their home zone, all of them reachable. Only the controller knows any.
+    fn healthy_home_sets(&self) -> BTreeSet<SetId> {
+        if !self.cluster.topology_group().is_leader() {
+            return BTreeSet::new();
+        }
+        let unreachable = self.cluster.health().unreachable();
+        self.cluster.topology().read(|topology| {
+            let is_healthy = |set: &&SetRecord| {
+                let is_at_home = |node: &&NodeId| {
+                    topology.members().layout().zone(**node) == set.home_zone.as_deref()
+                };
+                let mut at_home = set.members.iter().filter(is_at_home).peekable();
+                at_home.peek().is_some()
+                    && at_home.all(|node| !unreachable.contains(node))
+                    && !topology.scheduling().is_unavailable(set.id)
+            };
+            let with_home = topology
+                .members()
+                .sets()
+                .filter(|set| set.home_zone.is_some());
+            with_home.filter(is_healthy).map(|set| set.id).collect()
+        })
+    }
+
+    /// Adds some of the queues that are outside their home zone, and for which a set there has room.
+    fn add_guests(&self, view: &mut View, topology: &Topology, damping: &Damping, now: Instant) {
+        for away in topology
+            .queues_by_home_zone()
+            .filter(|queues| !queues.is_at_home)
+        {
+            let Some(at) = view.sets.iter().position(|set| set.id == away.set) else {
+                continue;
+            };
+            let at_home = view
+                .sets
+                .iter()
+                .filter(|set| set.home_zone.as_deref() == Some(away.zone));
+            let targets: Vec<SetId> = at_home
+                .filter(|set| accepts_returns(set, &view.sets[at], damping, now))
+                .map(|set| set.id)
+                .collect();
+            if targets.is_empty() {
+                continue;
+            }
+            let records = away
+                .queues
+                .iter()
+                .filter(|id| damping.may_return(**id, now))
+                .filter_map(|id| topology.queue_by_id(*id));
+            let records =
+                records.filter(|record| targets.iter().any(|set| !record.is_active_in(*set)));
+            for (id, queue) in records
+                .filter_map(|record| self.queue_view(topology, record))
+                .take(QUEUES_PER_STEP)
+            {
+                view.sets[at].guests.push(id);
+                view.queues.insert(id, queue);
+            }
         }
     }
 
@@ -125,11 +187,15 @@ impl Balancer {
                         queue_count: topology.queue_table().partitions_in(set.id),
                         disk_used: summary.disk_used(&set.members),
                         is_retiring: topology.members().is_retiring(set.id),
+                        is_spare: set.rank > 0,
+                        home_zone: set.home_zone.clone(),
                         average,
                         residents: Vec::new(),
+                        guests: Vec::new(),
                     }));
             }
             self.add_queues(&mut view, topology, |queue| damping.is_paused(queue, now));
+            self.add_guests(&mut view, topology, damping, now);
         });
         Some(view)
     }
@@ -186,6 +252,12 @@ impl Balancer {
             movable: rules.movable(),
             min_parts,
             max_parts: rules.one_part.map_or(record.max_parts(), |_| min_parts),
+            home_zone: topology.home_zone_of(record).filter(|zone| {
+                topology
+                    .members()
+                    .sets()
+                    .any(|set| set.home_zone.as_ref() == Some(zone))
+            }),
             active,
         };
         Some((record.id, queue))
@@ -201,7 +273,7 @@ impl Balancer {
             },
         ) = (self.cluster.load().describe_queues(&queues), &step);
         let action = match step.remedy {
-            Remedy::Evacuate | Remedy::Move => {
+            Remedy::Evacuate | Remedy::Return | Remedy::Move => {
                 format!("moving {names} from set {from} to set {to}")
             }
             Remedy::Spread => format!("spreading {names} to set {to}"),

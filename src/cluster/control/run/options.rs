@@ -45,6 +45,10 @@ pub struct ClusterOptions {
     pub timeouts: FailureTimeouts,
     /// This node's zone, role and other placement settings.
     pub profile: leveret_topology::NodeProfile,
+    /// This node's values of the cluster's settings for zones.
+    pub zones: leveret_topology::ZoneSettings,
+    /// Whether the leader locator is `client-local` for queues that have none of their own.
+    pub is_client_local: bool,
     /// Load-based scheduling and failover.
     pub balance: BalanceOptions,
     /// The bucket for tiered storage.

@@ -3,20 +3,22 @@
 //! The planner is pure: it takes the records, the state of the Raft groups and the health and load of the nodes, and returns commands
 //! with their reasons. [`crate::run::controller`] runs it, and [`crate::run::reconcile`] applies the records to the Raft groups.
 //!
-//! Its goals in order are a majority, the number of replicas ([`voters`]), zones and disk space ([`replica_moves`]), load ([`leaders`])
-//! and equal counts within each [rank](ranks). No step undoes an earlier goal, so constant input leads to a state in which nothing changes.
+//! Its goals in order are the [`homes`] and ranks of the sets, a majority, the number of replicas ([`voters`]), zones and disk space
+//! ([`replica_moves`]), the leader's zone and load ([`leaders`]), and equal [`counts`] within each rank.
+//! No step undoes an earlier goal, so constant input leads to a state in which nothing changes.
 //!
 //! Rules:
-//! - A set's record changes only while the set has a leader, because only a leader can change a Raft group.
+//! - A set's members and leader change only while the set has a leader, because only a leader can change a Raft group.
 //! - A set starts no membership change until its last one is complete, unless that one has stalled or names an unfit node.
 //! - Only a reachable storage node receives a replica or a leadership.
 //! - A lost or draining node keeps its vote while no other node can take it.
 //! - While more than a third of the nodes are unreachable, no node counts as lost and nothing is rebalanced.
 //! - A forgotten node is removed once it votes in no group.
 
+mod counts;
+mod homes;
 mod leaders;
 mod nodes;
-mod ranks;
 mod replica_moves;
 mod voters;
 
@@ -56,8 +58,10 @@ pub(super) struct ClusterState {
     pub load: PlannerInput,
     /// The number of broker sets for each active storage node.
     pub sets_per_node: usize,
-    /// Whether the feature level lets a set have a rank above 0.
+    /// Whether the feature level lets a set have a home zone, and a rank above 0.
     pub has_ranks: bool,
+    /// The sets that hold queues of their own home zone.
+    pub sets_with_home_queues: BTreeSet<SetId>,
     /// The sets without queues. Their replicas cost little to move, so the limits on concurrent moves do not apply.
     pub empty_sets: BTreeSet<SetId>,
     /// The sets whose leader stays where it is, unless it fails or is drained.
@@ -102,6 +106,7 @@ pub(super) fn topology_voters(state: &ClusterState, voters: &BTreeSet<NodeId>) -
     let current: Vec<NodeId> = voters.iter().copied().collect();
     let topology = SetRecord {
         id: SetId::TOPOLOGY,
+        home_zone: state.layout.zones.main_zone.clone(),
         ..SetRecord::default()
     };
     let mut chosen = planner.choose_voters(&topology, &current);
@@ -116,6 +121,10 @@ pub(super) fn topology_voters(state: &ClusterState, voters: &BTreeSet<NodeId>) -
 /// Returns the record changes that are due. `groups` has an entry for each group of which a replica answered.
 pub(super) fn plan(state: &ClusterState, groups: &BTreeMap<SetId, GroupStatus>) -> Vec<Change> {
     let mut planner = Planner::new(state);
+    // The other goals depend on the homes and ranks, which take no time to change.
+    if planner.may_rebalance() && (planner.correct_homes() || planner.correct_ranks()) {
+        return planner.changes;
+    }
     let led = state.sets.iter().filter_map(|set| {
         let group = groups.get(&set.id).filter(|group| group.has_leader)?;
         Some((set, group))
@@ -134,8 +143,6 @@ pub(super) fn plan(state: &ClusterState, groups: &BTreeMap<SetId, GroupStatus>) 
         }
     }
     if planner.may_rebalance() {
-        planner.correct_ranks(&stable);
-        stable.retain(|set| !planner.is_changed(set.id));
         planner.add_missing_sets();
         planner.move_replicas(&stable);
         // Replicas move first: a node must hold a replica before it can lead.
@@ -162,6 +169,8 @@ pub(super) fn plan(state: &ClusterState, groups: &BTreeMap<SetId, GroupStatus>) 
 
 #[cfg(test)]
 mod convergence_test;
+#[cfg(test)]
+mod homes_test;
 #[cfg(test)]
 mod layout_test;
 #[cfg(test)]

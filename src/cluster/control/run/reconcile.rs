@@ -171,7 +171,7 @@ impl Reconciler {
             let desired = |_| DesiredMembership {
                 voters: set.members.iter().copied().collect(),
                 learners: self.follow_requests.learners_of(set, &nodes),
-                leader: Some(self.cluster.leader_with_bucket(set)),
+                leaders: self.voters.leaders_of(set),
             };
             self.voters.align(set.id, &group, desired, leading).await;
         }

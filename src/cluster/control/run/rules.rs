@@ -22,6 +22,11 @@ pub const DISK_FULL: u8 = 80;
 /// The disk use of a set in which a member has a disk alarm.
 pub const DISK_ALARM: u8 = 100;
 
+/// Returns whether a set of a queue's home zone has the disk space to take the queue from a set in another zone.
+pub fn has_room_at_home(disk_used_at_home: u8, disk_used_away: u8) -> bool {
+    disk_used_at_home < DISK_ALARM && disk_used_at_home <= disk_used_away.max(DISK_FULL)
+}
+
 pub(crate) const UNSUPPORTED: &str = "this node's release does not support the request";
 
 /// Returns the command that gives a queue these partitions, if it still has those of `record`.

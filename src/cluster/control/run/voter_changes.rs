@@ -11,7 +11,7 @@ use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::sets::Cluster;
 use leveret_base::{HashMap, NodeId, SetId};
 use leveret_raft::{Group, RaftError};
-use leveret_topology::{NodeRecord, NodeState, Topology};
+use leveret_topology::{NodeRecord, NodeState, SetRecord, Topology};
 
 /// A learner that is at most this many entries behind the leader may become a voter.
 const CAUGHT_UP_LAG_MAX: u64 = 256;
@@ -32,7 +32,8 @@ pub(super) type LeadingSince = HashMap<SetId, Instant>;
 pub(super) struct DesiredMembership {
     pub voters: BTreeSet<NodeId>,
     pub learners: BTreeSet<NodeId>,
-    pub leader: Option<NodeId>,
+    /// The nodes that should lead, the best first.
+    pub leaders: Vec<NodeId>,
 }
 
 /// Changes the groups that this node leads.
@@ -84,12 +85,48 @@ impl VoterChanges {
             let is_reachable = !health.unreachable.contains(&node.id);
             node.state == NodeState::Active && is_reachable && voters.contains(&node.id)
         };
-        let leaders = nodes.iter().filter(may_lead).map(|node| node.id);
+        let mut leaders: Vec<NodeId> = nodes.iter().filter(may_lead).map(|node| node.id).collect();
+        self.cluster.topology().read(|topology| {
+            let layout = topology.members().layout();
+            let zone = layout
+                .majority_zone(&Vec::from_iter(voters.iter().copied()))
+                .or(layout.zones.main_zone.as_deref());
+            leaders.sort_by_key(|node| {
+                (
+                    zone.is_some() && layout.zone(*node) != zone,
+                    *node != self.cluster.node(),
+                )
+            });
+        });
         DesiredMembership {
-            leader: leaders.min_by_key(|node| *node != self.cluster.pipe().node),
+            leaders,
             learners: nodes.iter().map(|node| node.id).collect(),
             voters,
         }
+    }
+
+    /// Returns the members that should lead a broker set, the best first. While the preferred leader cannot, its zone stands in for it.
+    pub(super) fn leaders_of(&self, set: &SetRecord) -> Vec<NodeId> {
+        let preferred = self.cluster.leader_with_bucket(set);
+        let mut leaders = vec![preferred];
+        self.cluster.topology().read(|topology| {
+            let layout = topology.members().layout();
+            if let zone @ Some(_) = layout.zone(preferred) {
+                let is_active = |node: NodeId| {
+                    topology
+                        .members()
+                        .node(node)
+                        .is_some_and(|node| node.state == NodeState::Active)
+                };
+                leaders.extend(
+                    set.members
+                        .iter()
+                        .filter(|node| layout.zone(**node) == zone && is_active(**node)),
+                );
+            }
+        });
+        leaders[1..].sort_by_key(|node| *node != self.cluster.node());
+        leaders
     }
 
     /// Takes the next step towards the wanted members, if this node leads the group.
@@ -162,7 +199,11 @@ impl VoterChanges {
                 && heard_within(node, RECENT_CONTACT)
                 && (*node == own || self.cluster.health().may_lead(*node))
         };
-        let preferred = desired.leader.filter(can_lead);
+        let preferred = desired
+            .leaders
+            .iter()
+            .copied()
+            .find(|node| *node == own || can_lead(node));
         let successor = match desired.voters.contains(&own) {
             true => preferred.filter(|leader| *leader != own && led_for >= YIELD_AFTER),
             false => preferred.or_else(|| desired.voters.iter().copied().find(can_lead)),

@@ -7,7 +7,6 @@ use super::{ConfigKey, ignored, refused};
 const ERLANG: &str =
     "it tunes the Erlang runtime or RabbitMQ's storage, which Leveret does not use";
 const NO_PLUGIN: &str = "it configures a plugin that Leveret does not support";
-const PLACED: &str = "the broker places queues itself";
 const REPLICATED: &str = "every durable queue is replicated the same way";
 const NO_PARTITIONS: &str =
     "the minority side of a network partition is always unavailable, as with quorum queues";
@@ -24,8 +23,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "the shared secret is RABBITMQ_ERLANG_COOKIE or the file .erlang.cookie, as in RabbitMQ",
     ),
     ignored("vm_memory_high_watermark_paging_ratio", ERLANG),
-    ignored("queue_leader_locator", PLACED),
-    ignored("queue_master_locator", PLACED),
+    ignored("queue_master_locator", "use queue_leader_locator"),
     ignored("quorum_queue.*", REPLICATED).named(&[
         "cluster_size commands_soft_limit compute_checksums initial_cluster_size",
         "continuous_membership_reconciliation.auto_remove continuous_membership_reconciliation.enabled",

@@ -1,10 +1,12 @@
-//! The keys of load-based scheduling and failover.
+//! The keys of load-based scheduling, failover and home zones.
 
 use std::time::Duration;
 
 use super::{ConfigKey, set};
+use crate::config::cluster::zone_name;
 use crate::config::value;
 use leveret_cluster::BalanceMode;
+use leveret_topology::QuorumPlacement;
 
 const DAY_SECONDS: u64 = 86_400;
 
@@ -62,6 +64,43 @@ pub(super) const KEYS: &[ConfigKey] = &[
         |d, _, v| {
             let seconds = value::number(v, 0, DAY_SECONDS)?;
             d.config.balance.failover_after = (seconds > 0).then(|| Duration::from_secs(seconds));
+            Ok(None)
+        },
+    ),
+    set(
+        "queue_leader_locator",
+        "balanced or client-local",
+        "balanced",
+        "with `client-local`, the zone of this node becomes the home zone of the queues that its clients declare",
+        |d, _, v| {
+            d.config.auth.peers.is_client_local = v == "client-local";
+            let is_known = ["client-local", "balanced", "random", "least-leaders"].contains(&v);
+            Ok((!is_known)
+                .then_some("its value is neither balanced nor client-local, so balanced applies"))
+        },
+    ),
+    set(
+        "leveret.cluster.quorum",
+        "spread or home",
+        "spread",
+        "with `home`, each broker set has its majority in its home zone, and loses its last messages if that zone is destroyed; \
+         a new value takes effect when all nodes have it",
+        |d, _, v| {
+            d.config.auth.peers.zones.quorum = match &*value::one_of(v, &["spread", "home"])? {
+                "home" => QuorumPlacement::Home,
+                _ => QuorumPlacement::Spread,
+            };
+            Ok(None)
+        },
+    ),
+    set(
+        "leveret.cluster.main_zone",
+        "zone",
+        "",
+        "the zone that leads the topology and holds the internal queues; of two zones, it has the topology's majority; \
+         a new value takes effect when all nodes have it",
+        |d, _, v| {
+            d.config.auth.peers.zones.main_zone = zone_name(v);
             Ok(None)
         },
     ),

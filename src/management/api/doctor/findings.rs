@@ -8,6 +8,7 @@
 //! healthy cluster has no findings.
 
 mod cluster;
+mod homes;
 mod layout;
 mod safe_stop;
 mod scheduling;
@@ -19,7 +20,8 @@ pub use leveret_api_types::doctor::{Finding, FindingKind, OutageSummary, Severit
 pub use self::cluster::{
     ClusterFacts, ClusterMember, MemberFacts, SetFacts, cluster_findings, outage_summary,
 };
-pub use self::layout::{LayoutFacts, UnmetRequest, crowded_zone, layout_findings};
+pub use self::homes::{HomeFacts, HomeObstacle, home_findings};
+pub use self::layout::{LayoutFacts, UnmetRequest, layout_findings, misplaced_voters};
 pub use self::safe_stop::{StopObstacle, stop_obstacles, unusable_voters};
 pub use self::scheduling::{
     FullDisk, QueueList, UnavailableSet, UnusedOption, full_disk, unavailable_set, unused_option,

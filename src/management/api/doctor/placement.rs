@@ -1,4 +1,4 @@
-//! Gathers the facts about placement that need a memory: how long a zone has been crowded, and which queues were already logged.
+//! Gathers the facts about placement. Some need a memory: how long voters have been in the wrong zones, and which queues were logged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,10 +7,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::FINDINGS_PER_KIND_MAX;
-use super::findings::{self, Finding, LayoutFacts, SetFacts, UnmetRequest};
+use super::findings::{
+    self, Finding, HomeFacts, HomeObstacle, LayoutFacts, SetFacts, UnmetRequest,
+};
 use leveret_base::{QueueId, SetId};
-use leveret_cluster::Cluster;
-use leveret_topology::{Layout, NodeRecord};
+use leveret_cluster::{BalanceMode, Cluster, SetCondition, SetState};
+use leveret_topology::{Layout, NodeRecord, PolicyScope, Topology};
 
 /// The controller normally moves a replica out of a crowded zone within this time.
 const REPAIR_TIME: Duration = Duration::from_secs(120);
@@ -29,7 +31,7 @@ struct QueueScan {
 /// This node's observations about placement.
 #[derive(Debug, Default)]
 pub(super) struct PlacementWatch {
-    /// The time since which each group has had too many voters in one zone.
+    /// The time since which each group has had voters in the wrong zones.
     crowded_since: Mutex<BTreeMap<SetId, Instant>>,
     scan: Mutex<QueueScan>,
 }
@@ -56,13 +58,31 @@ impl PlacementWatch {
         let (before, mut lasting) = (std::mem::take(&mut *crowded_since), Vec::new());
         for set in sets {
             let since = before.get(&set.id).copied().unwrap_or(now);
-            if let Some(finding) = findings::crowded_zone(&facts, set, now - since) {
+            let home_zone = match set.id {
+                SetId::TOPOLOGY => facts.layout.zones.main_zone.clone(),
+                id => cluster
+                    .topology()
+                    .read(|topology| topology.members().set(id)?.home_zone.clone()),
+            };
+            if let Some(finding) =
+                findings::misplaced_voters(&facts, set, home_zone.as_deref(), now - since)
+            {
                 crowded_since.insert(set.id, since);
                 lasting.extend((now - since >= threshold.min(REPAIR_TIME)).then_some(finding));
             }
         }
         lasting.truncate(FINDINGS_PER_KIND_MAX);
         lasting.extend(findings::layout_findings(&facts));
+        let (conditions, (mode, _)) = (cluster.set_conditions(), cluster.balance_status());
+        let moves_queues = mode.is_none_or(|mode| mode == BalanceMode::On.name());
+        let homes = cluster
+            .topology()
+            .read(|topology| home_facts(topology, &facts, &conditions, moves_queues));
+        lasting.extend(
+            findings::home_findings(&facts, &homes)
+                .into_iter()
+                .take(FINDINGS_PER_KIND_MAX),
+        );
         lasting
     }
 
@@ -112,4 +132,66 @@ impl PlacementWatch {
         *last = scan;
         last.examples.clone()
     }
+}
+
+/// Returns the facts of each zone that is the home of a queue. A queue that is pinned, or will soon move home, does not count as away.
+fn home_facts(
+    topology: &Topology,
+    facts: &LayoutFacts,
+    conditions: &[SetCondition],
+    moves_queues: bool,
+) -> BTreeMap<String, HomeFacts> {
+    let mut homes = BTreeMap::<String, HomeFacts>::new();
+    for group in topology.queues_by_home_zone() {
+        let home = homes.entry(group.zone.to_owned()).or_default();
+        let is_unknown = facts.layout.count_in(Some(group.zone), &facts.storage) == 0;
+        if group.is_at_home || (is_unknown && is_named_by_a_setting(topology, group.zone)) {
+            continue;
+        }
+        let is_in_zone = |one: &&SetCondition| {
+            topology
+                .members()
+                .set(one.set)
+                .is_some_and(|set| set.home_zone.as_deref() == Some(group.zone))
+        };
+        let sets: Vec<&SetCondition> = conditions.iter().filter(is_in_zone).collect();
+        let is_down =
+            |one: &&SetCondition| matches!(one.state, SetState::Unavailable | SetState::NoQuorum);
+        let present = conditions.iter().find(|one| one.set == group.set);
+        let is_usable =
+            |one: &&&SetCondition| present.is_some_and(|present| one.accepts_returns(present));
+        let unpinned = group
+            .queues
+            .iter()
+            .filter(|queue| !topology.scheduling().is_pinned(**queue));
+        for record in unpinned.filter_map(|queue| topology.queue_by_id(*queue)) {
+            let obstacle = match sets
+                .iter()
+                .filter(is_usable)
+                .any(|one| !record.is_active_in(one.set))
+            {
+                _ if is_unknown => HomeObstacle::Unknown,
+                true if moves_queues => continue,
+                true => HomeObstacle::BalancingIsOff,
+                false if sets.iter().all(|one| record.is_active_in(one.set)) => {
+                    HomeObstacle::TooSmall
+                }
+                false if sets.iter().any(is_down) => HomeObstacle::Unreachable,
+                false => HomeObstacle::Full,
+            };
+            home.away += 1;
+            home.example
+                .get_or_insert_with(|| (record.title(), obstacle));
+        }
+    }
+    homes
+}
+
+/// An unknown zone in a policy or in `main_zone` has a finding of its own.
+fn is_named_by_a_setting(topology: &Topology, zone: &str) -> bool {
+    let mut policies = [PolicyScope::User, PolicyScope::Operator]
+        .into_iter()
+        .flat_map(|scope| topology.vhost_table().policies(scope));
+    topology.members().layout().zones.main_zone.as_deref() == Some(zone)
+        || policies.any(|policy| policy.home_zone() == Some(zone))
 }

@@ -86,6 +86,7 @@ export function partitionsSection(page) {
             queue.pinned ? 'pinned by an operator' : 'automatic',
             'The controller does not move a pinned queue for load or disk space. The command “leveret cluster release” removes the pin.',
           ],
+          ['Home zone', queue.home_zone, 'The controller keeps the queue in the broker sets of this zone, if it can.'],
           ['Move', queue.move && moveProgress(queue.move), 'To cancel it, move the queue to its present broker set.'],
           ['Failover', `${queue.failover}: ${FAILOVER[queue.failover]}`, 'What happens when its broker set loses its quorum.'],
         ]),

@@ -1,4 +1,4 @@
-// The cluster: its name, its nodes and broker sets at a glance.
+// The cluster: its name, its nodes, zones and broker sets at a glance.
 import { h } from '../lib/dom.js';
 import { form } from '../lib/form.js';
 import { age, bytes, number, plural } from '../lib/format.js';
@@ -19,10 +19,55 @@ export default {
 const version = (node) =>
   node.leveret_version ?? node.rabbitmq_version ?? node.applications?.find((/** @type {any} */ one) => one.name === 'rabbit')?.version;
 
+/**
+ * Sums up the nodes and replicas of each zone. The lag is unknown if no leader reports that of one of its replicas.
+ * @param {any[]} nodes
+ * @param {any[] | null | undefined} sets
+ */
+function zoneRows(nodes, sets) {
+  const names = [...new Set(nodes.map((node) => node.zone).filter(Boolean))].sort();
+  return names.map((name) => {
+    const here = nodes.filter((node) => node.zone === name);
+    const isHere = (/** @type {string} */ member) => here.some((node) => node.name === member);
+    const replicas = sets?.flatMap((set) => set.members).filter((member) => isHere(member.node));
+    const lags = replicas?.map((member) => (member.state === 'leader' ? 0 : member.entries_behind));
+    return {
+      name,
+      nodes: here.length,
+      running: here.filter((node) => node.running).length,
+      homes: sets?.filter((set) => set.id > 0 && set.home_zone === name).length,
+      leaders: sets?.filter((set) => set.id > 0 && isHere(set.leader)).length,
+      leadsTopology: sets?.some((set) => set.id === 0 && isHere(set.leader)),
+      lag: lags?.every(Number.isFinite) ? Math.max(0, ...lags) : undefined,
+    };
+  });
+}
+
+/** @param {Page} page */
+const zoneTable = (page) =>
+  table(page, {
+    id: 'cluster-zones',
+    label: 'zones',
+    search: false,
+    key: (zone) => zone.name,
+    columns: [
+      { id: 'name', label: 'Zone', show: (zone) => [zone.name, zone.leadsTopology && [' ', badge('leads the topology', '')]] },
+      {
+        id: 'nodes',
+        label: 'Nodes',
+        show: (zone) => badge(`${number(zone.running)} of ${number(zone.nodes)} up`, zone.running === zone.nodes ? 'good' : 'bad'),
+      },
+      { id: 'homes', label: 'Home of', title: 'The broker sets that have this home zone', number: true },
+      { id: 'leaders', label: 'Leaders', title: 'The broker sets that are led in this zone', number: true },
+      { id: 'lag', label: 'Lag', title: 'Replication lag of the zone’s slowest replica, in log entries', number: true },
+    ],
+  });
+
 /** @param {Page} page */
 function cluster(page) {
   /** @type {HTMLElement | undefined} */
   let rename;
+  const zones = zoneTable(page);
   const nodes = table(page, {
     id: 'cluster-nodes',
     label: 'nodes',
@@ -59,6 +104,7 @@ function cluster(page) {
     ]);
     const members = loaded ?? [];
     const outage = findOutage(members, sets);
+    const zoneList = zoneRows(members, sets);
     const findings = (doctor?.findings ?? []).filter((/** @type {any} */ finding) => !covers(outage, finding));
     const running = members.filter((/** @type {any} */ node) => node.running).length;
     const versions = [...new Set(members.map(version).filter(Boolean))];
@@ -91,6 +137,7 @@ function cluster(page) {
             ),
           ),
         ),
+      zoneList.length > 0 && section('cluster-zones', 'Zones', zones.show(zoneList), { count: zoneList.length }),
       section('cluster-nodes', 'Nodes', loaded ? nodes.show(members) : notLoaded(), { count: loaded?.length }),
       section(
         'cluster-details',

@@ -165,6 +165,7 @@ const LEVERET_KEYS = [
       help: 'broker sets over which a busy queue may be spread, which gives up its order',
     },
   ],
+  [ALL, true, { key: 'home-zone', label: 'Home zone', help: 'the zone whose broker sets should hold the queue' }],
   [QUEUE, true, { key: 'failover', label: 'Failover', value: 'ordered', help: 'ordered, available or wait' }],
 ];
 

@@ -86,6 +86,7 @@ function list(page) {
         value: ({ state }) => state && stateName(state),
         show: ({ state }) => state && badge(stateName(state), ...(STATES[state] ?? [])),
       },
+      { id: 'home_zone', label: 'Home zone', sparse: true },
       {
         id: 'leader',
         label: 'Leader',

@@ -53,7 +53,7 @@ impl MqttServer {
             {
                 return Ok(shards);
             }
-            let sets = self.broker.cluster.place(SHARDS_MAX);
+            let sets = self.broker.cluster.place_in_main_zone(SHARDS_MAX);
             let sets = sets
                 .iter()
                 .copied()

@@ -57,7 +57,7 @@ fields!(DeclareExchange { vhost, name, kind, durable + auto_delete + internal as
 fields!(DeclareQueue {
     vhost,
     name,
-    server_named + durable + exclusive + auto_delete + relaxed as Bits,
+    server_named + durable + exclusive + auto_delete + relaxed + is_client_local as Bits,
     arguments as Table,
     session,
     node,
@@ -131,7 +131,13 @@ impl TopologyCommand {
             Self::ForgetDeletedQueues { .. }
             | Self::CompleteDeletion { .. }
             | Self::Transfer(_) => ClusterLevel::SEVENTH,
-            Self::Members(MembersCommand::PutSet(set)) if set.rank > 0 => ClusterLevel::EIGHTH,
+            Self::Members(MembersCommand::PutSet(set))
+                if set.rank > 0 || set.home_zone.is_some() =>
+            {
+                ClusterLevel::EIGHTH
+            }
+            Self::Members(MembersCommand::SetZoneSettings { .. }) => ClusterLevel::EIGHTH,
+            Self::DeclareQueue(declare) if declare.is_client_local => ClusterLevel::EIGHTH,
             _ => ClusterLevel::FIRST,
         }
     }

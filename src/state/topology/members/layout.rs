@@ -3,12 +3,13 @@
 //! Each node stores its own settings here as a [`NodeProfile`]. The values that apply to the whole cluster are derived from all profiles,
 //! so they do not depend on which node leads the topology:
 //!
-//! - The number of replicas changes only when all nodes have the same new value.
+//! - The number of replicas, and each of the [settings for zones](ZoneSettings), changes only when all nodes have the same new value.
 //! - The number of sets per node is the largest that any node has configured. If none has, it is the cluster's default.
 //! - The default is fixed once. It follows the core count in a new cluster, and is 1 in a cluster that was upgraded.
 
 use std::collections::BTreeMap;
 
+use crate::members::zones::{ZONES_MIN, ZoneSettings};
 use crate::members::{NodeRecord, SetRecord};
 use crate::queue::record::{QueueKind, QueueRecord};
 use crate::table::{integer, lookup};
@@ -18,8 +19,6 @@ use leveret_base::{fields, variants};
 
 /// The number of voters in the topology, if there are enough nodes and the broker sets are no larger. Further nodes are learners.
 pub const TOPOLOGY_VOTERS: usize = 5;
-/// With fewer zones, one of them always holds half of a group's voters or more.
-pub const ZONES_MIN: usize = 3;
 pub(crate) const CORES_PER_SET: usize = 4;
 pub(crate) const DEFAULT_SETS_PER_NODE_MAX: usize = 8;
 
@@ -80,6 +79,10 @@ pub struct Layout {
     pub replicas: usize,
     /// The number of sets per node that applies if no node configures one. `None` until every node has stored its profile.
     pub default_sets_per_node: Option<usize>,
+    /// The settings for zones that are in force.
+    pub zones: ZoneSettings,
+    /// Those of each node that has stored any. The other nodes have the defaults.
+    pub stored_zone_settings: BTreeMap<NodeId, ZoneSettings>,
 }
 
 impl Default for Layout {
@@ -88,13 +91,10 @@ impl Default for Layout {
             profiles: BTreeMap::new(),
             replicas: SetRecord::REPLICAS,
             default_sets_per_node: None,
+            zones: ZoneSettings::default(),
+            stored_zone_settings: BTreeMap::new(),
         }
     }
-}
-
-/// Returns the most voters that one zone may hold, so that the others are still a majority of `voters`.
-fn zone_limit(voters: usize) -> usize {
-    (voters.saturating_sub(1) / 2).max(1)
 }
 
 /// Returns `voters` without a last even voter, which adds no fault tolerance. Two voters stay, because the second holds a copy.
@@ -104,12 +104,6 @@ pub fn without_even_voter(voters: usize) -> usize {
 }
 
 impl Layout {
-    /// Returns a node's zone.
-    #[must_use]
-    pub fn zone(&self, node: NodeId) -> Option<&str> {
-        self.profiles.get(&node)?.zone.as_deref()
-    }
-
     /// Returns a node's configured role.
     #[must_use]
     pub fn role(&self, node: NodeId) -> NodeRole {
@@ -140,33 +134,6 @@ impl Layout {
         if storage.is_empty() { access } else { storage }
     }
 
-    /// Returns how many of `nodes` each zone has. Nodes without a zone are left out.
-    #[must_use]
-    pub fn count_by_zone(&self, nodes: &[NodeId]) -> BTreeMap<&str, usize> {
-        let mut counts = BTreeMap::new();
-        for zone in nodes.iter().filter_map(|node| self.zone(*node)) {
-            *counts.entry(zone).or_default() += 1;
-        }
-        counts
-    }
-
-    /// Returns the zones whose loss would leave `voters` without a majority, each with the number of voters that it holds.
-    pub fn crowded_zones(&self, voters: &[NodeId]) -> impl Iterator<Item = (&str, usize)> {
-        let limit = zone_limit(voters.len());
-        let counts = self.count_by_zone(voters).into_iter();
-        counts.filter(move |(_, count)| *count > limit)
-    }
-
-    /// Returns the number of voters that would have to change zones for a group of `size` voters to survive the loss of any zone.
-    /// A node without a zone counts as a zone of its own.
-    #[must_use]
-    pub fn zone_excess(&self, voters: &[NodeId], size: usize) -> usize {
-        let counts = self.count_by_zone(voters).into_values();
-        counts
-            .map(|count| count.saturating_sub(zone_limit(size)))
-            .sum()
-    }
-
     /// Returns the number of voters that a group should have when all `storage` nodes are available.
     #[must_use]
     pub fn voters_wanted(&self, set: SetId, storage: &[NodeId]) -> usize {
@@ -175,6 +142,14 @@ impl Layout {
             _ => self.replicas,
         };
         let size = limit.min(storage.len());
+        if set == SetId::TOPOLOGY
+            && let Some(main) = self.zones.main_zone.as_deref()
+            && let nodes @ 2.. = self.count_in(Some(main), storage)
+            && self.wants_majority_at_home(set, storage)
+        {
+            // The topology has no more voters than the main zone can outvote.
+            return without_even_voter(size).min(2 * nodes - 1);
+        }
         if self.count_by_zone(storage).len() < ZONES_MIN {
             return size;
         }
@@ -211,5 +186,5 @@ impl QueueRecord {
 mod test;
 
 fields!(NodeProfile { zone as DefaultIsNone, role, replicas, sets_per_node as DefaultIsNone, cores });
-fields!(Layout { replicas, default_sets_per_node as DefaultIsNone, profiles });
+fields!(Layout { replicas, default_sets_per_node as DefaultIsNone, profiles } + { zones, stored_zone_settings });
 variants!(NodeRole { 0 => Storage, 1 => Access });

@@ -86,7 +86,7 @@ mod test {
             members: vec![NodeId(1)],
             leader: NodeId(1),
             generation: 0,
-            rank: 0,
+            ..SetRecord::default()
         };
         change(topology, MembersCommand::PutSet(record))
     }

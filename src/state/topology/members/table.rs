@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::members::layout::{CORES_PER_SET, DEFAULT_SETS_PER_NODE_MAX};
 use crate::{
     Formation, Layout, NodeProfile, NodeRecord, NodeRole, NodeState, RetireSet, RetirementStep,
-    SetRecord, TopologyReply, Version, precondition,
+    SetRecord, TopologyReply, Version, ZoneSettings, precondition,
 };
-use leveret_base::coding::{CodecError, Fixed, Format, List, Plain, Reader, Stored, put_all};
+use leveret_base::coding::{
+    CodecError, DefaultIsNone, Fixed, Format, List, Plain, Reader, Stored, put_all,
+};
 use leveret_base::{BrokerError, NodeId, SetId};
 
 /// The cluster's nodes and broker sets.
@@ -203,11 +205,28 @@ impl MemberTable {
         TopologyReply::Done
     }
 
+    pub(crate) fn set_zone_settings(
+        &mut self,
+        version: &mut Version,
+        node: NodeId,
+        settings: ZoneSettings,
+    ) -> TopologyReply {
+        if self.nodes.contains_key(&node) {
+            self.layout.stored_zone_settings.insert(node, settings);
+            version.bump();
+        }
+        TopologyReply::Done
+    }
+
     /// Derives the cluster's values again, after a change of the members or their profiles.
     pub(crate) fn update_layout(&mut self) {
         let (nodes, layout) = (&self.nodes, &mut self.layout);
         layout.profiles.retain(|node, _| nodes.contains_key(node));
+        layout
+            .stored_zone_settings
+            .retain(|node, _| nodes.contains_key(node));
         let staying = nodes.values().filter(|node| !node.is_leaving());
+        layout.adopt_zone_settings(staying.clone().map(|node| node.id));
         let profiles: Option<Vec<_>> = staying.map(|node| layout.profiles.get(&node.id)).collect();
         let Some(profiles @ [first, ..]) = profiles.as_deref() else {
             return;
@@ -354,14 +373,21 @@ impl MemberTable {
         Ok(())
     }
 
-    pub(crate) fn encode_ranks(&self, out: &mut Vec<u8>) {
-        self.sets().for_each(|set| set.rank.put(out));
+    /// Writes the ranks and home zones of the sets, and the settings for zones.
+    pub(crate) fn encode_level_8(&self, out: &mut Vec<u8>) {
+        for set in self.sets() {
+            set.rank.put(out);
+            <DefaultIsNone>::put(&set.home_zone, out);
+        }
+        self.layout.zones.put(out);
+        self.layout.stored_zone_settings.put(out);
     }
 
-    pub(crate) fn decode_ranks(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+    pub(crate) fn decode_level_8(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
         for set in self.sets.values_mut() {
-            set.rank = Stored::get(reader)?;
+            (set.rank, set.home_zone) = <(Plain, DefaultIsNone)>::get(reader)?;
         }
+        (self.layout.zones, self.layout.stored_zone_settings) = Stored::get(reader)?;
         Ok(())
     }
 

@@ -273,6 +273,7 @@ impl Topology {
                     vhost: vhost.clone(),
                     name: format!("{SHARD_PREFIX}{number}"),
                     relaxed: false,
+                    is_client_local: false,
                     server_named: true,
                     durable: true,
                     exclusive: false,

@@ -77,6 +77,7 @@ impl Replica {
             incarnation: 1,
             sets: vec![SetId(1)],
             relaxed: false,
+            is_client_local: false,
             user: String::new(),
         };
         self.apply(0, TopologyCommand::DeclareQueue(declare))

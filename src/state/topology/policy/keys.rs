@@ -332,6 +332,7 @@ const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {
             Operator,
             "failover value",
         ),
+        (crate::HOME_ZONE, ALL, Text, Operator, "zone name"),
         ("trace", ALL, Flag, UserOnly, "trace value"),
         (
             "federation-upstream",

@@ -112,6 +112,12 @@ impl Topology {
             effective: None,
             settings: QueueSettings::default(),
             pause: leveret_queue::set::PauseState::INITIAL,
+            client_zone: self
+                .members
+                .layout()
+                .zone(declare.node)
+                .filter(|_| declare.is_client_local)
+                .map(Arc::from),
         };
         if self.has(Feature::QueueTimes) {
             (record.settings.created, record.settings.modified) = (now, now);
@@ -204,7 +210,7 @@ fn check_queue_limit(topology: &Topology, vhost: &Vhost, name: &str) -> Result<(
     }
 }
 
-fn effective_type(declare: &DeclareQueue, default: &str) -> String {
+pub(super) fn effective_type(declare: &DeclareQueue, default: &str) -> String {
     if let Some(value) = lookup(&declare.arguments, "x-queue-type") {
         let declared_type = format_value(value);
         if !declared_type.is_empty() && declared_type != "undefined" {

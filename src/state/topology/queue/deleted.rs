@@ -132,6 +132,7 @@ impl DeletedQueues {
             node: queue.node,
             incarnation: queue.incarnation,
             effective: None,
+            client_zone: None,
             settings: QueueSettings {
                 values: governing.settings.values.clone(),
                 ..QueueSettings::default()
@@ -223,7 +224,7 @@ mod test {
                 members: vec![node],
                 leader: node,
                 generation: 0,
-                rank: 0,
+                ..SetRecord::default()
             };
             let form = MembersCommand::Form(Formation { cluster: 1, nodes });
             for command in [form, MembersCommand::PutSet(record)] {

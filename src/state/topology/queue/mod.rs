@@ -6,6 +6,7 @@ pub(crate) mod declare;
 pub(crate) mod deleted;
 pub(crate) mod delivery_limits;
 pub(crate) mod groups;
+pub(crate) mod home_zones;
 pub(crate) mod lease_timeout;
 pub(crate) mod partition_keys;
 pub(crate) mod parts;

@@ -167,6 +167,8 @@ pub struct QueueRecord {
     pub settings: QueueSettings,
     /// Whether an operator has paused its deliveries.
     pub pause: PauseState,
+    /// The zone of the node that declared it, if its leader locator was `client-local` (from feature level 8 on).
+    pub client_zone: Option<Arc<str>>,
 }
 
 impl QueueRecord {

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::queue::home_zones::HomeIndex;
 use crate::queue::record::QueueRecord;
 use crate::queue::settings::RecentChanges;
 use crate::route::QueueTarget;
@@ -38,6 +39,7 @@ pub struct QueueTable {
     /// The number of partitions in each broker set that has any.
     loads: HashMap<SetId, u64>,
     features: FeatureIndex,
+    pub(super) homes: HomeIndex,
     settings_changes: RecentChanges,
     pub(crate) transfers: crate::TransferTable,
 }
@@ -91,6 +93,7 @@ impl QueueTable {
         }
         self.sets.insert(id, record.set());
         self.features.update(&record);
+        self.homes.insert(&record);
         self.records.insert(id, Arc::new(record));
     }
 
@@ -100,6 +103,7 @@ impl QueueTable {
             let load = self.loads.remove(&set).unwrap_or(0);
             self.loads.extend((load > 1).then(|| (set, load - 1)));
         }
+        self.homes.remove(&record);
         self.moving.remove(&id);
         self.spread.remove(&id);
         self.sets.remove(&id);
@@ -116,7 +120,9 @@ impl QueueTable {
         change: impl FnOnce(&mut QueueRecord),
     ) -> Option<&QueueRecord> {
         let record = Arc::make_mut(self.records.get_mut(&id)?);
+        self.homes.remove(record);
         change(record);
+        self.homes.insert(record);
         self.features.update(record);
         Some(record)
     }
@@ -132,7 +138,9 @@ impl QueueTable {
             .values_mut()
             .filter(|record| &*record.vhost == vhost);
         for record in records.map(Arc::make_mut) {
+            self.homes.remove(record);
             change(record);
+            self.homes.insert(record);
             self.features.update(record);
         }
     }

@@ -17,6 +17,8 @@ const PAUSE_WINDOWS: u32 = 5;
 const PARTS_WINDOWS: u32 = 2;
 /// A spread queue is gathered after its load has been low for this many windows.
 const COOL_WINDOWS: u32 = 30;
+/// Queues return to a set of their home zone after it has been healthy for this many windows.
+const HEALTHY_WINDOWS: u32 = 5;
 
 /// The times at which waiting periods end.
 #[derive(Debug)]
@@ -27,6 +29,9 @@ pub struct Damping {
     paused: BTreeMap<QueueId, Instant>,
     changing_parts: BTreeMap<QueueId, Instant>,
     cooling: BTreeMap<QueueId, Instant>,
+    /// A queue that has left a full disk does not return at once, because it could fill that disk again.
+    evacuated: BTreeMap<QueueId, Instant>,
+    recovering: BTreeMap<SetId, Instant>,
 }
 
 fn waits<K: Ord>(ends: &BTreeMap<K, Instant>, key: &K, now: Instant) -> bool {
@@ -42,6 +47,8 @@ impl Damping {
             paused: BTreeMap::new(),
             changing_parts: BTreeMap::new(),
             cooling: BTreeMap::new(),
+            evacuated: BTreeMap::new(),
+            recovering: BTreeMap::new(),
         }
     }
 
@@ -52,6 +59,7 @@ impl Damping {
             &mut self.resting,
             &mut self.paused,
             &mut self.changing_parts,
+            &mut self.evacuated,
         ] {
             ends.retain(|_, end| now < *end);
         }
@@ -63,6 +71,16 @@ impl Damping {
         }
     }
 
+    /// Notes which sets are healthy in their home zone now.
+    pub fn observe_homes(&mut self, healthy: &BTreeSet<SetId>, now: Instant) {
+        self.recovering.retain(|set, _| healthy.contains(set));
+        for set in healthy {
+            self.recovering
+                .entry(*set)
+                .or_insert(now + self.window * HEALTHY_WINDOWS);
+        }
+    }
+
     /// Notes the end of a step. The queues in `unchanged` stayed where they were.
     pub fn finish(&mut self, step: &Step, unchanged: &[QueueId], now: Instant) {
         let after = |windows| now + self.window * windows;
@@ -70,9 +88,14 @@ impl Damping {
             let (ends, windows) = match step.remedy {
                 _ if unchanged.contains(queue) => (&mut self.paused, PAUSE_WINDOWS),
                 Remedy::Move | Remedy::Evacuate => (&mut self.resting, REST_WINDOWS),
-                Remedy::Spread | Remedy::Gather => (&mut self.changing_parts, PARTS_WINDOWS),
+                Remedy::Spread | Remedy::Gather | Remedy::Return => {
+                    (&mut self.changing_parts, PARTS_WINDOWS)
+                }
             };
             ends.insert(*queue, after(windows));
+            if step.remedy == Remedy::Evacuate {
+                self.evacuated.insert(*queue, after(REST_WINDOWS));
+            }
             for set in sets.iter().chain([&step.from]) {
                 self.settling.insert(*set, after(1));
             }
@@ -94,6 +117,14 @@ impl Damping {
 
     pub fn may_change_parts(&self, queue: QueueId, now: Instant) -> bool {
         !waits(&self.changing_parts, &queue, now)
+    }
+
+    pub fn has_stayed_healthy(&self, set: SetId, now: Instant) -> bool {
+        self.recovering.get(&set).is_some_and(|end| *end <= now)
+    }
+
+    pub fn may_return(&self, queue: QueueId, now: Instant) -> bool {
+        !self.is_paused(queue, now) && !waits(&self.evacuated, &queue, now)
     }
 
     pub fn has_stayed_cool(&self, queue: QueueId, now: Instant) -> bool {

@@ -1,7 +1,8 @@
 //! Decides which queues to move, spread or gather.
 //!
 //! The planner is pure: it takes a [`View`] of the load, the [`Damping`] of earlier steps and the time, and returns steps. Disk space comes
-//! before load. A set takes part in one step at a time, and then sits out one window, until its average shows the step's effect.
+//! first, then home zones, then load. A set takes part in one step at a time, and then sits out one window, until its average shows the
+//! step's effect.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +10,7 @@ use tokio::time::Instant;
 
 use super::damping::Damping;
 use super::view::{Bottleneck, QueueView, SetView, View};
-use crate::run::rules::DISK_ALARM;
-use crate::run::rules::DISK_FULL;
+use crate::run::rules::{DISK_ALARM, DISK_FULL, has_room_at_home};
 use leveret_base::{QueueId, SetId};
 use leveret_replication::load_report::QueueLoad;
 
@@ -20,7 +20,7 @@ pub(super) const HOT: u64 = 70;
 const GAIN_MIN: u64 = 10;
 /// If other sets cause a part of it, a smaller gain is enough, down to this.
 const SHARED_GAIN_MIN: u64 = 3;
-/// They go to a set below this disk use.
+/// Queues leave a full set for one below this disk use.
 const DISK_TARGET: u8 = 70;
 const STEPS_MAX: usize = 4;
 /// The number of queues that one step takes out of a set.
@@ -31,6 +31,8 @@ pub const QUEUES_PER_STEP: usize = 64;
 pub enum Remedy {
     /// Takes queues out of a set that is full or retiring.
     Evacuate,
+    /// Takes queues to their home zone.
+    Return,
     Move,
     Spread,
     Gather,
@@ -70,6 +72,9 @@ pub fn plan(view: &View, damping: &Damping, running: &[(SetId, SetId)], now: Ins
     for set in &sets {
         planner.add(planner.evacuate(set));
     }
+    for set in &sets {
+        planner.add(planner.return_home(set));
+    }
     if view.knows_load {
         for set in &sets {
             planner.add(
@@ -83,6 +88,13 @@ pub fn plan(view: &View, damping: &Damping, running: &[(SetId, SetId)], now: Ins
         }
     }
     planner.steps
+}
+
+/// Returns whether the queues of a set's home zone may return to it from a set in another zone.
+pub fn accepts_returns(set: &SetView, from: &SetView, damping: &Damping, now: Instant) -> bool {
+    !set.is_retiring
+        && has_room_at_home(set.disk_used, from.disk_used)
+        && damping.has_stayed_healthy(set.id, now)
 }
 
 struct Planner<'a> {
@@ -150,20 +162,11 @@ impl<'a> Planner<'a> {
                 set.queue_count,
             )
         });
-        targets.into_iter().find_map(|to| {
-            let change = |id: &QueueId| {
-                let queue = self.queue(*id, from.id)?;
-                let may_return = self.view.allows_return && queue.draining.contains(&to.id);
-                let fits =
-                    queue.can_move(from.load_of(*id)) && (may_return || !queue.has_part_in(to.id));
-                fits.then(|| (*id, queue.replaced(from.id, to.id)))
-            };
-            let changes: Vec<_> = ids
-                .iter()
-                .filter_map(change)
-                .take(QUEUES_PER_STEP)
-                .collect();
-            (!changes.is_empty()).then(|| Step {
+        let step = |to: &SetView, may_leave_home: bool| {
+            let changes = self.moves(&ids, from, to, |queue| {
+                may_leave_home || queue.is_at_home_in(to)
+            })?;
+            Some(Step {
                 remedy: Remedy::Evacuate,
                 from: from.id,
                 to: to.id,
@@ -172,6 +175,56 @@ impl<'a> Planner<'a> {
                     "set {} {reason}; the fullest disk of set {} is {} % full",
                     from.id, to.id, to.disk_used
                 ),
+            })
+        };
+        [false, true]
+            .into_iter()
+            .find_map(|may_leave_home| targets.iter().find_map(|to| step(to, may_leave_home)))
+    }
+
+    /// Returns the changes that take some of these queues from one set to another, unless none can go.
+    fn moves(
+        &self,
+        ids: &[QueueId],
+        from: &SetView,
+        to: &SetView,
+        suits: impl Fn(&QueueView) -> bool,
+    ) -> Option<Vec<(QueueId, Vec<SetId>)>> {
+        let change = |id: &QueueId| {
+            let queue = self.queue(*id, from.id)?;
+            let may_return = self.view.allows_return && queue.draining.contains(&to.id);
+            let fits =
+                queue.can_move(from.load_of(*id)) && (may_return || !queue.has_part_in(to.id));
+            (fits && suits(queue)).then(|| (*id, queue.replaced(from.id, to.id)))
+        };
+        let changes: Vec<_> = ids
+            .iter()
+            .filter_map(change)
+            .take(QUEUES_PER_STEP)
+            .collect();
+        (!changes.is_empty()).then_some(changes)
+    }
+
+    /// Moves queues of another home zone to a set of that zone.
+    fn return_home(&self, from: &SetView) -> Option<Step> {
+        from.guests.first()?;
+        let mut targets: Vec<&SetView> = self
+            .targets(from)
+            .filter(|to| accepts_returns(to, from, self.damping, self.now))
+            .collect();
+        targets.sort_by_key(|set| (set.is_spare, set.queue_count));
+        targets.into_iter().find_map(|to| {
+            let suits = |queue: &QueueView| {
+                queue.home_zone.is_some()
+                    && queue.is_at_home_in(to)
+                    && (!to.is_spare || queue.active.len() > 1)
+            };
+            Some(Step {
+                remedy: Remedy::Return,
+                from: from.id,
+                to: to.id,
+                changes: self.moves(&from.guests, from, to, suits)?,
+                reason: format!("the home zone is {}", to.home_zone.as_ref()?),
             })
         })
     }
@@ -225,9 +278,9 @@ impl<'a> Planner<'a> {
             has_room && !self.adds_to_hot_resource(from, to, of) && self.is_settled(to, of)
         });
         targets.sort_by_key(|set| (peak(set), set.queue_count));
-        let moved = targets
-            .first()
-            .and_then(|to| self.move_queues(from, to, of));
+        let mut zones = BTreeSet::new();
+        let mut best_of_each_zone = targets.iter().filter(|to| zones.insert(&to.home_zone));
+        let moved = best_of_each_zone.find_map(|to| self.move_queues(from, to, of));
         let mut step = moved.or_else(|| self.spread(from, &targets, of))?;
         let resource = match of {
             Bottleneck::StateMachine => "set",
@@ -250,6 +303,7 @@ impl<'a> Planner<'a> {
                     || (self.view.allows_return && parts == queue.max_parts.max(queue.min_parts)))
                     && queue.draining.is_empty()
                     && !queue.has_part_in(to.id)
+                    && queue.is_at_home_in(to)
                     && queue.can_move(Some(load))
                     && !self.damping.is_resting(load.queue, self.now)
             })
@@ -311,7 +365,9 @@ impl<'a> Planner<'a> {
         {
             return None;
         }
-        let to = targets.iter().find(|set| !queue.has_part_in(set.id))?;
+        let to = targets
+            .iter()
+            .find(|set| !queue.has_part_in(set.id) && queue.is_at_home_in(set))?;
         let target = self.view.utilisation(to, of);
         let new_share = self.view.total_share(load.queue, queue, of) / (parts as u64 + 1);
         (target.peak() + new_share < before).then(|| Step {
@@ -343,9 +399,13 @@ impl<'a> Planner<'a> {
             .iter()
             .map(|set| self.view.set(*set))
             .collect::<Option<_>>()?;
-        let from = *sets
-            .iter()
-            .max_by_key(|set| (set.disk_used > DISK_FULL, self.view.peak(set)))?;
+        let from = *sets.iter().max_by_key(|set| {
+            (
+                set.disk_used > DISK_FULL,
+                !queue.is_at_home_in(set),
+                self.view.peak(set),
+            )
+        })?;
         self.queue(id, from.id)?;
         let (total, staying) = (
             self.view.largest_share(id, queue),

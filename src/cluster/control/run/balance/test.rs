@@ -30,6 +30,8 @@ struct Model {
     failing: bool,
     /// The points of disk time on each member for one point of a set's utilisation.
     disk_cost: u64,
+    /// The home zone of each set, as one letter. A capital letter is a set that is not healthy there.
+    homes: &'static str,
 }
 
 impl Model {
@@ -43,6 +45,7 @@ impl Model {
             damping: Damping::new(WINDOW),
             failing: false,
             disk_cost: 0,
+            homes: "",
         }
     }
 
@@ -54,8 +57,15 @@ impl Model {
             movable,
             min_parts: 1,
             max_parts,
+            home_zone: None,
         };
         self.queues.insert(id, (load, queue));
+        id
+    }
+
+    fn add_with_home(&mut self, set: u32, load: u64, zone: &str) -> QueueId {
+        let id = self.add(set, load, Movable::Always, 1);
+        self.queues.get_mut(&id).unwrap().1.home_zone = Some(zone.to_owned());
         id
     }
 
@@ -129,6 +139,10 @@ impl Model {
                 .iter()
                 .filter(|(_, (_, queue))| queue.active.contains(&id));
             let here: Vec<QueueId> = here.map(|(id, _)| *id).collect();
+            let home_zone = self
+                .homes
+                .get(id.0 as usize - 1..id.0 as usize)
+                .map(str::to_lowercase);
             SetView {
                 blocking: Default::default(),
                 id,
@@ -137,6 +151,16 @@ impl Model {
                 queue_count: here.len() as u64,
                 disk_used,
                 is_retiring: false,
+                is_spare: false,
+                home_zone: home_zone.clone(),
+                guests: here
+                    .iter()
+                    .copied()
+                    .filter(|id| {
+                        self.queues[id].1.home_zone != home_zone
+                            && self.damping.may_return(*id, self.now)
+                    })
+                    .collect(),
                 average,
                 residents: if disk_used == DISK_ALARM {
                     here
@@ -197,6 +221,12 @@ impl Model {
             self.history.advance(&sets, self.now);
             let view = self.view();
             self.damping.observe(&view.cool_queues(), self.now);
+            let healthy = sets
+                .iter()
+                .zip(self.homes.chars())
+                .filter(|(_, zone)| zone.is_lowercase());
+            self.damping
+                .observe_homes(&healthy.map(|(set, _)| *set).collect(), self.now);
             let steps = plan(&view, &self.damping, &[], self.now);
             check_limits(&steps);
             for step in steps {
@@ -493,4 +523,41 @@ fn waiting_publishers_make_a_set_hot_unless_its_disks_explain_them() {
         view.sets[0].blocking = history.blocking()[&SetId(1)];
         assert_eq!(plan(&view, &model.damping, &[], model.now).len(), steps);
     }
+}
+
+#[test]
+fn a_queue_returns_when_its_home_zone_has_been_healthy_for_five_windows() {
+    let mut model = Model::new(3);
+    let queue = model.add_with_home(1, 5, "c");
+    for homes in ["abc", "abC", "abc"] {
+        model.homes = homes;
+        assert_eq!(model.run(4), []);
+    }
+    let steps = model.run(60);
+    assert!(
+        matches!(&steps[..], [(_, step)] if step.remedy == Remedy::Return),
+        "{steps:?}"
+    );
+    assert_eq!(model.sets_of(queue), [3]);
+}
+
+#[test]
+fn load_moves_a_queue_only_within_its_home_zone_but_a_full_disk_moves_it_out() {
+    let mut model = Model::new(4);
+    model.homes = "abca";
+    let queues = [45, 45].map(|load| model.add_with_home(1, load, "a"));
+    model.add(4, 10, Movable::Never, 1);
+    model.run(10);
+    assert_eq!(model.utilisations(), [45, 0, 0, 55]);
+    model.disks.extend([(SetId(1), 90), (SetId(4), 90)]);
+    model.run(1);
+    assert_eq!([model.utilisations()[0], model.utilisations()[3]], [0, 10]);
+    model.disks.extend([(SetId(1), 10), (SetId(4), 10)]);
+    assert_eq!(model.run(25), []);
+    model.run(60);
+    assert!(
+        queues
+            .iter()
+            .all(|queue| [1, 4].contains(&model.sets_of(*queue)[0]))
+    );
 }

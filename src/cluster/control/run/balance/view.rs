@@ -37,9 +37,13 @@ pub struct SetView {
     /// The used share of its fullest member's disk.
     pub disk_used: u8,
     pub is_retiring: bool,
+    pub is_spare: bool,
+    pub home_zone: Option<String>,
     pub average: SetAverage,
     /// Some of the queues that are active in it, if it is retiring or has a disk alarm.
     pub residents: Vec<QueueId>,
+    /// Some of the queues that are active in it, and could be in a set of their home zone instead.
+    pub guests: Vec<QueueId>,
 }
 
 /// A queue that the controller may place.
@@ -51,6 +55,8 @@ pub struct QueueView {
     pub min_parts: usize,
     /// 1 if the queue must not be spread.
     pub max_parts: usize,
+    /// Its home zone, unless that has no sets.
+    pub home_zone: Option<String>,
 }
 
 /// The planner's input.
@@ -58,7 +64,7 @@ pub struct QueueView {
 pub struct View {
     pub sets: Vec<SetView>,
     pub nodes: BTreeMap<NodeId, Utilisation>,
-    /// The busiest queues, the residents and the spread queues, except those that an operator has placed.
+    /// The busiest queues, the residents, the guests and the spread queues, except those that an operator has placed.
     pub queues: BTreeMap<QueueId, QueueView>,
     /// Whether the reports are complete enough for decisions by load. Decisions by disk space do not need them all.
     pub knows_load: bool,
@@ -79,6 +85,11 @@ impl SetView {
 impl QueueView {
     pub fn has_part_in(&self, set: SetId) -> bool {
         self.active.contains(&set) || self.draining.contains(&set)
+    }
+
+    /// Returns whether a set is in the queue's home zone. Any set suits a queue without one.
+    pub fn is_at_home_in(&self, set: &SetView) -> bool {
+        self.home_zone.is_none() || self.home_zone == set.home_zone
     }
 
     /// Returns the active sets with `to` in place of `from`.

@@ -8,7 +8,9 @@ use crate::run::membership::state_name;
 use crate::run::sets::Cluster;
 use crate::run::sets::conditions::SetCondition;
 use leveret_base::{NodeId, SetId};
-use leveret_topology::{NodeProfile, NodeRole, PartState, QueueRecord, QueueTransfer, Topology};
+use leveret_topology::{
+    NodeProfile, NodeRole, PartState, QueueRecord, QueueTransfer, Topology, ZoneSettings,
+};
 
 /// Precedes the two hexadecimal digits of a control character. It is a control character itself, so that all other text stays unchanged.
 const ESCAPE: char = '\u{10}';
@@ -180,6 +182,7 @@ impl StatusReport {
 
 impl StatusReport {
     /// Returns a line of `leveret cluster status` with each node's zone and role, if any node has a zone or is an access node.
+    /// Further lines have the settings for zones, and the home zones of the sets.
     pub(super) fn zone_lines(&self) -> String {
         self.cluster.topology().read(|topology| {
             let profiles = &topology.members().layout().profiles;
@@ -191,7 +194,17 @@ impl StatusReport {
                 let zone = profile.zone.as_deref().unwrap_or_default();
                 format!("zone\t{node}\t{zone}\t{}\n", profile.role.name())
             });
-            lines.collect()
+            let ZoneSettings { quorum, main_zone } = &topology.members().layout().zones;
+            let settings = format!(
+                "zoning\t{}\t{}\n",
+                quorum.name(),
+                main_zone.as_deref().unwrap_or_default()
+            );
+            let homes = topology
+                .members()
+                .sets()
+                .filter_map(|set| Some(format!("home\t{}\t{}\n", set.id, set.home_zone.as_ref()?)));
+            lines.chain([settings]).chain(homes).collect()
         })
     }
 }

@@ -169,7 +169,7 @@ mod test {
             members: vec![NodeId(1)],
             leader: NodeId(1),
             generation: 1,
-            rank: 0,
+            ..SetRecord::default()
         };
         let groups = BTreeMap::from([(set.id, GroupStatus::as_recorded(&set))]);
         set.members.push(NodeId(2));

@@ -63,6 +63,11 @@ impl Controller {
                 sets: topology.members().sets().cloned().collect(),
                 layout: topology.members().layout().clone(),
                 has_ranks: topology.has(Feature::SetRanks),
+                sets_with_home_queues: topology
+                    .queues_by_home_zone()
+                    .filter(|queues| queues.is_at_home)
+                    .map(|queues| queues.set)
+                    .collect(),
                 empty_sets: sets
                     .filter(|set| topology.queue_table().partitions_in(*set) == 0)
                     .collect(),
@@ -176,7 +181,15 @@ impl Controller {
             format!("transfers its leadership from {from} to {leader}")
         });
         let rank = (old.rank != new.rank).then(|| format!("gets rank {}", new.rank));
-        let parts: Vec<String> = [replicas, leadership, rank].into_iter().flatten().collect();
+        let home = new
+            .home_zone
+            .as_ref()
+            .filter(|_| old.home_zone != new.home_zone)
+            .map(|zone| format!("gets the home zone {zone}"));
+        let parts: Vec<String> = [replicas, leadership, rank, home]
+            .into_iter()
+            .flatten()
+            .collect();
         parts.join(" and ")
     }
 }

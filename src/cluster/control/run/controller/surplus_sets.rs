@@ -37,6 +37,15 @@ struct SetUsage {
     set: SetId,
     queues: u64,
     is_retiring: bool,
+    /// Whether its home zone has enough sets without it.
+    exceeds_share: bool,
+}
+
+impl SetUsage {
+    /// The sets with the fewest queues retire first and return last.
+    fn order(&self) -> impl Ord + use<> {
+        (self.is_retiring, Reverse(self.queues), self.set)
+    }
 }
 
 /// The times since which the conditions for the next steps have held.
@@ -69,8 +78,7 @@ fn plan(
     delay: Duration,
 ) -> Vec<RetireSet> {
     let mut sets = sets.to_vec();
-    // The sets with the fewest queues retire first and return last.
-    sets.sort_by_key(|one| (one.is_retiring, Reverse(one.queues), one.set));
+    sets.sort_by_key(|one| (one.exceeds_share, one.order()));
     let (kept, surplus) = sets.split_at(keep.min(sets.len()));
     let step = |one: &SetUsage, step| RetireSet { set: one.set, step };
     let needed_again = kept.iter().filter(|one| one.is_retiring);
@@ -164,8 +172,19 @@ impl Controller {
                 set: record.id,
                 queues: topology.queue_table().partitions_in(record.id),
                 is_retiring: topology.members().is_retiring(record.id),
+                exceeds_share: false,
             });
-            Some((sets.collect(), keep))
+            let (mut sets, layout) = (Vec::from_iter(sets), topology.members().layout());
+            sets.sort_by_key(SetUsage::order);
+            let (storage, mut counts) = (layout.storage_nodes(&nodes), BTreeMap::new());
+            for one in &mut sets {
+                let zone = topology.members().set(one.set)?.home_zone.as_deref();
+                let count = counts.entry(zone).or_insert(0);
+                *count += 1;
+                one.exceeds_share =
+                    *count > layout.count_in(zone, &storage) * layout.sets_per_node();
+            }
+            Some((sets, keep))
         })
     }
 }
@@ -185,6 +204,7 @@ mod test {
                 set: SetId(id),
                 queues,
                 is_retiring,
+                exceeds_share: false,
             };
             let sets: Vec<SetUsage> = (1..).zip(sets).map(usage).collect();
             let now = begin + Duration::from_secs(seconds);

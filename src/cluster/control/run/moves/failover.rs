@@ -245,7 +245,7 @@ impl Mover {
 
     /// Returns the sets that can take new partitions, the best first.
     fn healthy_sets(&self) -> Vec<SetId> {
-        let (ranked, now) = (self.cluster.place(usize::MAX), Instant::now());
+        let (ranked, now) = (self.cluster.place(usize::MAX, None), Instant::now());
         let led = self.cluster.load().with_history(|history| {
             let led = ranked
                 .iter()
@@ -301,6 +301,11 @@ impl Mover {
         if !self.holds_only_new_messages() || free.iter().any(|set| !record.has_part_in(*set)) {
             free.retain(|set| !record.has_part_in(*set));
         }
+        let home_zone = self
+            .cluster
+            .topology()
+            .read(|topology| topology.home_zone_of(record));
+        let free = self.cluster.only_at_home(free, home_zone.as_deref());
         if let Some(target) = free.get(turn % free.len().max(1)).copied() {
             self.create_part(record, target).await?;
             if mode == FailoverMode::Ordered {

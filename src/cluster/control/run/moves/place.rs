@@ -398,7 +398,7 @@ impl Mover {
 
     /// Prefers the sets that can take a new queue. Among those, it keeps the ones that the queue is in.
     fn choose_sets(&self, record: &QueueRecord, count: usize) -> Vec<SetId> {
-        let mut sets = self.cluster.place(usize::MAX);
+        let mut sets = self.cluster.sets_for(record);
         sets.sort_by_key(|set| (!record.is_active_in(*set), !record.has_part_in(*set)));
         sets.truncate(count);
         sets

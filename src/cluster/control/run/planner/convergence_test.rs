@@ -6,8 +6,9 @@ use rand::{Rng, SeedableRng};
 use super::layout_test::{cluster, set_disks, settle};
 use super::test::{ids, lost};
 use super::*;
+use leveret_topology::{QuorumPlacement, ZoneGoal};
 
-/// Returns a cluster with uneven zones, some access nodes, some full disks and random load.
+/// Returns a cluster with uneven zones, some access nodes, some full disks, random load, and in half of the cases homes.
 fn random_cluster(random: &mut StdRng, nodes: u64) -> ClusterState {
     let zones = &"aaabbcde"[..random.random_range(5..=8)];
     let zones = (0..nodes).map(|node| {
@@ -20,6 +21,15 @@ fn random_cluster(random: &mut StdRng, nodes: u64) -> ClusterState {
     let mut state = cluster(&zones.collect::<String>());
     state.layout.replicas = [3, 3, 5, 7][random.random_range(0..4)];
     (state.has_ranks, state.sets_per_node) = (true, 1 + usize::from(nodes % 4 == 1));
+    if random.random() {
+        state.layout.zones.quorum =
+            [QuorumPlacement::Spread, QuorumPlacement::Home][random.random_range(0..2)];
+        state.layout.zones.main_zone = Some("b".to_owned());
+        state.sets_with_home_queues = (1..=nodes as u32)
+            .map(SetId)
+            .filter(|_| random.random())
+            .collect();
+    }
     let disks: Vec<u8> = (0..nodes).map(|_| random.random_range(5..100)).collect();
     set_disks(&mut state, &disks);
     let load = &mut state.load;
@@ -45,9 +55,16 @@ fn settle_and_check(state: &mut ClusterState, voters: &mut BTreeSet<NodeId>) -> 
         return changes;
     }
     let (layout, planner) = (&state.layout, Planner::new(state));
-    let topology = (SetId::TOPOLOGY, voters.iter().copied().collect());
-    let sets = state.sets.iter().map(|set| (set.id, set.members.clone()));
-    for (set, members) in sets.chain([topology]) {
+    let topology = (
+        SetId::TOPOLOGY,
+        voters.iter().copied().collect(),
+        layout.zones.main_zone.as_deref(),
+    );
+    let sets = state
+        .sets
+        .iter()
+        .map(|set| (set.id, set.members.clone(), set.home_zone.as_deref()));
+    for (set, members, home) in sets.chain([topology]) {
         let size = layout.voters_wanted(set, &planner.storage);
         assert_eq!(members.len(), size, "set {set}");
         assert!(members.iter().all(|node| planner.storage.contains(node)));
@@ -56,6 +73,21 @@ fn settle_and_check(state: &mut ClusterState, voters: &mut BTreeSet<NodeId>) -> 
         usable.retain(|node| {
             set == SetId::TOPOLOGY || members.contains(node) || planner.has_room(*node, set)
         });
+        let (at_home, usable_at_home) = (
+            layout.count_in(home, &members),
+            layout.count_in(home, &usable),
+        );
+        match layout.zone_goal(set, home, &planner.storage) {
+            ZoneGoal::MajorityIn(_) => {
+                let best = (size / 2 + 1)
+                    .min(usable_at_home)
+                    .max(size.saturating_sub(usable.len() - usable_at_home));
+                assert_eq!(at_home, best, "set {set}");
+                continue;
+            }
+            ZoneGoal::VoterIn(_) => assert!(at_home >= usable_at_home.min(1), "set {set}"),
+            ZoneGoal::Spread => {}
+        }
         let unavoidable = size.saturating_sub(usable.len() - layout.zone_excess(&usable, size));
         assert_eq!(layout.zone_excess(&members, size), unavoidable, "set {set}");
     }
@@ -74,7 +106,7 @@ fn random_clusters_settle_after_forming_losing_a_zone_and_regaining_it() {
             state.health = lost(down);
             settle_and_check(&mut state, &mut voters)
         });
-        let limit = state.sets.len() * (state.layout.replicas + 3);
+        let limit = state.sets.len() * (state.layout.replicas + 5);
         assert!(
             changes.iter().all(|count| *count <= limit),
             "seed {seed}: {changes:?} changes on {nodes} nodes"

@@ -6,10 +6,10 @@ use leveret_topology::{NodeProfile, NodeRole, NodeState};
 
 const GIB: u64 = 1 << 30;
 
-/// Returns a newly formed cluster. Each letter is a node's zone, and a capital letter is an access node.
+/// Returns a newly formed cluster. Each letter is a node's zone, `-` is no zone, and a capital letter is an access node.
 pub(super) fn cluster(zones: &str) -> ClusterState {
     let profile = |zone: char| NodeProfile {
-        zone: Some(zone.to_ascii_lowercase().to_string()),
+        zone: (zone != '-').then(|| zone.to_ascii_lowercase().to_string()),
         role: [NodeRole::Storage, NodeRole::Access][usize::from(zone.is_uppercase())],
         ..NodeProfile::default()
     };
@@ -173,7 +173,10 @@ fn moves_that_are_under_way_count_towards_the_limits() {
     let before = groups(&state.sets, &state.health);
     assert_eq!(step(&mut state).len(), nodes::MOVES_MAX);
     let more = plan(&state, &before);
-    assert!(more.iter().all(|one| one.goal != Goal::Zones), "{more:?}");
+    assert!(
+        more.iter().all(|one| !one.reason.contains("replicas")),
+        "{more:?}"
+    );
 }
 
 #[test]
@@ -271,7 +274,7 @@ fn first_sets_led(state: &ClusterState) -> Vec<usize> {
 
 #[test]
 fn every_node_leads_a_set_of_rank_0_after_an_upgrade_a_drain_and_growth() {
-    for zones in ["abc", "abcde"] {
+    for zones in ["---", "-----"] {
         let (mut state, nodes) = (cluster(zones), zones.len());
         state.sets_per_node = 4;
         settle(&mut state);
@@ -294,10 +297,55 @@ fn every_node_leads_a_set_of_rank_0_after_an_upgrade_a_drain_and_growth() {
             }
             assert_eq!(first_sets_led(&state), vec![1; nodes], "{:?}", state.sets);
         }
-        let grown = cluster(&format!("{zones}xyz"));
+        let grown = cluster(&format!("{zones}---"));
         (state.nodes, state.layout) = (grown.nodes, grown.layout);
         settle(&mut state);
         assert_eq!(first_sets_led(&state), vec![1; nodes + 3]);
         assert_eq!(ranks(&state), before);
     }
+}
+
+#[test]
+fn the_sets_with_queues_have_rank_0_after_a_replacement_and_after_a_restore() {
+    let resize = |state: &mut ClusterState, nodes: usize| {
+        let resized = cluster(&"-".repeat(nodes));
+        (state.nodes, state.layout) = (resized.nodes, resized.layout);
+        settle(state);
+    };
+    let mut state = cluster("---");
+    (state.has_ranks, state.sets_per_node, state.empty_sets) =
+        (true, 4, (4..=16).map(SetId).collect());
+    settle(&mut state);
+    resize(&mut state, 4);
+    state.nodes[1].state = NodeState::Leaving;
+    settle(&mut state);
+    assert_eq!(first_sets_led(&state), [1, 0, 1, 1]);
+    assert!(
+        state.sets[..3].iter().all(|set| set.rank == 0),
+        "{:?}",
+        state.sets
+    );
+    for set in &mut state.sets {
+        (set.members, set.leader) = (ids(&[1]), NodeId(1));
+    }
+    (1..=3).for_each(|nodes| resize(&mut state, nodes));
+    assert_eq!(first_sets_led(&state), [1, 1, 1]);
+    assert!(
+        state.sets[..3].iter().all(|set| set.rank == 0),
+        "{:?}",
+        state.sets
+    );
+}
+
+#[test]
+fn an_upgrade_copies_no_replica_to_balance_the_ranks() {
+    let mut state = cluster("----");
+    (state.sets, state.sets_per_node) = (ring(3), 4);
+    settle(&mut state);
+    let members =
+        |state: &ClusterState| Vec::from_iter(state.sets.iter().map(|set| set.members.clone()));
+    let before = members(&state);
+    state.has_ranks = true;
+    settle(&mut state);
+    assert_eq!(members(&state), before);
 }

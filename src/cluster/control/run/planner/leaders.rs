@@ -1,4 +1,5 @@
-//! Moves leaderships: away from overloaded nodes, towards a set's clients, and to nodes that lead fewer sets.
+//! Moves leaderships: into the zone of a set's majority or home, away from overloaded nodes, towards a set's clients, and to nodes that
+//! lead fewer sets.
 //!
 //! The later rules never undo the earlier ones. A busy set is not handed to a node that it could overload, and equal counts do not take
 //! a leader out of the zone that sends most of its traffic.
@@ -31,6 +32,7 @@ type Transfer = (NodeId, Goal, String);
 impl<'a> Planner<'a> {
     /// Changes the preferred leader of up to [`MOVES_MAX`] of `sets`.
     pub fn move_leaders(&mut self, sets: &[&SetRecord]) {
+        self.transfer(sets, Self::leader_for_zone);
         let mut sets = sets.to_vec();
         sets.retain(|set| !self.state.resting_sets.contains(&set.id));
         sets.sort_by_key(|set| Reverse(self.utilisation(set)));
@@ -66,7 +68,7 @@ impl<'a> Planner<'a> {
         self.state.load.cpu.get(&node).copied().map(u64::from)
     }
 
-    /// Returns the members that can take over a set's leadership without becoming overloaded.
+    /// Returns the members that can take over a set's leadership without becoming overloaded, and without taking it out of its zone.
     fn successors(&self, set: &SetRecord) -> Vec<NodeId> {
         let has_capacity = |node: NodeId| {
             let cpu = self.cpu(node);
@@ -74,11 +76,14 @@ impl<'a> Planner<'a> {
         };
         let mut members = set.members.clone();
         members.retain(|node| *node != set.leader && self.may_lead(*node) && has_capacity(*node));
+        if let Some(zone) = self.leader_zone(set) {
+            members.retain(|node| self.state.layout.zone(*node) == Some(zone));
+        }
         members
     }
 
     /// Returns the zone that sends the most to a set, its share in percent, and the set's traffic in bytes per second.
-    fn main_zone(&self, set: &SetRecord) -> Option<(&'a str, u64, u64)> {
+    fn busiest_zone(&self, set: &SetRecord) -> Option<(&'a str, u64, u64)> {
         let (mut zones, mut total) = (BTreeMap::<&str, u64>::new(), 0_u64);
         for (node, bytes) in self.state.load.sent.get(&set.id)? {
             total = total.saturating_add(*bytes);
@@ -89,6 +94,18 @@ impl<'a> Planner<'a> {
         }
         let (zone, bytes) = zones.into_iter().max_by_key(|(_, bytes)| *bytes)?;
         Some((zone, bytes.saturating_mul(100).checked_div(total)?, total))
+    }
+
+    fn leader_for_zone(&self, set: &SetRecord) -> Option<Transfer> {
+        let layout = &self.state.layout;
+        let zone = self
+            .leader_zone(set)
+            .filter(|zone| layout.zone(set.leader) != Some(zone))?;
+        let reason = match layout.majority_zone(&set.members) {
+            Some(_) => format!("zone {zone} holds its majority"),
+            None => format!("zone {zone} is the home of its queues"),
+        };
+        Some((self.best_leader(set, &set.members)?, Goal::Zones, reason))
     }
 
     fn leader_for_cpu(&self, set: &SetRecord) -> Option<Transfer> {
@@ -121,14 +138,14 @@ impl<'a> Planner<'a> {
     }
 
     fn leader_for_traffic(&self, set: &SetRecord) -> Option<Transfer> {
-        let (zone, share, total) = self.main_zone(set)?;
+        let (zone, share, total) = self.busiest_zone(set)?;
         let is_near = |node: &NodeId| self.state.layout.zone(*node) == Some(zone);
         if share < TRAFFIC_TO_MOVE || total < TRAFFIC_MIN || is_near(&set.leader) {
             return None;
         }
         let mut successors = self.successors(set);
         successors.retain(is_near);
-        let to = self.best_leader(&successors, set.rank)?;
+        let to = self.best_leader(set, &successors)?;
         let reason = format!(
             "clients in zone {zone} send {share}% of the set's {} KiB/s",
             total >> 10
@@ -140,14 +157,14 @@ impl<'a> Planner<'a> {
     fn leader_for_counts(&self, set: &SetRecord) -> Option<Transfer> {
         let zone_of = |node: NodeId| self.state.layout.zone(node);
         let mut successors = self.successors(set);
-        if let Some((zone, share, total)) = self.main_zone(set)
+        if let Some((zone, share, total)) = self.busiest_zone(set)
             && share >= TRAFFIC_TO_STAY
             && total >= TRAFFIC_MIN / 2
             && zone_of(set.leader) == Some(zone)
         {
             successors.retain(|node| zone_of(*node) == Some(zone));
         }
-        let to = self.best_leader(&successors, set.rank)?;
+        let to = self.best_leader(set, &successors)?;
         let [giver, taker] = [set.leader, to].map(|node| self.leaderships.of(node, set.rank));
         let (most, fewest) = giver.excess_over(taker)?;
         let (giver, taker) = (self.name(set.leader), self.name(to));

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::ranks::Counts;
+use super::counts::Counts;
+use super::homes::HomeCounts;
 use super::{Change, ClusterState, Goal};
 use leveret_base::{NodeId, SetId};
-use leveret_topology::{MembersCommand, NodeRecord, NodeState, SetRecord};
+use leveret_topology::{MembersCommand, NodeRecord, NodeState, SetRecord, ZoneGoal};
 
 /// The largest number of sets that copy a replica at the same time.
 pub(super) const MOVES_MAX: usize = 4;
@@ -32,6 +33,7 @@ pub(super) struct Planner<'a> {
     fitness: BTreeMap<NodeId, Fitness>,
     pub replicas: Counts,
     pub leaderships: Counts,
+    pub homes: HomeCounts,
     /// The sets that are copying a replica, each with the nodes that receive or give up one.
     moves: BTreeMap<SetId, Vec<NodeId>>,
 }
@@ -63,6 +65,7 @@ impl<'a> Planner<'a> {
             changes: Vec::new(),
             replicas: Counts::default(),
             leaderships: Counts::default(),
+            homes: HomeCounts::default(),
             moves: BTreeMap::new(),
         };
         for set in &state.sets {
@@ -77,6 +80,7 @@ impl<'a> Planner<'a> {
             self.replicas.add(*node, set.rank, by);
         }
         self.leaderships.add(set.leader, set.rank, by);
+        self.homes.add(set, by);
     }
 
     /// Adds the change from `old` to `new` to the plan. A new set has no `old` record.
@@ -155,10 +159,45 @@ impl<'a> Planner<'a> {
         nodes
     }
 
-    /// Returns the active, reachable member that leads the fewest sets of this rank.
-    pub fn best_leader(&self, members: &[NodeId], rank: usize) -> Option<NodeId> {
-        let fit = members.iter().copied().filter(|node| self.may_lead(*node));
-        fit.min_by_key(|node| self.leaderships.of(*node, rank))
+    pub fn zone_goal<'s>(&self, set: &'s SetRecord) -> ZoneGoal<'s> {
+        self.state
+            .layout
+            .zone_goal(set.id, set.home_zone.as_deref(), &self.storage)
+    }
+
+    /// Returns the zone in which a set's leader must be, if a member there can lead. A leader is quickest near its majority.
+    pub fn leader_zone<'s>(&self, set: &'s SetRecord) -> Option<&'s str>
+    where
+        'a: 's,
+    {
+        let layout = &self.state.layout;
+        let home = set
+            .home_zone
+            .as_deref()
+            .filter(|_| self.state.sets_with_home_queues.contains(&set.id));
+        let can_lead_in = |zone: &&str| {
+            set.members
+                .iter()
+                .any(|node| layout.zone(*node) == Some(zone) && self.may_lead(*node))
+        };
+        layout
+            .majority_zone(&set.members)
+            .or(home)
+            .filter(can_lead_in)
+    }
+
+    /// Returns the best of `nodes` that can lead a set: one in the right zone, and then one that leads few sets of its rank.
+    pub fn best_leader(&self, set: &SetRecord, nodes: &[NodeId]) -> Option<NodeId> {
+        let wanted = self.leader_zone(set);
+        let fit = nodes.iter().copied().filter(|node| self.may_lead(*node));
+        fit.min_by_key(|node| {
+            let zone = self.state.layout.zone(*node);
+            (
+                wanted.is_some() && zone != wanted,
+                self.leaderships.of(*node, set.rank),
+                zone != set.home_zone.as_deref(),
+            )
+        })
     }
 
     /// Returns how full a node's disk is, in percent.

@@ -1,4 +1,4 @@
-//! Moves replicas between healthy nodes: out of crowded zones, off full disks, and to nodes that have fewer.
+//! Moves replicas between healthy nodes: into the right zones, off full disks, and to nodes that have fewer.
 //!
 //! A move for disk space or for equal counts never makes a set's zones worse.
 
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::Goal;
 use super::nodes::{Fitness, Planner, swapped};
 use leveret_base::NodeId;
-use leveret_topology::SetRecord;
+use leveret_topology::{SetRecord, ZoneGoal};
 
 /// A node gives up replicas while its disk is fuller than this, in percent.
 const DISK_SOURCE: u64 = 85;
@@ -43,12 +43,15 @@ impl Planner<'_> {
             && self.has_room(to, set.id)
     }
 
-    fn excess(&self, members: &[NodeId]) -> usize {
-        self.state.layout.zone_excess(members, members.len())
+    fn misplaced(&self, goal: ZoneGoal<'_>, members: &[NodeId]) -> usize {
+        self.state
+            .layout
+            .misplaced_voters(goal, members, members.len())
     }
 
     fn keeps_zones(&self, set: &SetRecord, from: NodeId, to: NodeId) -> bool {
-        self.excess(&swapped(&set.members, from, to)) <= self.excess(&set.members)
+        let goal = self.zone_goal(set);
+        self.misplaced(goal, &swapped(&set.members, from, to)) <= self.misplaced(goal, &set.members)
     }
 
     fn swap(&mut self, set: &SetRecord, (from, to): (NodeId, NodeId), goal: Goal, reason: String) {
@@ -60,14 +63,15 @@ impl Planner<'_> {
         self.put(Some(set), moved, goal, reason);
     }
 
-    /// Returns a member in a crowded zone and a node that can replace it in another zone. A follower is preferred to the leader.
+    /// Returns a member in a wrong zone and a node that can replace it in another zone. A follower is preferred to the leader.
     pub fn swap_for_zones(
         &self,
         set: &SetRecord,
         members: &[NodeId],
         is_allowed: impl Fn(NodeId, NodeId) -> bool,
     ) -> Option<(NodeId, NodeId)> {
-        let excess = Some(self.excess(members)).filter(|excess| *excess > 0)?;
+        let goal = self.zone_goal(set);
+        let excess = Some(self.misplaced(goal, members)).filter(|excess| *excess > 0)?;
         let mut sources = members.to_vec();
         sources.sort_by_key(|node| {
             (
@@ -81,7 +85,7 @@ impl Planner<'_> {
             .iter()
             .flat_map(|to| sources.iter().map(move |from| (*from, *to)));
         pairs.find(|(from, to)| {
-            self.excess(&swapped(members, *from, *to)) < excess && is_allowed(*from, *to)
+            self.misplaced(goal, &swapped(members, *from, *to)) < excess && is_allowed(*from, *to)
         })
     }
 
@@ -91,12 +95,22 @@ impl Planner<'_> {
             return;
         };
         let layout = &self.state.layout;
-        let zone = layout.zone(from).unwrap_or_default();
-        let held = layout.count_by_zone(&set.members).remove(zone).unwrap_or(0);
-        let reason = format!(
-            "zone {zone} held {held} of its {} replicas",
-            set.members.len()
-        );
+        let held = |zone| {
+            format!(
+                "zone {zone} held {} of its {} replicas",
+                layout.count_in(Some(zone), &set.members),
+                set.members.len()
+            )
+        };
+        let reason = match self.zone_goal(set) {
+            ZoneGoal::MajorityIn(home) => {
+                format!("its home {}, and should hold a bare majority", held(home))
+            }
+            ZoneGoal::VoterIn(home) if layout.zone_excess(&set.members, set.members.len()) == 0 => {
+                format!("its home {}", held(home))
+            }
+            _ => held(layout.zone(from).unwrap_or_default()),
+        };
         self.swap(set, (from, to), Goal::Zones, reason);
     }
 
@@ -149,8 +163,15 @@ impl Planner<'_> {
             // A follower's replica is moved in preference to a leader's.
             held.sort_by_key(|set| set.leader == *from);
             takers.find_map(|(to, counts)| {
+                // Equal counts within a rank are not worth the copy of a backlog.
+                let may_copy = self
+                    .replicas
+                    .of(*from, rank)
+                    .has_more_in_total(self.replicas.of(to, rank));
                 let is_movable = |set: &&&SetRecord| {
-                    self.may_swap(set, *from, to) && self.keeps_zones(set, *from, to)
+                    (may_copy || self.state.empty_sets.contains(&set.id))
+                        && self.may_swap(set, *from, to)
+                        && self.keeps_zones(set, *from, to)
                 };
                 Some((*held.iter().find(is_movable)?, *from, to, counts))
             })

@@ -64,7 +64,7 @@ pub(super) fn set(id: u32, members: &[u64], leader: u64) -> SetRecord {
         members: ids(members),
         leader: NodeId(leader),
         generation: 0,
-        rank: 0,
+        ..SetRecord::default()
     }
 }
 

@@ -26,7 +26,7 @@ impl Planner<'_> {
         let mut known = self.storage.clone();
         known.retain(|node| !layout.awaits_profile(*node) || current.contains(node));
         let wanted = layout.voters_wanted(set, &known);
-        let needed = without_even_voter(wanted);
+        let (needed, goal) = (without_even_voter(wanted), self.zone_goal(record));
         let usable = self.storage.iter().filter(|node| self.is_usable(**node));
         let mut departing = [Fitness::Access, Fitness::Leaving]
             .map(current_that_are)
@@ -53,7 +53,7 @@ impl Planner<'_> {
                     (
                         !self.is_reachable(*node),
                         is_copied && !self.has_room(*node, set),
-                        layout.zone_excess(&[&chosen[..], &[*node]].concat(), wanted),
+                        layout.misplaced_voters(goal, &[&chosen[..], &[*node]].concat(), wanted),
                         is_copied && set != NEW_SET && !self.may_move(set, &[*node]),
                     )
                 };
@@ -109,7 +109,7 @@ impl Planner<'_> {
         };
         let members: Vec<NodeId> = group.voters.iter().copied().collect();
         let kept = Some(set.leader).filter(|leader| members.contains(leader));
-        let leader = kept.or_else(|| self.best_leader(&members, set.rank));
+        let leader = kept.or_else(|| self.best_leader(set, &members));
         let Some(leader) = leader.filter(|_| group.committed && self.may_rebalance()) else {
             return false;
         };
@@ -152,7 +152,7 @@ impl Planner<'_> {
         let kept = Some(set.leader).filter(|leader| members.contains(leader));
         let leader = kept
             .filter(|leader| self.fitness(*leader) == Fitness::Active)
-            .or_else(|| self.best_leader(&members, set.rank))
+            .or_else(|| self.best_leader(set, &members))
             .or(kept)
             .unwrap_or(members[0]);
         let repaired = SetRecord {
@@ -191,20 +191,20 @@ impl Planner<'_> {
         let per_node = self.state.sets_per_node;
         let wanted = (nodes * per_node).min(SetRecord::COUNT_MAX);
         for _ in self.state.sets.len()..wanted {
-            let rank = self.ranks_with_room().next().unwrap_or(0);
-            let new = SetRecord {
+            let (home_zone, rank) = self.next_home_and_rank();
+            let mut new = SetRecord {
                 id: NEW_SET,
                 rank,
+                home_zone,
                 ..SetRecord::default()
             };
-            let members = self.choose_voters(&new, &[]);
-            let has_room = members.iter().all(|node| self.has_room(*node, NEW_SET));
-            let Some(leader) = self.best_leader(&members, rank).filter(|_| has_room) else {
+            new.members = self.choose_voters(&new, &[]);
+            let has_room = new.members.iter().all(|node| self.has_room(*node, NEW_SET));
+            let Some(leader) = self.best_leader(&new, &new.members).filter(|_| has_room) else {
                 break;
             };
             let set = SetRecord {
                 id: SetId::TOPOLOGY,
-                members,
                 leader,
                 ..new
             };

@@ -80,7 +80,7 @@ async fn replace_partition(
             newest.state = PartState::Active;
         } else {
             let set = cluster
-                .place(2)
+                .sets_for(record)
                 .into_iter()
                 .find(|set| *set != lost)
                 .ok_or("there is no other broker set")?;

@@ -1,6 +1,7 @@
 //! The scheduler's view of broker sets and queues, for `leveret cluster status`, the management API and the doctor.
 
 use crate::run::rules::QueueRules;
+use crate::run::rules::has_room_at_home;
 use crate::run::rules::{DISK_ALARM, DISK_FULL};
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
@@ -51,6 +52,15 @@ pub struct SetCondition {
     pub load: Option<SetLoad>,
     /// The used share of its fullest member's disk, in percent, if any member reports.
     pub disk_used: Option<u8>,
+}
+
+impl SetCondition {
+    /// Returns whether the controller would move queues of this set's home zone here from another set.
+    #[must_use]
+    pub fn accepts_returns(&self, from: &Self) -> bool {
+        matches!(self.state, SetState::Normal | SetState::DiskFull)
+            && has_room_at_home(self.disk_used.unwrap_or(0), from.disk_used.unwrap_or(0))
+    }
 }
 
 /// The effect that a queue's options `max-parts` and `failover` have, given its other features.

@@ -4,6 +4,8 @@
 //! Every set in use costs its own entries, writes and packets. New queues therefore go to the sets of rank 0. The
 //! [controller](crate::run::balance) brings the others into use, by moving queues away from a busy set.
 //!
+//! A queue with a home zone goes to the sets of that zone, unless they are worse off than others or too few for its partitions.
+//!
 //! A set can lose its quorum while the topology keeps its own only in a cluster with more nodes than a set has replicas.
 //! There a set must answer a probe before the queue's record names it. Once the record exists, clients may publish to the
 //! set, so the choice can no longer be withdrawn.
@@ -19,7 +21,7 @@ use crate::run::options::BalanceMode;
 use crate::run::rules::{DISK_ALARM, DISK_FULL};
 use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
-use leveret_topology::SetRecord;
+use leveret_topology::{DeclareQueue, QueueRecord, SetRecord};
 
 /// A declaration that waits this long for a set is placed in another one.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,9 +62,9 @@ pub(crate) fn has_quorum(voters: &[NodeId], unreachable: &BTreeSet<NodeId>) -> b
 }
 
 impl Cluster {
-    /// Chooses up to `parts` sets for a new queue from what this node knows already. [`Self::place_new`] also probes them.
+    /// Chooses up to `parts` sets for a queue with this home zone, from what this node knows already. [`Self::place_new`] also probes them.
     #[must_use]
-    pub fn place(&self, parts: usize) -> Vec<SetId> {
+    pub fn place(&self, parts: usize, home_zone: Option<&str>) -> Vec<SetId> {
         let unreachable = self.health().unreachable();
         let load = self.load().summary().unwrap_or_default();
         let uses_load = load.waiting.is_empty() && self.options.balance.mode != BalanceMode::Off;
@@ -82,6 +84,7 @@ impl Cluster {
                 Choice {
                     set: set.id,
                     obstacle,
+                    is_away: home_zone.is_some() && set.home_zone.as_deref() != home_zone,
                     is_spare: keeps_spares && set.rank > 0,
                     utilisation: load
                         .set(set.id)
@@ -96,13 +99,64 @@ impl Cluster {
         least_loaded(sets, parts, rotation)
     }
 
-    /// Chooses up to `parts` responsive broker sets for the queue `name`. No set is probed if the queue already exists.
-    pub async fn place_new(&self, vhost: &str, name: &str, parts: usize) -> Vec<SetId> {
-        let needs_probe = self.topology.read(|topology| {
-            topology.members().nodes().count() > SetRecord::REPLICAS
-                && topology.queue(vhost, name).is_none()
+    /// Chooses up to `count` sets for internal queues. They are all in the main zone, if that has any that can take them.
+    #[must_use]
+    pub fn place_in_main_zone(&self, count: usize) -> Vec<SetId> {
+        let main_zone = self
+            .topology
+            .read(|topology| topology.members().layout().zones.main_zone.clone());
+        self.only_at_home(
+            self.place(count, main_zone.as_deref()),
+            main_zone.as_deref(),
+        )
+    }
+
+    /// Returns those of `sets` that have this home zone, or all of them if none has.
+    pub(crate) fn only_at_home(&self, mut sets: Vec<SetId>, home_zone: Option<&str>) -> Vec<SetId> {
+        self.topology.read(|topology| {
+            let is_at_home = |set: &SetId| {
+                topology
+                    .members()
+                    .set(*set)
+                    .is_some_and(|set| set.home_zone.as_deref() == home_zone)
+            };
+            if home_zone.is_some() && sets.iter().any(is_at_home) {
+                sets.retain(is_at_home);
+            }
         });
-        let mut sets = self.place(parts);
+        sets
+    }
+
+    /// Returns the sets that can take a partition of an existing queue, the best first.
+    pub(crate) fn sets_for(&self, record: &QueueRecord) -> Vec<SetId> {
+        let home_zone = self.topology.read(|topology| topology.home_zone_of(record));
+        self.place(usize::MAX, home_zone.as_deref())
+    }
+
+    /// Returns whether the leader locator of a client's declaration on this node is `client-local`.
+    #[must_use]
+    pub fn is_client_local(&self, declare: &DeclareQueue) -> bool {
+        self.topology
+            .read(|topology| topology.is_client_local(declare, self.options.is_client_local))
+    }
+
+    /// Chooses responsive broker sets for a durable queue's declaration. No set is probed if the queue already exists.
+    pub async fn place_new(&self, declare: &mut DeclareQueue) {
+        if !declare.durable || declare.exclusive {
+            return;
+        }
+        let (needs_probe, home_zone) = self.topology.read(|topology| {
+            let is_new = topology.queue(&declare.vhost, &declare.name).is_none();
+            (
+                is_new && topology.members().nodes().count() > SetRecord::REPLICAS,
+                topology.home_zone_for(declare),
+            )
+        });
+        let (parts, home_zone) = (
+            QueueRecord::requested_parts(&declare.arguments),
+            home_zone.as_deref(),
+        );
+        let mut sets = self.place(parts, home_zone);
         for _ in (0..ROUNDS_MAX).filter(|_| needs_probe) {
             let probes = sets.iter().map(|set| self.probe(*set));
             if !futures_util::future::join_all(probes)
@@ -111,9 +165,9 @@ impl Cluster {
             {
                 break;
             }
-            sets = self.place(parts);
+            sets = self.place(parts, home_zone);
         }
-        sets
+        declare.sets = sets;
     }
 
     /// Returns true if a broker set commits a command within [`PROBE_TIMEOUT`].
@@ -147,13 +201,16 @@ enum Obstacle {
 struct Choice {
     set: SetId,
     obstacle: Obstacle,
+    /// Whether the queue has another home zone.
+    is_away: bool,
     /// Whether it is left to the controller, unless the other sets do not suffice.
     is_spare: bool,
     utilisation: u64,
     queues: u64,
 }
 
-/// Returns up to `count` of the sets with the weakest obstacle, and at least one set. Spare sets come last, and equal sets take turns.
+/// Returns up to `count` of the sets with the weakest obstacle, and at least one set. Equal sets take turns.
+/// The sets of other zones come last, and before them the spare sets.
 ///
 /// Utilisation only weights the number of queues, and only from 60 % on, because the syncs of light traffic already keep a disk busy. A set
 /// at 90 % gets a little over half as many queues as an idle one, so the first queues are spread evenly under any load.
@@ -161,12 +218,13 @@ fn least_loaded(mut sets: Vec<Choice>, count: usize, rotation: usize) -> Vec<Set
     let weakest = sets.iter().map(|choice| choice.obstacle).min();
     sets.retain(|choice| Some(choice.obstacle) == weakest);
     // Concurrent declarations see the same numbers of queues, so the turns alone must spread them.
-    sets.sort_by_key(|choice| choice.is_spare);
-    let preferred = sets.partition_point(|choice| !choice.is_spare);
+    let class = |choice: &Choice| (choice.is_away, choice.is_spare);
+    sets.sort_by_key(class);
+    let preferred = sets.partition_point(|choice| class(choice) == class(&sets[0]));
     sets[..preferred].rotate_left(rotation % preferred.max(1));
     sets.sort_by_key(|choice| {
         let weight = choice.utilisation.clamp(50, 90) / 10;
-        (choice.is_spare, weight * choice.queues, weight)
+        (class(choice), weight * choice.queues, weight)
     });
     let chosen = sets.into_iter().take(count.max(1));
     chosen.map(|choice| choice.set).collect()
@@ -186,6 +244,7 @@ mod test {
             } else {
                 Obstacle::None
             },
+            is_away: false,
             is_spare: id > 3,
             utilisation: 0,
         });
@@ -238,11 +297,36 @@ mod test {
             .map(|(id, (obstacle, utilisation, queues))| Choice {
                 set: SetId(id),
                 obstacle,
+                is_away: false,
                 is_spare: false,
                 utilisation,
                 queues,
             });
         assert_eq!(least_loaded(sets.collect(), 4, 0), [4, 3, 2].map(SetId));
+    }
+
+    #[test]
+    fn other_zones_serve_only_if_the_home_zone_is_full_or_too_small() {
+        let place = |at_home: Obstacle, count| {
+            let sets = [
+                (Obstacle::None, true, false),
+                (at_home, false, true),
+                (at_home, false, false),
+            ];
+            let sets = (1..)
+                .zip(sets)
+                .map(|(id, (obstacle, is_away, is_spare))| Choice {
+                    set: SetId(id),
+                    obstacle,
+                    is_away,
+                    is_spare,
+                    utilisation: 0,
+                    queues: u64::from(id),
+                });
+            least_loaded(sets.collect(), count, 0)
+        };
+        assert_eq!(place(Obstacle::None, 3), [3, 2, 1].map(SetId));
+        assert_eq!(place(Obstacle::DiskFull, 1), [SetId(1)]);
     }
 
     #[test]

@@ -214,7 +214,7 @@ mod test {
             members: [1, 2, 4].map(NodeId).into(),
             leader: NodeId(1),
             generation: 1,
-            rank: 0,
+            ..SetRecord::default()
         }
     }
 

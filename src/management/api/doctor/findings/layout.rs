@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use super::{Finding, FindingKind, SetFacts, Severity, format_duration};
 use leveret_base::NodeId;
-use leveret_topology::{Layout, NodeRecord, NodeRole, SetRecord, ZONES_MIN};
+use leveret_topology::{
+    Layout, NodeRecord, NodeRole, QuorumPlacement, SetRecord, ZONES_MIN, ZoneGoal,
+};
 
 /// A queue that asks for more replicas than the broker sets have.
 #[derive(Clone, Debug)]
@@ -31,14 +33,27 @@ pub struct LayoutFacts {
     pub unmet: Vec<UnmetRequest>,
 }
 
-fn warning(subject: impl Into<String>, problem: String, action: impl Into<String>) -> Finding {
+pub(super) fn warning(
+    subject: impl Into<String>,
+    problem: String,
+    action: impl Into<String>,
+) -> Finding {
     Finding::new(Severity::Warning, FindingKind::Placement, subject, problem).with_action(action)
 }
 
 /// Returns the findings about the nodes' settings, and about queues that have fewer replicas than they ask for.
 pub fn layout_findings(facts: &LayoutFacts) -> Vec<Finding> {
-    let checks = [two_zones, without_zone, disagreement, too_few_storage_nodes];
-    let settings = checks.into_iter().filter_map(|check| check(facts));
+    let checks = [
+        two_zones,
+        without_zone,
+        too_few_storage_nodes,
+        unknown_main_zone,
+        quorum_without_zones,
+    ];
+    let settings = checks
+        .into_iter()
+        .filter_map(|check| check(facts))
+        .chain(disagreements(facts));
     settings.chain(facts.unmet.iter().map(unmet)).collect()
 }
 
@@ -47,10 +62,14 @@ fn two_zones(facts: &LayoutFacts) -> Option<Finding> {
     let [first, second] = zones.into_keys().collect::<Vec<_>>()[..] else {
         return None;
     };
+    // An operator who has chosen a main zone has accepted that.
+    if facts.layout.zones.main_zone.is_some() {
+        return None;
+    }
     let problem = format!(
         "its storage nodes are in only two zones, {first} and {second}, so the loss of either can stop queues or the whole cluster"
     );
-    let action = "Add a storage node in a third zone";
+    let action = "Add a storage node in a third zone. If you have only two, choose one as leveret.cluster.main_zone";
     Some(warning("the cluster", problem, action))
 }
 
@@ -74,25 +93,70 @@ fn without_zone(facts: &LayoutFacts) -> Option<Finding> {
     Some(warning("the cluster", problem, action))
 }
 
-fn disagreement(facts: &LayoutFacts) -> Option<Finding> {
-    let mut values = BTreeMap::<usize, Vec<&str>>::new();
-    for node in facts.nodes.iter().filter(|node| !node.is_leaving()) {
-        if let Some(profile) = facts.layout.profiles.get(&node.id) {
-            values.entry(profile.replicas).or_default().push(&node.name);
-        }
-    }
-    if values.len() < 2 {
-        return None;
-    }
-    let values = values.iter();
-    let values = values.map(|(value, nodes)| format!("{value} on {}", nodes.join(", ")));
+fn unknown_main_zone(facts: &LayoutFacts) -> Option<Finding> {
+    let zone = facts.layout.zones.main_zone.as_deref()?;
     let problem = format!(
-        "its nodes disagree on leveret.cluster.replicas, so {} stays in force: {}",
-        facts.layout.replicas,
-        values.collect::<Vec<_>>().join("; ")
+        "leveret.cluster.main_zone has no effect, because no storage node is in zone {zone}"
     );
-    let action = "Set the same value on every node, and restart the changed nodes one at a time";
-    Some(warning("the cluster", problem, action))
+    let action = "Name one of the zones in `leveret cluster status` on every node, and restart the nodes one at a time";
+    (facts.layout.count_in(Some(zone), &facts.storage) == 0)
+        .then(|| warning("the cluster", problem, action))
+}
+
+fn quorum_without_zones(facts: &LayoutFacts) -> Option<Finding> {
+    let is_unused = facts.layout.zones.quorum == QuorumPlacement::Home
+        && facts.layout.count_by_zone(&facts.storage).len() < 2;
+    let problem = "leveret.cluster.quorum = home has no effect, because its storage nodes are in fewer than two zones";
+    is_unused.then(|| {
+        warning(
+            "the cluster",
+            problem.to_owned(),
+            "Set node_tags.zone on every node, or remove the setting",
+        )
+    })
+}
+
+/// Reports each setting that takes effect only when all nodes have the same value.
+fn disagreements(facts: &LayoutFacts) -> Vec<Finding> {
+    let layout = &facts.layout;
+    let disagreement = |key: &str, in_force: String, value_of: &dyn Fn(NodeId) -> String| {
+        let mut values = BTreeMap::<String, Vec<&str>>::new();
+        for node in facts
+            .nodes
+            .iter()
+            .filter(|node| !node.is_leaving() && layout.profiles.contains_key(&node.id))
+        {
+            values
+                .entry(value_of(node.id))
+                .or_default()
+                .push(&node.name);
+        }
+        let values = Vec::from_iter(
+            values
+                .iter()
+                .map(|(value, nodes)| format!("{value} on {}", nodes.join(", "))),
+        );
+        let problem = format!(
+            "its nodes disagree on leveret.cluster.{key}, so {in_force} stays in force: {}",
+            values.join("; ")
+        );
+        let action =
+            "Set the same value on every node, and restart the changed nodes one at a time";
+        (values.len() > 1).then(|| warning("the cluster", problem, action))
+    };
+    let zone = |zone: Option<String>| zone.unwrap_or_else(|| "no zone".to_owned());
+    let found = [
+        disagreement("replicas", layout.replicas.to_string(), &|node| {
+            layout.profiles[&node].replicas.to_string()
+        }),
+        disagreement("quorum", layout.zones.quorum.name().to_owned(), &|node| {
+            layout.zone_settings_of(node).quorum.name().to_owned()
+        }),
+        disagreement("main_zone", zone(layout.zones.main_zone.clone()), &|node| {
+            zone(layout.zone_settings_of(node).main_zone)
+        }),
+    ];
+    found.into_iter().flatten().collect()
 }
 
 fn too_few_storage_nodes(facts: &LayoutFacts) -> Option<Finding> {
@@ -130,31 +194,56 @@ fn unmet(queue: &UnmetRequest) -> Finding {
     warning(&queue.title, problem, action)
 }
 
-/// Reports a group that would not survive the loss of one zone, in a cluster that has enough zones.
-pub fn crowded_zone(facts: &LayoutFacts, set: &SetFacts, duration: Duration) -> Option<Finding> {
-    let (zone, held) = facts.layout.crowded_zones(&set.members).next()?;
-    if facts.layout.count_by_zone(&facts.storage).len() < ZONES_MIN {
-        return None;
-    }
-    let subject = set.id.title();
-    let problem = format!(
-        "zone {zone} has held {held} of its {} voters for {}, so it would not survive the loss of that zone",
-        set.members.len(),
-        format_duration(duration)
-    );
-    let action = "The cluster moves a replica as soon as another zone has a running, undrained storage node with a disk at most 80% full. \
+/// Reports a group that would not survive the loss of one zone in a cluster that has enough zones, or whose majority should be in its
+/// home zone and is not.
+pub fn misplaced_voters(
+    facts: &LayoutFacts,
+    set: &SetFacts,
+    home_zone: Option<&str>,
+    duration: Duration,
+) -> Option<Finding> {
+    let (layout, size) = (&facts.layout, set.members.len());
+    let held = |zone, count| {
+        format!(
+            "zone {zone} has held {count} of its {size} voters for {}",
+            format_duration(duration)
+        )
+    };
+    let problem = match layout.zone_goal(set.id, home_zone, &facts.storage) {
+        ZoneGoal::MajorityIn(zone) => match layout.count_in(home_zone, &set.members) {
+            count if count * 2 <= size => format!(
+                "its home {}, so each commit waits for another zone",
+                held(zone, count)
+            ),
+            count if count == size => format!(
+                "its home {}, so no other zone has a copy",
+                held(zone, count)
+            ),
+            _ => return None,
+        },
+        _ if layout.count_by_zone(&facts.storage).len() < ZONES_MIN => return None,
+        _ => {
+            let (zone, count) = layout.crowded_zones(&set.members).next()?;
+            format!(
+                "{}, so it would not survive the loss of that zone",
+                held(zone, count)
+            )
+        }
+    };
+    let action = "The cluster moves a replica as soon as the right zone has a running, undrained storage node \
+                with a disk at most 80% full. \
                 Start or add such a node. To follow the progress: leveret cluster status";
-    Some(warning(subject, problem, action))
+    Some(warning(set.id.title(), problem, action))
 }
 
 #[cfg(test)]
-mod test {
+pub(super) mod test {
     use super::*;
     use leveret_base::SetId;
     use leveret_topology::{NodeProfile, NodeState};
 
     /// Each word is a node: its zone or `-`, `s` or `a` for its role, and its setting for the replicas.
-    fn facts(nodes: &str) -> LayoutFacts {
+    pub fn facts(nodes: &str) -> LayoutFacts {
         let (mut records, mut layout) = (Vec::new(), Layout::default());
         for (id, word) in (1..).zip(nodes.split(' ')) {
             records.push(NodeRecord {
@@ -200,6 +289,28 @@ mod test {
     }
 
     #[test]
+    fn settings_for_zones_that_have_no_effect_are_named() {
+        let problems = |facts: &LayoutFacts| {
+            Vec::from_iter(layout_findings(facts).into_iter().map(|one| one.problem)).join("\n")
+        };
+        let mut two = facts("xs3 xs3 ys3");
+        two.layout.zones.main_zone = Some("x".to_owned());
+        assert_eq!(problems(&two), "");
+        two.layout
+            .stored_zone_settings
+            .insert(NodeId(3), two.layout.zones.clone());
+        assert!(
+            problems(&two).ends_with("main_zone, so x stays in force: no zone on n1, n2; x on n3")
+        );
+        let mut none = facts("-s3");
+        (none.layout.zones.quorum, none.layout.zones.main_zone) =
+            (QuorumPlacement::Home, Some("paris".to_owned()));
+        assert!(problems(&none).contains(
+            "no storage node is in zone paris\nleveret.cluster.quorum = home has no effect"
+        ));
+    }
+
+    #[test]
     fn a_crowded_zone_is_reported_only_if_there_are_three_zones() {
         let find = |nodes, members: [u64; 3]| {
             let set = SetFacts {
@@ -209,7 +320,8 @@ mod test {
                 voters_needed: 3,
                 queues: 0,
             };
-            crowded_zone(&facts(nodes), &set, Duration::from_secs(180)).map(|one| one.problem)
+            misplaced_voters(&facts(nodes), &set, None, Duration::from_secs(180))
+                .map(|one| one.problem)
         };
         let problem = find("xs3 xs3 ys3 zs3", [1, 2, 3]).unwrap();
         assert!(problem.starts_with("zone x has held 2 of its 3 voters for 3 min"));

@@ -2,7 +2,11 @@
 
 use super::*;
 use crate::Topology;
-use crate::{Formation, MembersCommand, NodeState, TopologyCommand};
+use crate::test::{args, long, queue};
+use crate::{
+    ApplyTo, DeclareQueue, Formation, HOME_ZONE, MembersCommand, NodeState, Pattern, Policy,
+    PolicyScope, QuorumPlacement, SettingsCommand, TopologyCommand,
+};
 use leveret_base::coding::Reader;
 use leveret_base::{ClusterLevel, Timestamp};
 use leveret_queue::Meta;
@@ -100,9 +104,115 @@ fn group_sizes_follow_the_nodes_and_their_zones() {
             profiles: (1..).map(NodeId).zip(zones.chars().map(profile)).collect(),
             replicas,
             default_sets_per_node: None,
+            ..Layout::default()
         };
         let nodes: Vec<NodeId> = layout.profiles.keys().copied().collect();
         let sizes = [SetId(1), SetId::TOPOLOGY].map(|set| layout.voters_wanted(set, &nodes));
         assert_eq!(sizes, expected, "{zones} with {replicas} replicas");
     }
+}
+
+/// Returns a cluster at the newest level, in which node N and set N are in zone zN, and whose main zone is z3.
+fn cluster_with_zones() -> Topology {
+    let mut topology = cluster(1);
+    let vhost = TopologyCommand::AddVhost {
+        name: "/".into(),
+        default_queue_type: String::new(),
+    };
+    run(&mut topology, vhost);
+    run(
+        &mut topology,
+        TopologyCommand::Members(MembersCommand::EnableLevel {
+            level: ClusterLevel::NEWEST,
+        }),
+    );
+    for id in 1..=3 {
+        assert_eq!(
+            topology.members().layout().zones,
+            ZoneSettings::default(),
+            "the nodes disagree"
+        );
+        store(&mut topology, id, |profile| {
+            profile.zone = Some(format!("z{id}"))
+        });
+        let set = topology.members().set(SetId(id as u32)).unwrap().clone();
+        let set = SetRecord {
+            rank: id as usize,
+            home_zone: Some(format!("z{id}")),
+            ..set
+        };
+        let settings = ZoneSettings {
+            quorum: QuorumPlacement::Home,
+            main_zone: Some("z3".into()),
+        };
+        for command in [
+            MembersCommand::PutSet(set.clone()),
+            MembersCommand::SetZoneSettings {
+                node: NodeId(id),
+                settings,
+            },
+        ] {
+            let command = TopologyCommand::Members(command);
+            assert_eq!(command.required_level(), ClusterLevel::EIGHTH);
+            run(&mut topology, command);
+        }
+        assert_eq!(topology.members().set(set.id), Some(&set));
+    }
+    topology
+}
+
+#[test]
+fn a_home_zone_comes_from_a_policy_the_leader_locator_or_the_main_zone() {
+    let mut topology = cluster_with_zones();
+    let local = args(&[("x-queue-leader-locator", long("client-local"))]);
+    for (name, arguments, expected) in [
+        ("plain", args(&[]), None),
+        ("local", local.clone(), Some("z1")),
+        ("subscription:t/s", local, Some("z3")),
+    ] {
+        let mut declare = DeclareQueue {
+            sets: vec![SetId(1)],
+            ..queue(name, arguments)
+        };
+        declare.is_client_local = topology.is_client_local(&declare, false);
+        assert_eq!(topology.home_zone_for(&declare).as_deref(), expected);
+        run(&mut topology, TopologyCommand::DeclareQueue(declare));
+        assert_eq!(
+            topology
+                .home_zone_of(topology.queue("/", name).unwrap())
+                .as_deref(),
+            expected
+        );
+    }
+    let homes = |topology: &Topology| {
+        let groups = topology.queues_by_home_zone();
+        Vec::from_iter(
+            groups
+                .map(|group| format!("{} {} {}", group.zone, group.queues.len(), group.is_at_home)),
+        )
+    };
+    assert_eq!(homes(&topology), ["z3 1 false", "z1 1 true"]);
+    let policy = Policy {
+        vhost: "/".into(),
+        name: "all".into(),
+        pattern: Pattern::new(String::new()),
+        apply_to: ApplyTo::Queues,
+        priority: 0,
+        definition: args(&[
+            (HOME_ZONE, long("z2")),
+            ("queue-leader-locator", long("balanced")),
+        ]),
+    };
+    let (index, now, scope) = (1, Timestamp(1), PolicyScope::User);
+    topology.apply(
+        Meta { index, now },
+        TopologyCommand::Settings(SettingsCommand::PutPolicy { scope, policy }),
+    );
+    assert_eq!(homes(&topology), ["z3 1 false", "z2 2 false"]);
+    assert!(!topology.is_client_local(&queue("new", args(&[])), true));
+    topology.apply(
+        Meta { index, now },
+        TopologyCommand::DeleteVhost { name: "/".into() },
+    );
+    assert!(homes(&topology).is_empty());
 }
