@@ -1,4 +1,4 @@
-//! Zones, broker sets of five, and access nodes, on clusters of six nodes.
+//! Zones, home zones, broker sets of five, and access nodes.
 
 use std::collections::BTreeSet;
 use std::net::TcpStream;
@@ -15,13 +15,16 @@ use serde_json::{Value, json};
 const DEADLINE: Duration = Duration::from_secs(120);
 const ZONES: [&str; 6] = ["a", "a", "b", "b", "c", "c"];
 
-/// Starts six nodes, each with the settings that `settings` returns for its index.
-fn start(settings: impl Fn(usize) -> Vec<(&'static str, &'static str)>) -> TestCluster {
+/// Starts nodes, each with the settings that `settings` returns for its index.
+fn start(
+    nodes: usize,
+    settings: impl Fn(usize) -> Vec<(&'static str, &'static str)>,
+) -> TestCluster {
     let owned = |(key, value): (&'static str, &str)| (key, value.to_owned());
     let of_node = |node| settings(node).into_iter().map(owned).collect();
     let mut cluster = TestCluster::new(&ClusterSpec {
-        nodes: 6,
-        node_settings: (0..6).map(of_node).collect(),
+        nodes,
+        node_settings: (0..nodes).map(of_node).collect(),
         ..ClusterSpec::default()
     });
     cluster.start_all();
@@ -57,13 +60,14 @@ fn wait_for_findings(cluster: &TestCluster, expected: &[&str]) {
 
 fn wait_for_log(cluster: &TestCluster, text: &str) {
     eventually(DEADLINE, || {
-        (0..6).find(|node| cluster.log(*node).contains(text))
+        (0..cluster.len()).find(|node| cluster.log(*node).contains(text))
     });
 }
 
 /// Returns the node indexes of the voters of the topology and of each broker set, once every one has a leader.
 fn voters(cluster: &TestCluster) -> Option<Vec<BTreeSet<usize>>> {
-    let index = |member: &Value| (0..6).find(|node| member["node"] == cluster.name(*node));
+    let index =
+        |member: &Value| (0..cluster.len()).find(|node| member["node"] == cluster.name(*node));
     let of_set = |set: &Value| {
         set["leader"].as_str()?;
         let members = set["members"].as_array()?.iter();
@@ -115,7 +119,7 @@ async fn six_nodes_in_three_zones_survive_the_loss_of_a_zone() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
-    let mut cluster = start(|node| vec![("node_tags.zone", ZONES[node])]);
+    let mut cluster = start(6, |node| vec![("node_tags.zone", ZONES[node])]);
     let ready = Instant::now();
     let survives_any_zone = |group: &BTreeSet<usize>| {
         let in_zone = |zone| group.iter().filter(|node| ZONES[**node] == zone).count();
@@ -150,7 +154,7 @@ async fn sets_of_five_survive_two_lost_nodes_and_an_access_node_serves_their_cli
     if skip_on_external_broker("starting a cluster") {
         return;
     }
-    let mut cluster = start(|node| {
+    let mut cluster = start(6, |node| {
         let role = if node == 0 { "access" } else { "storage" };
         vec![
             ("leveret.cluster.replicas", "5"),
@@ -174,4 +178,147 @@ async fn sets_of_five_survive_two_lost_nodes_and_an_access_node_serves_their_cli
     wait_for_findings(&cluster, &[]);
 
     survives(&mut cluster, &[0], [1, 2]).await;
+}
+
+/// Starts two nodes in each of the zones a and b, of which b is the main zone. Returns when every group has its majority at home.
+fn start_in_two_zones() -> TestCluster {
+    let cluster = start(4, |node| {
+        vec![
+            ("node_tags.zone", ZONES[node]),
+            ("queue_leader_locator", "client-local"),
+            ("leveret.cluster.main_zone", "b"),
+            ("leveret.cluster.balance.window", "1"),
+        ]
+    });
+    eventually(DEADLINE, || {
+        let (groups, sets) = (
+            voters(&cluster)?,
+            api(&cluster, "GET", "/api/leveret/sets", &Value::Null),
+        );
+        let is_at_home = |(group, set): (&BTreeSet<usize>, &Value)| {
+            group.len() == 3
+                && group
+                    .iter()
+                    .filter(|node| set["home_zone"] == ZONES[**node])
+                    .count()
+                    == 2
+        };
+        groups
+            .iter()
+            .zip(sets.as_array()?)
+            .all(is_at_home)
+            .then_some(())
+    });
+    cluster
+}
+
+/// Waits until each of these queues has this home zone, and is led there.
+fn wait_until_at_home(cluster: &TestCluster, queues: &[String], zone: &str) {
+    for name in queues {
+        eventually(DEADLINE, || {
+            let queue = api(
+                cluster,
+                "GET",
+                &format!("/api/queues/%2f/{name}"),
+                &Value::Null,
+            );
+            let leader = (0..cluster.len()).find(|node| queue["node"] == cluster.name(*node))?;
+            (queue["home_zone"] == zone && ZONES[leader] == zone).then_some(())
+        });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queues_are_led_in_their_clients_zone_and_follow_a_policy_under_load() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let cluster = start_in_two_zones();
+    let queues = declare(&cluster.url(0), "q", 3).await;
+    wait_until_at_home(&cluster, &queues, "a");
+    let urls = (0..cluster.len()).map(|node| cluster.url(node)).collect();
+    let mut plan = LoadPlan::new(urls, queues.clone(), &[0, 2]);
+    (plan.window, plan.pause, plan.timeout) = (4, Duration::from_millis(20), DEADLINE);
+    let mut load = Load::start(plan, Arc::new(History::default()));
+    wait_for_confirms(&load).await;
+    let set_home = |zone| {
+        api(
+            &cluster,
+            "PUT",
+            "/api/policies/%2f/home",
+            &json!({"pattern": "", "definition": {"home-zone": zone}}),
+        )
+    };
+    set_home("nowhere");
+    let report = api(&cluster, "GET", "/api/leveret/doctor", &Value::Null).to_string();
+    assert!(
+        report.contains(r#"no storage node is in zone \"nowhere\""#),
+        "{report}"
+    );
+    set_home("b");
+    wait_until_at_home(&cluster, &queues, "b");
+    wait_for_confirms(&load).await;
+    load.stop_publishing().await;
+    let report = drain(&mut load, DEADLINE).await;
+    assert!(report.is_clean(), "{report} {:?}", report.violations);
+    wait_for_findings(&cluster, &[]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_command_recovers_from_the_loss_of_the_main_zone() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start_in_two_zones();
+    let queues = declare(&cluster.url(2), "q", 2).await;
+    wait_until_at_home(&cluster, &queues, "b");
+    let publish = |cluster: &TestCluster, queue: &str| {
+        let message = json!({"properties": {}, "routing_key": queue, "payload": "x", "payload_encoding": "string"});
+        assert_eq!(
+            api(
+                cluster,
+                "POST",
+                "/api/exchanges/%2f/amq.default/publish",
+                &message
+            )["routed"],
+            true
+        );
+    };
+    queues.iter().for_each(|queue| publish(&cluster, queue));
+    cluster.wait_caught_up(DEADLINE);
+    for (zone, reason) in [("b", "zone b is not lost"), ("x", "no node in zone x")] {
+        let refusal = cluster
+            .run_cluster_command(0, &["recover", "--zone", zone, "--confirm"])
+            .unwrap_err();
+        assert!(refusal.contains(reason), "{refusal}");
+    }
+    cluster.kill(2);
+    cluster.kill(3);
+    let preview = cluster
+        .run_cluster_command(0, &["recover", "--zone", "b"])
+        .unwrap();
+    assert!(
+        preview.contains("no quorum for the topology, set") && preview.contains(&queues[1]),
+        "{preview}"
+    );
+    // The command refuses until this node has noticed that the others are unreachable.
+    eventually(DEADLINE, || {
+        cluster
+            .run_cluster_command(0, &["recover", "--zone", "b", "--confirm"])
+            .ok()
+    });
+    (0..2).for_each(|node| cluster.wait_ready(node));
+    for queue in &queues {
+        publish(&cluster, queue);
+        eventually(DEADLINE, || {
+            (api(
+                &cluster,
+                "GET",
+                &format!("/api/queues/%2f/{queue}"),
+                &Value::Null,
+            )["messages"]
+                == 2)
+                .then_some(())
+        });
+    }
 }

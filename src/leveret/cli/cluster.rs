@@ -1,10 +1,10 @@
 //! `leveret cluster …`: operator commands that inspect or change a running cluster.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use leveret::base::{NodeId, SetId};
-use leveret::cluster::peer::control::{PeerRequest, RecoveryRequest, RecoveryStep};
+use leveret::cluster::peer::control::{PeerRequest, RecoveryRequest, RecoveryStep, ZoneStage};
 use leveret::config::Config;
 use leveret_api_types::control::ClusterCommandOutput;
 
@@ -13,8 +13,11 @@ use super::message::success_body;
 use super::operator;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The recovery of a zone is repeated for this long, because it has to wait for the node that restarts.
+const ZONE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const ZONE_RECOVERY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Sends a command to the local node's control socket. Uses the network if `node` is specified or the socket is unavailable.
+/// Runs a command, and returns its output.
 ///
 /// # Errors
 /// The node is unreachable or refuses the command.
@@ -23,15 +26,72 @@ pub fn run_cluster_command(
     node: Option<String>,
     command: ClusterCommand,
 ) -> Result<String, String> {
-    let (json, request) = (command.json(), command.into_request());
+    let json = command.json();
+    match command {
+        ClusterCommand::Recover {
+            zone: Some(zone),
+            confirm: true,
+            ..
+        } => recover_zone(&zone, |stage| {
+            send(config, node.clone(), &zone_request(&zone, stage), json)
+        }),
+        command => send(config, node, &command.into_request(), json),
+    }
+}
+
+/// Sends a request to the local node's control socket. Uses the network if `node` is specified or the socket is unavailable.
+fn send(
+    config: &Config,
+    node: Option<String>,
+    request: &PeerRequest,
+    json: bool,
+) -> Result<String, String> {
     let client = ControlClient::new(&config.data_dir, Some(RESPONSE_TIMEOUT));
     if node.is_none()
         && let Ok(reply) = client.request("POST", "/control/cluster", &request.encode())
     {
         let output: ClusterCommandOutput = decode(&success_body(reply)?)?;
-        return Ok(operator::render(&output.text, &request, json));
+        return Ok(operator::render(&output.text, request, json));
     }
-    operator::request_over_network(config, node, &request, json)
+    operator::request_over_network(config, node, request, json)
+}
+
+fn zone_request(zone: &str, stage: ZoneStage) -> PeerRequest {
+    PeerRequest::Recover(RecoveryRequest {
+        set: SetId::TOPOLOGY,
+        step: RecoveryStep::Zone(zone.to_owned(), stage),
+    })
+}
+
+/// Recovers the topology and then the broker sets. Reports on standard error what it waits for.
+fn recover_zone(
+    zone: &str,
+    take_stage: impl Fn(ZoneStage) -> Result<String, String>,
+) -> Result<String, String> {
+    let (topology, deadline) = (
+        take_stage(ZoneStage::Topology)?,
+        Instant::now() + ZONE_RECOVERY_TIMEOUT,
+    );
+    let mut reported = String::new();
+    let sets = loop {
+        match take_stage(ZoneStage::BrokerSets) {
+            Ok(sets) => break sets,
+            Err(reason) if Instant::now() >= deadline => {
+                return Err(format!("{topology}{reason}").trim().to_owned());
+            }
+            Err(reason) if reason != reported => {
+                eprintln!("Trying again: {reason}");
+                reported = reason;
+            }
+            Err(_) => {}
+        }
+        std::thread::sleep(ZONE_RECOVERY_PAUSE);
+    };
+    let recovered = format!("{topology}{sets}");
+    let summary = format!("Every broker set and the topology have a quorum without zone {zone}.");
+    Ok(format!("{}\n{summary}\n", recovered.trim())
+        .trim_start()
+        .to_owned())
 }
 
 /// Subcommands of `cluster`.
@@ -68,12 +128,22 @@ pub enum ClusterCommand {
     /// confirmed
     Recover {
         /// The ID of the broker set, or 0 for the topology
-        set: u32,
+        #[arg(required_unless_present = "zone")]
+        set: Option<u32>,
+        /// Recover the topology and every broker set that has lost its quorum with this zone
+        #[arg(long, value_name = "NAME", conflicts_with_all = ["set", "give_up"], group = "losses")]
+        zone: Option<String>,
         /// Carry out the recovery, and remove the lost nodes from the cluster
-        #[arg(long, requires = "lost")]
+        #[arg(long, requires = "losses")]
         confirm: bool,
         /// The IDs of the lost nodes, as the command shows them without --confirm
-        #[arg(long, value_delimiter = ',', value_name = "ID", requires = "confirm")]
+        #[arg(
+            long,
+            value_delimiter = ',',
+            value_name = "ID",
+            requires = "confirm",
+            group = "losses"
+        )]
         lost: Vec<u64>,
         /// If no replica is left, remove the broker set with all its messages
         #[arg(long, requires = "confirm")]
@@ -138,12 +208,16 @@ impl ClusterCommand {
             },
             Self::Forget { name } => PeerRequest::Forget { node: name },
             Self::Recover {
+                zone: Some(zone), ..
+            } => zone_request(&zone, ZoneStage::Describe),
+            Self::Recover {
                 set,
+                zone: None,
                 confirm,
                 lost,
                 give_up,
             } => PeerRequest::Recover(RecoveryRequest {
-                set: SetId(set),
+                set: SetId(set.unwrap_or_default()),
                 step: match confirm {
                     true => RecoveryStep::Confirm {
                         lost: lost.into_iter().map(NodeId).collect(),

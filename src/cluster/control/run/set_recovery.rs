@@ -13,6 +13,7 @@
 mod give_up;
 mod preview;
 mod probers;
+mod zone;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -92,6 +93,10 @@ impl SetRecovery {
             },
             RecoveryStep::Confirm { lost, may_give_up } => self
                 .recover(set, lost.into_iter().collect(), may_give_up)
+                .await
+                .map(PeerResponse::Text),
+            RecoveryStep::Zone(zone, stage) => self
+                .recover_zone(&zone, stage)
                 .await
                 .map(PeerResponse::Text),
             step => self.take_step(set, step).await,
@@ -287,18 +292,32 @@ impl SetRecovery {
         confirmed: BTreeSet<NodeId>,
         may_give_up: bool,
     ) -> Result<String, String> {
+        let plan = self.plan(set).await?;
+        if plan.lost != confirmed {
+            return Err(format!(
+                "the nodes that do not respond are {}, which is not the list in --lost; run the command without --confirm",
+                self.cluster.names_of(&plan.lost)
+            ));
+        }
+        let removed = format!("The cluster removes {}.", self.cluster.names_of(&plan.lost));
+        let result = self.carry_out(plan, may_give_up).await?;
+        let advice = match set {
+            SetId::TOPOLOGY => {
+                "\nIf that node had not finished starting, restart it yourself. Then run `leveret doctor`."
+            }
+            _ => "",
+        };
+        Ok(format!("{result} {removed}{advice}"))
+    }
+
+    /// Excludes the lost nodes, and continues the set. Returns one or two sentences for the operator.
+    async fn carry_out(&self, plan: RecoveryPlan, may_give_up: bool) -> Result<String, String> {
         let RecoveryPlan {
+            set,
             lost,
             responding,
             survivor,
-            ..
-        } = self.plan(set).await?;
-        if lost != confirmed {
-            return Err(format!(
-                "the nodes that do not respond are {}, which is not the list in --lost; run the command without --confirm",
-                self.cluster.names_of(&lost)
-            ));
-        }
+        } = plan;
         if survivor.is_none() && !may_give_up {
             return Err(format!(
                 "no replica of {} is left; add --give-up to accept the loss of all its messages",
@@ -312,11 +331,10 @@ impl SetRecovery {
                 "the cluster has changed during the recovery; run the command again".to_owned(),
             );
         }
-        let removed = format!("The cluster removes {}", self.cluster.names_of(&lost));
         let Some((node, index)) = best_replica(&surveys).and_then(position_of) else {
             let queues = give_up::give_up(&self.cluster, set).await?;
             return Ok(format!(
-                "Gave up {title}. Its {queues} queues continue in other sets, without its messages. {removed}."
+                "Gave up {title}. Its {queues} queues continue in other sets, without its messages."
             ));
         };
         let name = self.cluster.name_of(node);
@@ -325,8 +343,7 @@ impl SetRecovery {
             .map_err(|reason| format!("{name}: {reason}"))?;
         if set == SetId::TOPOLOGY {
             return Ok(format!(
-                "{name} restarts, and continues the topology from entry {index}. {removed}.\n\
-                 If {name} had not finished starting, restart it yourself. Then run `leveret doctor`."
+                "{name} restarts, and continues the topology from entry {index}."
             ));
         }
         let elected = async {
@@ -346,9 +363,7 @@ impl SetRecovery {
         } else {
             "Still reading the log of"
         };
-        Ok(format!(
-            "{state} {title} on {name}, up to entry {index}. {removed}."
-        ))
+        Ok(format!("{state} {title} on {name}, up to entry {index}."))
     }
 }
 

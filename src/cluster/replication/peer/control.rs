@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 pub use self::call::ControlError;
 pub use self::lease::{LeaseGrant, LeaseRequest};
-pub use self::recovery::{RecoveryRequest, RecoveryStep, ReplicaSurvey};
+pub use self::recovery::{RecoveryRequest, RecoveryStep, ReplicaSurvey, ZoneStage};
 pub use self::release::ReleaseRequest;
 pub use self::transfer::{SourceReport, TransferCall, TransferRequest};
 use super::{BucketAccess, NodeCondition, NodeIdentity};

@@ -1,9 +1,11 @@
 //! Describes the consequences of a recovery to the operator who has yet to confirm it.
 
+use std::collections::BTreeSet;
+
 use super::RecoveryPlan;
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
-use leveret_base::SetId;
+use leveret_base::{NodeId, SetId};
 
 const QUEUES_SHOWN: usize = 20;
 
@@ -42,26 +44,35 @@ pub(super) async fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
          Nothing was changed. To go ahead, add these options: --confirm --lost {}{give_up}",
         cluster.names_of(&plan.responding),
         cluster.names_of(&plan.lost),
-        list_queues(cluster, set),
+        list_queues(cluster, "Its queues", &[set]),
         ids.join(","),
     )
 }
 
-/// Lists the other broker sets that have no quorum without the lost nodes.
-async fn list_other_sets(cluster: &Cluster, plan: &RecoveryPlan) -> String {
+/// Returns the broker sets that have no quorum without these nodes.
+pub(super) async fn sets_without_quorum(cluster: &Cluster, lost: &BTreeSet<NodeId>) -> Vec<SetId> {
     let (_, sets) = cluster.records();
     // The record of a set that has just been recovered still names the lost nodes. A leader proves nothing by itself, because it may not
     // have noticed their loss yet.
     let groups = cluster.group_statuses().await;
-    let others = sets.iter().filter(|other| {
-        let led = groups.get(&other.id).filter(|group| group.has_leader);
+    let without_quorum = sets.iter().filter(|set| {
+        let led = groups.get(&set.id).filter(|group| group.has_leader);
         let voters = led.map_or_else(
-            || other.members.clone(),
+            || set.members.clone(),
             |group| group.voters.iter().copied().collect(),
         );
-        other.id != plan.set && !has_quorum(&voters, &plan.lost)
+        !has_quorum(&voters, lost)
     });
-    let others: Vec<String> = others.map(|other| other.id.to_string()).collect();
+    without_quorum.map(|set| set.id).collect()
+}
+
+/// Lists the other broker sets that have no quorum without the lost nodes.
+async fn list_other_sets(cluster: &Cluster, plan: &RecoveryPlan) -> String {
+    let others = sets_without_quorum(cluster, &plan.lost)
+        .await
+        .into_iter()
+        .filter(|other| *other != plan.set);
+    let others: Vec<String> = others.map(|other| other.to_string()).collect();
     match others.is_empty() {
         true => String::new(),
         false => format!(
@@ -71,17 +82,21 @@ async fn list_other_sets(cluster: &Cluster, plan: &RecoveryPlan) -> String {
     }
 }
 
-fn list_queues(cluster: &Cluster, set: SetId) -> String {
+pub(super) fn list_queues(cluster: &Cluster, heading: &str, sets: &[SetId]) -> String {
     cluster.topology().read(|topology| {
-        let queues = || topology.queues().filter(|record| record.has_part_in(set));
+        let queues = || {
+            topology
+                .queues()
+                .filter(|record| record.sets().any(|set| sets.contains(&set)))
+        };
         let lines = queues()
             .take(QUEUES_SHOWN)
             .map(|record| format!("  {}\n", record.title().to_string().escape_debug()));
         let lines = lines.collect::<String>().replace("\\'", "'");
         match queues().count() {
             0 => String::new(),
-            1..=QUEUES_SHOWN => format!("Its queues:\n{lines}"),
-            count => format!("Its queues:\n{lines}  and {} more\n", count - QUEUES_SHOWN),
+            1..=QUEUES_SHOWN => format!("{heading}:\n{lines}"),
+            count => format!("{heading}:\n{lines}  and {} more\n", count - QUEUES_SHOWN),
         }
     })
 }

@@ -29,6 +29,19 @@ pub enum RecoveryStep {
     Survey(Vec<NodeId>),
     /// Continue as the set's only member.
     Continue,
+    /// From an operator: take a stage of the recovery from the loss of this zone. The request's set is ignored.
+    Zone(String, ZoneStage),
+}
+
+/// A stage of the recovery from the loss of a zone. The stages are separate requests, because the second restarts a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ZoneStage {
+    /// Describe the recovery, and change nothing.
+    Describe,
+    /// Recover the topology, if it needs that.
+    Topology,
+    /// Recover the broker sets that need it.
+    BrokerSets,
 }
 
 /// One node's report on its replica of a set.
@@ -47,7 +60,8 @@ pub struct ReplicaSurvey {
 }
 
 fields!(RecoveryRequest { set as Fixed, step });
-variants!(RecoveryStep { 1 => Describe, 2 => Confirm { lost, may_give_up }, 3 => Survey(excluded), 4 => Continue });
+variants!(RecoveryStep { 1 => Describe, 2 => Confirm { lost, may_give_up }, 3 => Survey(excluded), 4 => Continue, 5 => Zone(name, stage) });
+variants!(ZoneStage { 1 => Describe, 2 => Topology, 3 => BrokerSets });
 fields!(ReplicaSurvey {
     node,
     is_leader,
