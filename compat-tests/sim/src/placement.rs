@@ -43,6 +43,7 @@ impl PlacementChecker {
                 state.counts.spreads += says("is spreading");
                 state.counts.failovers += says("failed over");
                 state.counts.disk_moves += says("is moving") * says("has a disk");
+                state.counts.home_moves += says("is moving") * says("the home zone is");
             });
         }
     }

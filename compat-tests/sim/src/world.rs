@@ -143,6 +143,7 @@ pub struct Counts {
     pub spreads: u64,
     pub failovers: u64,
     pub disk_moves: u64,
+    pub home_moves: u64,
     pub retired_sets: u64,
     pub joins: u64,
     pub faults: u64,

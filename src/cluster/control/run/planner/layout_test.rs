@@ -28,6 +28,9 @@ fn step(state: &mut ClusterState) -> Vec<Change> {
     let changes = plan(state, &groups(&state.sets, &state.health));
     let mut receivers = Vec::new();
     for change in &changes {
+        if let MembersCommand::RemoveNode { node } = &change.command {
+            state.nodes.retain(|record| record.id != *node);
+        }
         let MembersCommand::PutSet(new) = &change.command else {
             continue;
         };
@@ -319,7 +322,7 @@ fn the_sets_with_queues_have_rank_0_after_a_replacement_and_after_a_restore() {
     resize(&mut state, 4);
     state.nodes[1].state = NodeState::Leaving;
     settle(&mut state);
-    assert_eq!(first_sets_led(&state), [1, 0, 1, 1]);
+    assert_eq!(first_sets_led(&state), [1, 1, 1]);
     assert!(
         state.sets[..3].iter().all(|set| set.rank == 0),
         "{:?}",
