@@ -298,6 +298,7 @@ impl Balancer {
             }
             // A backlog that has filled one set's disks would fill the next set's too.
             Remedy::Evacuate => StoredMessages::PreferLeaving,
+            Remedy::Return => StoredMessages::Take,
             _ => StoredMessages::TakeIfFew,
         };
         let changes = step.changes.iter().map(|(queue, sets)| async move {

@@ -192,6 +192,20 @@ impl VoterChanges {
             if !ready || reachable.count() * 2 <= desired.voters.len() {
                 return Ok(());
             }
+            // A new voter may replace the only copy outside the majority's zone, so it must have the old entries.
+            let wanted = Vec::from_iter(voters().copied());
+            let distant = self
+                .cluster
+                .topology()
+                .read(|topology| topology.members().layout().distant_voters(&wanted));
+            for node in distant
+                .into_iter()
+                .filter(|node| !now.voters.contains_key(node))
+            {
+                if !stores_in_time(group, node, last).await {
+                    return Ok(());
+                }
+            }
             group.set_voters(desired.voters.clone(), true).await?;
         }
         let can_lead = |node: &NodeId| {

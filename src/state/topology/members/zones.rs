@@ -96,6 +96,16 @@ impl Layout {
         counts.find_map(|(zone, count)| (count * 2 > voters.len()).then_some(zone))
     }
 
+    /// Returns the voters outside the zone that holds their majority, if one does. A commit does not wait for them.
+    #[must_use]
+    pub fn distant_voters(&self, voters: &[NodeId]) -> Vec<NodeId> {
+        let majority = self.majority_zone(voters);
+        let is_distant = |node: &NodeId| {
+            majority.is_some() && self.zone(*node).is_some_and(|zone| Some(zone) != majority)
+        };
+        voters.iter().copied().filter(is_distant).collect()
+    }
+
     /// Returns the zones whose loss would leave `voters` without a majority, each with the number of voters that it holds.
     pub fn crowded_zones(&self, voters: &[NodeId]) -> impl Iterator<Item = (&str, usize)> {
         let limit = zone_limit(voters.len());

@@ -1,4 +1,7 @@
 //! The target's leader copies a queue step by step, and then makes the handover. Each set takes one queue at a time, the smallest first.
+//!
+//! If one zone holds the target's majority, the copy also waits for a replica in another zone. The source could otherwise discard old
+//! messages that the loss of that zone would destroy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,6 +34,10 @@ const CATCH_UP_BYTES: u64 = 32 << 20;
 
 /// A transfer is cancelled if the difference between the sets' clocks has changed by more than this during the copy.
 const CLOCK_JUMP_MS_MAX: u64 = 5_000;
+/// The entries by which a copy may be ahead of the target's replica in another zone.
+const DISTANT_LAG_MAX: u64 = 16;
+const DISTANT_TIMEOUT: Duration = Duration::from_secs(20);
+const DISTANT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the node stops.
@@ -173,6 +180,29 @@ impl<'a> QueueCopy<'a> {
         value.ok_or(MoveError::SetUnavailable(self.transfer.to))
     }
 
+    /// If one zone holds the target's majority, waits until a voter in another has all but `lag` of the present entries.
+    async fn await_distant_copy(&self, lag: u64, limit: Duration) -> Result<(), MoveError> {
+        let (cluster, to) = (&self.mover.cluster, self.transfer.to);
+        let group = cluster.group_of(to).ok_or(MoveError::SetUnavailable(to))?;
+        let voters = Vec::from_iter(group.members().voters.into_keys());
+        let distant = cluster
+            .topology()
+            .read(|topology| topology.members().layout().distant_voters(&voters));
+        let needed = self
+            .read_target(SetMachine::applied_index)?
+            .saturating_sub(lag);
+        let has_copy =
+            |node: &NodeId| group.replication().get(node).copied().flatten() >= Some(needed);
+        let copied = async {
+            while !distant.is_empty() && !distant.iter().any(has_copy) {
+                sleep(DISTANT_CHECK_INTERVAL).await;
+            }
+        };
+        timeout(limit, copied)
+            .await
+            .map_err(|_| MoveError::NoDistantCopy(to))
+    }
+
     /// Copies one step from the member that `turn` selects, and returns its report.
     async fn copy_step(&mut self, turn: usize) -> Result<SourceReport, MoveError> {
         let (
@@ -250,6 +280,8 @@ impl<'a> QueueCopy<'a> {
             return Ok(());
         }
         mover.check_space(transfer.to, 0)?;
+        self.await_distant_copy(DISTANT_LAG_MAX, DISTANT_TIMEOUT)
+            .await?;
         let report = self.copy_step(self.failures as usize).await?;
         let progress = self
             .read_target(|machine| machine.copy_progress(transfer.queue))?
@@ -290,6 +322,7 @@ impl<'a> QueueCopy<'a> {
             {
                 return Err(MoveError::WrongClock);
             }
+            self.await_distant_copy(0, DISTANT_TIMEOUT).await?;
             self.await_turn().await;
             (next.phase, next.handover) = mover
                 .cluster
@@ -342,6 +375,7 @@ impl<'a> QueueCopy<'a> {
             // A member that has nothing more to copy, but sends no state, has not applied the freeze yet.
             turn += usize::from(self.copy_step(turn).await?.is_last);
         }
+        self.await_distant_copy(0, SUSPEND_TIMEOUT).await?;
         mover
             .enter_phase(self.transfer, TransferPhase::Committed)
             .await
