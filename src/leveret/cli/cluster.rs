@@ -88,7 +88,7 @@ fn recover_zone(
         std::thread::sleep(ZONE_RECOVERY_PAUSE);
     };
     let recovered = format!("{topology}{sets}");
-    let summary = format!("Every broker set and the topology have a quorum without zone {zone}.");
+    let summary = format!("Every broker set and the topology have a leader without zone {zone}.");
     Ok(format!("{}\n{summary}\n", recovered.trim())
         .trim_start()
         .to_owned())

@@ -8,6 +8,7 @@ use crate::run::sets::placement::has_quorum;
 use leveret_base::{NodeId, SetId};
 
 const QUEUES_SHOWN: usize = 20;
+pub(super) const MOVED_QUEUES: &str = "A queue that has moved shortly before the loss may get old messages back, or lose its order.\n";
 
 pub(super) async fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
     let (set, title) = (plan.set, plan.set.title());
@@ -33,7 +34,7 @@ pub(super) async fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
         ),
         None => "No replica is left. All its messages would be lost, and its queues would continue in other sets.".to_owned(),
     };
-    let moves = plan.survivor.map_or("", |_| "A queue that has moved since that entry may get old messages back, or lose its order.\n");
+    let moves = plan.survivor.map_or("", |_| MOVED_QUEUES);
     let other_sets = list_other_sets(cluster, plan).await;
     let ids: Vec<String> = plan.lost.iter().map(ToString::to_string).collect();
     let give_up = plan.survivor.map_or(" --give-up", |_| "");
@@ -52,12 +53,12 @@ pub(super) async fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
 /// Returns the broker sets that have no quorum without these nodes.
 pub(super) async fn sets_without_quorum(cluster: &Cluster, lost: &BTreeSet<NodeId>) -> Vec<SetId> {
     let (_, sets) = cluster.records();
-    // The record of a set that has just been recovered still names the lost nodes. A leader proves nothing by itself, because it may not
-    // have noticed their loss yet.
+    // A record can be ahead of its group, or still name the lost nodes after a recovery. A leader proves nothing by itself, because it may
+    // not have noticed their loss yet.
     let groups = cluster.group_statuses().await;
     let without_quorum = sets.iter().filter(|set| {
-        let led = groups.get(&set.id).filter(|group| group.has_leader);
-        let voters = led.map_or_else(
+        let reported = groups.get(&set.id).filter(|group| !group.voters.is_empty());
+        let voters = reported.map_or_else(
             || set.members.clone(),
             |group| group.voters.iter().copied().collect(),
         );

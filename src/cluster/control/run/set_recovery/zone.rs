@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 
 use super::SetRecovery;
-use super::preview::{list_queues, sets_without_quorum};
+use super::preview::{MOVED_QUEUES, list_queues, sets_without_quorum};
 use crate::run::elections::format_sets;
 use crate::run::sets::placement::has_quorum;
 use leveret_base::{NodeId, SetId};
@@ -33,10 +33,36 @@ impl SetRecovery {
                 Err("the topology has no quorum yet".to_owned())
             }
             ZoneStage::BrokerSets => {
-                self.recover_sets(zone, &lost, &sets_without_quorum(cluster, &lost).await)
-                    .await
+                let recovered = self
+                    .recover_sets(zone, &lost, &sets_without_quorum(cluster, &lost).await)
+                    .await?;
+                match self.other_outages(&lost, &[]).await {
+                    None => Ok(recovered),
+                    Some(outages) => Err(format!("{recovered}\n{outages}").trim().to_owned()),
+                }
             }
         }
+    }
+
+    /// Describes the groups that have no leader, apart from the `known` ones.
+    async fn other_outages(&self, lost: &BTreeSet<NodeId>, known: &[SetId]) -> Option<String> {
+        let (cluster, groups) = (&self.cluster, self.cluster.group_statuses().await);
+        let mut sets = Vec::from_iter(
+            std::iter::once(SetId::TOPOLOGY).chain(cluster.records().1.iter().map(|set| set.id)),
+        );
+        sets.retain(|set| {
+            !known.contains(set) && groups.get(set).is_none_or(|group| !group.has_leader)
+        });
+        let unreachable = match cluster.names_of(cluster.health().unreachable().difference(lost)) {
+            names if names.is_empty() => names,
+            names => format!(" Start these nodes of other zones: {names}"),
+        };
+        (!sets.is_empty()).then(|| {
+            format!(
+                "There is no leader for {}.{unreachable}",
+                format_sets(&sets)
+            )
+        })
     }
 
     fn nodes_in(&self, zone: &str) -> BTreeSet<NodeId> {
@@ -84,11 +110,23 @@ impl SetRecovery {
             .into_iter()
             .chain(sets_without_quorum(cluster, lost).await)
             .collect();
+        let outages = self
+            .other_outages(lost, &sets)
+            .await
+            .map(|outages| outages + "\n")
+            .unwrap_or_default();
         if sets.is_empty() {
             return Ok(format!(
-                "Every broker set and the topology have a quorum without zone {zone}, so nothing needs a recovery."
+                "{outages}Zone {zone} holds no quorum, so its loss needs no recovery."
             ));
         }
+        let (_, records) = cluster.records();
+        let without_replica = records
+            .iter()
+            .filter(|set| set.members.iter().all(|node| lost.contains(node)));
+        let without_replica: String = without_replica
+            .map(|set| format!("No replica of set {0} is left. You would have to give it up with `leveret cluster recover {0}`.\n", set.id))
+            .collect();
         let definitions = topology.map_or(
             "",
             |_| " So would changes of definitions. One node would restart.",
@@ -96,6 +134,7 @@ impl SetRecovery {
         Ok(format!(
             "Without zone {zone}, there is no quorum for {}. If its nodes still have their disks, start them or reconnect them instead.\n\
              Confirmed messages and acknowledgements that had not reached another zone would be lost.{definitions}\n\
+             {without_replica}{outages}{MOVED_QUEUES}\
              The nodes {} would be removed from the cluster, and could return only with an empty data directory.\n{}\
              Nothing was changed. To go ahead, add the option --confirm",
             format_sets(&sets),
