@@ -29,6 +29,8 @@ use leveret_base::{NodeId, SetId};
 /// A quorum is distant if this many claims in a row have each taken at least [`DISTANT_ROUND_TRIP`].
 const DISTANT_CLAIMS: u32 = 10;
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(10);
+/// The leader then tries one more claim after this time, because a busy host can have caused the delay.
+const DISTANT_RETRY: Duration = Duration::from_secs(60);
 
 /// A quiet leader's statement that it leads `set` in `term`, and that its log ends with the committed entry `last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,8 +109,8 @@ pub(super) struct AcceptedClaims {
 struct QuietState {
     mode: Mode,
     accepted: AcceptedClaims,
-    /// The voters of the last claim, and the number of claims in a row that their quorum has been slow to accept.
-    slow_claims: (Vec<NodeId>, u32),
+    /// The number of claims in a row that a quorum has been slow to accept.
+    slow_claims: u32,
 }
 
 /// The work that the node's heartbeat task has for a replica.
@@ -186,14 +188,16 @@ impl Quiet {
     ) -> Option<RwLockWriteGuard<'_, ()>> {
         let mut state = self.state.lock();
         let same_term = state.accepted.term == leader.claim.term;
-        if !same_term || !leader.voters().eq(state.slow_claims.0.iter().copied()) {
-            state.slow_claims = (leader.voters().collect(), 0);
+        if state.slow_claims >= DISTANT_CLAIMS
+            && state
+                .accepted
+                .quorum
+                .is_some_and(|at| at.elapsed() < DISTANT_RETRY)
+        {
+            return None;
         }
-        let guard = self
-            .awake
-            .try_write()
-            .ok()
-            .filter(|_| state.slow_claims.1 < DISTANT_CLAIMS)?;
+        let guard = self.awake.try_write().ok()?;
+        state.slow_claims = state.slow_claims.min(DISTANT_CLAIMS - 1);
         let accepted = &mut state.accepted;
         let is_member = |node: NodeId| leader.members.iter().any(|(peer, _)| peer.node == node);
         accepted
@@ -214,7 +218,7 @@ impl Quiet {
         let QuietState {
             mode,
             accepted,
-            slow_claims: (_, slow),
+            slow_claims: slow,
         } = &mut *self.state.lock();
         let Mode::Leading(leader) = mode else { return };
         if leader.claim != claim {
@@ -270,7 +274,7 @@ impl Quiet {
             Mode::Leading(leader) => {
                 let quorum = state.accepted.quorum;
                 let recent = quorum.is_some_and(|at| now - at <= self.timing.wake_after);
-                if (recent && state.slow_claims.1 < DISTANT_CLAIMS)
+                if (recent && state.slow_claims < DISTANT_CLAIMS)
                     || leader.voters().next().is_none()
                 {
                     return HeartbeatDuty::Send(Arc::clone(leader));
