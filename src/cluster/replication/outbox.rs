@@ -455,7 +455,7 @@ impl<R> Outbox<R> {
                 if let Some(since) = batch.sent_at {
                     let took = since.elapsed();
                     inner.latency.record(took);
-                    inner.timing.last_commit = took;
+                    inner.timing.record_commit(took);
                 }
                 for mailbox in batch.contributors {
                     mailbox.post(Event::Applied(self.set, batch.last_seq));

@@ -173,7 +173,7 @@ async fn small_batch_waits_for_those_in_flight_unless_they_are_slow() {
 
 #[tokio::test(start_paused = true)]
 async fn pipe_is_bounded_by_bytes_if_its_commits_take_long_and_by_four_batches_if_they_stop() {
-    // The last commit's time, the size and interval of the publishes, and the batches in flight.
+    // The usual time of a commit, the size and interval of the publishes, and the batches in flight.
     for (commit_ms, size, interval_ms, expected) in [
         (200, 1 << 20, 1, 16),
         (200, 100, 5, 42),
@@ -181,10 +181,17 @@ async fn pipe_is_bounded_by_bytes_if_its_commits_take_long_and_by_four_batches_i
         (2, 100, 5, 4),
     ] {
         let (outbox, client) = (Outbox::<()>::new(SetId(1), PIPE), Arc::default());
-        publish(&outbox, &client, size);
-        outbox.seal(Timestamp(1)).unwrap();
-        tokio::time::advance(std::time::Duration::from_millis(commit_ms)).await;
-        outbox.applied(1);
+        for seq in 1..=8 {
+            publish(&outbox, &client, size);
+            outbox.seal(Timestamp(1)).unwrap();
+            let hiccup_ms = if seq == 8 && commit_ms < 10 {
+                10_000
+            } else {
+                0
+            };
+            tokio::time::advance(std::time::Duration::from_millis(commit_ms + hiccup_ms)).await;
+            outbox.applied(seq);
+        }
         for _ in 0..100 {
             if outbox.has_room() {
                 publish(&outbox, &client, size);

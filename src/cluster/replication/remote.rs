@@ -235,7 +235,6 @@ impl RemoteSet {
                     () = self.last_queue_deleted(), if attempt > 0 => false,
                     was_established = self.watch(*node, candidates.len(), progress) => was_established,
                     nearer = self.nearer_member() => {
-                        self.watched.lock().take();
                         attempt = nearer;
                         continue;
                     }
@@ -243,6 +242,7 @@ impl RemoteSet {
                 pause = if was_established { RETRY_MIN } else { pause };
             }
             attempt += 1;
+            self.watched.lock().take();
             self.leader.send_replace(None);
             self.handle_unreachable_owner(progress);
             tokio::time::sleep(pause).await;
@@ -327,7 +327,6 @@ impl RemoteSet {
             progress.after = Some(events.index);
             progress.last_received = Instant::now();
         }
-        self.watched.lock().take();
         progress.last_received = Instant::now();
         true
     }

@@ -4,8 +4,8 @@
 //! delays them little:
 //!
 //! - A small batch waits for the batches in flight, unless those are slow.
-//! - More than [`ENTRIES_IN_FLIGHT_MAX`] batches are in flight only if each commit takes long, as it does between cities. The pipe is then
-//!   bounded by [`WINDOW_BYTES`]. A set that stops committing gets no further batches, so that they can still fail over.
+//! - More than [`ENTRIES_IN_FLIGHT_MAX`] batches are in flight only while commits take long, as they do between cities. The pipe is then
+//!   bounded by [`WINDOW_BYTES`]. A set that is twice as slow as usual gets no further batches, so that they can still fail over.
 //! - While tasks wait for a CPU, they run first and add their commands.
 //! - A deferred command, which no client waits for, is sent with the next other command or after [`DEFERRAL_MAX`].
 //!   A leader on another node then lets it [wait for an entry](crate::proposer) as long again.
@@ -60,8 +60,8 @@ pub(super) struct SendTiming {
     is_timer_running: bool,
     /// Whether the proposer has work of its own for when no batch is in flight.
     pub wakes_when_idle: bool,
-    /// The time that the last batch took to be applied.
-    pub last_commit: Duration,
+    /// The time that recent batches took to be applied.
+    commit_time: Duration,
     /// Moving averages of the sent batches.
     average_bytes: usize,
     average_connections: f32,
@@ -74,6 +74,11 @@ impl SendTiming {
 
     pub fn defers_all(&self, commands: u32) -> bool {
         self.deferred >= commands
+    }
+
+    /// One slow commit at most doubles the estimate.
+    pub fn record_commit(&mut self, took: Duration) {
+        self.commit_time = took.min(self.commit_time * 2 + FURTHER_BATCH_INTERVAL / 2);
     }
 
     pub fn record_batch(&mut self, bytes: usize, connections: usize) {
@@ -103,8 +108,8 @@ impl<R> Batches<R> {
             .map(|at| at.elapsed());
         let oldest = ages.next().unwrap_or_default();
         let newest = ages.next_back().unwrap_or(oldest);
-        self.timing.last_commit >= FURTHER_BATCH_INTERVAL
-            && oldest < self.timing.last_commit * 2
+        self.timing.commit_time >= FURTHER_BATCH_INTERVAL
+            && oldest < self.timing.commit_time * 2
             && (self.pending_bytes() >= FURTHER_BATCH_BYTES || newest >= FURTHER_BATCH_INTERVAL)
             && self.sent.len() < WINDOW_BATCHES
             && self
