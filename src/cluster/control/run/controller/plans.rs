@@ -181,11 +181,10 @@ impl Controller {
             format!("transfers its leadership from {from} to {leader}")
         });
         let rank = (old.rank != new.rank).then(|| format!("gets rank {}", new.rank));
-        let home = new
-            .home_zone
-            .as_ref()
-            .filter(|_| old.home_zone != new.home_zone)
-            .map(|zone| format!("gets the home zone {zone}"));
+        let home = (old.home_zone != new.home_zone).then(|| match &new.home_zone {
+            Some(zone) => format!("gets the home zone {zone}"),
+            None => "loses its home zone".to_owned(),
+        });
         let parts: Vec<String> = [replicas, leadership, rank, home]
             .into_iter()
             .flatten()

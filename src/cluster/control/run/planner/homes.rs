@@ -123,16 +123,18 @@ impl<'a> Planner<'a> {
                 } else {
                     present
                 };
-                if let Some(zone) = zone.filter(|_| {
-                    self.shortage_of(zone) > 0 && self.homes.total(home) > self.share_of(home)
-                }) {
-                    let (has, needs) = (self.homes.total(Some(zone)), self.share_of(Some(zone)));
-                    let reason =
-                        format!("zone {zone} was the home of {has} sets and needs {needs}");
+                if self.shortage_of(zone) > 0 && self.homes.total(home) > self.share_of(home) {
+                    let (has, needs) = (self.homes.total(zone), self.share_of(zone));
+                    let reason = match zone {
+                        Some(zone) => {
+                            format!("zone {zone} was the home of {has} sets and needs {needs}")
+                        }
+                        None => format!("the nodes without a zone had {has} sets and need {needs}"),
+                    };
                     self.put(
                         Some(set),
                         SetRecord {
-                            home_zone: Some(zone.to_owned()),
+                            home_zone: zone.map(str::to_owned),
                             ..set.clone()
                         },
                         Goal::Zones,

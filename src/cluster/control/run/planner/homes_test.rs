@@ -124,3 +124,17 @@ fn the_main_zone_has_a_voter_of_the_topology_and_of_two_zones_its_majority() {
         );
     }
 }
+
+#[test]
+fn homes_follow_the_zones_when_an_operator_removes_or_adds_them() {
+    let mut state = settled("abc", Spread);
+    for (zones, expected) in [
+        ("---", "--3 --3 --3"),
+        ("x--", "--2 --2 xx1"),
+        ("xyz", "xx1 yy1 zz1"),
+    ] {
+        state.layout.profiles = cluster(zones).layout.profiles;
+        settle(&mut state);
+        assert_eq!(homes(&state), expected);
+    }
+}
