@@ -322,3 +322,45 @@ async fn one_command_recovers_from_the_loss_of_the_main_zone() {
         });
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_ends_only_when_another_zone_has_the_copy() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start_in_two_zones();
+    let queues = declare(&cluster.url(2), "q", 1).await;
+    wait_until_at_home(&cluster, &queues, "b");
+    let set_of_queue = |cluster: &TestCluster| {
+        api(
+            cluster,
+            "GET",
+            &format!("/api/queues/%2f/{}", queues[0]),
+            &Value::Null,
+        )["partitions"][0]["set"]
+            .clone()
+    };
+    let (source, sets) = (
+        set_of_queue(&cluster),
+        api(&cluster, "GET", "/api/leveret/sets", &Value::Null),
+    );
+    let mut at_home = sets
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|set| set["home_zone"] == "b")
+        .map(|set| &set["id"]);
+    let target = at_home.find(|id| **id != 0 && **id != source).unwrap();
+    cluster.kill(0);
+    cluster.kill(1);
+    let output = eventually(DEADLINE, || {
+        cluster
+            .run_cluster_command(2, &["move", &queues[0], &target.to_string()])
+            .ok()
+    });
+    assert!(output.contains("is being copied"), "{output}");
+    cluster.start_all();
+    eventually(DEADLINE, || {
+        (set_of_queue(&cluster) == *target).then_some(())
+    });
+}
