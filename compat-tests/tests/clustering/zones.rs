@@ -285,7 +285,17 @@ async fn one_command_recovers_from_the_loss_of_the_main_zone() {
         );
     };
     queues.iter().for_each(|queue| publish(&cluster, queue));
-    cluster.wait_caught_up(DEADLINE);
+    eventually(DEADLINE, || {
+        let sets = api(&cluster, "GET", "/api/leveret/sets", &Value::Null);
+        let mut members = sets
+            .as_array()?
+            .iter()
+            .filter_map(|set| set["members"].as_array())
+            .flatten();
+        members
+            .all(|member| member["entries_behind"] == 0)
+            .then_some(())
+    });
     for (zone, reason) in [("b", "zone b is not lost"), ("x", "no node in zone x")] {
         let refusal = cluster
             .run_cluster_command(0, &["recover", "--zone", zone, "--confirm"])
