@@ -244,7 +244,9 @@ def destroy(cluster: Cities, city: str) -> None:
     confirmed = {queue: publisher.finish() for queue, publisher in publishers.items()}
     command: list[str | Path] = [cluster.broker, "--data-dir", cluster.directory / str(survivor) / "data", "cluster", "recover"]
     with cluster.network.inside(cluster.layout[survivor]):
-        subprocess.run([*command, "--zone", city, "--confirm"], check=True, capture_output=True)
+        # The command refuses for the few seconds until the node has noticed the loss.
+        command += ["--zone", city, "--confirm"]
+        wait_until(lambda: subprocess.run(command, check=False, capture_output=True).returncode == 0, "the recovery has succeeded")
     channel = cluster.channel(survivor)
     for queue in [*confirmed, *cluster.queues[cluster.layout[survivor]]]:
         channel.basic_publish("", queue, b"x")
