@@ -248,8 +248,16 @@ def destroy(cluster: Cities, city: str) -> None:
         command += ["--zone", city, "--confirm"]
         wait_until(lambda: subprocess.run(command, check=False, capture_output=True).returncode == 0, "the recovery has succeeded")
     channel = cluster.channel(survivor)
+
+    def is_confirmed(queue: str) -> bool:
+        """A node without a replica nacks publishes until it has learned of the recovery."""
+        with contextlib.suppress(pika.exceptions.NackError):
+            channel.basic_publish("", queue, b"x")
+            return True
+        return False
+
     for queue in [*confirmed, *cluster.queues[cluster.layout[survivor]]]:
-        channel.basic_publish("", queue, b"x")
+        wait_until(partial(is_confirmed, queue), f"{queue} confirms")
     channel.queue_declare("new", durable=True)
     print(f"| Seconds from the loss of city {city} to full service | {time.monotonic() - destroyed:.0f} |")
     for queue, times in confirmed.items():
