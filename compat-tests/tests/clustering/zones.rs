@@ -311,7 +311,7 @@ async fn one_command_recovers_from_the_loss_of_the_main_zone() {
         preview.contains("no quorum for the topology, set") && preview.contains(&queues[1]),
         "{preview}"
     );
-    // The command refuses until this node has noticed that the others are unreachable.
+    // On a busy host, this node may notice the loss too late for the first attempt.
     eventually(DEADLINE, || {
         cluster
             .run_cluster_command(0, &["recover", "--zone", "b", "--confirm"])

@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use crate::common::cmq::AccessKey;
 use crate::common::web::get;
-use crate::common::{channel_with_queue, connect, persistent, publish_confirmed};
+use crate::common::{channel_with_queue, connect, persistent, publish_confirmed, sqs};
 use compat_tests::cluster::{ClusterSpec, TestCluster};
 use compat_tests::{eventually, skip_on_external_broker};
 use futures_util::StreamExt;
@@ -269,7 +270,7 @@ async fn a_set_with_quorum_keeps_delivering_while_the_topology_has_none() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unroutable_message_waits_alone_while_the_topology_has_no_quorum() {
+async fn only_unroutable_messages_and_new_definitions_need_the_quorum_of_the_topology() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
@@ -277,6 +278,15 @@ async fn an_unroutable_message_waits_alone_while_the_topology_has_no_quorum() {
     let queue = queue_on(&cluster, &fill(&cluster.url(0), "jobs", 5).await, [0, 1, 2]);
     let connection = connect(&cluster.url(0)).await;
     let channel = channel_with_queue(&connection, "other", FieldTable::default()).await;
+    let key = AccessKey::create(&cluster.management_address(0));
+    let create = |name| {
+        sqs::raw_response(
+            &key,
+            &cluster.http_address(0),
+            "CreateQueue",
+            &[("QueueName", name)],
+        )
+    };
     (2..5).for_each(|node| cluster.pause(node));
     // The log may have this line from a slow election. A lease lasts 2.5 seconds, and a longer wait does no harm.
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -307,6 +317,11 @@ async fn an_unroutable_message_waits_alone_while_the_topology_has_no_quorum() {
     );
     assert!(with_timeout(other.await.unwrap()).await.unwrap().is_ack());
     assert!(futures_util::FutureExt::now_or_never(&mut unroutable).is_none());
+    eventually(TIMEOUT, || {
+        create("other").starts_with("HTTP/1.1 200").then_some(())
+    });
+    let refusal = create("new");
+    assert!(refusal.starts_with("HTTP/1.1 503"), "{refusal}");
     (2..5).for_each(|node| cluster.unpause(node));
     let returned = with_timeout(unroutable).await.unwrap().take_message();
     assert_eq!(returned.unwrap().delivery.data, b"waits");

@@ -249,9 +249,7 @@ features! {
         BucketOwnership = "deletion of tiered objects after restarts",
         /// A queue's window keeps its fetched messages until they have been read.
         WideFetchWindows,
-        /// A broker set's record has its rank.
-        SetRanks,
-        /// Broker sets and queues have home zones, and the nodes store where quorums and the topology's leader should be.
+        /// Broker sets have ranks, they and queues have home zones, and the nodes store where quorums and the topology's leader should be.
         HomeZones = "home zones",
     }
 }

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use leveret::base::{NodeId, SetId};
 use leveret::cluster::peer::control::{PeerRequest, RecoveryRequest, RecoveryStep, ZoneStage};
 use leveret::config::Config;
-use leveret_api_types::control::ClusterCommandOutput;
+use leveret_api_types::control::{ClusterCommandOutput, Phase};
 
 use super::ctl::client::{ControlClient, decode};
 use super::message::success_body;
@@ -40,6 +40,7 @@ pub fn run_cluster_command(
 }
 
 /// Sends a request to the local node's control socket. Uses the network if `node` is specified or the socket is unavailable.
+/// A node that is starting takes part in a recovery, but only over the network.
 fn send(
     config: &Config,
     node: Option<String>,
@@ -49,6 +50,8 @@ fn send(
     let client = ControlClient::new(&config.data_dir, Some(RESPONSE_TIMEOUT));
     if node.is_none()
         && let Ok(reply) = client.request("POST", "/control/cluster", &request.encode())
+        && !(matches!(request, PeerRequest::Recover(_))
+            && reply.error().not_serving() == Some(Phase::Booting))
     {
         let output: ClusterCommandOutput = decode(&success_body(reply)?)?;
         return Ok(operator::render(&output.text, request, json));
@@ -126,6 +129,9 @@ pub enum ClusterCommand {
     },
     /// Recover a broker set whose quorum is permanently lost, or give it up if no replica is left. Shows what would be lost, unless
     /// confirmed
+    #[command(
+        override_usage = "leveret cluster recover [OPTIONS] <SET>\n       leveret cluster recover [OPTIONS] --zone <NAME>"
+    )]
     Recover {
         /// The ID of the broker set, or 0 for the topology
         #[arg(required_unless_present = "zone")]

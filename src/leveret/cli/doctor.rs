@@ -70,8 +70,7 @@ fn not_serving_report(phase: Phase) -> DoctorReport {
         Phase::Booting => (
             "it is starting and may be waiting for a quorum",
             "Its log says which nodes it cannot reach and why, such as a different secret or TLS setting: leveret diagnostics log_tail. \
-             Start those that are down. Only if they are permanently lost: leveret cluster recover 0 --node HOST:PORT, \
-             with this node's inter-node address",
+             Start those that are down. Only if they are permanently lost: leveret cluster recover 0",
         ),
         Phase::Stopped => (
             "it was stopped with leveret ctl stop_app",

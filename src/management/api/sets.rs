@@ -63,9 +63,16 @@ pub async fn set_status(context: &Context) -> HandlerResult {
         id: SetId::TOPOLOGY,
         members: voters.into_keys().collect(),
         leader: None,
-        home_zone: cluster
-            .topology()
-            .read(|topology| topology.members().layout().zones.main_zone.clone()),
+        home_zone: cluster.topology().read(|topology| {
+            let layout = topology.members().layout();
+            let has_nodes = |zone: &String| {
+                topology
+                    .members()
+                    .nodes()
+                    .any(|node| layout.zone(node.id) == Some(zone))
+            };
+            layout.zones.main_zone.clone().filter(has_nodes)
+        }),
         queues: 0,
         is_retiring: false,
     };

@@ -87,8 +87,11 @@ fn is_message_action(action: &str) -> bool {
 }
 
 /// Whether an action may change the topology. With an outdated access key, it would take effect when the quorum returns.
+///
+/// Workers repeat `CreateQueue` at each start, so [`QueueApi::create_queue`] checks the lease itself, and only for a new queue.
 fn changes_definitions(action: &str) -> bool {
-    let is_read = action.starts_with("Get") || action.starts_with("List");
+    let is_read =
+        action.starts_with("Get") || action.starts_with("List") || action == "CreateQueue";
     !(is_read
         || is_message_action(action)
         || matches!(action, "PurgeQueue" | "ClearQueue" | "RewindQueue"))

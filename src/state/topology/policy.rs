@@ -97,6 +97,11 @@ pub enum PolicyError {
     /// These keys are unknown. Each is an Erlang tuple with its value.
     #[error("[{}] are not recognised policy settings", .0.join(","))]
     UnknownKeys(Vec<String>),
+    /// A key needs a higher feature level than the cluster has.
+    #[error(
+        "the policy setting {0} needs feature level {1}; finish the upgrade of all nodes first"
+    )]
+    Level(String, ClusterLevel),
     /// A key has an invalid value.
     #[error("{value} is not a valid {title}")]
     Value {
@@ -152,10 +157,7 @@ pub fn validate_policy(
         return Err(PolicyError::Empty);
     }
     let known = |key: &str| {
-        key_row(key).filter(|row| {
-            (scope == PolicyScope::User || row.3 != MergeRule::UserOnly)
-                && level >= policy_key_level(row.0)
-        })
+        key_row(key).filter(|row| scope == PolicyScope::User || row.3 != MergeRule::UserOnly)
     };
     let unknown: Vec<String> = (&policy.definition)
         .into_iter()
@@ -166,6 +168,10 @@ pub fn validate_policy(
         return Err(PolicyError::UnknownKeys(unknown));
     }
     for (key, value) in &policy.definition {
+        let needed = policy_key_level(key.as_str());
+        if level < needed {
+            return Err(PolicyError::Level(key.to_string(), needed));
+        }
         if let Some((name, _, keys::ValueRule::Explained(kind), ..)) = known(key.as_str()) {
             kind.check(name, value, &policy.definition)
                 .map_err(|allowed| PolicyError::Range(name, allowed))?;

@@ -37,7 +37,7 @@ use leveret_replication::peer::control::{
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The command waits this long for the recovered set's leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
-const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A node waits this long before it restarts, so that its response reaches the operator.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
 
@@ -354,7 +354,7 @@ impl SetRecovery {
                 .iter()
                 .any(|survey| survey.is_leader)
             {
-                sleep(ELECTION_CHECK_INTERVAL).await;
+                sleep(CHECK_INTERVAL).await;
             }
         };
         let elected = timeout(ELECTION_TIMEOUT, elected).await;

@@ -7,6 +7,7 @@ pub(crate) mod counts;
 pub(crate) mod deletion;
 pub(crate) mod exclusion;
 pub(crate) mod flush;
+pub(crate) mod followers;
 pub(crate) mod handles;
 pub(crate) mod health;
 pub(crate) mod index_budget;

@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::sets::Cluster;
+use crate::run::sets::followers::stores_in_time;
 use leveret_base::{HashMap, NodeId, SetId};
 use leveret_raft::{Group, RaftError};
 use leveret_topology::{NodeRecord, NodeState, SetRecord, Topology};
@@ -21,7 +22,6 @@ pub(super) const LEARNER_SILENCE_MAX: Duration = Duration::from_secs(10);
 const RECENT_CONTACT: Duration = Duration::from_secs(1);
 /// A leader yields only to a follower that stores the leader's entries within this time.
 const STORED_WITHIN: Duration = Duration::from_millis(500);
-const STORED_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// A new leader waits this long before it yields to the preferred one, which may still be unhealthy.
 const YIELD_AFTER: Duration = Duration::from_secs(5);
 /// A step that takes longer is repeated later, so that one group without quorum does not delay the others.
@@ -193,16 +193,12 @@ impl VoterChanges {
                 return Ok(());
             }
             // A new voter may replace the only copy outside the majority's zone, so it must have the old entries.
-            let wanted = Vec::from_iter(voters().copied());
-            let distant = self
-                .cluster
-                .topology()
-                .read(|topology| topology.members().layout().distant_voters(&wanted));
+            let distant = self.cluster.distant_voters(voters().copied());
             for node in distant
                 .into_iter()
                 .filter(|node| !now.voters.contains_key(node))
             {
-                if !stores_in_time(group, node, last).await {
+                if !stores_in_time(group, &[node], last, STORED_WITHIN).await {
                     return Ok(());
                 }
             }
@@ -223,7 +219,8 @@ impl VoterChanges {
             false => preferred.or_else(|| desired.voters.iter().copied().find(can_lead)),
         };
         if let Some(successor) = successor
-            && (!desired.voters.contains(&own) || stores_in_time(group, successor, last).await)
+            && (!desired.voters.contains(&own)
+                || stores_in_time(group, &[successor], last, STORED_WITHIN).await)
         {
             return group.transfer_leadership(successor).await;
         }
@@ -239,14 +236,4 @@ impl VoterChanges {
             None => Ok(()),
         }
     }
-}
-
-/// Returns whether a follower soon has the entries up to `last` on its disk. It answers heartbeats even while its disk is stalled.
-async fn stores_in_time(group: &Group, follower: NodeId, last: u64) -> bool {
-    let stored = async {
-        while group.replication().get(&follower).copied().flatten() < Some(last) {
-            tokio::time::sleep(STORED_CHECK_INTERVAL).await;
-        }
-    };
-    timeout(STORED_WITHIN, stored).await.is_ok()
 }

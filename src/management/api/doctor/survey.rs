@@ -96,6 +96,7 @@ pub async fn take(api: &Arc<Api>, threshold: Duration) -> Survey {
             .map(|node| ClusterMember {
                 id: node.id,
                 name: node.name.clone(),
+                zone: layout.zone(node.id).map(str::to_owned),
                 response: member_facts(node.id),
             })
             .collect(),

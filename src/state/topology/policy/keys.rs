@@ -9,6 +9,8 @@ use leveret_base::limits::{PARTS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETEN
 #[derive(Clone, Copy)]
 pub(crate) enum ValueRule {
     Text,
+    /// Text that is not empty.
+    Name,
     Integer,
     AtLeast(i64),
     Between(i64, i64),
@@ -45,7 +47,7 @@ pub(crate) const SEGMENT_BYTES_MAX: i64 = 3_000_000_000;
 /// The known keys. Keys that only affect exchanges list all queue types, so that they do not stop a policy from matching a queue.
 const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {
     use MergeRule::{Limit, LowerRate, Max, Min, Operator, UserOnly};
-    use ValueRule::{Any, AtLeast, Between, Explained, Flag, Integer, MaxAge, OneOf, Text};
+    use ValueRule::{Any, AtLeast, Between, Explained, Flag, Integer, MaxAge, Name, OneOf, Text};
     &[
         (
             "alternate-exchange",
@@ -332,7 +334,7 @@ const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {
             Operator,
             "failover value",
         ),
-        (crate::HOME_ZONE, ALL, Text, Operator, "zone name"),
+        (crate::HOME_ZONE, ALL, Name, Operator, "zone name"),
         ("trace", ALL, Flag, UserOnly, "trace value"),
         (
             "federation-upstream",
@@ -370,6 +372,7 @@ pub(crate) fn is_valid_value(rule: ValueRule, value: &AMQPValue) -> bool {
     match rule {
         ValueRule::Any | ValueRule::Explained(_) => true,
         ValueRule::Text => word.is_some(),
+        ValueRule::Name => word.is_some_and(|word| !word.is_empty()),
         ValueRule::Integer => number.is_some(),
         ValueRule::AtLeast(min) => number.is_some_and(|number| number >= min),
         ValueRule::Between(min, max) => number.is_some_and(|number| (min..=max).contains(&number)),

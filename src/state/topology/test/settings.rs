@@ -378,6 +378,11 @@ fn invalid_policy_is_rejected_with_rabbitmq_error_text() {
         ),
         (
             PolicyScope::User,
+            args(&[("home-zone", long(""))]),
+            "<<\"\">> is not a valid zone name",
+        ),
+        (
+            PolicyScope::User,
             args(&[("foo", int(1))]),
             "[{<<\"foo\">>,1}] are not recognised policy settings",
         ),

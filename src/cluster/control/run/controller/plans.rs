@@ -62,7 +62,7 @@ impl Controller {
                 nodes: topology.members().nodes().cloned().collect(),
                 sets: topology.members().sets().cloned().collect(),
                 layout: topology.members().layout().clone(),
-                has_ranks: topology.has(Feature::SetRanks),
+                has_ranks: topology.has(Feature::HomeZones),
                 sets_with_home_queues: topology
                     .queues_by_home_zone()
                     .filter(|queues| queues.is_at_home)

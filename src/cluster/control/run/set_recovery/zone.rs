@@ -6,10 +6,12 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
 
-use super::SetRecovery;
 use super::preview::{MOVED_QUEUES, list_queues, sets_without_quorum};
+use super::{CHECK_INTERVAL, SetRecovery};
 use crate::run::elections::format_sets;
+use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::sets::placement::has_quorum;
 use leveret_base::{NodeId, SetId};
 use leveret_replication::peer::control::ZoneStage;
@@ -27,6 +29,7 @@ impl SetRecovery {
             ZoneStage::Describe => self.describe_zone(zone, &lost, topology).await,
             ZoneStage::Topology => {
                 self.check_zone_is_lost(zone, &lost).await?;
+                self.await_unreachable(&lost).await;
                 self.recover_sets(zone, &lost, topology.as_slice()).await
             }
             ZoneStage::BrokerSets if !cluster.lifecycle().is_serving() || topology.is_some() => {
@@ -96,6 +99,18 @@ impl SetRecovery {
                     .names_of(surveys.iter().map(|survey| &survey.node))
             )),
         }
+    }
+
+    /// Waits until the probes have noticed a very recent loss. A recovery refuses to exclude nodes before that.
+    async fn await_unreachable(&self, lost: &BTreeSet<NodeId>) {
+        let noticed = async {
+            while !(lost - &self.cluster.excluded_nodes())
+                .is_subset(&self.cluster.health().unreachable())
+            {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+        drop(timeout(2 * UNREACHABLE_AFTER, noticed).await);
     }
 
     async fn describe_zone(

@@ -33,6 +33,8 @@ pub struct ClusterMember {
     pub id: NodeId,
     /// Its name.
     pub name: String,
+    /// Its zone, if it has one.
+    pub zone: Option<String>,
     /// Its response.
     pub response: MemberFacts,
 }
@@ -198,6 +200,28 @@ impl ClusterFacts {
         names.join(", ")
     }
 
+    /// Returns the zone whose nodes are exactly the unreachable ones, if there is one.
+    fn lost_zone(&self) -> Option<&str> {
+        let zone = self
+            .nodes
+            .iter()
+            .find(|node| !self.is_reachable(node.id))?
+            .zone
+            .as_deref()?;
+        let agrees = |node: &ClusterMember| {
+            (node.zone.as_deref() == Some(zone)) != self.is_reachable(node.id)
+        };
+        self.nodes.iter().all(agrees).then_some(zone)
+    }
+
+    /// Returns the command that recovers a set which has lost its quorum.
+    fn recovery_command(&self, set: SetId) -> String {
+        match self.lost_zone() {
+            Some(zone) => format!("leveret cluster recover --zone {zone}"),
+            None => format!("leveret cluster recover {set}"),
+        }
+    }
+
     fn reachable_members(&self, set: &SetFacts) -> usize {
         let members = set.members.iter();
         members.filter(|node| self.is_reachable(**node)).count()
@@ -240,14 +264,14 @@ fn quorum_finding(facts: &ClusterFacts, set: &SetFacts) -> Option<Finding> {
     let is_lost_topology = |other: &SetFacts| {
         other.id == SetId::TOPOLOGY && other.id != set.id && !facts.has_leader(other)
     };
-    let order = if facts.sets.iter().any(is_lost_topology) {
+    let order = if facts.lost_zone().is_none() && facts.sets.iter().any(is_lost_topology) {
         " (after the topology's recovery)"
     } else {
         ""
     };
     let (missing, recover) = (
         all / 2 + 1 - reachable_members,
-        format!("leveret cluster recover {}{order}", set.id),
+        facts.recovery_command(set.id) + order,
     );
     let has_lost_members = set.members.iter().any(|node| facts.excluded.contains(node));
     let action = match has_lost_members && unreachable.len() < missing {
@@ -308,7 +332,8 @@ fn outage_action(facts: &ClusterFacts, lost: &[&SetFacts], first: SetId) -> Stri
         !facts.excluded.contains(&node) && lost.iter().any(|set| set.members.contains(&node))
     });
     let recover = format!(
-        "run `leveret cluster recover {first}`. Without --confirm, it only shows what a recovery would lose."
+        "run `{}`. Without --confirm, it only shows what a recovery would lose.",
+        facts.recovery_command(first)
     );
     let action = if startable.is_empty() {
         format!("To continue without the lost nodes, {recover}")

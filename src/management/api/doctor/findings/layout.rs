@@ -137,14 +137,14 @@ fn disagreements(facts: &LayoutFacts) -> Vec<Finding> {
                 .map(|(value, nodes)| format!("{value} on {}", nodes.join(", "))),
         );
         let problem = format!(
-            "its nodes disagree on leveret.cluster.{key}, so {in_force} stays in force: {}",
+            "its nodes disagree on leveret.cluster.{key}, so the cluster still uses {in_force}: {}",
             values.join("; ")
         );
         let action =
             "Set the same value on every node, and restart the changed nodes one at a time";
         (values.len() > 1).then(|| warning("the cluster", problem, action))
     };
-    let zone = |zone: Option<String>| zone.unwrap_or_else(|| "no zone".to_owned());
+    let zone = |zone: Option<String>| zone.unwrap_or_else(|| "no main zone".to_owned());
     let found = [
         disagreement("replicas", layout.replicas.to_string(), &|node| {
             layout.profiles[&node].replicas.to_string()
@@ -278,7 +278,7 @@ pub(super) mod test {
         for (nodes, expected) in [
             ("xs3 xs3 ys3 za3", "only two zones, x and y"),
             ("xs3 ys3 zs3 -s3", "without a quorum: n4"),
-            ("-s3 -s5 -s5", "3 stays in force: 3 on n1; 5 on n2, n3"),
+            ("-s3 -s5 -s5", "still uses 3: 3 on n1; 5 on n2, n3"),
             ("-a3 -a3 -a3", "only access nodes"),
             ("-s3 -s3 -a3", "need 3 storage nodes"),
         ] {
@@ -300,7 +300,9 @@ pub(super) mod test {
             .stored_zone_settings
             .insert(NodeId(3), two.layout.zones.clone());
         assert!(
-            problems(&two).ends_with("main_zone, so x stays in force: no zone on n1, n2; x on n3")
+            problems(&two).ends_with(
+                "main_zone, so the cluster still uses x: no main zone on n1, n2; x on n3"
+            )
         );
         let mut none = facts("-s3");
         (none.layout.zones.quorum, none.layout.zones.main_zone) =

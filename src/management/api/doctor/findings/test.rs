@@ -176,6 +176,7 @@ fn cluster(statuses: Vec<MemberFacts>) -> ClusterFacts {
         .map(|(id, statuses)| ClusterMember {
             id: *id,
             name: format!("n{id}"),
+            zone: None,
             response: statuses,
         });
     ClusterFacts {
@@ -268,6 +269,26 @@ fn an_outage_has_one_summary_that_recovers_the_topology_first() {
     let action = outage_summary(&facts, &[]).unwrap().action;
     assert!(action.starts_with("Do not start n2, n3,") && !action.contains("reconnect"));
     assert!(action.contains("`leveret cluster recover 1`"), "{action}");
+}
+
+#[test]
+fn recovery_of_a_zone_is_suggested_only_if_exactly_its_nodes_are_unreachable() {
+    let unreachable = || MemberFacts::Unreachable(None);
+    let mut facts = cluster(vec![
+        reachable("1", NEWEST, None),
+        unreachable(),
+        unreachable(),
+    ]);
+    for (zones, expected) in [("baa", "--zone a"), ("aaa", "0"), ("abc", "0")] {
+        for (node, zone) in facts.nodes.iter_mut().zip(zones.chars()) {
+            node.zone = Some(zone.to_string());
+        }
+        let action = outage_summary(&facts, &[]).unwrap().action;
+        assert!(
+            action.contains(&format!("`leveret cluster recover {expected}`")),
+            "{action}"
+        );
+    }
 }
 
 #[test]

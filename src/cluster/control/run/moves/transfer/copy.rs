@@ -37,7 +37,6 @@ const CLOCK_JUMP_MS_MAX: u64 = 5_000;
 /// The entries by which a copy may be ahead of the target's replica in another zone.
 const DISTANT_LAG_MAX: u64 = 16;
 const DISTANT_TIMEOUT: Duration = Duration::from_secs(20);
-const DISTANT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the node stops.
@@ -184,23 +183,13 @@ impl<'a> QueueCopy<'a> {
     async fn await_distant_copy(&self, lag: u64, limit: Duration) -> Result<(), MoveError> {
         let (cluster, to) = (&self.mover.cluster, self.transfer.to);
         let group = cluster.group_of(to).ok_or(MoveError::SetUnavailable(to))?;
-        let voters = Vec::from_iter(group.members().voters.into_keys());
-        let distant = cluster
-            .topology()
-            .read(|topology| topology.members().layout().distant_voters(&voters));
         let needed = self
             .read_target(SetMachine::applied_index)?
             .saturating_sub(lag);
-        let has_copy =
-            |node: &NodeId| group.replication().get(node).copied().flatten() >= Some(needed);
-        let copied = async {
-            while !distant.is_empty() && !distant.iter().any(has_copy) {
-                sleep(DISTANT_CHECK_INTERVAL).await;
-            }
-        };
-        timeout(limit, copied)
-            .await
-            .map_err(|_| MoveError::NoDistantCopy(to))
+        match cluster.await_distant_copy(&group, needed, limit).await {
+            true => Ok(()),
+            false => Err(MoveError::NoDistantCopy(to)),
+        }
     }
 
     /// Copies one step from the member that `turn` selects, and returns its report.

@@ -12,6 +12,8 @@ use leveret_topology::{QueueTransfer, Topology, TransferPhase};
 
 /// A handover that takes this long is cancelled.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The end of a handover waits this long for the topology's voter in another zone. The queue's clients wait meanwhile.
+const DISTANT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Any active partition counts, because the queue cannot fail over during its transfer.
 fn lacks_a_set(topology: &Topology, transfer: &QueueTransfer) -> bool {
@@ -165,6 +167,14 @@ impl Mover {
             .command_set(owner, &self.cluster.configuration_of(&record, owner))
             .await
             .is_ok();
+        if phase == TransferPhase::Committed {
+            // The source discards its copy next. If the main zone is then lost, the remaining topology must know where the queue is.
+            let group = self.cluster.topology_group();
+            let last = group.metrics().last_log.unwrap_or(0);
+            self.cluster
+                .await_distant_copy(group, last, DISTANT_TIMEOUT)
+                .await;
+        }
         let next = (phase == TransferPhase::Reverting && is_adopted)
             .then(|| transfer.in_phase(TransferPhase::Copying));
         self.change_transfer(Some(transfer), next).await?;
