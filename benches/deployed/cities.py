@@ -23,6 +23,7 @@ import pika  # type: ignore[import-untyped]
 from pika.adapters.blocking_connection import BlockingChannel  # type: ignore[import-untyped]
 
 from cluster import MANAGEMENT, PEERS, Cluster, Deployment
+from report import summary
 from wide_area import WideArea
 
 PORT, QUEUES_PER_CITY, LONG_ROUND_TRIP_S = 21000, 6, 0.2
@@ -38,9 +39,8 @@ def wait_until(condition: Callable[[], object], what: str, limit_s: float = 180)
         time.sleep(0.5)
 
 
-def report(title: str, values: Iterable[float], digits: int = 1) -> None:
-    ordered = sorted(values)
-    print(f"| {title} | {median(ordered):.{digits}f} ({ordered[0]:.{digits}f} to {ordered[-1]:.{digits}f}) |", flush=True)
+def report(title: str, values: Iterable[float]) -> None:
+    print(f"| {title} | {summary([round(value, 2) for value in values])} |", flush=True)
 
 
 class Cities(Cluster):
@@ -244,9 +244,7 @@ def destroy(cluster: Cities, city: str) -> None:
     confirmed = {queue: publisher.finish() for queue, publisher in publishers.items()}
     command: list[str | Path] = [cluster.broker, "--data-dir", cluster.directory / str(survivor) / "data", "cluster", "recover"]
     with cluster.network.inside(cluster.layout[survivor]):
-        # The command refuses for the few seconds until the node has noticed the loss.
-        command += ["--zone", city, "--confirm"]
-        wait_until(lambda: subprocess.run(command, check=False, capture_output=True).returncode == 0, "the recovery has succeeded")
+        subprocess.run([*command, "--zone", city, "--confirm"], check=True, stdout=subprocess.DEVNULL)
     channel = cluster.channel(survivor)
 
     def is_confirmed(queue: str) -> bool:
@@ -301,7 +299,7 @@ def main() -> None:
             measure_window(cluster, broker.with_name("leveret-bench"))
         if "cut" in rows and (arguments.quorum == "home" or has_two_cities):
             returns = [cut_off(cluster, city, arguments.cut_seconds) for city in network.cities]
-            report("Seconds after a cut until all messages have arrived and all queues are at home", returns, digits=0)
+            report("Seconds after a cut until all messages have arrived and all queues are at home", returns)
         if "destroy" in rows and has_two_cities:
             destroy(cluster, arguments.destroy)
 

@@ -153,7 +153,7 @@ def main() -> None:
     cases = {case: run for case, run in cases.items() if re.search(arguments.cases, case)}
     if not cases:
         parser.error("no case matches --cases")
-    results: report.Results = {}
+    results: dict[str, dict[str, tuple[list[float], ...]]] = {}
     install_tools()
     address = network.isolate(arguments.round_trip_us / 1e6)
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as running:

@@ -15,9 +15,9 @@ import time
 from bisect import bisect_left
 from collections.abc import Iterator
 from pathlib import Path
-from statistics import median
 
 import network
+import report
 from cluster import NODES, Cluster, Deployment
 
 WORKERS, TENANTS, PORT = 20, 3, 21000
@@ -113,8 +113,7 @@ def cpu(broker: Path) -> None:
     with running(broker, NODES[:1]) as cluster:
         rounds = [[cluster.load(f"--seconds 2 --warmup 0 --ack-every 10 --delete {case}") for case in CPU_CASES] for _ in range(3)]
     for case, *results in zip(CPU_CASES, *rounds, strict=True):
-        rate, cost = (median(result[field] for result in results) for field in ("consumed_per_s", "broker_cpu_us_per_message"))
-        print(f"{rate:9,.0f}/s {cost:6.2f} µs  {case}")
+        print(report.cell([(result["consumed_per_s"], result["broker_cpu_us_per_message"]) for result in results]), case)
 
 
 def keys(broker: Path) -> None:

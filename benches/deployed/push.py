@@ -7,11 +7,11 @@ import random
 import tempfile
 import time
 from pathlib import Path
-from statistics import median
 
 import boto3  # type: ignore[import-not-found]
 
 from cluster import NODES, Cluster, Deployment, parse_brokers
+from report import summary
 
 PORT, HTTP_PORT, BATCH, TIMEOUT_S = 21000, 21060, 10, 300
 # Each case has the topic's signature version, and whether the subscription asks for raw delivery.
@@ -59,7 +59,7 @@ def main() -> None:
                 key = json.loads(cluster.request("POST", "/api/leveret/keys", {}))
                 for case in CASES:
                     costs = [measure(cluster, key, case, arguments.count) for _ in range(arguments.rounds)]
-                    print(f"{case:20} {name:9} {median(costs):6.0f} µs  ({min(costs):.0f} to {max(costs):.0f})", flush=True)
+                    print(f"{case:20} {name:9} {summary(costs, ' µs')}", flush=True)
             finally:
                 cluster.stop()
 

@@ -1,11 +1,11 @@
-"""Presents the rounds of `compare.py` as a table and a chart for the manual."""
+"""Presents the rounds of a benchmark as figures, tables and charts for the manual."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from html import escape
 from statistics import median
 
 # The rounds of each case and broker. A round's figures begin with the rate and the CPU time for each message.
-Results = dict[str, dict[str, Sequence[Sequence[float]]]]
+Results = Mapping[str, Mapping[str, Sequence[Sequence[float]]]]
 
 COLOURS = ("#d97a2b", "#9aa5b1", "#2f6fb3", "#5aa469")
 LABEL_WIDTH, BAR_WIDTH, VALUE_WIDTH, ROW_HEIGHT = 200, 380, 180, 18
@@ -16,10 +16,13 @@ def two_digits(value: float) -> str:
     return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:#.2g}"
 
 
-def cell(rounds: Sequence[Sequence[float]]) -> str:
-    def summary(values: list[float], unit: str) -> str:
-        return f"{two_digits(median(values))}{unit} ({two_digits(min(values))}–{two_digits(max(values))})"
+def summary(values: Sequence[float], unit: str = "") -> str:
+    """Returns the median, and the range unless it rounds to the same figure."""
+    low, middle, high = (two_digits(pick(values)) for pick in (min, median, max))
+    return f"{middle}{unit}" if low == high else f"{middle}{unit} ({low}–{high})"
 
+
+def cell(rounds: Sequence[Sequence[float]]) -> str:
     return f"{summary([one[0] for one in rounds], '/s')}, {summary([one[1] for one in rounds], ' µs')}"
 
 
@@ -37,7 +40,7 @@ def chart(results: Results) -> str:
         scale = BAR_WIDTH / max(1, *map(max, rates.values()))
         shapes.append(f'<text x="10" y="{top + 13}" font-weight="bold">{escape(case)}</text>')
         for number, (broker, values) in enumerate(rates.items()):
-            low, middle, high = (round(scale * summary(values)) for summary in (min, median, max))
+            low, middle, high = (round(scale * pick(values)) for pick in (min, median, max))
             label = f"{two_digits(median(values))}/s {escape(broker)}"
             shapes += [
                 f'<rect x="{LABEL_WIDTH}" y="{top + 2}" width="{middle}" height="14" fill="{COLOURS[number % len(COLOURS)]}"/>',

@@ -13,10 +13,10 @@ import tempfile
 import time
 from collections import Counter
 from pathlib import Path
-from statistics import median
 
 import network
 from cluster import Cluster, Deployment
+from report import summary
 
 SAMPLES_PER_S = 999
 LOADS = {
@@ -76,7 +76,7 @@ def main() -> None:
                 rounds = [measure(cluster, arguments.bench.resolve(), load, arguments.seconds) for _ in range(arguments.rounds)]
                 for row in rounds[0]:
                     costs = [one[row] for one in rounds]
-                    print(f"{name:20} {row:28} {median(costs):6.2f} µs  ({min(costs):.2f} to {max(costs):.2f})", flush=True)
+                    print(f"{name:20} {row:28} {summary(costs, ' µs')}", flush=True)
         finally:
             cluster.stop()
 

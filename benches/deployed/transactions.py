@@ -11,10 +11,10 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from statistics import median
 
 import pika  # type: ignore[import-untyped]
 
+import report
 from cluster import NODES, Cluster, Deployment, parse_brokers
 
 PORT, DEAD_LETTERS = 21000, 200_000
@@ -135,11 +135,7 @@ def main() -> None:
                     results[case][name].append(result)
                 for case, target_set in [("Dead letters, one set", 1), ("Dead letters, two sets", 2)]:
                     results[case][name].append(dead_letters(cluster, target_set))
-    print("| Case |", " | ".join(brokers), "|")
-    for case, by_broker in results.items():
-        cells = ([sorted(figures) for figures in zip(*rounds, strict=True)] for rounds in by_broker.values())
-        texts = (f"{median(rates):,.0f}/s ({rates[0]:,.0f} to {rates[-1]:,.0f}), {median(cpu):,.0f} µs" for rates, cpu in cells)
-        print(f"| {case} |", " | ".join(texts), "|")
+    print(report.table(results))
 
 
 if __name__ == "__main__":
