@@ -68,9 +68,10 @@ pub fn doctor(data_dir: &Path, args: &DoctorArgs) -> Result<(String, bool), Stri
 fn not_serving_report(phase: Phase) -> DoctorReport {
     let (problem, action) = match phase {
         Phase::Booting => (
-            "it is starting and may be waiting for a quorum",
-            "Its log says which nodes it cannot reach and why, such as a different secret or TLS setting: leveret diagnostics log_tail. \
-             Start those that are down. Only if they are permanently lost: leveret cluster recover 0",
+            "it is starting, and may be waiting for other nodes",
+            "Its log gives the cause, such as a node that is down, a different secret, or this node's removal from the cluster: \
+             leveret diagnostics log_tail. Only if a cluster that has served before has permanently lost most of its nodes: \
+             leveret cluster recover 0",
         ),
         Phase::Stopped => (
             "it was stopped with leveret ctl stop_app",

@@ -119,9 +119,10 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
                 .with_action("Wait for it. If this persists, its log says what it is waiting for"),
         );
     }
-    let duration = duration.map_or_else(String::new, |duration| {
-        format!(" for {}", format_duration(duration))
-    });
+    let problem = match duration {
+        Some(duration) => format!("it has been unreachable for {}", format_duration(*duration)),
+        None => "it is unreachable".to_owned(),
+    };
     let mut findings = facts
         .sets
         .iter()
@@ -135,11 +136,11 @@ fn unreachable(facts: &ClusterFacts, member: &ClusterMember) -> Option<Finding> 
         check.to_owned()
     } else {
         format!(
-            "{check}. If it will not return: leveret cluster forget {}",
+            "{check}. Do not stop another node meanwhile. If it will not return: leveret cluster forget {}",
             member.name
         )
     };
-    Some(finding(&format!("it has been unreachable{duration}")).with_action(action))
+    Some(finding(&problem).with_action(action))
 }
 
 impl ClusterFacts {
