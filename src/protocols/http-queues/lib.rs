@@ -35,7 +35,8 @@ use tokio::sync::{Mutex, MutexGuard, Semaphore};
 pub use self::declarations::{DeclarationError, Declarations, DeclaredSnsTopic, DeclaredSqsQueue};
 use self::wire::QueueRequest;
 use leveret_amqp::attributes;
-use leveret_core::Broker;
+use leveret_base::BrokerError;
+use leveret_core::{Broker, LeaseStatus};
 use leveret_http::ClusterServices;
 use leveret_pubsub::push::PushService;
 use leveret_pubsub::topics::Topics;
@@ -106,11 +107,17 @@ impl QueueApi {
     }
 
     /// Takes the lock that serialises creations of this name.
-    async fn lock_creation(&self, name: &str) -> MutexGuard<'_, ()> {
+    ///
+    /// # Errors
+    /// This node has no topology lease, so the request's access key may be outdated. The check comes before the wait for that reason.
+    async fn lock_creation(&self, name: &str) -> Result<MutexGuard<'_, ()>, BrokerError> {
+        if self.node.lease_status() != LeaseStatus::Held {
+            return Err(self.node.no_lease_error());
+        }
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
         let index = hasher.finish() as usize % CREATION_LOCKS;
-        self.creation_locks[index].lock().await
+        Ok(self.creation_locks[index].lock().await)
     }
 
     /// Returns a queue's current statistics.

@@ -88,7 +88,7 @@ fn is_message_action(action: &str) -> bool {
 
 /// Whether an action may change the topology. With an outdated access key, it would take effect when the quorum returns.
 ///
-/// Workers repeat `CreateQueue` at each start, so [`QueueApi::create_queue`] checks the lease itself, and only for a new queue.
+/// Workers repeat `CreateQueue` at each start, so [`QueueApi::lock_creation`] checks the lease for it.
 fn changes_definitions(action: &str) -> bool {
     let is_read =
         action.starts_with("Get") || action.starts_with("List") || action == "CreateQueue";

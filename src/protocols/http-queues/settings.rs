@@ -6,7 +6,7 @@ use super::QueueApi;
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
 use leveret_base::BrokerError;
-use leveret_core::{DirectClient, LeaseStatus};
+use leveret_core::DirectClient;
 use leveret_topology::QueueRecord;
 
 /// The name of the dead-letter queue.
@@ -55,7 +55,7 @@ impl QueueApi {
     /// Creates a durable queue with settings and tags. If they cannot be applied, a new queue is deleted again.
     ///
     /// # Errors
-    /// The same errors that an AMQP client would get, or this node has no topology lease.
+    /// The same errors that an AMQP client would get.
     pub(super) async fn create_queue(
         &self,
         direct: &DirectClient,
@@ -64,9 +64,6 @@ impl QueueApi {
         settings: FieldTable,
         tags: BTreeMap<String, Option<String>>,
     ) -> Result<QueueRecord, BrokerError> {
-        if self.node.cluster.topology_lease().await_renewal().await != LeaseStatus::Held {
-            return Err(self.node.no_lease_error());
-        }
         let existed = direct.has_queue(name).await?;
         direct
             .declare_queue(name.to_owned(), true, false, arguments)

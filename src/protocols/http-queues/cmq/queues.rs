@@ -53,7 +53,7 @@ impl CmqCall {
     pub async fn create(&self) -> ActionResult {
         let name = self.parameters.require("queueName")?;
         // Serialise creation, so that the second of two concurrent requests is refused as a duplicate.
-        let _guard = self.queues.lock_creation(name).await;
+        let _guard = self.queues.lock_creation(name).await?;
         if self.queue_named(name).is_ok() {
             let text = "queue is already existed,case insensitive";
             return Err(CmqError::new(error::QUEUE_EXISTS, text));

@@ -41,7 +41,7 @@ impl SqsCall {
         pairs.extend(fields.map("Tags")?);
         let tags = tags::validate(&pairs)?;
         // Serialise creation, so that concurrent requests both succeed and the second sees all of the first one's settings.
-        let _guard = self.queues.lock_creation(name).await;
+        let lock = self.queues.lock_creation(name).await;
         if let Ok(queue) = self.find_queue(&self.vhost, name) {
             return match self.first_difference(&queue, &attributes) {
                 None => respond_with(json!({"QueueUrl": self.url(&queue)})),
@@ -53,6 +53,8 @@ impl SqsCall {
                 }
             };
         }
+        // Only a new queue needs the topology lease.
+        let _guard = lock?;
         names::check_new_name(name)?;
         let fifo = attributes
             .iter()

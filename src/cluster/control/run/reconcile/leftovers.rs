@@ -3,9 +3,10 @@
 //! Such a replica may still be a voter: the records change first, and the Raft group follows only while it has a quorum.
 //! The node therefore starts the replica unless the set's leader confirms that it does not vote. It deletes the directory
 //! only when the leader confirms that it is not a learner either, or when the set was removed.
+//! It keeps a set's only copy outside one zone until a voter has another, because that zone could be lost before then.
 //! The task that starts replicas does this too, so a directory is never deleted while its replica starts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use crate::run::planner::GroupStatus;
 use crate::run::reconcile::Reconciler;
 use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
+use leveret_topology::{Layout, NodeRole, NodeState};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -34,6 +36,20 @@ enum LeftoverAction {
     Delete,
 }
 
+/// Returns whether all voters are in one zone, and `own` is a storage node of another.
+fn is_only_distant_copy(layout: &Layout, group: &GroupStatus, own: NodeId) -> bool {
+    let zones: BTreeSet<_> = group.voters.iter().map(|node| layout.zone(*node)).collect();
+    let is_elsewhere = |zone: &str| {
+        zones.len() == 1
+            && zones
+                .first()
+                .copied()
+                .flatten()
+                .is_some_and(|only| only != zone)
+    };
+    layout.role(own) == NodeRole::Storage && layout.zone(own).is_some_and(is_elsewhere)
+}
+
 fn choose_action(group: Option<&GroupStatus>, own: NodeId) -> LeftoverAction {
     match group.filter(|group| group.has_leader && group.committed) {
         Some(group) if group.learners.contains(&own) => LeftoverAction::Keep,
@@ -43,6 +59,11 @@ fn choose_action(group: Option<&GroupStatus>, own: NodeId) -> LeftoverAction {
 }
 
 impl Leftovers {
+    /// Adds a replica that has just stopped.
+    pub(crate) fn add(&mut self, set: SetId) {
+        self.sets.insert(set, None);
+    }
+
     /// Lists the directories in `sets` whose replica does not run.
     pub(crate) fn find(cluster: &Cluster) -> Self {
         let entries = std::fs::read_dir(cluster.options().data_dir.join("sets"));
@@ -86,7 +107,23 @@ impl Reconciler {
             let Some(record) = record.filter(|record| !record.members.contains(&own)) else {
                 continue;
             };
-            let action = choose_action(groups.get(&set), own);
+            let must_stay = |group| {
+                self.cluster.topology().read(|topology| {
+                    let is_active = topology
+                        .members()
+                        .node(own)
+                        .is_some_and(|node| node.state == NodeState::Active);
+                    is_active
+                        && record.home_zone.is_some()
+                        && is_only_distant_copy(topology.members().layout(), group, own)
+                })
+            };
+            let action = match choose_action(groups.get(&set), own) {
+                LeftoverAction::Delete if groups.get(&set).is_some_and(must_stay) => {
+                    LeftoverAction::Keep
+                }
+                action => action,
+            };
             leftovers.sets.insert(set, Some(action));
             match action {
                 // One check is not enough, because it may have coincided with an election.
@@ -141,6 +178,40 @@ async fn remove(directory: PathBuf) -> std::io::Result<()> {
 #[cfg(test)]
 mod test {
     use super::*;
+    use leveret_topology::NodeProfile;
+
+    #[test]
+    fn a_replica_is_the_only_distant_copy_while_all_voters_are_in_one_other_zone() {
+        let group = GroupStatus {
+            has_leader: true,
+            committed: true,
+            voters: [1, 2, 3].map(NodeId).into(),
+            learners: BTreeSet::new(),
+        };
+        for (zones, expected) in [
+            ("aaab", true),
+            ("aabb", false),
+            ("aacb", false),
+            ("aaaa", false),
+            ("aaa", false),
+        ] {
+            let mut layout = Layout::default();
+            for (node, zone) in (1..).map(NodeId).zip(zones.chars()) {
+                layout.profiles.insert(
+                    node,
+                    NodeProfile {
+                        zone: Some(zone.to_string()),
+                        ..NodeProfile::default()
+                    },
+                );
+            }
+            assert_eq!(
+                is_only_distant_copy(&layout, &group, NodeId(4)),
+                expected,
+                "{zones}"
+            );
+        }
+    }
 
     #[test]
     fn a_replica_is_started_unless_a_leader_has_released_it() {

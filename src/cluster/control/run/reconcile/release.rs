@@ -81,8 +81,11 @@ impl Reconciler {
                 self.stop_replica(set).await;
                 tracing::info!(%set, "the set's leader has released the replica here; this node's clients now use the other replicas");
                 // If the replica was assigned to this node again in the meantime, it restarts with its files.
-                if self.record_without_this_node(set).is_some() {
-                    self.delete_replica(set, leftovers).await;
+                match self.record_without_this_node(set) {
+                    // This may be the only copy outside the set's home zone.
+                    Some(record) if record.home_zone.is_some() => leftovers.add(set),
+                    Some(_) => self.delete_replica(set, leftovers).await,
+                    None => {}
                 }
             }
         }

@@ -86,7 +86,9 @@ pub(crate) enum MoveError {
         "the clock of one of the two broker sets has jumped or has never been set; check the time on their nodes"
     )]
     WrongClock,
-    #[error("the replica of broker set {0} in another zone does not keep up with the copy")]
+    #[error(
+        "the replica of broker set {0} in another zone is down or does not keep up with the copy"
+    )]
     NoDistantCopy(SetId),
     #[error("no other broker set has a quorum")]
     NoHealthySet,

@@ -140,7 +140,13 @@ impl SetRecovery {
             .iter()
             .filter(|set| set.members.iter().all(|node| lost.contains(node)));
         let without_replica: String = without_replica
-            .map(|set| format!("No replica of set {0} is left. You would have to give it up with `leveret cluster recover {0}`.\n", set.id))
+            .map(|set| {
+                format!(
+                    "Set {0} has no member in another zone. It would continue from an earlier member's old copy. \
+                     If there is none, you would have to give it up with `leveret cluster recover {0}`.\n",
+                    set.id
+                )
+            })
             .collect();
         let definitions = topology.map_or(
             "",
