@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -25,6 +25,8 @@ pub type BoxedTask<T = ()> = Pin<Box<dyn Future<Output = T> + Send>>;
 pub struct Supervisor {
     tracker: TaskTracker,
     by_name: Arc<Mutex<BTreeMap<&'static str, TaskTracker>>>,
+    /// All running tasks, and some that have ended.
+    spawned: Arc<Mutex<Vec<AbortHandle>>>,
     stop: CancellationToken,
 }
 
@@ -54,10 +56,16 @@ impl Supervisor {
         task: BoxedTask<T>,
     ) -> JoinHandle<T> {
         let token = self.track(name);
-        self.tracker.spawn(async move {
+        let handle = self.tracker.spawn(async move {
             let _token = token;
             task.await
-        })
+        });
+        let mut spawned = self.spawned.lock();
+        if spawned.len() > 2 * self.tracker.len() {
+            spawned.retain(|task| !task.is_finished());
+        }
+        spawned.push(handle.abort_handle());
+        handle
     }
 
     fn track(&self, name: &'static str) -> TaskTrackerToken {
@@ -111,6 +119,12 @@ impl Supervisor {
             .await
             .is_ok()
     }
+
+    /// Cancels the tasks that are still running, at their current await points.
+    pub fn abort(&self) {
+        let spawned = std::mem::take(&mut *self.spawned.lock());
+        spawned.iter().for_each(AbortHandle::abort);
+    }
 }
 
 #[cfg(test)]
@@ -136,5 +150,22 @@ mod test {
         assert!(!supervisor.stop(Duration::ZERO).await);
         assert_eq!(cancellable.await.unwrap(), None);
         assert_eq!(supervisor.running(), ["stuck"]);
+    }
+
+    #[tokio::test]
+    async fn abort_drops_a_stuck_task_and_finished_tasks_are_forgotten() {
+        let (supervisor, resource) = (Supervisor::default(), Arc::new(()));
+        let held = Arc::clone(&resource);
+        let stuck = supervisor.spawn_inline("stuck", async move {
+            pending::<()>().await;
+            drop(held);
+        });
+        for _ in 0..100 {
+            supervisor.spawn("done", async {}).await.unwrap();
+        }
+        assert!(supervisor.spawned.lock().len() < 10);
+        supervisor.abort();
+        assert!(stuck.await.unwrap_err().is_cancelled());
+        assert_eq!(Arc::strong_count(&resource), 1);
     }
 }

@@ -430,6 +430,8 @@ impl Running {
             // Everything that was confirmed is durable regardless.
             tracing::warn!("some replicas did not close in time");
         }
+        // The process may start the node again. A connection that waits for a set without a quorum would then stay open for ever.
+        self.front.abort();
     }
 
     /// Stops `tasks` and waits for them, unless the quorum that they need is lost. Logs `timeout_warning` if they take too long.

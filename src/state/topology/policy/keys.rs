@@ -9,7 +9,7 @@ use leveret_base::limits::{PARTS_MAX, RECEIVE_LIMIT_MAX, RETENTION_MS_MAX, RETEN
 #[derive(Clone, Copy)]
 pub(crate) enum ValueRule {
     Text,
-    /// Text that is not empty.
+    /// Text that is not blank.
     Name,
     Integer,
     AtLeast(i64),
@@ -372,7 +372,7 @@ pub(crate) fn is_valid_value(rule: ValueRule, value: &AMQPValue) -> bool {
     match rule {
         ValueRule::Any | ValueRule::Explained(_) => true,
         ValueRule::Text => word.is_some(),
-        ValueRule::Name => word.is_some_and(|word| !word.is_empty()),
+        ValueRule::Name => word.is_some_and(|word| !word.trim().is_empty()),
         ValueRule::Integer => number.is_some(),
         ValueRule::AtLeast(min) => number.is_some_and(|number| number >= min),
         ValueRule::Between(min, max) => number.is_some_and(|number| (min..=max).contains(&number)),
