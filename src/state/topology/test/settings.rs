@@ -378,11 +378,6 @@ fn invalid_policy_is_rejected_with_rabbitmq_error_text() {
         ),
         (
             PolicyScope::User,
-            args(&[("home-zone", long(""))]),
-            "<<\"\">> is not a valid zone name",
-        ),
-        (
-            PolicyScope::User,
             args(&[("foo", int(1))]),
             "[{<<\"foo\">>,1}] are not recognised policy settings",
         ),
@@ -414,6 +409,21 @@ fn invalid_policy_is_rejected_with_rabbitmq_error_text() {
         topology.vhost_table().policies(PolicyScope::User).count(),
         0
     );
+}
+
+#[test]
+fn home_zone_needs_level_8_and_a_name() {
+    let home = |zone| policy("p", ".*", 0, args(&[("home-zone", long(zone))]));
+    let mut topology = open();
+    let refused = put(&mut topology, PolicyScope::User, home("a")).unwrap_err();
+    assert!(refused.contains("needs feature level 8"), "{refused}");
+
+    let level = ClusterLevel::EIGHTH;
+    let raise = TopologyCommand::Members(MembersCommand::EnableLevel { level });
+    run(&mut topology, raise).unwrap();
+    let refused = put(&mut topology, PolicyScope::User, home(" ")).unwrap_err();
+    assert_eq!(refused, "406 <<\" \">> is not a valid zone name");
+    put(&mut topology, PolicyScope::User, home("a")).unwrap();
 }
 
 #[test]
