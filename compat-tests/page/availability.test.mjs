@@ -111,7 +111,10 @@ test('when one of three nodes is killed, the UI shows it as unreachable and the 
   await page.evaluate(() => (location.hash = '#/'));
   await page.getByRole('heading', { name: 'The cluster is degraded' }).waitFor();
   await page.getByTestId('outage').getByText(`cluster forget ${dead.name}`).waitFor();
-  await page.getByTestId('finding').filter({ hasText: /it (is|has been) unreachable/ }).waitFor({ state: 'detached' });
+  await page
+    .getByTestId('finding')
+    .filter({ hasText: /it (is|has been) unreachable/ })
+    .waitFor({ state: 'detached' });
   await page.evaluate((to) => (location.hash = to), `#/${path`queues/${'/'}/${name}`}`);
   await page.getByTestId('outage-banner').getByText('1 node is unreachable').waitFor();
   await page.locator('[data-testid=section-queue-publish] > summary').click();
