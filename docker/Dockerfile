@@ -1,5 +1,5 @@
 # Run in the repository's root directory: docker build -f docker/Dockerfile -t leveret .
-ARG BUILD_IMAGE=rust:1-bookworm
+ARG BUILD_IMAGE=rust:1.100-bookworm
 ARG RUN_IMAGE=debian:bookworm-slim
 
 FROM ${BUILD_IMAGE} AS build

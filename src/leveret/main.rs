@@ -81,7 +81,8 @@ fn main() -> ExitCode {
             Ok(loaded) => match cli::test_login(&loaded.config, args) {
                 Ok((text, true)) => print_output(&text),
                 Ok((text, false)) => {
-                    print_output(&text);
+                    // The command fails even if the output was written.
+                    let _written = print_output(&text);
                     ExitCode::FAILURE
                 }
                 Err(error) => fail(&error),

@@ -8,7 +8,6 @@
 //! Only the holder of the data directory's lock creates the socket. Secrets sent over it are never logged. Request bodies are limited as in
 //! the API. Command names and output formats belong to the command line.
 
-use std::convert::Infallible;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -371,10 +370,7 @@ impl Shared {
         builder.body(body).unwrap_or_default()
     }
 
-    fn follow_log(
-        &self,
-        seconds: Option<u64>,
-    ) -> impl Stream<Item = Result<String, Infallible>> + use<> {
+    fn follow_log(&self, seconds: Option<u64>) -> impl Stream<Item = Result<String, !>> + use<> {
         let until = seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
         let state = (self.host.tail.subscribe(), self.supervisor.clone());
         stream::unfold(state, move |(mut lines, supervisor)| async move {

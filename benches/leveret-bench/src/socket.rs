@@ -40,7 +40,10 @@ fn handshake(
     {
         roots.add(certificate?)?;
     }
-    let config = ClientConfig::builder()
+    #[expect(deprecated, reason = "the broker uses ring too")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();
     let mut tls = ClientConnection::new(Arc::new(config), ServerName::try_from(host.to_owned())?)?;

@@ -133,7 +133,7 @@ fn run_seed(seed: u64) -> ExitCode {
         });
         begin.join().expect("a valid log filter");
     }
-    mad_turmoil::rand::set_rng(rand_of_process::SeedableRng::seed_from_u64(seed));
+    mad_turmoil::rand::set_rng(rand::SeedableRng::seed_from_u64(seed));
     let _clocks = mad_turmoil::time::SimClocksGuard::init();
     let load = Duration::from_secs(env_number("SIM_SECONDS", 20));
     if leveret::base::SIMULATED.set(wall).is_err()

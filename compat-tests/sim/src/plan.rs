@@ -7,7 +7,7 @@ use leveret::cluster::BalanceOptions;
 use leveret::model::topology::{NodeProfile, NodeRole, QuorumPlacement, ZoneSettings};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::env_number;
 use crate::queues::{self, Queue};

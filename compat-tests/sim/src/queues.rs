@@ -1,6 +1,6 @@
 //! The queues of a run. The seed combines their features and decides what clients do with them.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::amqp::Field;

@@ -14,7 +14,7 @@ use leveret::log::faulty_disk::FaultyDisk;
 use leveret::model::topology::Topology;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
 
 use crate::backup::Backup;

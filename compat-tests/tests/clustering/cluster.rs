@@ -37,7 +37,7 @@ use lapin::types::FieldTable;
 use load::{Load, LoadPlan, declare, depth, drain};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// The maximum failover time when the test has the host to itself (`COMPAT_LEADER_KILLS`).
 const FAILOVER_MS_MAX: u32 = 5000;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use compat_tests::cluster::TestCluster;
 use compat_tests::history::History;
 use compat_tests::{SmallDisk, eventually};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 

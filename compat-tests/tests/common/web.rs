@@ -5,11 +5,18 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
 
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use super::RESPONSE_TIMEOUT;
+
+/// The cryptography of the tests' own TLS clients and servers.
+#[expect(deprecated, reason = "the broker uses ring too")]
+pub fn tls_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
 
 /// Sends a GET request. Returns the status and the body.
 pub fn get(stream: impl Read + Write, path: &str, user: Option<&str>) -> (u16, String) {
@@ -69,7 +76,7 @@ pub fn connect_tls(
     let mut roots = RootCertStore::empty();
     let authority = CertificateDer::from_pem_file(authority).map_err(io::Error::other)?;
     roots.add(authority).map_err(io::Error::other)?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tls_provider();
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?

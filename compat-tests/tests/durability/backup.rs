@@ -202,7 +202,7 @@ fn backup_contains_messages_circulating_between_broker_sets() {
             queue,
             dead_letters_to(next),
         ));
-        let to = Some(next).filter(|_| at % 2 == 0);
+        let to = (at % 2 == 0).then_some(next);
         if next == RING[0] {
             runtime.block_on(fill(&channel, queue));
         }

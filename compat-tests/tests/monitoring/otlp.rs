@@ -81,7 +81,7 @@ fn serve(stream: impl Read + Write, (status, response): (&str, &str)) -> io::Res
 /// Returns a TLS configuration that requires a client certificate.
 fn mutual_tls(files: &Certificates) -> Arc<ServerConfig> {
     let certificate = |name| CertificateDer::from_pem_file(files.path(name)).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = web::tls_provider();
     let mut roots = RootCertStore::empty();
     roots.add(certificate("ca.pem")).unwrap();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));

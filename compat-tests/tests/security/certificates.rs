@@ -335,7 +335,7 @@ fn version_1_certificate_is_useless_without_its_private_key() {
     files.version_1("owner", "ca", EC);
     files.version_1("other", "ca", EC);
     let (broker, [port]) = files.start([("ssl_options", "localhost")]);
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = web::tls_provider();
     let mut roots = RootCertStore::empty();
     roots.add(files.der("ca")).unwrap();
     for version in rustls::ALL_VERSIONS {

@@ -246,7 +246,7 @@ impl PublishRun {
 #[derive(Clone, Debug, Default)]
 pub struct Body {
     /// The slices, in order.
-    pub parts: SmallVec<[Bytes; 1]>,
+    pub parts: SmallVec<Bytes, 1>,
     /// Their total length, bytes.
     pub size: usize,
 }

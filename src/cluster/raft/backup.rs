@@ -303,7 +303,6 @@ fn single(answer: Result<PeerFrame, String>) -> BackupFrames {
 
 impl Group {
     /// Performs the steps of a [`SetBackup`], and answers each. The answers end after the first step that fails.
-    #[must_use]
     pub fn handle_backup(&self, steps: BoxStream<Bytes>) -> BackupFrames {
         let start = Some((LeaderBackup::new(self.clone()), steps));
         let answers = stream::unfold(start, |next| async move {

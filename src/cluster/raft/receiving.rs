@@ -113,7 +113,6 @@ enum ReceiveError {
 
 impl Group {
     /// Handles a peer's snapshot: see [`super::Transport::snapshot`]. The response is sent once the snapshot is durable and installed.
-    #[must_use]
     pub fn handle_snapshot(&self, frames: BoxStream<Bytes>) -> BoxFuture<Bytes> {
         let group = self.clone();
         Box::pin(async move {

@@ -45,8 +45,7 @@ impl Group {
                 // A term has one leader, so the frame need not name the one that transfers its leadership.
                 let is_next_term =
                     request.vote.leader_id.term.checked_sub(1) == Some(vote.leader_id.term);
-                request.leadership_transfer_from =
-                    Some(vote).filter(|_| is_transfer && is_next_term);
+                request.leadership_transfer_from = (is_transfer && is_next_term).then_some(vote);
                 let response = if request.leadership_transfer_from.is_none()
                     && self.shared().quiet.has_lease()
                 {
@@ -82,7 +81,6 @@ impl Group {
     }
 
     /// Handles a peer's stream of entries: see [`super::Transport::appends`].
-    #[must_use]
     pub fn handle_appends(&self, frames: BoxStream<Bytes>) -> BoxStream<Bytes> {
         let admission = AppendAdmission::new(self.shared());
         let (admitting, refusing) = (Arc::clone(&admission), Arc::clone(&admission));

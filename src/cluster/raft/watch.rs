@@ -33,7 +33,7 @@ impl<T> Channel<T> {
         if waiting.is_empty() {
             return;
         }
-        let woken: SmallVec<[_; 4]> = waiting.drain(..).collect();
+        let woken: SmallVec<_, 4> = waiting.drain(..).collect();
         drop(waiting);
         woken.into_iter().for_each(|(_, waker)| waker.wake());
     }

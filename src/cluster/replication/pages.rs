@@ -54,7 +54,6 @@ impl SetPages {
     }
 
     /// Returns the reader of a snapshot that refers to these pages.
-    #[must_use]
     pub fn snapshot_reader(&self) -> raft::SnapshotReader {
         crate::replica::liveness::snapshot_reader(Some(self.clone()))
     }

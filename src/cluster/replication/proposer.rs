@@ -119,7 +119,6 @@ pub struct Proposer<R> {
 
 impl Proposer<Reply> {
     /// Returns [`Self::run`] as a task. This function is not generic, so the task is compiled here, with optimisation.
-    #[must_use]
     pub fn into_task(
         self,
         last_stamp: Box<dyn Fn() -> Timestamp + Send>,

@@ -90,8 +90,9 @@ impl SharedTopology {
 
     /// Begins a use of a queue, unless it is in a handover. The caller must read its placement afterwards.
     pub fn try_use(&self, queue: QueueId) -> Option<QueueUse> {
-        Some(self.uses.begin(queue))
-            .filter(|_| !self.read(|topology| topology.transfers().is_in_handover(queue)))
+        let queue_use = self.uses.begin(queue);
+        let is_in_handover = self.read(|topology| topology.transfers().is_in_handover(queue));
+        (!is_in_handover).then_some(queue_use)
     }
 
     /// Like [`Self::try_use`], but waits for the end of the handover.

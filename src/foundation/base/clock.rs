@@ -172,10 +172,7 @@ pub static SIMULATED: std::sync::OnceLock<fn() -> Timestamp> = std::sync::OnceLo
 #[must_use]
 pub fn is_simulated() -> bool {
     #[cfg(feature = "sim")]
-    if SIMULATED.get().is_some() {
-        return true;
-    }
-    false
+    SIMULATED.get().is_some()
 }
 
 #[cfg(test)]

@@ -18,15 +18,18 @@ macro_rules! id {
 
 id!(
     /// Identifies a broker process and its data directory. Ranges from 1 to [`NodeId::MAX`], is assigned on joining, and is never reused.
-    NodeId, u64
+    NodeId,
+    u64
 );
 id!(
     /// Identifies a broker set (Raft group). 0 is the topology; [`SetId::local`] is a node's own unreplicated set.
-    SetId, u32
+    SetId,
+    u32
 );
 id!(
     /// Identifies a queue. The topology assigns it and never reuses it, even after the queue is deleted.
-    QueueId, u64
+    QueueId,
+    u64
 );
 
 impl QueueId {
@@ -52,15 +55,18 @@ impl QueueId {
 
 id!(
     /// Identifies a consumer, or the holder of a channel's `basic.get` leases. Assigned by a node and unique in the cluster.
-    ConsumerId, u64
+    ConsumerId,
+    u64
 );
 id!(
     /// Identifies a client connection. Assigned by a node and unique in the cluster.
-    SessionId, u64
+    SessionId,
+    u64
 );
 id!(
     /// AMQP channel number, 1 to 65 535; 0 is the connection itself.
-    ChannelId, u16
+    ChannelId,
+    u16
 );
 
 impl SetId {

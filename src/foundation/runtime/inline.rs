@@ -184,7 +184,7 @@ impl<T: Send + 'static> Shared<T> {
             RUNNING => Some(WOKEN),
             state => Some(state),
         };
-        self.state.fetch_update(AcqRel, Acquire, next) == Ok(IDLE)
+        self.state.try_update(AcqRel, Acquire, next) == Ok(IDLE)
     }
 }
 
@@ -327,7 +327,6 @@ impl Drop for OpenQueue {
 
 /// Wraps a future that is about to be spawned, so that the threads that wake it may poll it. The future must never block. On a runtime
 /// with one thread there is nothing to save, and the future is returned unchanged.
-#[must_use]
 pub fn task<T: Send + 'static>(future: BoxedTask<T>) -> BoxedTask<T> {
     let runtime = Handle::current();
     if runtime.runtime_flavor() == RuntimeFlavor::CurrentThread {

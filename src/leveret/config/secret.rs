@@ -6,7 +6,7 @@
 //! Supported are strings, binaries, atoms and 32-bit integers, 128-bit and 256-bit keys, and SHA-256 and SHA-512.
 
 use aes::cipher::block_padding::Pkcs7;
-use aes::cipher::{BlockDecryptMut, BlockEncryptMut, KeyIvInit};
+use aes::cipher::{BlockModeDecrypt, BlockModeEncrypt, KeyIvInit};
 use aes::{Aes128, Aes256};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -82,10 +82,10 @@ impl Passphrase {
         Some(match self.long {
             true => cbc::Encryptor::<Aes256>::new_from_slices(&key, iv)
                 .ok()?
-                .encrypt_padded_vec_mut::<Pkcs7>(plain),
+                .encrypt_padded_vec::<Pkcs7>(plain),
             false => cbc::Encryptor::<Aes128>::new_from_slices(&key, iv)
                 .ok()?
-                .encrypt_padded_vec_mut::<Pkcs7>(plain),
+                .encrypt_padded_vec::<Pkcs7>(plain),
         })
     }
 
@@ -94,10 +94,10 @@ impl Passphrase {
         let decrypt_bytes = match self.long {
             true => cbc::Decryptor::<Aes256>::new_from_slices(&key, iv)
                 .ok()?
-                .decrypt_padded_vec_mut::<Pkcs7>(ciphertext),
+                .decrypt_padded_vec::<Pkcs7>(ciphertext),
             false => cbc::Decryptor::<Aes128>::new_from_slices(&key, iv)
                 .ok()?
-                .decrypt_padded_vec_mut::<Pkcs7>(ciphertext),
+                .decrypt_padded_vec::<Pkcs7>(ciphertext),
         };
         decrypt_bytes.ok()
     }

@@ -21,7 +21,6 @@ mod stream;
 mod uri;
 mod worker;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Waker};
@@ -229,7 +228,7 @@ impl Endpoint {
 
     /// Keeps the connection running, and returns only if it fails. This is cancel-safe.
     pub async fn serve(&mut self) -> EndpointError {
-        let Err(error) = self.run_until(|_| None::<Infallible>).await;
+        let Err(error) = self.run_until(|_| None::<!>).await;
         error
     }
 

@@ -4,8 +4,6 @@
 //! with the current bindings, and only then deletes the previous one. That drops stale bindings without a gap. The queue is deleted only
 //! when the link is removed.
 
-use std::convert::Infallible;
-
 use tokio::time::{MissedTickBehavior, interval};
 
 use leveret_amqp::value::{long_string, table};
@@ -311,7 +309,7 @@ impl ExchangeLink {
         &mut self,
         worker: &LinkWorker,
         relay: &mut Relay,
-    ) -> Result<Infallible, EndpointError> {
+    ) -> Result<!, EndpointError> {
         let mut changes = worker.node.topology().changes();
         changes.mark_changed();
         let mut ticks = interval(LAG_INTERVAL);

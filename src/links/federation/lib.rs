@@ -139,7 +139,6 @@ impl Federation {
 }
 
 /// Starts and stops links to match the parameters and policies, until the node stops.
-#[must_use]
 pub fn run(federation: Arc<Federation>) -> BoxedTask {
     Box::pin(async move {
         let node = &federation.node;

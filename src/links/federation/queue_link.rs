@@ -1,7 +1,6 @@
 //! One connection of a queue link. It consumes at the upstream only while the local queue has an idle consumer, and with a lower priority
 //! than the upstream's own consumers.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -100,11 +99,7 @@ impl QueueLink {
         Ok(consumers > 0)
     }
 
-    pub async fn run(
-        &self,
-        worker: &LinkWorker,
-        relay: &mut Relay,
-    ) -> Result<Infallible, EndpointError> {
+    pub async fn run(&self, worker: &LinkWorker, relay: &mut Relay) -> Result<!, EndpointError> {
         let (queue, settings) = (
             &worker.definition.key.upstream_name,
             &worker.definition.upstream,

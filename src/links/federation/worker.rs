@@ -85,7 +85,10 @@ impl Link for Attempts<'_> {
             }
             None => None,
         };
-        ended.map_or(Ok(()), |Err(error)| Err(error))
+        match ended {
+            Some(Err(error)) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// The upstream's other nodes are tried at once, and so is any node after a connection that worked.

@@ -131,7 +131,6 @@ pub async fn end_now(node: &Arc<Broker>, is_aborted: bool) -> Result<(), String>
 }
 
 /// Runs the cluster's migration whenever this node leads the topology, until the node stops.
-#[must_use]
 pub fn run(node: Arc<Broker>, host: Arc<dyn MigrationHost>) -> BoxedTask {
     Box::pin(async move {
         let mut changes = node.topology().changes();

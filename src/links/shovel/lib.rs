@@ -228,7 +228,6 @@ impl Shovels {
 /// Starts and stops shovels to match their parameters, until the node stops.
 ///
 /// The future is boxed, so that this crate compiles it at its own optimisation level.
-#[must_use]
 pub fn run(shovels: Arc<Shovels>) -> BoxedTask {
     Box::pin(async move {
         tokio::select! {

@@ -5,7 +5,6 @@
 //! unchanged. Mirroring keys (`ha-*`) are dropped.
 
 use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -61,7 +60,7 @@ async fn multipart_form(
 ) -> Result<HashMap<String, Bytes>, ApiError> {
     let malformed = |_| ApiError::bad_request("malformed form");
     let boundary = multer::parse_boundary(content_type).map_err(malformed)?;
-    let body = Ok::<_, Infallible>(Bytes::copy_from_slice(&context.request.body));
+    let body = Ok::<_, !>(Bytes::copy_from_slice(&context.request.body));
     let mut multipart_form = Multipart::new(stream::iter([body]), boundary);
     let mut fields = HashMap::new();
     while let Some(field) = multipart_form.next_field().await.map_err(malformed)? {

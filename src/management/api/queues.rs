@@ -322,7 +322,7 @@ impl Placements {
             let group = cluster.set(record.id).and_then(|handle| handle.group());
             let leader = match group {
                 Some(group) => group.metrics().leader,
-                None => Some(record.leader).filter(|_| !unavailable.contains(&record.id)),
+                None => (!unavailable.contains(&record.id)).then_some(record.leader),
             };
             let members = record.members.iter().map(|id| name_of(&names, *id));
             let placement = (leader.map(|id| name_of(&names, id)), members.collect());

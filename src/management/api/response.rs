@@ -60,7 +60,7 @@ pub fn success_response(reply: ApiResponse, encoding: Encoding) -> Response<Body
             let (rows, name) = encoding.encode_rows(rows);
             let name = name.map(|name| (header::CONTENT_ENCODING, name.to_owned()));
             let mut response = build_response(StatusCode::OK, Vec::new(), name.as_slice());
-            let rows = stream_on_http_runtime(rows).map(Ok::<_, std::convert::Infallible>);
+            let rows = stream_on_http_runtime(rows).map(Ok::<_, !>);
             *response.body_mut() = Body::from_stream(rows);
             response
         }

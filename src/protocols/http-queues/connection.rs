@@ -8,7 +8,6 @@
 //! Anything that the client sends in the meantime is read afterwards, in order. A disconnect is detected and cancels the long poll. hyper
 //! is kept for other requests, and for polls that complete within [`INLINE_POLL_TIMEOUT`].
 
-use std::convert::Infallible;
 use std::future::{Future, pending, poll_fn};
 use std::io;
 use std::net::SocketAddr;
@@ -298,7 +297,7 @@ async fn handle(
     peer: SocketAddr,
     request: Request<Incoming>,
     active: ActiveRequest,
-) -> Result<Response<Body>, Infallible> {
+) -> Result<Response<Body>, !> {
     if let Some(response) = handoff.response.lock().take() {
         handoff.idle.store(true, Ordering::Relaxed);
         return Ok(response);

@@ -81,7 +81,7 @@ fn compress(state: &mut [Words; 4], words: &[[u32; LANES]; 16]) {
             while step < $first + 16 {$(
                 let ((word, _), sine) = (words[which(step) % 16].as_chunks(), u32x4::splat(sines[step]));
                 for at in 0..VECTORS {
-                    let sum = a[at] + u32x4::new(word[at]) + sine + mix(b[at], c[at], d[at]);
+                    let sum = a[at] + u32x4::from_array(word[at]) + sine + mix(b[at], c[at], d[at]);
                     a[at] = b[at] + (sum << $bits | sum >> (32 - $bits));
                 }
                 (a, b, c, d, step) = (d, a, b, c, step + 1);

@@ -3,8 +3,6 @@
 //! A commit waits for the disks, and the next frame waits for the commit. A client that requests no receipts can send transactions much
 //! faster than that, so those that arrive together are *gathered* into one commit. If that is refused, they are repeated one by one.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 
 use leveret_base::{BrokerError, ConsumerId};
@@ -88,10 +86,7 @@ impl StompSession {
         has_any
     }
 
-    pub(crate) fn request_commit(
-        &mut self,
-        all: Vec<CommittedTransaction>,
-    ) -> SessionRequest<Infallible> {
+    pub(crate) fn request_commit(&mut self, all: Vec<CommittedTransaction>) -> SessionRequest<!> {
         let messages = all.iter().flat_map(|one| &one.messages);
         let messages = messages.map(|message| (message.clone(), false)).collect();
         let settlements = all

@@ -12,7 +12,6 @@ mod frontend;
 mod message;
 mod session;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -115,7 +114,7 @@ pub fn handler(
             incoming,
             (session, upgrade),
             login_timeout,
-            ((), |(), _, task: Infallible| match task {}),
+            ((), |(), _, task: !| match task {}),
             |(), _| None,
         )
     };

@@ -4,7 +4,6 @@
 //! not wait for its confirm, so its RECEIPT may follow those of later frames.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -304,7 +303,7 @@ impl StompSession {
     }
 
     /// Runs a step, and returns its request if it has one.
-    fn run_step(&mut self, step: SessionStep) -> Option<SessionRequest<Infallible>> {
+    fn run_step(&mut self, step: SessionStep) -> Option<SessionRequest<!>> {
         match step {
             SessionStep::Login(login) => {
                 self.steps.await_answer(StepAnswer::Ignored);
@@ -367,7 +366,7 @@ impl StompSession {
         message
     }
 
-    fn publish(&mut self, mut send: PendingSend) -> SessionRequest<Infallible> {
+    fn publish(&mut self, mut send: PendingSend) -> SessionRequest<!> {
         let (receipt, message) = (send.receipt.take(), self.message_of(send));
         self.published += 1;
         self.unconfirmed += 1;
@@ -398,8 +397,8 @@ fn parse_heartbeats(frame: &StompFrame) -> Option<[u64; 2]> {
 }
 
 impl ProtocolSession for StompSession {
-    type Task = Infallible;
-    type TaskResult = Infallible;
+    type Task = !;
+    type TaskResult = !;
 
     const NAME: &'static str = "STOMP";
 
@@ -407,7 +406,7 @@ impl ProtocolSession for StompSession {
         &mut self.io
     }
 
-    fn poll_request(&mut self, input: &mut BytesMut) -> Option<SessionRequest<Infallible>> {
+    fn poll_request(&mut self, input: &mut BytesMut) -> Option<SessionRequest<!>> {
         (self.io.needs_input, self.io.is_settled) = (false, false);
         while self.io.closed.is_none() {
             let must_wait = |step: &SessionStep| match step {
@@ -493,7 +492,7 @@ impl ProtocolSession for StompSession {
         }
     }
 
-    fn task_done(&mut self, result: Infallible) {
+    fn task_done(&mut self, result: !) {
         match result {}
     }
 

@@ -72,9 +72,7 @@ impl SessionOutput {
 
     /// Takes up to `count` unsent bytes, for a caller that has no socket.
     pub fn take(&mut self, count: usize) -> Vec<u8> {
-        let Ok(_) = self
-            .large_bodies
-            .write(&mut self.bytes, |_| Ok::<_, std::convert::Infallible>(0));
+        let Ok(_) = self.large_bodies.write(&mut self.bytes, |_| Ok::<_, !>(0));
         self.bytes.split_to(count.min(self.bytes.len())).to_vec()
     }
 }

@@ -350,7 +350,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredSegments, 
             let beginning = at == 0 && found.recovered.purged.is_none() && scanned.first > 0;
             let gone = truncated_from <= scanned.first || (until <= scanned.first && !beginning);
             let harmless = !newest && (gone || (no_valid_records && until < u64::MAX));
-            damages.push((damage, Some(until).filter(|_| !harmless)));
+            damages.push((damage, (!harmless).then_some(until)));
         }
         if !head.compacted {
             let state = &mut found.recovered;

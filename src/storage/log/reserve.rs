@@ -12,7 +12,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fs4::fs_std::FileExt;
+use fs4::FileExt;
 use parking_lot::Mutex;
 
 use super::disk::{Disk, DiskFile, DiskSpace, OpenMode};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use compat_tests::cluster::{ClusterSpec, TestCluster};
 use compat_tests::{eventually, eventually_async};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 

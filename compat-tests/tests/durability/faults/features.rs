@@ -24,7 +24,7 @@ use compat_tests::journal::{Journal, Rule, Summary};
 use compat_tests::{env_number, skip_on_external_broker};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::common::cmq::AccessKey;
 use crate::common::faults::{self, FaultTargets, Nemesis};

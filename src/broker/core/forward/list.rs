@@ -191,7 +191,7 @@ impl ListForwarder {
             }
         };
         // A report that names no source could reach the list of another partition.
-        let queue_use = Some(queue_use).filter(|_| batch.source.is_none());
+        let queue_use = batch.source.is_none().then_some(queue_use);
         let attempt = Attempt {
             node: &node,
             handle,

@@ -45,7 +45,6 @@ const REMOVAL_GRACE: Duration = Duration::from_millis(50);
 /// Runs the effects of the sets that this node leads, until the node stops.
 ///
 /// The future is boxed, so that this crate compiles it at its own optimisation level.
-#[must_use]
 pub fn run(node: Arc<Broker>) -> BoxedTask {
     Box::pin(async move {
         tokio::select! {

@@ -160,7 +160,7 @@ impl Meters {
         if let Some(existing) = all.get(vhost).and_then(|all| all.get(name)) {
             return Arc::clone(existing);
         }
-        let of_vhost = all.entry_ref(vhost).or_default();
+        let of_vhost = all.entry(vhost.into()).or_default();
         Arc::clone(of_vhost.entry(Bytes::copy_from_slice(name)).or_default())
     }
 
@@ -185,7 +185,11 @@ impl Meters {
 
     /// Returns a vhost's meter, creating it if necessary.
     pub fn vhost(&self, name: &str) -> Arc<VhostMeter> {
-        Arc::clone(self.vhosts.lock().entry_ref(name).or_default())
+        let mut all = self.vhosts.lock();
+        if let Some(existing) = all.get(name) {
+            return Arc::clone(existing);
+        }
+        Arc::clone(all.entry(name.into()).or_default())
     }
 
     /// Returns the meter of every vhost that was used on this node.

@@ -16,7 +16,7 @@ pub(crate) struct OwnedMessage {
     pub routing_key: Bytes,
     pub bcc_keys: Vec<Bytes>,
     pub properties: RawProperties,
-    pub body: SmallVec<[Bytes; 1]>,
+    pub body: SmallVec<Bytes, 1>,
 }
 
 impl OwnedMessage {

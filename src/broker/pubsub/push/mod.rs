@@ -309,7 +309,6 @@ impl PushService {
 /// Serves subscriptions until the node stops.
 ///
 /// The future is boxed, so that this crate compiles it at its own optimisation level.
-#[must_use]
 pub fn run(shared: Arc<PushService>) -> BoxedTask {
     Box::pin(supervise_pushes(shared))
 }

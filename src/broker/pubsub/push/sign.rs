@@ -4,7 +4,7 @@
 //! global parameter. The key is encrypted in the same way as the secrets of access keys. A node whose cluster secret cannot decrypt it
 //! generates a new one. Signature version 1 uses SHA-1, and version 2 uses SHA-256.
 //!
-//! `ring` makes the SHA-256 signatures, because its RSA runs in constant time. It cannot sign with SHA-1 or generate keys, so `rsa` does.
+//! `ring` makes the SHA-256 signatures, because it is faster. It cannot sign with SHA-1 or generate keys, so `rsa` does.
 //!
 //! Up to [`CACHE_MAX`] signatures are cached, because all subscriptions of a topic get the same one.
 
@@ -17,10 +17,9 @@ use parking_lot::Mutex;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_RSA_SHA256};
 use ring::rand::SystemRandom;
 use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
-use rsa::RsaPrivateKey;
+use rsa::PrivateKey;
 use rsa::pkcs1v15::SigningKey;
 use rsa::pkcs8::{DecodePrivateKey, EncodePrivateKey};
-use rsa::rand_core::OsRng;
 use rsa::signature::{RandomizedSigner, SignatureEncoding};
 use sha1::Sha1;
 use sha2::{Digest, Sha256};
@@ -84,7 +83,7 @@ fn string_field(value: &AMQPValue, name: &str) -> Option<String> {
 
 impl TopicSigningKey {
     fn new(value: AMQPValue, pkcs8: &[u8], certificate: String) -> Result<Self, SigningError> {
-        let key = RsaPrivateKey::from_pkcs8_der(pkcs8).map_err(SigningError::crypto)?;
+        let key = PrivateKey::from_pkcs8_der(pkcs8).map_err(SigningError::crypto)?;
         Ok(Self {
             value,
             sha1: SigningKey::new(key),
@@ -115,14 +114,16 @@ impl TopicSigningKey {
             return Ok(STANDARD.encode(signature));
         }
         // The random numbers blind the private key operation. They do not change the signature.
-        let signature = self.sha1.try_sign_with_rng(&mut OsRng, text.as_bytes());
+        let signature = self
+            .sha1
+            .try_sign_with_rng(&mut rand::rng(), text.as_bytes());
         Ok(STANDARD.encode(signature.map_err(SigningError::crypto)?.to_vec()))
     }
 }
 
 /// Generates a key in PKCS #8 format, and a self-signed certificate for it.
 fn generate_key() -> Result<(Vec<u8>, String), SigningError> {
-    let key = RsaPrivateKey::new(&mut OsRng, KEY_BITS).map_err(SigningError::crypto)?;
+    let key = PrivateKey::new(&mut rand::rng(), KEY_BITS).map_err(SigningError::crypto)?;
     let der = key.to_pkcs8_der().map_err(SigningError::crypto)?;
     let der = der.as_bytes().to_vec();
     let pair = KeyPair::from_pkcs8_der_and_sign_algo(&der.clone().into(), &PKCS_RSA_SHA256);
@@ -257,7 +258,7 @@ mod test {
             .raw
             .to_vec();
         let public =
-            <rsa::RsaPublicKey as rsa::pkcs8::DecodePublicKey>::from_public_key_der(&spki).unwrap();
+            <rsa::PublicKey as rsa::pkcs8::DecodePublicKey>::from_public_key_der(&spki).unwrap();
         let signature = |version| {
             let bytes = STANDARD
                 .decode(key.sign(version, "Message\nä\n").unwrap())

@@ -114,10 +114,8 @@ impl<'a> TableReader<'a> {
 
     pub(super) fn map(&self, name: &str) -> Result<BTreeMap<String, String>, RecordError> {
         let values = self.list(name)?;
-        let pairs = values.chunks_exact(2);
-        Ok(pairs
-            .map(|pair| (pair[0].clone(), pair[1].clone()))
-            .collect())
+        let (pairs, _) = values.as_chunks::<2>();
+        Ok(pairs.iter().cloned().map(Into::into).collect())
     }
 }
 

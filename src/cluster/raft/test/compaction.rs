@@ -59,7 +59,7 @@ impl Machine for LivenessMachine {
     }
 
     fn restore(&mut self, bytes: &[u8]) -> Result<(), MachineError> {
-        for one in bytes.chunks_exact(16) {
+        for one in bytes.as_chunks::<16>().0 {
             let index = u64::from_le_bytes(one[..8].try_into().unwrap());
             let start = u32::from_le_bytes(one[8..12].try_into().unwrap());
             let end = u32::from_le_bytes(one[12..].try_into().unwrap());

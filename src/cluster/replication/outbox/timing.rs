@@ -10,7 +10,6 @@
 //! - A deferred command, which no client waits for, is sent with the next other command or after [`DEFERRAL_MAX`].
 //!   A leader on another node then lets it [wait for an entry](crate::proposer) as long again.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -187,7 +186,7 @@ impl<R> Outbox<R> {
     }
 
     /// Sends deferred commands that have waited long enough. One timer serves all connections.
-    pub(crate) async fn run_deferral_timer(&self) -> Infallible {
+    pub(crate) async fn run_deferral_timer(&self) -> ! {
         loop {
             let until = {
                 let mut inner = self.inner.lock();

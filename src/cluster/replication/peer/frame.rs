@@ -166,7 +166,6 @@ pub fn check_grpc_status(headers: &http::HeaderMap) -> Result<(), Status> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use std::convert::Infallible;
 
     fn sent(messages: Vec<PeerFrame>) -> Messages {
         let stream = futures_util::stream::iter(messages.into_iter().map(Ok::<_, Status>));
@@ -199,7 +198,7 @@ mod test {
         for cut in 0..encoded.len() {
             for end in cut..=encoded.len() {
                 let parts = [&encoded[..cut], &encoded[cut..end]];
-                let frames: Vec<Result<_, Infallible>> = parts
+                let frames: Vec<Result<_, !>> = parts
                     .iter()
                     .map(|part| Ok(BodyFrame::data(Bytes::copy_from_slice(part))))
                     .collect();

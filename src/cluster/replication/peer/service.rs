@@ -8,7 +8,6 @@
 //!   entries that it had acknowledged could be lost. [`super::fencing`] has the rules for copies of a node.
 
 use std::any::Any;
-use std::convert::Infallible;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
@@ -212,7 +211,7 @@ fn respond(
     service: Arc<PeerService>,
     from: RemoteAddress,
     request: http::Request<Incoming>,
-) -> BoxFuture<'static, Result<http::Response<Body>, Infallible>> {
+) -> BoxFuture<'static, Result<http::Response<Body>, !>> {
     if request.uri().path() == super::RELAY {
         return Box::pin(async move {
             Ok(service

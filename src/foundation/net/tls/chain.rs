@@ -51,7 +51,7 @@ pub(super) fn parse_all<'a>(
 }
 
 fn algorithms() -> &'static [&'static dyn SignatureVerificationAlgorithm] {
-    rustls::crypto::ring::default_provider()
+    super::default_provider()
         .signature_verification_algorithms
         .all
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use rustls::crypto::ring;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore};
@@ -235,7 +234,7 @@ pub(super) fn config(
     verifier: ServerVerifier,
     identity: Option<Arc<SingleCertAndKey>>,
 ) -> Result<ClientConfig, TlsError> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(super::default_provider());
     let (accepts_any_name, checks_revocation) =
         (verifier.accepts_any_name, verifier.revocation.is_some());
     let builder = ClientConfig::builder_with_provider(provider)

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use pkcs8::{EncryptedPrivateKeyInfo, SecretDocument};
-use rustls::crypto::ring;
+use pkcs8::{EncryptedPrivateKeyInfoRef, SecretDocument};
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -117,7 +116,7 @@ pub(super) fn key(path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<'
 fn decrypt_key(text: &str, password: &str) -> Option<PrivateKeyDer<'static>> {
     let end = text.find(ENCRYPTED_END)? + ENCRYPTED_END.len();
     let (_, document) = SecretDocument::from_pem(&text[..end]).ok()?;
-    let info = EncryptedPrivateKeyInfo::try_from(document.as_bytes()).ok()?;
+    let info = EncryptedPrivateKeyInfoRef::try_from(document.as_bytes()).ok()?;
     let key = info.decrypt(password).ok()?;
     Some(PrivatePkcs8KeyDer::from(key.as_bytes().to_vec()).into())
 }
@@ -130,7 +129,7 @@ pub(super) fn identity(
 ) -> Result<Arc<SingleCertAndKey>, TlsError> {
     let own = chain.first();
     let readable = own.map(|own| with_readable_key(own).into_owned());
-    let checked = CertifiedKey::from_der(Vec::from_iter(readable), key, &ring::default_provider());
+    let checked = CertifiedKey::from_der(Vec::from_iter(readable), key, &super::default_provider());
     let checked = checked.map_err(|error| {
         let why = match error {
             Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {

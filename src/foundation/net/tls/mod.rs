@@ -158,8 +158,17 @@ fn suite(name: &str) -> Option<SupportedCipherSuite> {
         .copied()
 }
 
+/// The cryptography of all TLS connections.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but it builds in seconds and the broker needs it for other purposes"
+)]
+pub fn default_provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
 fn provider(options: &TlsOptions) -> Result<CryptoProvider, TlsError> {
-    let mut provider = ring::default_provider();
+    let mut provider = default_provider();
     if !options.ciphers.is_empty() {
         provider.cipher_suites = options
             .ciphers

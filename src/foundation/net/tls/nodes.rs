@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 use super::{TlsError, TlsOptions, Watched, client, files, verify};
@@ -57,7 +56,7 @@ impl InterNodeTls {
     }
 
     fn read([authorities, certificate, key]: &[PathBuf; 3]) -> Result<Self, TlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(super::default_provider());
         let authorities = files::certificates(authorities)?;
         let identity = files::identity(
             certificate,

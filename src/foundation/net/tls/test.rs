@@ -3,7 +3,7 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use pkcs8::PrivateKeyInfo;
+use pkcs8::PrivateKeyInfoRef;
 use pkcs8::der::pem::LineEnding;
 use pkcs8::pkcs5::pbes2;
 use rcgen::{
@@ -83,7 +83,7 @@ fn client(trusts: &[&Authority], own: Option<(&[&rcgen::Certificate], &KeyPair)>
     for one in trusts {
         roots.add(one.der().clone()).unwrap();
     }
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(super::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -320,17 +320,15 @@ fn an_encrypted_key_needs_its_password() {
     let mut case = Case::new(&ca);
     let own = issued(&ca, |_| {});
     let der = own.key.serialize_der();
-    let info = PrivateKeyInfo::try_from(der.as_slice()).unwrap();
-    let params = pbes2::Parameters::pbkdf2_sha256_aes256cbc(1000, b"saltsalt", &[7; 16]).unwrap();
+    let info = PrivateKeyInfoRef::try_from(der.as_slice()).unwrap();
+    let params =
+        pbes2::Parameters::generate_pbkdf2_sha256_aes256cbc(1000, b"saltsalt", [7; 16]).unwrap();
     let sealed = info.encrypt_with_params(params, "s3cret").unwrap();
     let pem = sealed
         .to_pem("ENCRYPTED PRIVATE KEY", LineEnding::LF)
         .unwrap();
     case.write("server.pem", &own.certificate.pem());
-    case.write(
-        "server.key",
-        &format!("text before\n{}text behind\n", &*pem),
-    );
+    case.write("server.key", &format!("text before\n{}text behind\n", *pem));
     assert!(case.error().contains("is encrypted"));
     case.options.password = Some("wrong".to_owned());
     assert!(case.error().contains("cannot be decrypted"));

@@ -170,7 +170,7 @@ impl ServerVerifier {
             accepts_any_name: false,
             name: None,
             revocation: None,
-            algorithms: rustls::crypto::ring::default_provider().signature_verification_algorithms,
+            algorithms: super::default_provider().signature_verification_algorithms,
         }
     }
 }

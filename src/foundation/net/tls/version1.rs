@@ -132,7 +132,7 @@ pub(super) fn sequence_elements<const N: usize>(der: &[u8]) -> Option<[&[u8]; N]
 /// Encodes a DER element whose content is the concatenation of `parts`.
 pub(super) fn encode(tag: u8, parts: &[&[u8]]) -> Option<Vec<u8>> {
     let content = parts.concat();
-    let element = AnyRef::new(Tag::try_from(tag).ok()?, &content).ok()?;
+    let element = AnyRef::new(Tag::from_der(&[tag]).ok()?, &content).ok()?;
     element.to_der().ok()
 }
 

@@ -3,7 +3,6 @@
 //! This runs beside the job's rounds, which fail or wait while the source is down.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -19,7 +18,7 @@ use crate::source::QueueKey;
 /// The queues that the migration copies. A round adds a queue before it creates or fills it.
 pub(super) type MigratedQueues = Mutex<BTreeSet<QueueKey>>;
 
-pub(super) async fn keep_queues_alive(node: &Arc<Broker>, queues: &MigratedQueues) -> Infallible {
+pub(super) async fn keep_queues_alive(node: &Arc<Broker>, queues: &MigratedQueues) -> ! {
     // Each queue has at most one renewal in progress, so an unavailable broker set neither delays the others nor collects commands.
     let mut in_progress = BTreeSet::new();
     let mut renewals = FuturesUnordered::new();

@@ -1,7 +1,5 @@
 //! Connects the session to the connection loop.
 
-use std::convert::Infallible;
-
 use bytes::BytesMut;
 
 use leveret_amqp::encode;
@@ -28,8 +26,8 @@ impl Session {
 }
 
 impl ProtocolSession for Session {
-    type Task = Infallible;
-    type TaskResult = Infallible;
+    type Task = !;
+    type TaskResult = !;
 
     const NAME: &'static str = "AMQP";
 
@@ -39,7 +37,7 @@ impl ProtocolSession for Session {
     }
 
     #[inline]
-    fn poll_request(&mut self, input: &mut BytesMut) -> Option<SessionRequest<Infallible>> {
+    fn poll_request(&mut self, input: &mut BytesMut) -> Option<SessionRequest<!>> {
         if !input.is_empty() && !self.core.has_requests() {
             self.handle_input(input);
         }
@@ -95,7 +93,7 @@ impl ProtocolSession for Session {
         self.flush_confirms();
     }
 
-    fn task_done(&mut self, result: Infallible) {
+    fn task_done(&mut self, result: !) {
         match result {}
     }
 

@@ -136,7 +136,7 @@ fn matches_any_variant<M: Mac + KeyInit>(
         .iter()
         .flat_map(|variant| hosts.iter().map(move |host| (host, variant)));
     forms.any(|(host, variant)| {
-        let Ok(mut mac) = <M as Mac>::new_from_slice(secret.as_bytes()) else {
+        let Ok(mut mac) = <M as KeyInit>::new_from_slice(secret.as_bytes()) else {
             return false;
         };
         update_mac(&mut mac, request, host, parameters, *variant);
@@ -235,7 +235,7 @@ mod test {
 
     /// Signs a string directly, to imitate a client that uses a variant.
     fn signed(text: &str) -> String {
-        let mut mac = <Hmac<Sha1> as Mac>::new_from_slice(SECRET.as_bytes()).unwrap();
+        let mut mac = <Hmac<Sha1> as KeyInit>::new_from_slice(SECRET.as_bytes()).unwrap();
         mac.update(text.as_bytes());
         STANDARD.encode(mac.finalize().into_bytes())
     }

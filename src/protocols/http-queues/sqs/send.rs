@@ -393,7 +393,7 @@ pub fn sequence_number() -> String {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let now = WallClock.now().0 << 20;
     let next = |last: u64| Some(now.max(last + 1));
-    let last = LAST.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+    let last = LAST.try_update(Ordering::Relaxed, Ordering::Relaxed, next);
     format_sequence_number(now.max(last.unwrap_or_default() + 1))
 }
 

@@ -340,8 +340,8 @@ impl StreamSession {
             return;
         };
         let has_failed = publisher.failed_id == Some(record.id);
-        publisher.failed_id = Some(record.id)
-            .filter(|_| (has_failed || outcome != code::OK) && !record.is_last_of_entry)
+        publisher.failed_id = ((has_failed || outcome != code::OK) && !record.is_last_of_entry)
+            .then_some(record.id)
             .or(publisher.failed_id.filter(|_| !has_failed));
         if outcome != code::OK && !has_failed {
             publisher.counts[2] += 1;

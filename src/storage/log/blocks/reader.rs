@@ -187,7 +187,7 @@ impl BlockReader {
                 .iter()
                 .map(|stored| stored.payload.len())
                 .sum::<usize>();
-            let next = Some(number + 1).filter(|_| last.is_continued && bytes < bytes_max);
+            let next = (last.is_continued && bytes < bytes_max).then_some(number + 1);
             let Some((number, Ok(block))) = next.map(|next| (next, self.frame(next, decode_block)))
             else {
                 return;

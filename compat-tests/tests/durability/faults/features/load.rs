@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use compat_tests::journal::{Journal, MessageId};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::queues::{Feature, Queue};

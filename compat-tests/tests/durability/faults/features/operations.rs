@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use compat_tests::journal::{MessageId, Millis, Properties};
 use lapin::options::{QueueDeleteOptions, QueuePurgeOptions};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use serde_json::json;
 use tokio::time::sleep;
@@ -136,7 +136,7 @@ impl Run {
             .iter()
             .partition(|queue| queue.has(target_feature));
         others.retain(|queue| command == "move" || spreadable(queue));
-        chosen.extend(others.choose_multiple(&mut self.rng, OTHER_QUEUES_PLACED));
+        chosen.extend(others.sample(&mut self.rng, OTHER_QUEUES_PLACED));
         let (sets, mut results) = (self.cluster.broker_sets(), Vec::new());
         self.clients.pause_consumers(self.rng.random_ratio(2, 3));
         sleep(BACKLOG_TIME).await;

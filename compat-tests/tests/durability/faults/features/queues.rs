@@ -2,7 +2,7 @@
 
 use compat_tests::journal::{Groups, Guarantees, Journal, Millis, Properties, QueueId};
 use lapin::types::{AMQPValue, FieldTable};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use Feature::{DeadLetters, Deduplication, Delays, LengthLimit, MessageGroups};

@@ -12,7 +12,6 @@ mod commit;
 mod decision;
 mod plan;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
@@ -45,7 +44,7 @@ struct PendingCommit {
     number: u64,
     stage: CommitStage,
     /// Dropping this ends the step's wait.
-    _waiting: oneshot::Sender<Infallible>,
+    _waiting: oneshot::Sender<!>,
 }
 
 impl Transactions {

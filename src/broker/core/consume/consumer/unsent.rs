@@ -110,7 +110,7 @@ impl UnsentDeliveries {
                     None => has_gap = true,
                 }
             }
-            last = Some(delivery).filter(|_| !has_gap).or(last);
+            last = (!has_gap).then_some(delivery).or(last);
         }
         last
     }

@@ -1,7 +1,7 @@
 //! Shows on seeded random clusters that constant input leads to a correct placement, after which nothing changes.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::layout_test::{cluster, set_disks, settle};
 use super::test::{ids, lost};

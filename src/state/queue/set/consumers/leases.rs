@@ -199,7 +199,7 @@ impl Leases {
 }
 
 /// Leased runs that were removed, each with its first delivery number. Settling one message must not allocate.
-pub(crate) type TakenLeases = SmallVec<[NumberedLease; 2]>;
+pub(crate) type TakenLeases = SmallVec<NumberedLease, 2>;
 
 /// Runs that were delivered without a lease and are not yet written to the socket, in order.
 #[derive(Clone, Debug, Default)]

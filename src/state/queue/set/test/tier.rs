@@ -386,7 +386,7 @@ impl TierModel {
                     .flat_map(|id| set.machine.live_in_object(*id).unwrap());
                 let live: BTreeSet<_> = live.map(|live| live.run.first.index()).collect();
                 (
-                    TierAction::Rewrite(old, set.index, Some(new).filter(|_| !live.is_empty())),
+                    TierAction::Rewrite(old, set.index, (!live.is_empty()).then_some(new)),
                     live,
                 )
             }

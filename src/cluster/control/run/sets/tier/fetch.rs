@@ -1,7 +1,6 @@
 //! Answers the requests of queues for their next tiered messages.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -129,7 +128,7 @@ impl TierLeader {
     }
 
     /// Fetches the indexes for the portion after this one, which then takes one round trip less. That portion reports any error.
-    async fn fetch_later_indexes(&self, queue: QueueId, bytes: u64) -> Infallible {
+    async fn fetch_later_indexes(&self, queue: QueueId, bytes: u64) -> ! {
         if bytes >= INDEXES_AHEAD_FROM_BYTES {
             let reads = self.locate_next(queue, 2 * bytes).await.unwrap_or_default();
             let reads = reads.iter().take(OBJECTS_MAX);

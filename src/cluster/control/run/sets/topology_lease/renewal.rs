@@ -144,8 +144,7 @@ impl Cluster {
                     cut_off_after = Some(lease.end());
                 }
                 let status = self.poll_peers(&mut cut_off_after).await;
-                *lease.polled.lock() =
-                    Some((status, until)).filter(|_| lease.end() <= Instant::now());
+                *lease.polled.lock() = (lease.end() <= Instant::now()).then_some((status, until));
                 lease.status_changed.notify_waiters();
                 if std::mem::replace(&mut logged, lease.status()) != logged {
                     log_status(logged);

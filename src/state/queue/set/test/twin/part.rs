@@ -262,8 +262,7 @@ impl ReferenceModel {
             PartChange::HoldNew => q.hold_after(epoch, self.index),
             PartChange::ReleaseUpTo { hold, active } => self.release_holds(queue, hold, active),
             PartChange::AwaitGroups(groups) => {
-                q.holds.awaited =
-                    Some(groups).filter(|_| q.config.groups && !q.holds.all.is_empty())
+                q.holds.awaited = (q.config.groups && !q.holds.all.is_empty()).then_some(groups)
             }
             PartChange::Abandon if q.never_used => (q.abandoned, q.failed_node) = (true, None),
             PartChange::Abandon => {}
