@@ -12,18 +12,18 @@ static __typeof__(pwrite64) *real_pwrite;
 static uint64_t *counter;
 static int delay_us;
 
-__attribute__((constructor)) static void start(void) {
+[[gnu::constructor]] static void start() {
     real_fsync = dlsym(RTLD_NEXT, "fsync");
     real_fdatasync = dlsym(RTLD_NEXT, "fdatasync");
     real_pwrite = dlsym(RTLD_NEXT, "pwrite64");
     delay_us = atoi(getenv("DISK_DELAY_US"));
     int file = open(getenv("DISK_COUNTER"), O_RDWR);
-    counter = mmap(NULL, sizeof *counter, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    counter = mmap(nullptr, sizeof *counter, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
     if (counter == MAP_FAILED) abort();
     close(file);
 }
 
-static void wait_for_disk(void) {
+static void wait_for_disk() {
     __atomic_fetch_add(counter, 1, __ATOMIC_RELAXED);
     if (delay_us > 0) usleep(delay_us);
 }

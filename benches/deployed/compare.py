@@ -46,7 +46,7 @@ ROW = "{:7.0f}/s {:7.1f} µs  p99 {:7.1f} ms {:5.0f} writes/s {:5.2f} entries {:
 def install_tools() -> None:
     if not (TOOLS / "lib").is_dir():
         subprocess.run(["mvn", "-q", "-B", "dependency:copy-dependencies", f"-DoutputDirectory={TOOLS}/lib"], cwd=SOURCES, check=True)
-    subprocess.run(["cc", "-O2", "-shared", "-fPIC", SOURCES / "cloud_disk.c", "-o", TOOLS / "cloud_disk.so", "-ldl"], check=True)
+    subprocess.run(["cc", "-std=c23", "-O2", "-shared", "-fPIC", SOURCES / "cloud_disk.c", "-o", TOOLS / "cloud_disk.so"], check=True)
 
 
 def create_certificates(directory: Path, address: str) -> Path:

@@ -10,7 +10,7 @@ BODIES = [bytes(size) for size in (260, 300, 340)]
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
 DELIVERY_TIMEOUT_S = 10
 
-Steps = Generator[None, None, None]
+Steps = Generator[None]
 
 
 def connect(uri: str) -> pika.BlockingConnection:

@@ -51,7 +51,7 @@ class Holder:
                 stream.sendall(b"AMQP\0\0\x09\x01")
                 is_answered, self.session = bool(stream.recv(1)), stream.session
                 return is_answered
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             return False
 
 

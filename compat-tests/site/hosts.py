@@ -113,7 +113,7 @@ def create_hosts(directory):
     """Creates the network and the hosts, of which the last is spare. `viaN` is an address of the load balancer that prefers host N."""
     numbers = [*STORAGE_NODES, ACCESS_NODE, SPARE_NODE]
     (directory / "hosts").touch()
-    shell(f"cc -O -shared -fPIC -o {directory}/hanging_disk.so {Path(__file__).parent}/programs/hanging_disk.c")
+    shell(f"cc -std=c23 -O -shared -fPIC -o {directory}/hanging_disk.so {Path(__file__).parent}/programs/hanging_disk.c")
     addresses = "".join(f"ip address add {NETWORK}.{100 + number}/24 dev site\n" for number in numbers)
     shell(f"mount --bind {directory}/hosts /etc/hosts\nip link set lo up\nip link add site up type bridge\n{addresses}")
     hosts = [Host(directory, number) for number in numbers]

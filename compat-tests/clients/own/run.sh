@@ -60,7 +60,7 @@ prepare() {
     py-amqp) sdist amqp 5.4.2 ; venv/bin/pip install -q pytest-rerunfailures ;;
     kombu) sdist kombu 5.7.0 ; venv/bin/pip install -q pytest-freezer ;;
     amqpstorm) sdist amqpstorm 3.1.4 ; venv/bin/pip install -q requests ;;
-    lapin) crate lapin 4.12.3 ;;
+    lapin) crate lapin 4.13.1 ;;
     amqprs) crate amqprs 2.1.5 ;;
     go-amqp) module github.com/Azure/go-amqp v1.7.0 . ;;
     rabbitmq-amqp-go-client)
@@ -69,7 +69,7 @@ prepare() {
         cp source/.ci/ubuntu/advanced.config .
         ;;
     rabbitmq-stream-go-client)
-        module github.com/rabbitmq/rabbitmq-stream-go-client v1.8.1 ./pkg/...
+        module github.com/rabbitmq/rabbitmq-stream-go-client v1.8.3 ./pkg/...
         (module_settings conf && printf '\nstream.listeners.tcp.default = 5552\nstream.advertised_host = localhost\n') >rabbitmq.conf
         ;;
     esac

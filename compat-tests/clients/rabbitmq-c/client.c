@@ -8,7 +8,6 @@
 #include <amqp_tcp_socket.h>
 #include <netdb.h>
 #include <setjmp.h>
-#include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -40,12 +39,12 @@ static bool equal(amqp_bytes_t bytes, const char *chars) {
     return bytes.len == strlen(chars) && memcmp(bytes.bytes, chars, bytes.len) == 0;
 }
 
-static amqp_connection_state_t plug(void) {
+static amqp_connection_state_t plug() {
     amqp_connection_state_t made = amqp_new_connection();
     amqp_socket_t *socket = amqp_tcp_socket_new(made);
     if (amqp_socket_open(socket, getenv("BROKER_HOST"), atoi(getenv("BROKER_PORT"))) != AMQP_STATUS_OK) {
         amqp_destroy_connection(made);
-        return NULL;
+        return nullptr;
     }
     return made;
 }
@@ -58,9 +57,9 @@ static amqp_rpc_reply_t login(amqp_connection_state_t to, const char *vhost, con
     return amqp_login_with_properties(to, vhost, 0, 131072, heartbeat, &properties, AMQP_SASL_METHOD_PLAIN, "guest", password);
 }
 
-static bool connect_again(void) {
+static bool connect_again() {
     connection = plug();
-    if (connection == NULL || login(connection, "/", "guest", 0).reply_type != AMQP_RESPONSE_NORMAL) return false;
+    if (connection == nullptr || login(connection, "/", "guest", 0).reply_type != AMQP_RESPONSE_NORMAL) return false;
     amqp_channel_open(connection, 1);
     amqp_confirm_select(connection, 1);
     return amqp_get_rpc_reply(connection).reply_type == AMQP_RESPONSE_NORMAL;
@@ -76,7 +75,7 @@ static amqp_bytes_t declared(amqp_table_t arguments) {
     return amqp_bytes_malloc_dup(text(name));
 }
 
-static uint64_t confirmed(void) {
+static uint64_t confirmed() {
     amqp_frame_t frame;
     CHECK(amqp_simple_wait_frame_noblock(connection, &frame, &patience) == AMQP_STATUS_OK);
     CHECK(frame.frame_type == AMQP_FRAME_METHOD && frame.payload.method.id == AMQP_BASIC_ACK_METHOD);
@@ -97,7 +96,7 @@ static void consume(amqp_bytes_t queue, bool automatic) {
     DONE();
 }
 
-static amqp_envelope_t take(void) {
+static amqp_envelope_t take() {
     amqp_envelope_t envelope;
     NORMAL(amqp_consume_message(connection, &envelope, &patience, 0));
     return envelope;
@@ -130,12 +129,12 @@ static const amqp_field_value_t *find(const amqp_table_t *table, const char *key
 
 // ---- the tests ----
 
-static void right_credentials(void) {
+static void right_credentials() {
     const amqp_field_value_t *product = find(amqp_get_server_properties(connection), "product");
     CHECK(product->kind == AMQP_FIELD_KIND_UTF8 && product->value.bytes.len > 0);
 }
 
-static void wrong_credentials(void) {
+static void wrong_credentials() {
     amqp_connection_state_t other = plug();
     amqp_rpc_reply_t reply = login(other, "/", "wrong", 0);
     bool refused = reply.reply_type == AMQP_RESPONSE_SERVER_EXCEPTION &&
@@ -145,7 +144,7 @@ static void wrong_credentials(void) {
     CHECK(refused);
 }
 
-static void secured(void) {
+static void secured() {
     char authority[512];
     snprintf(authority, sizeof authority, "%s/ca.pem", getenv("BROKER_CERTIFICATES"));
     amqp_connection_state_t mine = connection;
@@ -160,7 +159,7 @@ static void secured(void) {
         amqp_channel_open(connection, 1);
         amqp_confirm_select(connection, 1);
         amqp_bytes_t queue = declared(amqp_empty_table);
-        put(queue, NULL, "secret");
+        put(queue, nullptr, "secret");
         consume(queue, true);
         good = equal(take().message.body, "secret");
     }
@@ -169,14 +168,14 @@ static void secured(void) {
     CHECK(good);
 }
 
-static void unknown_vhost(void) {
+static void unknown_vhost() {
     amqp_connection_state_t other = plug();
     amqp_rpc_reply_t reply = login(other, "nowhere", "guest", 0);
     amqp_destroy_connection(other);
     CHECK(reply.reply_type != AMQP_RESPONSE_NORMAL);
 }
 
-static void heartbeats(void) {
+static void heartbeats() {
     amqp_connection_state_t mine = connection;
     amqp_connection_state_t idle = plug();
     amqp_rpc_reply_t reply = login(idle, "/", "guest", 1);
@@ -192,9 +191,9 @@ static void heartbeats(void) {
     CHECK(silent && beat == 1 && reply.reply_type == AMQP_RESPONSE_NORMAL);
 }
 
-static void confirms(void) {
+static void confirms() {
     amqp_bytes_t queue = declared(amqp_empty_table);
-    for (int i = 0; i < 100; i++) publish(queue, NULL, text("x"));
+    for (int i = 0; i < 100; i++) publish(queue, nullptr, text("x"));
     uint64_t last = 0;
     while (last < 100) {
         uint64_t tag = confirmed();
@@ -202,11 +201,11 @@ static void confirms(void) {
         last = tag;
     }
     amqp_queue_declare_ok_t *ok = amqp_queue_declare(connection, 1, queue, 1, 0, 0, 0, amqp_empty_table);
-    CHECK(ok != NULL && ok->message_count == 100);
+    CHECK(ok != nullptr && ok->message_count == 100);
 }
 
-static void returns(void) {
-    int sent = amqp_basic_publish(connection, 1, amqp_empty_bytes, text("c-nowhere"), 1, 0, NULL, text("lost"));
+static void returns() {
+    int sent = amqp_basic_publish(connection, 1, amqp_empty_bytes, text("c-nowhere"), 1, 0, nullptr, text("lost"));
     CHECK(sent == AMQP_STATUS_OK);
     amqp_frame_t frame;
     CHECK(amqp_simple_wait_frame_noblock(connection, &frame, &patience) == AMQP_STATUS_OK);
@@ -220,11 +219,11 @@ static void returns(void) {
     CHECK(confirmed() == 1);
 }
 
-static void prefetch(void) {
+static void prefetch() {
     amqp_bytes_t queue = declared(amqp_empty_table);
-    put(queue, NULL, "a");
-    put(queue, NULL, "b");
-    put(queue, NULL, "c");
+    put(queue, nullptr, "a");
+    put(queue, nullptr, "b");
+    put(queue, nullptr, "c");
     amqp_basic_qos(connection, 1, 0, 2, 0);
     DONE();
     consume(queue, false);
@@ -235,9 +234,9 @@ static void prefetch(void) {
     CHECK(equal(take().message.body, "c"));
 }
 
-static void nack(void) {
+static void nack() {
     amqp_bytes_t queue = declared(amqp_empty_table);
-    put(queue, NULL, "again");
+    put(queue, nullptr, "again");
     consume(queue, false);
     amqp_envelope_t first = take();
     CHECK(!first.redelivered);
@@ -251,7 +250,7 @@ static void expect_death(const char *cause) {
     CHECK(equal(find(&letter.message.properties.headers, "x-first-death-reason")->value.bytes, cause));
 }
 
-static void dead_letters(void) {
+static void dead_letters() {
     amqp_bytes_t dead = declared(amqp_empty_table);
     amqp_table_entry_t entries[] = {
         entry_text("x-dead-letter-exchange", amqp_empty_bytes),
@@ -260,7 +259,7 @@ static void dead_letters(void) {
     };
     amqp_table_t with_ttl = {3, entries}, without = {2, entries};
     amqp_bytes_t expiring = declared(with_ttl), rejecting = declared(without);
-    put(rejecting, NULL, "bad");
+    put(rejecting, nullptr, "bad");
     amqp_rpc_reply_t reply = amqp_basic_get(connection, 1, rejecting, 0);
     CHECK(reply.reply.id == AMQP_BASIC_GET_OK_METHOD);
     uint64_t tag = ((amqp_basic_get_ok_t *)reply.reply.decoded)->delivery_tag;
@@ -270,12 +269,12 @@ static void dead_letters(void) {
     amqp_basic_reject(connection, 1, tag, 0);
     consume(dead, true);
     expect_death("rejected");
-    publish(expiring, NULL, text("late"));
+    publish(expiring, nullptr, text("late"));
     confirmed();
     expect_death("expired");
 }
 
-static void priorities(void) {
+static void priorities() {
     amqp_table_entry_t entry = entry_int("x-max-priority", 10);
     amqp_table_t arguments = {1, &entry};
     amqp_bytes_t queue = declared(arguments);
@@ -288,7 +287,7 @@ static void priorities(void) {
     for (int i = 0; i < 3; i++) CHECK(equal(take().message.body, wanted[i]));
 }
 
-static void reply_to(void) {
+static void reply_to() {
     amqp_bytes_t queue = declared(amqp_empty_table);
     consume(text("amq.rabbitmq.reply-to"), true);
     amqp_basic_properties_t call = {
@@ -340,10 +339,10 @@ static void survives(const char *command) {
     CHECK(equal(take().message.body, "kept"));
 }
 
-static void restart(void) { survives("restart"); }
-static void kills(void) { survives("kill"); }
+static void restart() { survives("restart"); }
+static void kills() { survives("kill"); }
 
-static void cancels(void) {
+static void cancels() {
     amqp_bytes_t queue = declared(amqp_empty_table);
     consume(queue, false);
     amqp_channel_open(connection, 2);
@@ -355,11 +354,11 @@ static void cancels(void) {
     CHECK(frame.payload.method.id == AMQP_BASIC_CANCEL_METHOD);
 }
 
-static void large(void) {
+static void large() {
     amqp_bytes_t queue = declared(amqp_empty_table);
     amqp_bytes_t body = amqp_bytes_malloc(LARGE);
     for (size_t i = 0; i < LARGE; i++) ((unsigned char *)body.bytes)[i] = (unsigned char)(i * 31 + i / 251);
-    publish(queue, NULL, body);
+    publish(queue, nullptr, body);
     confirmed();
     consume(queue, true);
     amqp_envelope_t envelope = take();
@@ -369,12 +368,12 @@ static void large(void) {
     CHECK(same);
 }
 
-static void channels(void) {
+static void channels() {
     amqp_bytes_t queue = declared(amqp_empty_table);
     for (int channel = 2; channel < 302; channel++) {
         amqp_channel_open(connection, channel);
         DONE();
-        CHECK(amqp_basic_publish(connection, channel, amqp_empty_bytes, queue, 0, 0, NULL, text("x")) == 0);
+        CHECK(amqp_basic_publish(connection, channel, amqp_empty_bytes, queue, 0, 0, nullptr, text("x")) == 0);
     }
     consume(queue, true);
     for (int i = 0; i < 300; i++) {
@@ -383,21 +382,21 @@ static void channels(void) {
     }
 }
 
-static void unicode(void) {
+static void unicode() {
     amqp_bytes_t queue = declared(amqp_empty_table);
     amqp_bytes_t exchange = text("c-обмен-🐇");
     amqp_exchange_declare(connection, 1, exchange, text("topic"), 0, 0, 1, 0, amqp_empty_table);
     DONE();
     amqp_queue_bind(connection, 1, queue, exchange, text("ключ.*"), amqp_empty_table);
     DONE();
-    CHECK(amqp_basic_publish(connection, 1, exchange, text("ключ.é"), 0, 0, NULL, text("ü")) == AMQP_STATUS_OK);
+    CHECK(amqp_basic_publish(connection, 1, exchange, text("ключ.é"), 0, 0, nullptr, text("ü")) == AMQP_STATUS_OK);
     confirmed();
     consume(queue, true);
     amqp_envelope_t got = take();
     CHECK(equal(got.routing_key, "ключ.é") && equal(got.exchange, "c-обмен-🐇") && equal(got.message.body, "ü"));
 }
 
-static void headers(void) {
+static void headers() {
     amqp_bytes_t queue = declared(amqp_empty_table);
     amqp_field_value_t items[] = {
         {.kind = AMQP_FIELD_KIND_I32, .value.i32 = 1}, {.kind = AMQP_FIELD_KIND_UTF8, .value.bytes = text("two")}};
@@ -440,22 +439,22 @@ static void headers(void) {
     }
 }
 
-static void transactions(void) {
+static void transactions() {
     amqp_bytes_t queue = declared(amqp_empty_table);
     amqp_channel_open(connection, 2);
     amqp_tx_select(connection, 2);
     DONE();
-    amqp_basic_publish(connection, 2, amqp_empty_bytes, queue, 0, 0, NULL, text("undone"));
+    amqp_basic_publish(connection, 2, amqp_empty_bytes, queue, 0, 0, nullptr, text("undone"));
     amqp_tx_rollback(connection, 2);
     DONE();
-    amqp_basic_publish(connection, 2, amqp_empty_bytes, queue, 0, 0, NULL, text("done"));
+    amqp_basic_publish(connection, 2, amqp_empty_bytes, queue, 0, 0, nullptr, text("done"));
     amqp_tx_commit(connection, 2);
     DONE();
     consume(queue, true);
     CHECK(equal(take().message.body, "done") && quiet(100));
 }
 
-static void soft_error(void) {
+static void soft_error() {
     amqp_queue_declare(connection, 1, text("c-nowhere"), 1, 0, 0, 0, amqp_empty_table);
     amqp_rpc_reply_t reply = amqp_get_rpc_reply(connection);
     CHECK(reply.reply_type == AMQP_RESPONSE_SERVER_EXCEPTION && reply.reply.id == AMQP_CHANNEL_CLOSE_METHOD);
@@ -468,7 +467,7 @@ static void soft_error(void) {
 
 static const struct {
     const char *title;
-    void (*run)(void);
+    void (*run)();
     bool ours;
 } tests[] = {
     {"right credentials open a connection", right_credentials, false},
@@ -494,13 +493,13 @@ static const struct {
     {"a soft error closes the channel only", soft_error, false},
 };
 
-int main(void) {
+int main() {
     const char *restartable = getenv("BROKER_CONTROL");
     int count = sizeof tests / sizeof *tests;
     volatile int failed = 0;
-    setvbuf(stdout, NULL, _IOLBF, 0);
+    setvbuf(stdout, nullptr, _IOLBF, 0);
     for (volatile int i = 0; i < count; i++) {
-        if (tests[i].ours && (restartable == NULL || *restartable == '\0')) {
+        if (tests[i].ours && (restartable == nullptr || *restartable == '\0')) {
             printf("ok %d - %s # SKIP not our broker\n", i + 1, tests[i].title);
             continue;
         }

@@ -32,23 +32,23 @@ venv() {
 prepare() {
     case $1 in
     rabbit-hole)
-        module github.com/michaelklishin/rabbit-hole/v2 v2.12.0
+        module github.com/michaelklishin/rabbit-hole/v3 v3.6.0
         (cd source && go test -run '^$' . >/dev/null)
         ;;
     telegraf)
-        module github.com/influxdata/telegraf v1.37.2
+        module github.com/influxdata/telegraf v1.41.0
         (cd source && go build -tags custom,inputs.rabbitmq,serializers.influx -o ../telegraf ./cmd/telegraf)
         ;;
     keda)
         # Remove the other scalers, and with them the dependencies on cloud SDKs.
-        module github.com/kedacore/keda/v2 v2.21.0
+        module github.com/kedacore/keda/v2 v2.21.2
         find source/pkg/scalers -maxdepth 1 -name '*.go' ! -name scaler.go ! -name rabbitmq_scaler.go -delete
         mkdir source/cmd/leveret
         cp "$here/keda.go" source/cmd/leveret/main.go
         (cd source && go build -mod=mod -o ../keda ./cmd/leveret)
         ;;
     flower) venv flower==2.2.0 celery==5.7.0 ;;
-    ansible) venv ansible==12.3.0 requests==2.32.5 pika==1.3.2 ;;
+    ansible) venv ansible==15.1.0 requests==2.34.2 pika==1.5.2 ;;
     puppet) apt-get install -qq --no-install-recommends puppet-agent puppet-module-puppetlabs-rabbitmq rabbitmq-server >/dev/null ;;
     nagios) apt-get install -qq --no-install-recommends nagios-plugins-rabbitmq >/dev/null ;;
     netdata) (mkdir deb && cd deb && apt-get download -qq netdata-plugins-python && dpkg -x ./*.deb .) ;;

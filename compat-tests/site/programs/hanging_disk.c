@@ -4,7 +4,7 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-static void wait_for_disk(void) {
+static void wait_for_disk() {
     const char *marker = getenv("DISK_HANGS");
     while (marker && access(marker, F_OK) == 0) {
         usleep(50000);

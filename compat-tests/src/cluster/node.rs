@@ -275,7 +275,7 @@ pub(super) fn build_skew(dir: &Path) -> Result<PathBuf, String> {
     let (source, library) = (dir.join("skew.c"), dir.join("skew.so"));
     std::fs::write(&source, SKEW_SOURCE).map_err(|error| error.to_string())?;
     let out = Command::new("cc")
-        .args(["-shared", "-fPIC", "-O1", "-o"])
+        .args(["-std=c23", "-shared", "-fPIC", "-O1", "-o"])
         .args([&library, &source])
         .output()
         .map_err(|error| format!("cc: {error}"))?;

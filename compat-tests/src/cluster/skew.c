@@ -16,12 +16,12 @@ static volatile struct {
     int64_t offset, drift;
 } *settings;
 
-__attribute__((constructor)) static void map_settings(void) {
+[[gnu::constructor]] static void map_settings() {
     const char *path = getenv("SKEW_FILE");
     int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     if (file < 0)
         return;
-    void *at = mmap(NULL, sizeof *settings, PROT_READ, MAP_SHARED, file, 0);
+    void *at = mmap(nullptr, sizeof *settings, PROT_READ, MAP_SHARED, file, 0);
     close(file);
     if (at != MAP_FAILED)
         settings = at;

@@ -198,7 +198,7 @@ fn c_rabbitmq_c() {
         return;
     }
     let binary = install_dir(suite).join("client");
-    let mut compile = command_line("cc -std=c11 -O1 -Wall -Wextra -Werror client.c -o");
+    let mut compile = command_line("cc -std=c23 -O1 -Wall -Wextra -Werror client.c -o");
     compile.arg(&binary).arg("-lrabbitmq");
     install_once(suite, &["client.c"], &binary, &mut [compile]);
     let test_node = TestNode::start(SETTINGS);

@@ -47,7 +47,7 @@ fn library(dir: &Path) -> Option<String> {
     let (source, library) = (dir.join("skew.c"), dir.join("skew.so"));
     std::fs::write(&source, SKEW_SOURCE).unwrap();
     let mut cc = Command::new("cc");
-    let cc = cc.args(["-shared", "-fPIC", "-O1", "-o"]);
+    let cc = cc.args(["-std=c23", "-shared", "-fPIC", "-O1", "-o"]);
     let status = cc.args([&library, &source]).status();
     status
         .is_ok_and(|status| status.success())

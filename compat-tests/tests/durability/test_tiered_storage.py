@@ -180,8 +180,13 @@ def test_tiered_queues_survive_moves_and_restarts_and_leave_an_empty_bucket(tmp_
 def test_one_node_without_the_bucket_stops_nothing(tmp_path, s3, prefix, fault):
     def leader():
         report = nodes[1].request("GET", "leveret/tier")[1].get("nodes", [])
-        return [node for node in nodes for one in report if node.environment["RABBITMQ_NODENAME"] == one["name"]
-                if any(each["set"] == 1 for each in one["sets"])]
+        return [
+            node
+            for node in nodes
+            for one in report
+            if node.environment["RABBITMQ_NODENAME"] == one["name"]
+            if any(each["set"] == 1 for each in one["sets"])
+        ]
 
     with cluster(tmp_path, 3, SMALL_FILES | s3.settings(prefix)) as nodes:
         if fault == "wrong key":

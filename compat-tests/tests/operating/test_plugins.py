@@ -65,7 +65,7 @@ class PluginNode(brokers.Leveret):
                 stream = WebSocketStream(port, {"Sec-WebSocket-Protocol": "mqtt, v12.stomp"}, preamble=preamble)
             else:
                 stream = TcpStream(port, preamble=preamble)
-        except (ConnectionError, IndexError, amqp10_wire.Ended):
+        except ConnectionError, IndexError, amqp10_wire.Ended:
             return None
         self.streams.callback(stream.close)
         stream.write(MQTT_CONNECT if is_mqtt else encode("CONNECT"))

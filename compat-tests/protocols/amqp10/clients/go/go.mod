@@ -1,6 +1,6 @@
 module leveret.compat/amqp10
 
-go 1.25
+go 1.27
 
 require (
 	github.com/Azure/go-amqp v1.7.0
