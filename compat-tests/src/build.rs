@@ -55,11 +55,11 @@ pub fn binary() -> &'static Path {
         if let Ok(path) = std::env::var("LEVERET_BIN") {
             return PathBuf::from(path);
         }
-        // The test is `TARGET/PROFILE/deps/NAME-HASH`.
+        // The test is `TARGET/PROFILE/build/PACKAGE/HASH/out/NAME-HASH`.
         let test = std::env::current_exe().expect("a running test has a path");
         let profile_dir = test
             .ancestors()
-            .nth(2)
+            .nth(5)
             .expect("the test is in a target directory");
         if !std::env::var("CARGO_PKG_NAME").is_ok_and(|package| package == "leveret") {
             build(profile_dir);

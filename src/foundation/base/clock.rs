@@ -171,8 +171,10 @@ pub static SIMULATED: std::sync::OnceLock<fn() -> Timestamp> = std::sync::OnceLo
 #[inline]
 #[must_use]
 pub fn is_simulated() -> bool {
-    #[cfg(feature = "sim")]
-    SIMULATED.get().is_some()
+    cfg_select! {
+        feature = "sim" => SIMULATED.get().is_some(),
+        _ => false,
+    }
 }
 
 #[cfg(test)]
