@@ -139,6 +139,17 @@ fn server_frames_encode_to_golden_bytes() {
         1,
         b"\0\x0a\0\x1e\x07\xff\0\x02\0\0\0\x3c",
     );
+    // RabbitMQ accepts a NUL in a name, although the specification forbids it.
+    let declared = AMQPClass::Queue(queue::AMQPMethod::DeclareOk(queue::DeclareOk {
+        queue: "a\0b".into(),
+        message_count: 1,
+        consumer_count: 2,
+    }));
+    check(
+        &|o| encode::method(o, CHANNEL, &declared),
+        1,
+        b"\0\x32\0\x0b\x03a\0b\0\0\0\x01\0\0\0\x02",
+    );
     let close = AMQPClass::Connection(connection::AMQPMethod::Close(connection::Close {
         reply_code: 200,
         reply_text: "OK".into(),
