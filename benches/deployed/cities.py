@@ -19,8 +19,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import pika  # type: ignore[import-untyped]
-from pika.adapters.blocking_connection import BlockingChannel  # type: ignore[import-untyped]
+import pika
+from pika.adapters.blocking_connection import BlockingChannel
 
 from cluster import MANAGEMENT, PEERS, Cluster, Deployment
 from report import summary
@@ -123,7 +123,7 @@ class Cities(Cluster):
         """Consumes `count` messages, or until none has come for three seconds."""
         channel, bodies = self.channel(node), []
         for delivery, _properties, body in channel.consume(queue, inactivity_timeout=3):
-            if delivery is not None:
+            if delivery and delivery.delivery_tag and body is not None:
                 bodies.append(body)
                 channel.basic_ack(delivery.delivery_tag)
             if delivery is None or len(bodies) == count:

@@ -4,7 +4,7 @@ import itertools
 import random
 from collections.abc import Callable, Generator
 
-import pika  # type: ignore[import-untyped]
+import pika
 
 BODIES = [bytes(size) for size in (260, 300, 340)]
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
@@ -34,9 +34,11 @@ def reply_queue_for_each_call(uris: list[str], queue: str) -> Steps:
         server.basic_qos(prefetch_count=10)
         requests = server.consume(queue, inactivity_timeout=DELIVERY_TIMEOUT_S)
         while True:
-            reply_to = client.queue_declare("", exclusive=True, auto_delete=True).method.queue
+            reply_to = str(client.queue_declare("", exclusive=True, auto_delete=True).method.queue)
             client.basic_publish("", queue, random.choice(BODIES), pika.BasicProperties(reply_to=reply_to))
             delivery, properties, body = next(requests)
+            if not (delivery and delivery.delivery_tag and properties and isinstance(properties.reply_to, str) and body):
+                raise SystemExit("a request is missing")
             server.basic_publish("", properties.reply_to, body)
             server.basic_ack(delivery.delivery_tag)
             if next(client.consume(reply_to, auto_ack=True, inactivity_timeout=DELIVERY_TIMEOUT_S))[2] != body:

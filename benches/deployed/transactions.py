@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import pika  # type: ignore[import-untyped]
+import pika
 
 import report
 from cluster import NODES, Cluster, Deployment, parse_brokers
@@ -48,6 +48,8 @@ def work(node: int, results: list[int], end: float) -> int:
     channel.tx_select()
     channel.basic_qos(prefetch_count=2)
     for delivery, _properties, body in channel.consume("jobs"):
+        if not (delivery and delivery.delivery_tag and body is not None):
+            raise SystemExit("a job is missing")
         for queue in ["jobs", *(f"results-{number}" for number in results)]:
             channel.basic_publish("", queue, body, PERSISTENT)
         channel.basic_ack(delivery.delivery_tag)
@@ -92,7 +94,7 @@ def dead_letters(cluster: Cluster, target_set: int) -> tuple[float, float]:
     channel = channel_to()
 
     def await_length(queue: str) -> int:
-        while channel.queue_declare(queue, passive=True).method.message_count < DEAD_LETTERS:
+        while (channel.queue_declare(queue, passive=True).method.message_count or 0) < DEAD_LETTERS:
             time.sleep(0.02)
         return DEAD_LETTERS
 

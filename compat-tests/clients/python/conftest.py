@@ -107,7 +107,10 @@ def until(connection, fact, deadline=10):
     end = time.monotonic() + deadline
     while not fact():
         assert time.monotonic() < end, f"not true within {deadline} s"
-        connection.process_data_events(0.01)
+        try:
+            connection.process_data_events(0.01)
+        except pika.exceptions.ChannelClosedByBroker:
+            pass  # pika raises a channel's error here again, even if the test has already caught it.
 
 
 def collect(channel, queue, got, **arguments):

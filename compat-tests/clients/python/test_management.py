@@ -52,7 +52,7 @@ def login(user, vhost="/"):
 def refused_login(user, vhost):
     with pytest.raises(pika.exceptions.ProbableAccessDeniedError) as error:
         login(user, vhost)
-    return str(error.value)
+    return str(error.value).split(" (host=")[0]
 
 
 def test_who_asks_is_checked_before_anything_else():
