@@ -97,11 +97,10 @@ tool() {
     case $1 in
     rabbit-hole)
         export RABBITHOLE_RABBITMQCTL=rabbitmqctl RABBITHOLE_RABBITMQ_PLUGINS=rabbitmq-plugins
-        (cd source && sh bin/ci/before_build.sh; go test -timeout 20m . -args -ginkgo.noColor) | tee specs.txt || true
+        (cd source && sh bin/ci/before_build.sh; go test -timeout 20m . -args -ginkgo.no-color) | tee specs.txt || true
         passed=$(sed -n 's/.* \([0-9]*\) Passed .*/\1/p' specs.txt)
-        # These specs use mirrored queues, which RabbitMQ 4 has removed too.
-        mirrored='synchronis|/polic(i)?es.* (returns decoded response|(creates|updates|deletes) the policy)'
-        sed -nE 's/^\[(Fail|Panic!|Timeout\.*)\]/FAILED/p' specs.txt | grep -vE "$mirrored" | tee failures.txt
+        # This spec sets a message property that AMQP 1.0 does not have. Leveret refuses a setting that it would have to ignore.
+        sed -nE 's/^ *\[(FAIL|PANICKED!|TIMEDOUT)\]/FAILED/p' specs.txt | grep -v 'declares a shovel using AMQP 1.0' | tee failures.txt
         failed=$(wc -l <failures.txt)
         ;;
     telegraf)

@@ -40,7 +40,7 @@ public final class Workers {
     String[] fields = new String(sum.getBody(), StandardCharsets.UTF_8).split(" ");
     var next = new Message((fields[0] + " " + (Long.parseLong(fields[1]) + 1)).getBytes(StandardCharsets.UTF_8));
     if (way == 1) {
-      next.getMessageProperties().setDelayLong(20L);
+      next.getMessageProperties().setHeader("x-delay", 20L);
     }
     template.send("", "journal", new Message(sum.getBody()));
     template.send(way == 1 ? "later" : "", ACCOUNTS[random.nextInt(ACCOUNTS.length)], next);
