@@ -51,7 +51,10 @@ prepare() {
     ansible) venv ansible==15.1.0 requests==2.34.2 pika==1.5.2 ;;
     puppet) apt-get install -qq --no-install-recommends puppet-agent puppet-module-puppetlabs-rabbitmq rabbitmq-server >/dev/null ;;
     nagios) apt-get install -qq --no-install-recommends nagios-plugins-rabbitmq >/dev/null ;;
-    netdata) (mkdir deb && cd deb && apt-get download -qq netdata-plugins-python && dpkg -x ./*.deb .) ;;
+    netdata)
+        apt-get install -qq --no-install-recommends python3-six python3-urllib3 python3-yaml >/dev/null
+        (mkdir deb && cd deb && apt-get download -qq netdata-plugins-python && dpkg -x ./*.deb .)
+        ;;
     esac
 }
 
@@ -159,7 +162,7 @@ tool() {
         printf 'rabbitmq: yes\n' >conf/python.d.conf
         printf 'local:\n  host: 127.0.0.1\n  port: 15672\n  user: guest\n  pass: guest\n  collect_queues_metrics: yes\n' >conf/python.d/rabbitmq.conf
         export NETDATA_USER_CONFIG_DIR=$PWD/conf NETDATA_LOCK_DIR=$PWD/lock NETDATA_STOCK_CONFIG_DIR=$PWD/deb/usr/lib/netdata/conf.d
-        timeout 10 python3 deb/usr/lib/netdata/plugins.d/python.d.plugin rabbitmq debug trace | tee sets.txt || true
+        timeout 10 /usr/bin/python3 deb/usr/lib/netdata/plugins.d/python.d.plugin rabbitmq debug trace | tee sets.txt || true
         for want in mem_used fd_used object_totals_queues message_stats_publish vhost_/_message_stats_publish vhost_/_queue_quorum_messages_ready; do
             check "$want" grep -q "^SET '$want' = [1-9]" sets.txt
         done
