@@ -55,7 +55,7 @@ impl CollectorHeader {
         let name = HeaderName::try_from(name).ok();
         let name = name.filter(|name| !RESERVED_HEADERS.contains(&name.as_str()));
         let name = name.ok_or(InvalidHeader::Name)?;
-        let value = HeaderValue::try_from(value).ok();
+        let value = HeaderValue::from_bytes(value.as_bytes()).ok();
         let value = value.filter(|value| !value.is_empty());
         let mut value = value.ok_or(InvalidHeader::Value)?;
         value.set_sensitive(true);

@@ -149,7 +149,7 @@ fn split_credentials(url: &Uri) -> Result<(Uri, Option<HeaderValue>), HttpClient
     let plain = Uri::from_parts(parts).map_err(|_| HttpClientError::InvalidUrl)?;
     let login = percent_encoding::percent_decode_str(login).collect::<Vec<u8>>();
     let login = format!("Basic {}", STANDARD.encode(login));
-    Ok((plain, HeaderValue::from_str(&login).ok()))
+    Ok((plain, HeaderValue::from_bytes(login.as_bytes()).ok()))
 }
 
 fn port_of(url: &Uri) -> u16 {

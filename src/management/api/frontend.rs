@@ -88,7 +88,7 @@ impl FrontendOptions {
     /// Redirects to the prefix followed by `/`, because the UI uses relative paths.
     fn redirect_to_root(&self) -> Response<Body> {
         let mut response = Response::new(Body::empty());
-        if let Ok(root) = HeaderValue::from_str(&format!("{}/", self.prefix)) {
+        if let Ok(root) = HeaderValue::from_bytes(format!("{}/", self.prefix).as_bytes()) {
             response.headers_mut().insert(header::LOCATION, root);
             *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
         }
@@ -98,7 +98,7 @@ impl FrontendOptions {
     /// Redirects to the UI, and passes it a query or a fragment.
     pub(super) fn redirect_to_page(&self, suffix: &str) -> Response<Body> {
         let mut response = Response::new(Body::empty());
-        if let Ok(page) = HeaderValue::from_str(&format!("{}/{suffix}", self.prefix)) {
+        if let Ok(page) = HeaderValue::from_bytes(format!("{}/{suffix}", self.prefix).as_bytes()) {
             response.headers_mut().insert(header::LOCATION, page);
             *response.status_mut() = StatusCode::SEE_OTHER;
         }

@@ -427,7 +427,7 @@ async fn api_response(
     }
     let names = unreachable_nodes.into_iter().collect::<Vec<_>>().join(", ");
     if !names.is_empty()
-        && let Ok(names) = HeaderValue::from_str(&names)
+        && let Ok(names) = HeaderValue::from_bytes(names.as_bytes())
     {
         response
             .headers_mut()
@@ -437,7 +437,7 @@ async fn api_response(
     for warning in warnings
         .iter()
         .take(8)
-        .filter_map(|text| HeaderValue::from_str(&percent_encode(text)).ok())
+        .filter_map(|text| HeaderValue::from_bytes(percent_encode(text).as_bytes()).ok())
     {
         response.headers_mut().append(no_effect::HEADER, warning);
     }

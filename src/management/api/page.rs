@@ -76,7 +76,7 @@ pub fn file(path: &str, request_headers: &HeaderMap) -> Option<Response<Body>> {
     let known = request_headers.get(header::IF_NONE_MATCH);
     let not_modified = known.is_some_and(|known| known.as_bytes() == tag.as_bytes());
     let mut response = file_response(name, content, use_gzip);
-    if let Ok(tag) = HeaderValue::from_str(&tag) {
+    if let Ok(tag) = HeaderValue::from_bytes(tag.as_bytes()) {
         response.headers_mut().insert(header::ETAG, tag);
     }
     if version == Some(VERSION) {

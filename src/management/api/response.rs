@@ -134,11 +134,26 @@ pub fn build_response(
             "script-src 'self'; object-src 'self'",
         );
     for (name, value) in headers {
-        builder = builder.header(name, value);
+        builder = builder.header(name, value.as_bytes());
     }
     builder.body(Body::from(body)).unwrap_or_else(|_| {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
         response
     })
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn header_keeps_text_that_is_not_ascii() {
+        let disposition = "attachment; filename=\"définitions.json\"";
+        let headers = [(header::CONTENT_DISPOSITION, disposition.to_owned())];
+        let response = build_response(StatusCode::OK, Vec::new(), &headers);
+        assert_eq!(response.status(), StatusCode::OK);
+        let sent = &response.headers()[header::CONTENT_DISPOSITION];
+        assert_eq!(sent.as_bytes(), disposition.as_bytes());
+    }
 }

@@ -30,7 +30,7 @@ fn error_response(
             let body = json!({"__type": format!("com.amazonaws.sqs#{code}"), "message": text});
             let mut response =
                 build_response(status, "application/x-amz-json-1.0", body.to_string());
-            if let Ok(code) = HeaderValue::from_str(&format!("{code};Sender")) {
+            if let Ok(code) = HeaderValue::from_bytes(format!("{code};Sender").as_bytes()) {
                 response.headers_mut().insert("x-amzn-query-error", code);
             }
             response

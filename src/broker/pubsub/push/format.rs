@@ -256,7 +256,7 @@ impl MessageFormatter {
         };
         let named = named.into_iter();
         let named = named.filter_map(|(name, value)| {
-            let value = HeaderValue::from_str(&value).ok()?;
+            let value = HeaderValue::from_bytes(value.as_bytes()).ok()?;
             Some((HeaderName::from_static(name), value))
         });
         named.collect()
@@ -287,6 +287,8 @@ impl MessageFormatter {
 
 #[cfg(test)]
 mod test {
+    use leveret_amqp::AMQPValue;
+
     use super::*;
     use crate::topics::{RetryStrategy, SubscriptionProtocol};
 
@@ -331,6 +333,17 @@ mod test {
             .find(|(name, _)| name == "user-agent")
             .unwrap();
         assert_eq!(agent.1, AGENT_CMQ);
+    }
+
+    #[test]
+    fn cmq_tag_header_keeps_text_that_is_not_ascii() {
+        let mut message = PushMessage::default();
+        let tags = ["订单", "b"].map(|tag| AMQPValue::LongString(tag.into()));
+        let tags = AMQPValue::FieldArray(tags.to_vec().into());
+        message.headers.insert(header::TAGS.into(), tags);
+        let headers = formatter(DeliveryFormat::Cmq, RetryStrategy::Decay).headers(&message);
+        let found = headers.iter().find(|(name, _)| name == "x-cmq-message-tag");
+        assert_eq!(found.unwrap().1.as_bytes(), "订单, b".as_bytes());
     }
 
     #[test]

@@ -123,7 +123,8 @@ impl SmsOptions {
         let name = name.ok_or(
             "an HTTP header name in the key, other than Content-Length and Transfer-Encoding",
         )?;
-        let mut value = HeaderValue::from_str(value).map_err(|_| "an HTTP header value")?;
+        let mut value =
+            HeaderValue::from_bytes(value.as_bytes()).map_err(|_| "an HTTP header value")?;
         value.set_sensitive(true);
         self.headers.retain(|(known, _)| *known != name);
         self.headers.push((name, value));

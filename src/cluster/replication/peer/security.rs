@@ -40,8 +40,8 @@ impl SecretKeys {
         token.update(b"leveret peer\0");
         token.update(secret.as_bytes());
         let text = HEXLOWER.encode(token.finish().as_ref());
-        let mut token =
-            HeaderValue::from_str(&text).unwrap_or_else(|_| HeaderValue::from_static(""));
+        let mut token = HeaderValue::from_bytes(text.as_bytes())
+            .unwrap_or_else(|_| HeaderValue::from_static(""));
         token.set_sensitive(true);
         Self {
             token,

@@ -49,7 +49,8 @@ fn set_response_header(
     name: &'static str,
     v: &str,
 ) -> Result<Remark, Expected> {
-    let value = HeaderValue::from_str(v).map_err(|_| "a valid HTTP header value".to_owned())?;
+    let value = HeaderValue::from_bytes(v.as_bytes())
+        .map_err(|_| "a valid HTTP header value".to_owned())?;
     let headers = &mut d.config.api.front.headers;
     headers.retain(|(other, _)| other != name);
     headers.push((HeaderName::from_static(name), value));

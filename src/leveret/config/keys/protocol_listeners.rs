@@ -156,7 +156,7 @@ fn websocket_path(v: &str) -> Result<String, Expected> {
 }
 
 fn header_value(v: &str) -> Result<Option<String>, Expected> {
-    http::HeaderValue::from_str(v)
+    http::HeaderValue::from_bytes(v.as_bytes())
         .map(|_| Some(v.to_owned()))
         .map_err(|_| "a valid HTTP header value".to_owned())
 }

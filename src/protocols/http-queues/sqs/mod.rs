@@ -297,7 +297,9 @@ fn json_response(result: ActionResult<ResponseWriter>, id: &str) -> Response<Bod
                 "Receiver"
             };
             // SDKs that remain compatible with the query protocol identify the error by this header.
-            if let Ok(code) = HeaderValue::from_str(&format!("{};{fault_side}", error.kind.code)) {
+            if let Ok(code) =
+                HeaderValue::from_bytes(format!("{};{fault_side}", error.kind.code).as_bytes())
+            {
                 response.headers_mut().insert("x-amzn-query-error", code);
             }
             response
