@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 pub use net::Net;
+pub use node::build_skew;
 pub use scrape::{SetView, Sets};
 
 use crate::eventually;
@@ -303,7 +304,7 @@ impl TestCluster {
     /// # Errors
     /// There is no C compiler, or compilation fails.
     pub fn enable_clock_skew(&mut self) -> Result<(), String> {
-        let library = node::build_skew(self.dir())?;
+        let library = build_skew(self.dir())?;
         for node in &mut self.nodes {
             node.preload(library.clone());
         }

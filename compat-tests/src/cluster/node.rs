@@ -271,7 +271,7 @@ impl Node {
 }
 
 /// A library that changes the clocks of the process that preloads it.
-pub(super) fn build_skew(dir: &Path) -> Result<PathBuf, String> {
+pub fn build_skew(dir: &Path) -> Result<PathBuf, String> {
     let (source, library) = (dir.join("skew.c"), dir.join("skew.so"));
     std::fs::write(&source, SKEW_SOURCE).map_err(|error| error.to_string())?;
     let out = Command::new("cc")

@@ -1,17 +1,13 @@
 //! A wall clock jump of an hour does not affect TTLs, queue expiry or leases.
 
-use std::path::Path;
-use std::process::Command;
-
 use crate::common::{RESPONSE_TIMEOUT, connect, persistent};
-use compat_tests::suite::skip;
+use compat_tests::cluster::build_skew;
 use compat_tests::{Broker, eventually_async, skip_on_external_broker};
 use lapin::message::BasicGetMessage;
 use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Confirmation};
 
-const SKEW_SOURCE: &str = include_str!("../../src/cluster/skew.c");
 const HOUR_NS: i64 = 3_600_000_000_000;
 
 async fn declare(channel: &Channel, queue: &str, durable: bool, arguments: &[(&str, i32)]) {
@@ -42,18 +38,6 @@ async fn get(channel: &Channel, queue: &str) -> Option<BasicGetMessage> {
     got.await.expect("the queue is there")
 }
 
-/// The library that adds `skew` to the wall clock; `None` without a C compiler.
-fn library(dir: &Path) -> Option<String> {
-    let (source, library) = (dir.join("skew.c"), dir.join("skew.so"));
-    std::fs::write(&source, SKEW_SOURCE).unwrap();
-    let mut cc = Command::new("cc");
-    let cc = cc.args(["-std=c23", "-shared", "-fPIC", "-O1", "-o"]);
-    let status = cc.args([&library, &source]).status();
-    status
-        .is_ok_and(|status| status.success())
-        .then(|| library.display().to_string())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn wall_clock_jump_neither_hastens_nor_delays_expiry() {
     if skip_on_external_broker("it moves the broker's clock") {
@@ -62,10 +46,7 @@ async fn wall_clock_jump_neither_hastens_nor_delays_expiry() {
     let dir = tempfile::tempdir().unwrap();
     let skew = dir.path().join("skew");
     std::fs::write(&skew, 0_i64.to_ne_bytes()).unwrap();
-    let Some(library) = library(dir.path()) else {
-        skip("clocks", "no C compiler");
-        return;
-    };
+    let library = build_skew(dir.path()).unwrap().display().to_string();
     let file = skew.display().to_string();
     let broker = Broker::start_with_env(&[("LD_PRELOAD", &library), ("SKEW_FILE", &file)], &[]);
     let connection = connect(broker.url()).await;
