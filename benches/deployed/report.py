@@ -13,7 +13,7 @@ LABEL_WIDTH, BAR_WIDTH, VALUE_WIDTH, ROW_HEIGHT = 200, 380, 180, 18
 
 def two_digits(value: float) -> str:
     rounded = float(f"{value:.2g}")
-    return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:#.2g}"
+    return f"{rounded:,.0f}" if abs(rounded) >= 10 else f"{rounded:#.2g}"
 
 
 def summary(values: Sequence[float], unit: str = "") -> str:

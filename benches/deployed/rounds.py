@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 
 from report import summary
 
-NUMBER = re.compile(r"(?<![\w.])\d+(?:,\d{3})*(?:\.\d+)?")
+NUMBER = re.compile(r"(?<![\w.])-?\d+(?:,\d{3})*(?:\.\d+)?")
 
 
 def merge_numbers(texts: tuple[str, ...]) -> str:
