@@ -162,6 +162,7 @@ class Site:
         with self.load():
             self.disturb("rollback, and a second upgrade", Cause.RELEASE_CHANGE, roll_back_and_upgrade)
             self.disturb("join_cluster and reset", Cause.TASK, procedures.join_and_leave, self.spare, self.binary, self.hosts[0])
+            self.disturb("an added and removed node", Cause.TASK, procedures.add_and_remove_node, self.spare, self.binary, self.hosts[0])
             self.disturb("two replaced disks", Cause.TASK, procedures.replace_disks, self.hosts[1:3])
             self.disturb("a new secret", Cause.TASK, procedures.change_secret, self.hosts)
             self.disturb("TLS between nodes", Cause.TASK, procedures.turn_on_tls, self.hosts)

@@ -10,6 +10,10 @@ AWAIT_SAFE_STOP = "leveret upgrade await_online_quorum_plus_one -t 3600"
 TLS_PORTS = [15671, 25672]
 
 
+def await_approval(host, what):
+    wait_for(lambda: host.attempt("leveret doctor")[0] == 0, f"doctor to approve {what}", interval=1)
+
+
 def form_cluster(hosts, binary):
     """docs/operations/clustering.md, docs/security/access-control.md and docs/security/access-keys.md"""
     *storage, access = hosts
@@ -22,7 +26,7 @@ def form_cluster(hosts, binary):
     hosts[0].run("leveret ctl add_user shop shop-password")
     hosts[0].run("leveret ctl set_permissions shop .* .* .*")
     hosts[0].run("sh -c 'echo shop-secret | leveret keys import shop shop-key'")
-    wait_for(lambda: hosts[0].attempt("leveret doctor")[0] == 0, "doctor to approve the new cluster", interval=1)
+    await_approval(hosts[0], "the new cluster")
 
 
 def take_backup(host):
@@ -67,6 +71,7 @@ def switch_release(hosts, binary, feature_level):
 def begin_upgrade(hosts, binary):
     """docs/operations/upgrades.md, steps 2 to 4"""
     hosts[0].run(f"{binary} config check {hosts[0].configuration}")
+    await_approval(hosts[0], "the cluster before the upgrade")
     take_backup(hosts[0])
     switch_release(hosts, binary, "hold")
 
@@ -82,7 +87,7 @@ def roll_back(hosts, release):
     """docs/operations/upgrades.md, "Rolling back" """
     assert "disabled" in hosts[0].run("leveret ctl list_feature_flags"), "the feature level has risen"
     switch_release(hosts, release, None)
-    wait_for(lambda: hosts[0].attempt("leveret doctor")[0] == 0, "the earlier release's doctor to approve the cluster", interval=1)
+    await_approval(hosts[0], "the cluster on the earlier release")
 
 
 def join_and_leave(spare, binary, member):
@@ -98,6 +103,24 @@ def join_and_leave(spare, binary, member):
     for command in [AWAIT_SAFE_STOP, "leveret ctl stop_app", "leveret ctl reset"]:
         spare.run(command)
     spare.stop()
+
+
+def add_and_remove_node(spare, binary, member):
+    """docs/operations/clustering.md, "Adding a node" and "Removing a node" """
+
+    def is_listed():
+        return f"rabbit@{spare.name}" in member.run("leveret cluster status")
+
+    shutil.rmtree(spare.data)
+    spare.install(binary)
+    spare.configure({"leveret.cluster.secret": SECRET, "leveret.cluster.join": f"{member.name}:25672"})
+    spare.start()
+    spare.wait_until_ready()
+    wait_for(is_listed, f"the cluster to list {spare.name}", interval=1)
+    member.run(f"leveret cluster forget rabbit@{spare.name}")
+    wait_for(lambda: not is_listed(), f"{spare.name} to leave", interval=1)
+    spare.stop()
+    shutil.rmtree(spare.data)
 
 
 def replace_disks(hosts):
