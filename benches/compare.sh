@@ -134,6 +134,9 @@ for rate in 1000 10000; do
   measure "everyday, $rate a second" "confirm_us.p50=confirm p50 us;consume_us.p50=delivery p50 us;consume_us.p99=delivery p99 us;$stolen;$switches" \
     --size 1024 --write-each --rate "$rate" --queue-type quorum --confirm 1000 --ack-every 1 --prefetch 1000
 done
+for window in 1 1000; do
+  measure "classic, transient, $window confirms pending" "$cost" --queue-type classic --transient --write-each --confirm $window
+done
 # A publisher without confirms outruns any consumer, so the only fair measure is a fixed number of messages, all consumed.
 measure '16 B, automatic acks' "$cost" --size 16 --count "${COUNT:-1000000}" --queue-type classic --confirm 0 --ack-every 0
 memory 'most memory, MB' VmHWM
