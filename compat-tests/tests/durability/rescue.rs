@@ -178,7 +178,7 @@ fn single_node_is_rescued_by_discarding_corrupt_data() {
     let done = rescue(&data, &["--discard-corrupt-data"]);
     let output = String::from_utf8_lossy(&done.stdout).into_owned();
     assert!(
-        done.status.success() && output.contains("given up"),
+        done.status.success() && output.contains("and all later records"),
         "{done:?}"
     );
     broker.restart();

@@ -203,7 +203,7 @@ pub fn accept_damage(options: &GroupOptions) -> Result<Vec<String>, RaftError> {
             Err(error @ LogError::Damaged { .. }) => {
                 let cut = log::truncate_at_damage(&*options.disk, &options.dir, &error);
                 cut.map_err(|error| RaftError::Log(error.to_string()))?;
-                losses.push(error.to_string());
+                losses.push(format!("{error}, and all later records"));
             }
             Err(error) => return Err(RaftError::Log(error.to_string())),
         }
