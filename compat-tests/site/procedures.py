@@ -109,7 +109,7 @@ def add_and_remove_node(spare, binary, member):
     """docs/operations/clustering.md, "Adding a node" and "Removing a node" """
 
     def is_listed():
-        return f"rabbit@{spare.name}" in member.run("leveret cluster status")
+        return f"rabbit@{spare.name}" in member.run("leveret cluster status").partition("Broker sets")[0]
 
     shutil.rmtree(spare.data)
     spare.install(binary)
