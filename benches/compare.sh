@@ -40,7 +40,7 @@ row() { # title file
   for name in "${names[@]}"; do
     value=$(median < "$2.$name")
     first=${first:-$value}
-    awk -v v="$value" -v f="$first" 'BEGIN { printf " %12.2f %6s", v, (f > 0 ? sprintf("%.2f", v / f) : "-") }'
+    awk -v v="$value" -v f="$first" 'BEGIN { printf " | %12.2f %6s", v, (f > 0 ? sprintf("%.2f", v / f) : "-") }'
   done
   echo
 }
@@ -73,7 +73,7 @@ memory() { # title, line of /proc/PID/status
 }
 
 printf '%-46s' "medians of $rounds"
-for name in "${names[@]}"; do printf ' %12s %6s' "$name" ratio; done
+for name in "${names[@]}"; do printf ' | %12s %6s' "$name" ratio; done
 echo
 cost='consumed_per_s=consumed/s;broker_cpu_us_per_message=CPU us'
 stolen='stolen_ms_per_s=stolen ms/s'
