@@ -85,10 +85,10 @@ class Host:
             nsenter -n -t {self.holder.pid} sh -ec 'ip address flush dev eth0; ip address add {address}/24 dev eth0; ip link set eth0 up'
         """)
 
-    def stop(self):
+    def stop(self, statuses=(0,)):
         self.process.terminate()
         status = self.process.wait(DEADLINE)
-        assert status == 0, f"{self.name} has exited with status {status}"
+        assert status in statuses, f"{self.name} has exited with status {status}"
 
     def attempt(self, command):
         """Runs a command as the operator. Returns its exit status and its output."""

@@ -119,7 +119,8 @@ def add_and_remove_node(spare, binary, member):
     wait_for(is_listed, f"the cluster to list {spare.name}", interval=1)
     member.run(f"leveret cluster forget rabbit@{spare.name}")
     wait_for(lambda: not is_listed(), f"{spare.name} to leave", interval=1)
-    spare.stop()
+    # The node exits with 1 if it learns of its removal before the signal arrives.
+    spare.stop(statuses=(0, 1))
     shutil.rmtree(spare.data)
 
 
