@@ -157,7 +157,12 @@ async def stream_consumer(host):
 
     async def on_message(message, context):
         report("done", number_of(message.body))
-        await consumer.store_offset(STREAM, "reader", context.offset)
+        try:
+            await consumer.store_offset(STREAM, "reader", context.offset)
+        except Exception as error:
+            # rstream would skip the rest of the chunk, and the next stored offset would then lie beyond those messages.
+            print(repr(error), flush=True)
+            os._exit(1)
 
     consumer = rstream.Consumer(**stream_options(host))
     await consumer.start()
