@@ -28,8 +28,10 @@ impl ClusterLevel {
     pub const SEVENTH: Self = Self(7);
     /// The level of release 0.5.0.
     pub const EIGHTH: Self = Self(8);
+    /// The level of release 0.6.0.
+    pub const NINTH: Self = Self(9);
     /// The highest level that this build supports.
-    pub const NEWEST: Self = Self::EIGHTH;
+    pub const NEWEST: Self = Self::NINTH;
 
     /// Returns whether this level enables a feature.
     #[inline]
@@ -251,6 +253,10 @@ features! {
         WideFetchWindows,
         /// Broker sets have ranks, they and queues have home zones, and the nodes store where quorums and the topology's leader should be.
         HomeZones = "home zones",
+    }
+    NINTH {
+        /// A broker set takes the messages that another forwards only in order, and remembers one number for each source.
+        OrderedForwarding = "Forwarding in order",
     }
 }
 
