@@ -8,6 +8,7 @@ and `failed N REASON`. A program that exits is started again, as systemd would d
 import contextlib
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import threading
@@ -31,6 +32,7 @@ class Kind:
     burst: int
     # Whether a confirmed job must be done even if a node stops. The others have no confirms, or queues that end with a connection.
     is_reliable: bool = False
+    trickle: int = 1
 
 
 def python(*words):
@@ -81,10 +83,10 @@ class Job:
 
 
 class Program:
-    """A process that is started again whenever it exits. `exits` has the times of that."""
+    """A process that is started again whenever it exits. `stops` has the times of its planned ends by SIGALRM, and `exits` the others."""
 
     def __init__(self, command, log, on_event):
-        self.exits, self.is_ready, self.is_stopped, self.process = [], False, False, None
+        self.exits, self.stops, self.is_ready, self.is_stopped, self.process = [], [], False, False, None
         threading.Thread(target=self.supervise, args=[command, log, on_event], daemon=True).start()
         wait_for(lambda: self.is_ready or self.exits, f"{command} to start")
         assert not self.exits, f"{command} has exited:\n{log.read_text(errors='replace')[-2000:]}"
@@ -101,9 +103,9 @@ class Program:
                         self.is_ready = True
                     elif line.startswith(b"> "):
                         on_event(*line[2:].decode(errors="replace").strip().split(" ", 2))
-                self.process.wait()
+                is_planned = self.process.wait() == -signal.SIGALRM
                 self.is_ready = False
-                self.exits.append(time.monotonic())
+                (self.stops if is_planned else self.exits).append(time.monotonic())
                 time.sleep(RESTART_DELAY)
 
     def write(self, text):
@@ -116,9 +118,10 @@ class Application:
         self.kind, self.jobs = kind, []
         self.consumer = Program([*kind.consumer, consumer_host], directory / f"{kind.name}-consumer.log", self.record)
         self.producer = Program([*kind.producer, producer_host], directory / f"{kind.name}-producer.log", self.record)
+        self.programs = [self.consumer, self.producer]
 
     def submit(self, is_burst):
-        first, count = len(self.jobs), self.kind.burst if is_burst else 1
+        first, count = len(self.jobs), self.kind.burst if is_burst else self.kind.trickle
         self.jobs += [Job(time.monotonic(), is_burst) for _ in range(count)]
         self.producer.write("".join(f"{number}\n" for number in range(first, first + count)))
 

@@ -1,4 +1,4 @@
-"""A small production site: three storage nodes and an access node behind HAProxy, ten applications, and an operator's calendar.
+"""A small production site: three storage nodes and an access node behind HAProxy, eleven applications, and an operator's calendar.
 
 The site starts on the latest release. In the ordinary calendar, the operator upgrades it and restarts it, and it suffers some incidents.
 It then runs through cycles of trickle, burst and silence, with a backup in each. The maintenance calendar has the tasks of a year.
@@ -21,6 +21,7 @@ import procedures
 from alerts import Alerts
 from applications import KINDS, Application, run_client
 from hosts import ACCESS_NODE, copy_binary, create_hosts, start_load_balancer
+from pipeline import Pipeline
 from processes import wait_for
 from tools import LATEST_RELEASE
 from verdict import WAIT_MAX, Cause, Verdict
@@ -45,6 +46,7 @@ class Site:
         self.directory, self.applications, self.verdict = directory, [], Verdict(self.hosts)
         self.binary, self.release = copy_binary(binary, directory / "leveret"), copy_binary(release, directory / "release")
         self.alerts, self.is_level_held = Alerts(directory, self.hosts), False
+        self.pipeline, self.upgraded_at = None, None
 
     def open(self, backlog):
         # The release has faults of its own, so the first disturbance lasts until it has been replaced.
@@ -60,10 +62,12 @@ class Site:
 
         with concurrent.futures.ThreadPoolExecutor(3) as pool:
             self.applications = list(pool.map(start, itertools.count(), KINDS))
+        self.pipeline = Pipeline(self.directory, self.hosts[0])
+        self.applications.append(self.pipeline)
 
     @contextlib.contextmanager
     def load(self, is_burst=False):
-        """Submits jobs to all applications, one or a burst at a time."""
+        """Submits jobs to all applications, a trickle or a burst at a time."""
 
         def submit():
             while True:
@@ -125,6 +129,7 @@ class Site:
             announce("upgrade")
             procedures.upgrade(self.hosts, self.binary)
             self.end_disturbance()
+            self.upgraded_at = time.monotonic()
             self.disturb("rolling restart", Cause.TASK, procedures.restart_in_turn, self.hosts)
             missed = range(BACKLOG - MISSED, BACKLOG)
             self.disturb("reboot with a backlog", Cause.TASK, incidents.reboot, self.hosts[2], missed, self.alerts)
@@ -161,6 +166,7 @@ class Site:
             self.pass_phase("bursts")
         with self.load():
             self.disturb("rollback, and a second upgrade", Cause.RELEASE_CHANGE, roll_back_and_upgrade)
+            self.upgraded_at = time.monotonic()
             self.disturb("join_cluster and reset", Cause.TASK, procedures.join_and_leave, self.spare, self.binary, self.hosts[0])
             self.disturb("an added and removed node", Cause.TASK, procedures.add_and_remove_node, self.spare, self.binary, self.hosts[0])
             self.disturb("two replaced disks", Cause.TASK, procedures.replace_disks, self.hosts[1:3])
@@ -204,6 +210,8 @@ def main():
     announce("results")
     for application in site.applications:
         site.verdict.check_application(application)
+    if site.upgraded_at:
+        site.verdict.check_pipeline(site.pipeline, site.upgraded_at)
     site.verdict.check_disturbances(site.applications, site.alerts.fired)
     site.verdict.check_logs()
     if site.verdict.problems or arguments.keep:

@@ -3,8 +3,10 @@
 While nodes stop or fail, a job may fail, wait or run twice, and the nodes may warn. A confirmed job of a reliable application must be
 done all the same. At any other time, nothing of this may happen.
 A routine task pages nobody, and pauses an application only for a reconnect.
+The pipeline's results are stored once and in order, whatever happens.
 """
 
+import collections
 import contextlib
 import enum
 import itertools
@@ -13,6 +15,8 @@ import re
 import time
 from dataclasses import dataclass
 from pathlib import Path
+
+from pipeline import STOP_WARNING, Pipeline
 
 # Seconds from the submission of a job to its result. Some jobs have a delay of two seconds.
 WAIT_MAX, BURST_WAIT_MAX = 10, 45
@@ -122,7 +126,7 @@ class Verdict:
             panics = [line for line in log.decode(errors="replace").splitlines() if "panicked" in line]
             for disturbance in reversed(self.disturbances):
                 del log[slice(*disturbance.log_offsets[host])]
-            lines = log.decode(errors="replace").splitlines()
+            lines = itertools.filterfalse(STOP_WARNING.search, log.decode(errors="replace").splitlines())
             self.report(host.name, "complaints in the log", panics or list(filter(COMPLAINT.search, lines)))
 
     def check_application(self, application):
@@ -144,5 +148,18 @@ class Verdict:
         print(f"    {name}: {done} of {len(application.jobs)} jobs done; {longest}")
         for fault, jobs in faults.items():
             self.report(name, f"jobs {fault}", jobs)
-        exits = [at for program in (application.producer, application.consumer) for at in program.exits if not self.is_disturbed(at, at)]
+        exits = [at for program in application.programs for at in program.exits if not self.is_disturbed(at, at)]
         self.report(name, "exits without a cause", [f"{time.monotonic() - at:.0f} s ago" for at in exits])
+
+    def check_pipeline(self, pipeline: Pipeline, upgraded_at: float) -> None:
+        """Adds to `check_application`, which finds lost results. Only feature level 9 keeps the order when the standby takes over."""
+        name, jobs, counts = pipeline.kind.name, pipeline.jobs, collections.Counter(pipeline.results)
+        self.report(name, "results stored twice", [number for number, count in counts.items() if count > 1])
+        # An event that was not confirmed can reach its queue after the events of the producer's next connection.
+        ordered = [number for number in counts if jobs[number].is_confirmed and jobs[number].sent_at > upgraded_at]
+        highest = itertools.accumulate(ordered, max)
+        self.report(name, "results overtaken", [f"{one} (by {top})" for one, top in zip(ordered, highest, strict=True) if one < top])
+        takeovers = sum(at > upgraded_at for program in pipeline.programs for at in program.stops)
+        print(f"    {name}: {takeovers} takeovers and {len(ordered)} of {len(counts)} results judged for their order")
+        if not takeovers:
+            self.fail(f"{name}: no worker has been stopped since the upgrade")

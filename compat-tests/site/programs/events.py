@@ -6,8 +6,8 @@ import sys
 USER, PASSWORD = "shop", "shop-password"
 
 
-def amqp_url(host):
-    return f"amqp://{USER}:{PASSWORD}@{host}:5672/%2F"
+def amqp_url(host, user=USER):
+    return f"amqp://{user}:{PASSWORD}@{host}:5672/%2F"
 
 
 def report(*words):
