@@ -295,7 +295,7 @@ pub fn write_man_pages(directory: &std::path::Path) -> std::io::Result<()> {
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Check a configuration file for errors, likely typos and keys that have no effect
+    /// Check a configuration file for errors, likely typos and keys that have no effect. Writes, reads and deletes an object if it names a bucket
     Check {
         /// Configuration file to check
         file: PathBuf,
@@ -435,7 +435,7 @@ fn file_errors(config: &Config, warnings: &mut String) -> Vec<String> {
         config
             .bucket
             .as_ref()
-            .and_then(|bucket| tier::probe_bucket(bucket).err()),
+            .and_then(|bucket| tier::check_bucket(bucket).err()),
     );
     let auth = &config.auth;
     let clients = [

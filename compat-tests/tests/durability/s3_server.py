@@ -1,8 +1,10 @@
-"""A real S3 server on the loopback address, behind a proxy that can fail. `S3_SERVER` names the binary of MinIO or SeaweedFS."""
+"""A real S3 server on the loopback address, behind a proxy that applies Amazon's rules and can fail.
+
+`S3_SERVER` names the binary of MinIO or SeaweedFS.
+"""
 
 import contextlib
 import hashlib
-import hmac
 import http.client
 import json
 import os
@@ -10,11 +12,18 @@ import re
 import socket
 import threading
 import time
+from collections.abc import Iterator
 from urllib.parse import quote
 
 from processes import DEADLINE, Server, clean_environment, free_port, wait_for
+from s3_rules import REGION, AccessKey, Refusal, Request, error_document, refusal_of
 
 KEY_ID, SECRET, BUCKET = "testkey", "a-secret-for-tests", "messages"
+
+
+def chunks_from(server: socket.socket) -> Iterator[bytes]:
+    while data := server.recv(1 << 20):
+        yield data
 
 
 class FaultyProxy:
@@ -23,19 +32,42 @@ class FaultyProxy:
     def __init__(self, target):
         self.target, self.fault, self.listener = target, None, socket.create_server(("127.0.0.1", 0))
         self.port, self.refused = self.listener.getsockname()[1], 0
+        self.responses: dict[re.Pattern[bytes], Refusal] = {}
         threading.Thread(target=self.accept, daemon=True).start()
 
     def accept(self):
         with contextlib.suppress(OSError):
             while True:
                 client, server = self.listener.accept()[0], socket.create_connection(("127.0.0.1", self.target))
-                for ends in [(client, server), (server, client)]:
-                    threading.Thread(target=self.forward, args=ends, daemon=True).start()
+                for arguments in [(self.accepted_requests(client), client, server), (chunks_from(server), server, client)]:
+                    threading.Thread(target=self.forward, args=arguments, daemon=True).start()
 
-    def forward(self, source, sink):
+    def accepted_requests(self, client: socket.socket) -> Iterator[bytes]:
+        """Yields each whole request that the server should get, and refuses the others."""
+        with client.makefile("rb") as reader:
+            while first_line := reader.readline():
+                lines = []
+                while line := reader.readline().rstrip():
+                    lines.append(line)
+                headers = {name.lower(): value.strip() for name, _, value in (line.decode().partition(":") for line in lines)}
+                body = reader.read(length := int(headers.get("content-length", 0)))
+                if len(body) < length:
+                    return
+                method, target, _ = first_line.decode().split()
+                path, _, query = target.partition("?")
+                refusal = refusal_of(Request(method, path, query, headers, body), AccessKey(KEY_ID, SECRET))
+                if refusal := refusal or next((one for pattern, one in self.responses.items() if pattern.match(first_line)), None):
+                    document = error_document(refusal[1])
+                    client.sendall(f"HTTP/1.1 {refusal[0]} Refused\r\nContent-Length: {len(document)}\r\n\r\n{document}".encode())
+                else:
+                    yield first_line + b"\r\n".join([*lines, b"", body])
+
+    def forward(self, parts, source, sink):
         with contextlib.suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while (data := source.recv(1 << 20)) and self.fault != "refuse":
+            for data in parts:
+                if self.fault == "refuse":
+                    break
                 if isinstance(fault := self.fault, re.Pattern) and fault.match(data):
                     self.refused += 1
                     break
@@ -56,6 +88,15 @@ class FaultyProxy:
             yield
         finally:
             self.fault = None
+
+    @contextlib.contextmanager
+    def responding(self, responses: dict[re.Pattern[bytes], Refusal]) -> Iterator[None]:
+        """Responds with an error to the requests whose first line matches a pattern."""
+        self.responses = responses
+        try:
+            yield
+        finally:
+            self.responses = {}
 
 
 class S3Server(Server):
@@ -83,19 +124,16 @@ class S3Server(Server):
         self.proxy = FaultyProxy(self.port)
 
     def settings(self, prefix):
-        values = {"bucket": BUCKET, "prefix": prefix, "endpoint": f"http://127.0.0.1:{self.proxy.port}", "region": "us-east-1"}
+        values = {"bucket": BUCKET, "prefix": prefix, "endpoint": f"http://127.0.0.1:{self.proxy.port}", "region": REGION}
         values |= {"access_key_id": KEY_ID, "secret_access_key": SECRET, "after": 0, "delete_after": 24}
         return {f"leveret.tier.{key}": value for key, value in values.items()}
 
     def request(self, method, key, body=b"", query=""):
         now, path = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), f"/{BUCKET}/{key}".rstrip("/")
-        digest, scope = hashlib.sha256(body).hexdigest(), f"{now[:8]}/us-east-1/s3/aws4_request"
-        headers = {"host": f"127.0.0.1:{self.port}", "x-amz-content-sha256": digest, "x-amz-date": now}
-        names, signature = ";".join(headers), f"AWS4{SECRET}".encode()
-        canonical = "\n".join([method, path, query, *(f"{name}:{value}" for name, value in headers.items()), "", names, digest])
-        for part in [*scope.split("/"), f"AWS4-HMAC-SHA256\n{now}\n{scope}\n{hashlib.sha256(canonical.encode()).hexdigest()}"]:
-            signature = hmac.digest(signature, part.encode(), "sha256")
-        headers["authorization"] = f"AWS4-HMAC-SHA256 Credential={KEY_ID}/{scope}, SignedHeaders={names}, Signature={signature.hex()}"
+        headers = {"host": f"127.0.0.1:{self.port}", "x-amz-content-sha256": hashlib.sha256(body).hexdigest(), "x-amz-date": now}
+        request = Request(method, path, query, headers, body)
+        signed = f"SignedHeaders={';'.join(headers)}, Signature={request.signature(SECRET, list(headers))}"
+        headers["authorization"] = f"AWS4-HMAC-SHA256 Credential={KEY_ID}/{request.scope()}, {signed}"
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=DEADLINE)) as client:
             client.request(method, f"{path}?{query}".rstrip("?"), body, headers)
             response = client.getresponse()

@@ -18,36 +18,55 @@ import pytest
 from certificates import Authority
 from nodes import Leveret
 from processes import wait_for
+from s3_rules import AccessKey, Request, error_document, refusal_of
 from test_tiered_storage import succeeds
 
 pytestmark = pytest.mark.long
 
 TOKEN, ROLE, LOGIN = "the-token-of-the-pod", "arn:aws:iam::1:role/broker", "user:a-proxy-password"
 CREDENTIALS = {"AccessKeyId": "temporary", "SecretAccessKey": "temporary-secret", "Expiration": "2099-01-01T00:00:00Z"}
+TEMPORARY_KEY = AccessKey(CREDENTIALS["AccessKeyId"], CREDENTIALS["SecretAccessKey"], "session")
+# `config check` lists the bucket, and writes, reads and deletes an object.
+CHECK_METHODS = ["GET", "PUT", "GET", "POST"]
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
-    """A source of credentials, an empty bucket and a proxy. It records each request in `server.seen`."""
+    """A source of credentials, a bucket for one object and a proxy. It records each request in `server.seen`."""
 
     protocol_version = "HTTP/1.1"
 
     def log_message(self, *_):
         pass
 
-    def reply(self, status, text=""):
+    def reply(self, status, text="", headers=None):
         self.send_response(status)
+        for name, value in (headers or {}).items():
+            self.send_header(name, value)
         self.send_header("Content-Length", len(text))
         self.end_headers()
         self.wfile.write(text.encode())
 
+    def reply_as_bucket(self, request: Request) -> None:
+        if refusal := refusal_of(request, TEMPORARY_KEY):
+            return self.reply(refusal[0], error_document(refusal[1]))
+        if request.method == "POST":
+            return self.reply(200, "<DeleteResult><Deleted><Key>any</Key></Deleted></DeleteResult>")
+        if request.path == "/messages":
+            return self.reply(200, "<ListBucketResult/>")
+        if request.method == "PUT":
+            self.server.stored = request.body.decode()
+            return self.reply(200, headers={"ETag": '"1"'})
+        size = len(self.server.stored)
+        return self.reply(206, self.server.stored, {"Content-Range": f"bytes 0-{size - 1}/{size}"})
+
     def handle_request(self):
         self.server.seen.append((self.command, self.path, self.headers))
-        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         url = urlsplit(self.path)
         query, as_json = parse_qs(url.query), json.dumps(CREDENTIALS | {"Token": "session"})
-        if url.path == "/messages":
-            is_signed = "Credential=temporary/" in self.headers["Authorization"] and self.headers["x-amz-security-token"] == "session"
-            return self.reply(200, "<ListBucketResult/>") if is_signed else self.reply(403, "<Error><Code>AccessDenied</Code></Error>")
+        if url.path.startswith("/messages"):
+            headers = {name.lower(): value for name, value in self.headers.items()}
+            return self.reply_as_bucket(Request(self.command, url.path, url.query, headers, body))
         if query.get("WebIdentityToken") == [TOKEN] and query.get("RoleArn") == [ROLE]:
             fields = "".join(f"<{name}>{value}</{name}>" for name, value in (CREDENTIALS | {"SessionToken": "session"}).items())
             result = f"<AssumeRoleWithWebIdentityResult><Credentials>{fields}</Credentials></AssumeRoleWithWebIdentityResult>"
@@ -55,7 +74,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         known = {"/task": as_json, "/latest/api/token": "token", "/latest/meta-data/iam/security-credentials/": "broker"}
         known |= {"/latest/meta-data/iam/security-credentials/broker": as_json}
         known |= {"/pod": as_json} if self.headers["Authorization"] == TOKEN else {}
-        return self.reply(200, known[url.path]) if url.path in known else self.reply(403, "<Error><Code>AccessDenied</Code></Error>")
+        return self.reply(200, known[url.path]) if url.path in known else self.reply(403, error_document("AccessDenied"))
 
     do_GET = do_PUT = do_POST = handle_request  # noqa: N815
 
@@ -101,9 +120,9 @@ def check(node):
 def test_a_node_signs_with_temporary_credentials(tmp_path, source):
     with serving() as server, serving() as proxy:
         assert "leveret.tier" not in check(node_for(tmp_path, source, server.url))
-        assert server.seen[-1][1].startswith("/messages?")
+        assert [method for method, path, _ in server.seen if path.startswith("/messages")] == CHECK_METHODS
         check(node_for(tmp_path, source, server.url, proxy=proxy.url, endpoint=proxy.url))
-        assert len(proxy.seen) == (2 if source == "web_identity" else 1), "only STS and the bucket are behind the proxy"
+        assert len(proxy.seen) == len(CHECK_METHODS) + (source == "web_identity"), "only STS and the bucket are behind the proxy"
 
 
 @pytest.mark.parametrize("source", ["web_identity", "pod_identity"])
@@ -124,6 +143,6 @@ def test_only_the_proxy_sees_its_password(tmp_path, has_tls):
         assert "leveret.tier" not in check(node)
         assert {method == "CONNECT" for method, *_ in proxy.seen} == {has_tls}
         assert {headers["Proxy-Authorization"] for *_, headers in proxy.seen} == {f"Basic {base64.b64encode(LOGIN.encode()).decode()}"}
-        assert [headers["Proxy-Authorization"] for *_, headers in server.seen] == ([None, None] if has_tls else [])
+        assert [headers["Proxy-Authorization"] for *_, headers in server.seen] == ([None] * (1 + len(CHECK_METHODS)) if has_tls else [])
         with node.start():
             assert LOGIN not in succeeds(node, "config", "show") + node.log()

@@ -1,5 +1,6 @@
 //! `leveret tier`: inspects and manages tiered storage.
 
+use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
@@ -201,14 +202,28 @@ pub fn tier(config: &Config, command: &TierCommand) -> Result<String, String> {
     }
 }
 
-/// Sends one request to the bucket, for `config check`.
-pub(super) fn probe_bucket(settings: &BucketSettings) -> Result<(), String> {
+/// Lists the bucket, and writes, reads and deletes an object, for `config check`. An error names the step.
+pub(super) fn check_bucket(settings: &BucketSettings) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| error.to_string())?;
     let supervisor = leveret_runtime::Supervisor::default();
-    runtime
-        .block_on(async { Bucket::open(settings, &supervisor)?.probe().await })
-        .map_err(|error| error.to_string())
+    runtime.block_on(async {
+        let bucket = Bucket::open(settings, &supervisor).map_err(|error| error.to_string())?;
+        let location = bucket.location();
+        let listed = bucket.probe().await;
+        listed.map_err(|error| format!("cannot list {location}: {error}"))?;
+        // Several nodes may check at once, so each uses its own key.
+        let key = format!("probe/check-{:016x}", rand::random::<u64>());
+        let failed = |step, cause: &dyn Display| format!("cannot {step} {location}/{key}: {cause}");
+        let written = bucket.put(&key, key.clone().into()).await;
+        written.map_err(|error| failed("write", &error))?;
+        let read = bucket.get(&key, 0..key.len() as u64).await;
+        let deleted = bucket.delete(std::slice::from_ref(&key)).await;
+        if read.map_err(|error| failed("read", &error))? != key {
+            return Err(failed("read", &"the server has returned other bytes"));
+        }
+        deleted.map_err(|error| failed("delete", &error))
+    })
 }

@@ -1,21 +1,23 @@
 //! Runs `object_store` over the broker's own HTTP client.
+//!
+//! Requests to the bucket arrive here with their signature, and leave unchanged. The HTTP client adds only what HTTP requires: the `Host`
+//! that was signed, a body's `Content-Length`, and a login that the proxy removes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use http::{HeaderValue, Method, Request, Response, Uri};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH};
+use http::{Method, Request, Response, Uri};
 use http_body_util::{BodyExt, Full};
-use md5::{Digest, Md5};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::client::{
     self, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 use object_store::{ClientOptions, RetryConfig};
 
+use crate::client::BucketClient;
 use crate::{BucketCounters, BucketCredentials, BucketEncryption, BucketError, BucketSettings};
 use leveret_net::http_client::{HttpClient, HttpClientError};
 use leveret_net::tls::TlsClientOptions;
@@ -42,8 +44,10 @@ struct Transport {
 fn route(settings: &BucketSettings, url: &Uri) -> (String, bool) {
     let origin = |url: &str| url.parse::<url::Url>().ok().map(|url| url.origin());
     let url = url.to_string();
-    let may_proxy = origin(&url) == origin(&settings.url())
-        || matches!(settings.credentials, BucketCredentials::WebIdentity(..));
+    if origin(&url) == origin(&settings.url()) {
+        return (url, true);
+    }
+    let may_proxy = matches!(settings.credentials, BucketCredentials::WebIdentity(..));
     match (url.strip_prefix(ECS_AGENT), &settings.credentials_endpoint) {
         (Some(path), Some(agent)) => (format!("{agent}{path}"), false),
         _ => (url, may_proxy),
@@ -94,20 +98,10 @@ impl HttpService for Transport {
             head.method.clone(),
             Instant::now(),
         );
-        // Some servers refuse a copy without this header.
-        if matches!(method, Method::PUT | Method::POST) {
-            head.headers.insert("content-length", body.len().into());
-        }
-        // Some servers accept S3's newer checksums without verifying them.
-        if method == Method::PUT && !body.is_empty() {
-            let body = body.clone();
-            let digest = tokio::task::spawn_blocking(move || STANDARD.encode(Md5::digest(body)))
-                .await
-                .map_err(interrupted)?;
-            head.headers.insert(
-                "content-md5",
-                HeaderValue::try_from(digest).map_err(interrupted)?,
-            );
+        // The requests for credentials are not signed. A server may refuse them without a length.
+        if matches!(method, Method::PUT | Method::POST) && !head.headers.contains_key(AUTHORIZATION)
+        {
+            head.headers.insert(CONTENT_LENGTH, body.len().into());
         }
         counters
             .puts
@@ -141,12 +135,18 @@ impl HttpService for Transport {
     }
 }
 
+/// Returns the bucket's URL in the form in which `object_store` signs it, for example with its host in lower case.
+fn signed_url(settings: &BucketSettings) -> String {
+    let url = settings.url();
+    url::Url::parse(&url).map_or(url, |url| url.as_str().trim_end_matches('/').to_owned())
+}
+
 /// Builds the client. It reads no environment variable, and asks only the configured source for credentials.
-pub(crate) fn store(
+pub(crate) fn client(
     settings: &BucketSettings,
     counters: &Arc<BucketCounters>,
     supervisor: &Supervisor,
-) -> Result<AmazonS3, BucketError> {
+) -> Result<BucketClient, BucketError> {
     let invalid =
         |error: object_store::Error| BucketError::Failed(format!("leveret.tier: {error}"));
     let tls = TlsClientOptions {
@@ -178,9 +178,18 @@ pub(crate) fn store(
         .with_region(&settings.region)
         // With this style, the endpoint is used as it is.
         .with_virtual_hosted_style_request(true)
-        .with_endpoint(settings.url())
+        .with_endpoint(signed_url(settings))
         .with_unsigned_payload(true)
         .with_retry(retry);
+    let encryption = "aws_server_side_encryption".parse().map_err(invalid)?;
+    let builder = match &settings.encryption {
+        None => builder,
+        Some(BucketEncryption::Aes256) => builder.with_config(encryption, "AES256"),
+        Some(BucketEncryption::Kms(None)) => builder.with_config(encryption, "aws:kms"),
+        Some(BucketEncryption::Kms(Some(key))) => builder.with_sse_kms_encryption(key),
+    };
+    // The client keeps this builder, whose `Debug` would show a secret.
+    let without_credentials = builder.clone();
     let builder = match &settings.credentials {
         BucketCredentials::Static(id, secret, token) => token.iter().fold(
             builder
@@ -205,14 +214,13 @@ pub(crate) fn store(
             .with_config(AmazonS3ConfigKey::StsEndpoint, url)
             .with_metadata_endpoint(url),
     };
-    let encryption = "aws_server_side_encryption".parse().map_err(invalid)?;
-    let builder = match &settings.encryption {
-        None => builder,
-        Some(BucketEncryption::Aes256) => builder.with_config(encryption, "AES256"),
-        Some(BucketEncryption::Kms(None)) => builder.with_config(encryption, "aws:kms"),
-        Some(BucketEncryption::Kms(Some(key))) => builder.with_sse_kms_encryption(key),
-    };
-    builder.build().map_err(invalid)
+    let store = builder.build().map_err(invalid)?;
+    let credentials = Arc::clone(store.credentials());
+    Ok(BucketClient {
+        store: Arc::new(store),
+        builder: Some(without_credentials.with_credentials(Arc::clone(&credentials))),
+        credentials: Some(credentials),
+    })
 }
 
 #[cfg(test)]

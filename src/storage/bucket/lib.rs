@@ -1,8 +1,10 @@
 //! The client of the S3 bucket for tiered storage. Every request has a deadline, and no error contains a secret.
 
+mod client;
 mod connect;
 mod settings;
 
+use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -11,12 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use object_store::aws::AwsCredentialProvider;
+use http::StatusCode;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt};
+use object_store::{ObjectStore, ObjectStoreExt, RetryError};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use client::BucketClient;
 use leveret_runtime::Supervisor;
 
 pub use object_store;
@@ -58,12 +61,30 @@ pub async fn with_retries<'a, T>(
     }
 }
 
+fn causes(error: &object_store::Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(Some(error as &dyn Error), |&error| error.source())
+}
+
 /// Returns the innermost cause of an error. The outer ones have the URL, which may contain a token.
 fn root_cause(error: &object_store::Error) -> String {
-    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| {
-        error.source()
-    });
-    causes.last().map(ToString::to_string).unwrap_or_default()
+    causes(error)
+        .last()
+        .map(ToString::to_string)
+        .unwrap_or_default()
+}
+
+/// Returns the HTTP request that has failed, if that is the cause.
+fn failed_request(error: &object_store::Error) -> Option<&RetryError> {
+    causes(error).find_map(|cause| cause.downcast_ref())
+}
+
+/// Returns whether the server was unreachable or overloaded, so that more requests would not help.
+fn is_outage(error: &object_store::Error) -> bool {
+    failed_request(error).is_some_and(|request| match request.status() {
+        Some(StatusCode::NOT_IMPLEMENTED) => false,
+        Some(status) => status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS,
+        None => true,
+    })
 }
 
 fn error_code(cause: &str) -> Option<&str> {
@@ -98,8 +119,7 @@ pub struct BucketCounters {
 #[derive(Debug)]
 pub struct Bucket {
     settings: BucketSettings,
-    store: Mutex<Arc<dyn ObjectStore>>,
-    credentials: Mutex<Option<AwsCredentialProvider>>,
+    client: Mutex<Arc<BucketClient>>,
     counters: Arc<BucketCounters>,
     has_last_put_failed: AtomicBool,
 }
@@ -111,11 +131,10 @@ impl Bucket {
     /// The settings are invalid, or the CA certificates cannot be read.
     pub fn open(settings: &BucketSettings, supervisor: &Supervisor) -> Result<Self, BucketError> {
         let counters = Arc::default();
-        let store = connect::store(settings, &counters, supervisor)?;
+        let client = connect::client(settings, &counters, supervisor)?;
         Ok(Self {
             settings: settings.clone(),
-            credentials: Mutex::new(Some(Arc::clone(store.credentials()))),
-            store: Mutex::new(Arc::new(store)),
+            client: Mutex::new(Arc::new(client)),
             counters,
             has_last_put_failed: false.into(),
         })
@@ -125,8 +144,11 @@ impl Bucket {
     pub fn with_store(settings: BucketSettings, store: Arc<dyn ObjectStore>) -> Self {
         Self {
             settings,
-            store: Mutex::new(store),
-            credentials: Mutex::default(),
+            client: Mutex::new(Arc::new(BucketClient {
+                store,
+                credentials: None,
+                builder: None,
+            })),
             counters: Arc::default(),
             has_last_put_failed: false.into(),
         }
@@ -141,7 +163,7 @@ impl Bucket {
         credentials: BucketCredentials,
         supervisor: &Supervisor,
     ) -> Result<(), BucketError> {
-        let store = connect::store(
+        let client = connect::client(
             &BucketSettings {
                 credentials,
                 ..self.settings.clone()
@@ -149,8 +171,7 @@ impl Bucket {
             &self.counters,
             supervisor,
         )?;
-        *self.credentials.lock() = Some(Arc::clone(store.credentials()));
-        *self.store.lock() = Arc::new(store);
+        *self.client.lock() = Arc::new(client);
         Ok(())
     }
 
@@ -166,8 +187,8 @@ impl Bucket {
         &self.counters
     }
 
-    fn store(&self) -> Arc<dyn ObjectStore> {
-        Arc::clone(&self.store.lock())
+    fn client(&self) -> Arc<BucketClient> {
+        Arc::clone(&self.client.lock())
     }
 
     fn path(&self, key: &str) -> Path {
@@ -184,12 +205,10 @@ impl Bucket {
 
     fn describe(&self, error: &object_store::Error) -> BucketError {
         const SERVER: &str = "the S3 server";
-        let text = root_cause(error);
-        let check = match error_code(&text) {
+        let request = failed_request(error);
+        let check = match request.and_then(RetryError::body).and_then(error_code) {
             Some("NoSuchKey" | "InvalidRange") => return BucketError::Missing,
-            None if matches!(error, object_store::Error::NotFound { .. })
-                && !text.contains("status code") =>
-            {
+            None if matches!(error, object_store::Error::NotFound { .. }) && request.is_none() => {
                 return BucketError::Missing;
             }
             Some("NoSuchBucket" | "InvalidBucketName") => "leveret.tier.bucket",
@@ -205,7 +224,7 @@ impl Bucket {
             None => "leveret.tier.endpoint and the S3 server",
         };
         self.counters.errors.fetch_add(1, Relaxed);
-        let (url, cause) = (self.settings.url(), summary(&text));
+        let (url, cause) = (self.settings.url(), summary(&root_cause(error)));
         let text = format!("a request to {url} has failed ({cause}); check {check}");
         match check.ends_with(SERVER) {
             true => BucketError::Unavailable(text),
@@ -216,7 +235,8 @@ impl Bucket {
     /// Writes an object. The server verifies its MD5 digest.
     pub fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<(), BucketError>> {
         self.request(async move {
-            let result = self.store().put(&self.path(key), bytes.into()).await;
+            let store = self.client().store_for_upload(bytes.clone()).await?;
+            let result = store.put(&self.path(key), bytes.into()).await;
             self.has_last_put_failed.store(result.is_err(), Relaxed);
             result.map(drop)
         })
@@ -228,7 +248,7 @@ impl Bucket {
         key: &'a str,
         range: Range<u64>,
     ) -> BoxFuture<'a, Result<Bytes, BucketError>> {
-        self.request(async move { self.store().get_range(&self.path(key), range).await })
+        self.request(async move { self.client().store.get_range(&self.path(key), range).await })
     }
 
     /// Has the server copy an object.
@@ -237,24 +257,45 @@ impl Bucket {
         from: &'a str,
         to: &'a str,
     ) -> BoxFuture<'a, Result<(), BucketError>> {
-        self.request(async move { self.store().copy(&self.path(from), &self.path(to)).await })
+        self.request(async move {
+            let store = self.client().store_for_copy()?;
+            store.copy(&self.path(from), &self.path(to)).await
+        })
     }
 
     /// Deletes objects, whether or not they exist.
+    ///
+    /// If the server refuses to delete them together, they are deleted one by one. Servers without `DeleteObjects` differ in their
+    /// errors, so any refusal counts.
     pub fn delete(&self, keys: &[String]) -> BoxFuture<'_, Result<(), BucketError>> {
-        let paths: Vec<_> = keys.iter().map(|key| Ok(self.path(key))).collect();
-        self.request(
-            self.store()
-                .delete_stream(stream::iter(paths).boxed())
-                .map_ok(drop)
-                .try_collect(),
-        )
+        let paths = Vec::from_iter(keys.iter().map(|key| self.path(key)));
+        Box::pin(async move {
+            let (client, paths) = (self.client(), || {
+                stream::iter(paths.clone()).map(Ok).boxed()
+            });
+            let together = client.store.delete_stream(paths()).map_ok(drop);
+            let store = match together.try_collect().await {
+                Ok(()) => return Ok(()),
+                Err(error) if is_outage(&error) => Err(error),
+                Err(_) => client.store_for_single_deletions(),
+            };
+            let store = store.map_err(|error| self.describe(&error))?;
+            let mut results = store.delete_stream(paths());
+            while let Some(result) = results.next().await {
+                match result.map_err(|error| self.describe(&error)) {
+                    // Unlike Amazon S3, some servers report a missing object.
+                    Ok(_) | Err(BucketError::Missing) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(())
+        })
     }
 
     /// Returns each object in a directory and its subdirectories, with its key below that directory and its size.
     pub fn list(&self, directory: &str) -> BoxFuture<'_, Result<Vec<(String, u64)>, BucketError>> {
         let path = self.path(directory);
-        let (objects, depth) = (self.store().list(Some(&path)), path.parts().count());
+        let (objects, depth) = (self.client().store.list(Some(&path)), path.parts().count());
         let below = move |key: Path| Path::from_iter(key.parts().skip(depth)).into();
         self.request(
             objects
@@ -265,7 +306,7 @@ impl Bucket {
 
     /// Checks the endpoint, the bucket's name and the credentials. It writes an object only if the last write has failed.
     pub fn probe(&self) -> BoxFuture<'_, Result<(), BucketError>> {
-        let credentials = self.credentials.lock().clone();
+        let credentials = self.client().credentials.clone();
         Box::pin(async move {
             if let Some(source) = credentials
                 && let Err(error) = source.get_credential().await
