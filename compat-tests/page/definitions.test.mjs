@@ -87,7 +87,7 @@ test('an import is previewed as new, different, skipped and unchanged rows, and 
   assert.equal((await api('GET', path`queues/${name}/there`)).arguments['x-max-length'], 1);
 });
 
-test('a failed import shows the error and keeps the definitions before the invalid one', async (t) => {
+test('a failed import shows the error and changes nothing', async (t) => {
   const name = await vhost(t);
   const content = JSON.stringify({
     exchanges: [{ vhost: name, name: 'before', type: 'direct', durable: true, auto_delete: false, internal: false, arguments: {} }],
@@ -98,8 +98,8 @@ test('a failed import shows the error and keeps the definitions before the inval
   await page.getByTestId('action-import').click();
   await page.getByTestId('confirm').click();
   await page.getByTestId('toast-bad').getByText('no-such-key').waitFor();
-  await page.getByTestId('show-new').getByText('New 1').waitFor();
-  assert.ok(await api('GET', path`exchanges/${name}/before`));
+  await page.getByTestId('show-new').getByText('New 2').waitFor();
+  assert.equal(await api('GET', path`exchanges/${name}/before`), null);
 });
 
 test('an export that omits secrets has no users and no credentials', async (t) => {

@@ -95,7 +95,7 @@ def test_what_migrations_lean_on_in_a_document(name):
         shown = get(f"vhosts/{name}")
         assert (shown["description"], shown["default_queue_type"]) == ("d", "classic")
         without = call("POST", "definitions", body={"queues": [queue("q")]})
-        assert (without.status, without.json["reason"]) == (400, "[{key_missing,vhost}]")
+        assert (without.status, without.json["reason"]) == (400, "queue 'q': [{key_missing,vhost}]")
         limit = {"component": "vhost-limits", "vhost": name, "name": "limits", "value": {"max-queues": 1}}
         done("POST", "definitions", 204, body={"parameters": [limit]})
         # What the broker keeps for itself is passed over and counts for nothing; what is there stays as it is.
@@ -145,3 +145,26 @@ def test_one_vhosts_document_makes_another_like_it(name):
     finally:
         for vhost in (first, second):
             call("DELETE", f"vhosts/{vhost}")
+
+
+def test_a_refused_file_changes_nothing(name: str) -> None:
+    binding = {"vhost": name, "source": "amq.direct", "destination": "typo", "destination_type": "queue"}
+    document = {"users": [{"name": name, "password": "p", "tags": []}], "vhosts": [{"name": name}], "bindings": [binding]}
+    refused = call("POST", "definitions", body=document)
+    assert refused.status == 400 and f"binding from 'amq.direct' to 'typo' in vhost '{name}'" in refused.json["reason"]
+    assert [call("GET", f"{kind}/{name}").status for kind in ("users", "vhosts")] == [404, 404]
+    for raw, cause in ((b" ", "empty"), (b'{"queues": [\n{},]}', "trailing comma at line 2")):
+        assert cause in call("POST", "definitions", raw=raw).json["reason"]
+
+
+def test_a_shovel_finds_its_queues_as_the_file_describes_them(name: str) -> None:
+    arguments = {"x-queue-type": "quorum", "x-max-length": 1000}
+    queues = [{"vhost": name, "name": queue, "durable": True, "arguments": arguments, "paused": True} for queue in ("from", "to")]
+    value = {"src-uri": f"amqp:///{name}", "src-queue": "from", "dest-uri": f"amqp:///{name}", "dest-queue": "to"}
+    shovel = {"component": "shovel", "vhost": name, "name": "move", "value": value}
+    try:
+        done("POST", "definitions", 204, body={"parameters": [shovel], "vhosts": [{"name": name}], "queues": queues})
+        exported = get(f"definitions/{name}")["queues"]
+        assert [(row["arguments"], row["paused"]) for row in exported] == [(arguments, True)] * 2
+    finally:
+        call("DELETE", f"vhosts/{name}")

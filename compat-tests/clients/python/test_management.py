@@ -591,7 +591,7 @@ def test_definitions_of_an_older_broker_are_taken(name):
     assert row["type"] == "quorum" and row["effective_policy_definition"] == {"max-length": 4}
     assert get(f"global-parameters/x-{name}")["value"] == {"a": [1]}
     broken = call("POST", "definitions", body={"queues": [{"name": "q", "vhost": "nowhere"}]})
-    assert broken.status == 400 and "queue q" in broken.json["reason"]
+    assert broken.status == 400 and "queue 'q'" in broken.json["reason"]
     done("DELETE", f"global-parameters/x-{name}", 204)
     done("DELETE", f"vhosts/{name}", 204)
     done("DELETE", f"users/{name}", 204)

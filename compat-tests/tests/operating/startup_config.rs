@@ -322,7 +322,7 @@ fn definitions_directory_is_imported_in_order_and_an_invalid_file_fails_startup(
         ),
         (
             r#"{"queues":[{"name":"q","vhost":"nowhere","durable":true,"auto_delete":false,"arguments":{}}]}"#,
-            "queue q",
+            "queue 'q' in vhost 'nowhere'",
         ),
     ] {
         let file = dir.path().join("wrong.json");

@@ -54,7 +54,7 @@ pub(super) fn start_event_exchange(
     });
 }
 
-/// Imports definitions from a file, or from each file in a directory.
+/// Imports definitions from a file, or from all files in a directory at once.
 pub(super) async fn import_definitions(api: &Arc<Api>, path: &Path) -> Result<(), NodeError> {
     let import_error = |path: &Path, why: String| NodeError::Definitions {
         path: path.to_owned(),
@@ -62,18 +62,18 @@ pub(super) async fn import_definitions(api: &Arc<Api>, path: &Path) -> Result<()
     };
     let files =
         api::definition_files(path).map_err(|error| import_error(path, error.to_string()))?;
+    let mut documents = Vec::new();
     for file in &files {
         tracing::info!(file = %file.display(), "importing definitions");
-        if let Some(warning) =
-            api::check_definition_file(file).map_err(|why| import_error(file, why))?
-        {
+        let (document, warning) =
+            api::read_definition_file(file).map_err(|why| import_error(file, why))?;
+        if let Some(warning) = warning {
             tracing::warn!(file = %file.display(), "{warning}");
         }
-        let document =
-            std::fs::read(file).map_err(|error| import_error(file, error.to_string()))?;
-        let imported = api::import(api, &document).await;
-        imported.map_err(|error| import_error(file, error.reason_text().to_owned()))?;
+        documents.push(document);
     }
+    let imported = api::import(api, documents).await;
+    imported.map_err(|error| import_error(path, error.reason_text().to_owned()))?;
     tracing::info!(files = files.len(), "definitions are imported");
     Ok(())
 }

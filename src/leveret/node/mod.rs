@@ -268,7 +268,6 @@ impl Running {
             config.shovels_predeclared,
             config.static_shovels.clone(),
         );
-        front.spawn("shovels", shovel::run(Arc::clone(&shovels)));
         let mqtt = leveret_mqtt::MqttServer::new(Arc::clone(&node), config.protocols.mqtt.clone());
         let api = Api::new(
             (Arc::clone(&node), authentication),
@@ -285,6 +284,8 @@ impl Running {
         if let Some(path) = &config.definitions {
             import_definitions(&api, path).await?;
         }
+        // A shovel declares the queues that it lacks, so it must not start before the import.
+        front.spawn("shovels", shovel::run(Arc::clone(&shovels)));
         let metrics = MetricsState::new(
             Arc::clone(&node),
             Arc::clone(&api),

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use leveret_amqp::value::{as_text, long_string};
 use leveret_api_types::migration::MigrationStatus;
@@ -40,8 +40,9 @@ pub(crate) fn is_paused(section: &str, row: &Value) -> bool {
     section == "parameters" && ["shovel", "federation-upstream"].contains(&text(row, "component"))
 }
 
-/// Describes a row without its values, which may be secret.
-pub(crate) fn describe_row(section: &str, row: &Value) -> String {
+/// Describes a row of a definitions document without its values, which may be secret.
+#[must_use]
+pub fn describe_row(section: &str, row: &Value) -> String {
     let kind = match section {
         "bindings" => {
             return format!(
@@ -139,10 +140,6 @@ pub(crate) async fn read(source: &Source, queues: &[SourceQueue]) -> Result<Valu
             values
                 .filter(|value| *value == "undefined")
                 .for_each(|value| *value = Value::Null);
-        }
-        if section == "policies" {
-            // A broad policy would otherwise trim a queue before the policy that overrides it has arrived.
-            list.sort_by_key(|row| std::cmp::Reverse(row["priority"].as_i64()));
         }
     }
     Ok(document)
@@ -281,14 +278,18 @@ impl DefinitionCopier {
                 changed.push((digest, row));
             }
         }
-        let all: Vec<_> = changed.iter().map(|(_, row)| row).collect();
-        let is_imported = all.is_empty() || host.import(&json!({section: all})).await.is_ok();
-        for (digest, row) in changed {
-            // The import stops at the first invalid row, so each is tried alone after a failure.
-            if !is_imported && let Err(error) = host.import(&json!({section: [row]})).await {
-                problems.push(error);
-            } else {
-                copied.insert(digest);
+        if changed.is_empty() {
+            return Ok(copied);
+        }
+        let all = changed.iter().map(|(_, row)| (*row).clone()).collect();
+        match host.import(section, all).await {
+            Err(error) => problems.push(error),
+            Ok(refused) => {
+                let imported = (0..)
+                    .zip(changed)
+                    .filter(|(at, _)| !refused.contains_key(at));
+                copied.extend(imported.map(|(_, (digest, _))| digest));
+                problems.extend(refused.into_values());
             }
         }
         Ok(copied)
@@ -355,7 +356,10 @@ impl DefinitionCopier {
                         "{} was not copied, because {reason}",
                         describe_row("parameters", &row)
                     )),
-                    None => host.import(&json!({"parameters": [row]})).await.err(),
+                    None => match host.import("parameters", vec![row]).await {
+                        Ok(refused) => refused.into_values().next(),
+                        Err(error) => Some(error),
+                    },
                 };
                 self.problems.extend(problem);
             }

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_core::{Broker, DirectClient, Overflow};
-use leveret_topology::{MIGRATION_HOLDS, PublishHold, QueueRecord, SettingsCommand};
+use leveret_topology::{DeclareQueue, MIGRATION_HOLDS, PublishHold, QueueRecord, SettingsCommand};
 
 use super::bridge::{self, BridgeHandle, BridgePlan, BridgeProgress, Direction};
 use super::record::change_setting;
@@ -186,8 +186,9 @@ impl Hold {
             queue.holding_queue(),
         );
         if client.queue(&name).is_none() {
+            let arguments = holding_arguments(node, queue);
             client
-                .import_queue(name, true, false, holding_arguments(node, queue))
+                .import_queue(DeclareQueue::durable(&queue.vhost, &name, arguments))
                 .await
                 .map_err(|error| error.text)?;
         }

@@ -16,6 +16,7 @@ mod record;
 mod room;
 mod source;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ use leveret_core::{Broker, QueueStats};
 use leveret_runtime::BoxedTask;
 use leveret_topology::QueueRecord;
 
+pub use definitions::describe_row;
 pub use record::status;
 
 use record::JobRecord;
@@ -38,8 +40,12 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The operations of the management API that a migration needs.
 pub trait MigrationHost: Send + Sync {
-    /// Imports a definitions document.
-    fn import<'a>(&'a self, document: &'a Value) -> BoxFuture<'a, Result<(), String>>;
+    /// Imports the valid rows of one section of a definitions document. Returns the position of each other row, and why it was refused.
+    fn import<'a>(
+        &'a self,
+        section: &'a str,
+        rows: Vec<Value>,
+    ) -> BoxFuture<'a, Result<BTreeMap<usize, String>, String>>;
 
     /// Checks one row of a definitions document without importing it. Returns its settings that would have no effect.
     ///

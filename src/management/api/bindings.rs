@@ -8,13 +8,17 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::exchanges::name_from_path;
-use super::request::quote;
+use super::request::{JsonBody, quote};
 use super::{ApiResponse, Context, HandlerResult, json as values};
-use leveret_amqp::FieldTable;
+use leveret_amqp::value::{as_text, table_from_bytes, table_to_bytes};
+use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_topology::{BindingRef, Destination, Topology};
 
 /// Largest body of a new binding, as in RabbitMQ.
 const BODY_BYTES_MAX: usize = 5_000;
+
+/// The field of an exported binding that has its arguments as an AMQP table in base64.
+const EXACT_ARGUMENTS: &str = "leveret_arguments";
 
 /// Returns the key that distinguishes bindings with the same source and destination.
 fn properties_key(routing_key: &str, arguments: &FieldTable) -> String {
@@ -30,8 +34,40 @@ fn properties_key(routing_key: &str, arguments: &FieldTable) -> String {
     format!("{}~{hash}", quote(routing_key))
 }
 
-/// Returns a binding as it appears in exported definitions.
+/// Returns a binding as it appears in exported definitions. The types of its arguments decide which headers match and which request
+/// unbinds it, so arguments that JSON cannot represent are also exported in AMQP's encoding.
 pub fn definition(binding: &BindingRef<'_>) -> Value {
+    let (mut row, arguments) = (fields(binding), binding.arguments());
+    let read = row["arguments"].as_object().map(values::to_table);
+    if read.and_then(Result::ok).map(with_voids).as_ref() != Some(&arguments)
+        && let Ok(bytes) = table_to_bytes(&arguments)
+    {
+        row[EXACT_ARGUMENTS] = json!(URL_SAFE_NO_PAD.encode(bytes));
+    }
+    row
+}
+
+/// Returns the arguments of an imported binding. Their exact form is ignored if `arguments` has been edited since the export.
+pub fn imported_arguments(row: &JsonBody) -> Result<FieldTable, ApiError> {
+    let exact = row.text(EXACT_ARGUMENTS)?;
+    let exact = exact.and_then(|text| table_from_bytes(&URL_SAFE_NO_PAD.decode(text).ok()?).ok());
+    match exact.filter(|exact| row.get("arguments") == Some(&values::from_table(exact))) {
+        Some(exact) => Ok(exact),
+        None => row.table("arguments").map(with_voids),
+    }
+}
+
+/// Restores void values, which match any value of their header. Exports show them as the text `undefined`.
+fn with_voids(arguments: FieldTable) -> FieldTable {
+    let mut entries = arguments.inner().clone();
+    let voids = entries
+        .values_mut()
+        .filter(|value| as_text(value) == Some("undefined"));
+    voids.for_each(|value| *value = AMQPValue::Void);
+    entries.into()
+}
+
+fn fields(binding: &BindingRef<'_>) -> Value {
     json!({
         "source": binding.source,
         "vhost": binding.vhost,
@@ -45,7 +81,7 @@ pub fn definition(binding: &BindingRef<'_>) -> Value {
 /// Returns a binding as it appears in listings.
 fn row(binding: &BindingRef<'_>) -> Value {
     let arguments = &binding.arguments();
-    let mut row = definition(binding);
+    let mut row = fields(binding);
     row["properties_key"] = json!(properties_key(binding.routing_key, arguments));
     row
 }

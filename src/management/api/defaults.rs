@@ -71,7 +71,7 @@ pub struct DefaultUser {
 
 impl VhostDefaults {
     /// Returns the commands that apply the defaults to a new vhost, in order.
-    fn commands(&self, vhost: &str, topology: &Topology) -> Vec<TopologyCommand> {
+    pub(super) fn commands(&self, vhost: &str, topology: &Topology) -> Vec<TopologyCommand> {
         let limits = self.limits.iter().find(|one| one.vhosts.search(vhost));
         let limits = limits.map_or([None, None], |one| [one.max_connections, one.max_queues]);
         let limits = [LimitKind::Connections, LimitKind::Queues]

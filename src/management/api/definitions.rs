@@ -1,24 +1,21 @@
 //! Exports definitions: all settings and declarations, as one document.
 //!
-//! As in RabbitMQ, exclusive, broker-generated and predeclared objects are left out. So are access keys. Importing is in
-//! [`mod@super::import`].
+//! Exclusive queues, access keys, and the objects that the broker creates by itself are left out. Importing is in [`mod@super::import`].
 
 use serde_json::{Map, Value, json};
 
-use super::super::NodeDescription;
-use super::error::ApiError;
 use super::{
     ApiResponse, Context, HandlerResult, bindings, exchanges, json as values, limits, permissions,
     policies, queue_settings, users, vhosts,
 };
-use leveret_topology::{PolicyScope, Topology};
+use leveret_topology::{EVENT_EXCHANGE, PolicyScope, QueueRecord, Topology};
 
 pub async fn export(context: &Context) -> HandlerResult {
     let vhost = context.vhost();
     let topology = &context.node().cluster.topology();
     let names = &context.api.names;
     let mut document = topology.read(|topology| match vhost {
-        None => cluster_definitions(topology, names),
+        None => cluster_definitions(topology, &names.cluster_id),
         Some(vhost) => vhost_definitions(topology, vhost),
     });
     let head = json!({
@@ -44,7 +41,7 @@ pub async fn export(context: &Context) -> HandlerResult {
     }
 }
 
-fn cluster_definitions(topology: &Topology, names: &NodeDescription) -> Map<String, Value> {
+pub fn cluster_definitions(topology: &Topology, cluster_id: &str) -> Map<String, Value> {
     let mut document = objects(topology, None);
     let all_users = topology.user_table().users();
     let mut permission_rows = Vec::new();
@@ -79,13 +76,16 @@ fn cluster_definitions(topology: &Topology, names: &NodeDescription) -> Map<Stri
         ("vhosts", vhost_rows.collect()),
         ("permissions", permission_rows),
         ("topic_permissions", topic_permission_rows),
-        ("global_parameters", policies::global_rows(topology, names)),
+        (
+            "global_parameters",
+            policies::global_rows(topology, cluster_id),
+        ),
     ];
     document.extend(lists.map(|(key, rows)| (key.to_owned(), Value::Array(rows))));
     document
 }
 
-fn vhost_definitions(topology: &Topology, vhost: &str) -> Map<String, Value> {
+pub fn vhost_definitions(topology: &Topology, vhost: &str) -> Map<String, Value> {
     let mut document = objects(topology, Some(vhost));
     let settings = topology
         .vhost_table()
@@ -108,9 +108,12 @@ fn vhost_definitions(topology: &Topology, vhost: &str) -> Map<String, Value> {
 /// Returns the objects in all vhosts, or in one. For a single vhost, the rows have no `vhost` field.
 fn objects(topology: &Topology, vhost: Option<&str>) -> Map<String, Value> {
     let in_scope = |name: &str| vhost.is_none_or(|vhost| vhost == name);
-    let queues = topology.listed_queues().filter(|queue| {
-        queue.exclusive.is_none() && !queue.belongs_to_exchange() && in_scope(&queue.vhost)
-    });
+    let is_exported = |queue: &QueueRecord| {
+        queue.exclusive.is_none() && !queue.belongs_to_exchange() && queue.held_queue().is_none()
+    };
+    let queues = topology
+        .listed_queues()
+        .filter(|queue| is_exported(queue) && in_scope(&queue.vhost));
     let queues = queues.map(|queue| {
         let mut row = json!({
             "name": queue.name,
@@ -123,18 +126,16 @@ fn objects(topology: &Topology, vhost: Option<&str>) -> Map<String, Value> {
         queue_settings::add_to_definition(&mut row, queue);
         row
     });
-    let declared = |name: &str| !name.is_empty() && !name.starts_with("amq.");
+    let declared =
+        |name: &str| name == EVENT_EXCHANGE || !(name.is_empty() || name.starts_with("amq."));
     let exchanges = topology.vhost_table().exchanges();
     let exchanges =
         exchanges.filter(|exchange| in_scope(&exchange.vhost) && declared(&exchange.name));
     let exchanges = exchanges.map(exchanges::definition);
-    let is_not_exclusive = |vhost: &str, to_queue: bool, name: &str| {
-        let queue = to_queue.then(|| topology.queue(vhost, name)).flatten();
-        queue.is_none_or(|queue| queue.exclusive.is_none())
-    };
     let bindings = topology.bindings().all().filter(|binding| {
-        let exported = is_not_exclusive(binding.vhost, binding.to_queue, binding.destination);
-        in_scope(binding.vhost) && !binding.source.is_empty() && exported
+        let queue = topology.queue(binding.vhost, binding.destination);
+        let has_destination = !binding.to_queue || queue.is_some_and(is_exported);
+        in_scope(binding.vhost) && !binding.source.is_empty() && has_destination
     });
     let bindings = bindings.map(|binding| bindings::definition(&binding));
     let user_policies = topology
@@ -178,14 +179,4 @@ fn objects(topology: &Topology, vhost: Option<&str>) -> Map<String, Value> {
     };
     let lists = lists.map(|(key, rows)| (key.to_owned(), rows.into_iter().map(strip).collect()));
     lists.into_iter().collect()
-}
-
-/// Returns a 400 error that names the invalid part of a definitions document.
-pub fn invalid_definition(what: &str, error: &ApiError) -> ApiError {
-    let reason = error.reason.as_str().unwrap_or_default();
-    let mut named = error.clone();
-    named.status = axum::http::StatusCode::BAD_REQUEST;
-    named.error = "bad_request".to_owned();
-    named.reason = json!(format!("{what}: {reason}"));
-    named
 }

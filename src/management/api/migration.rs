@@ -1,10 +1,11 @@
 //! `/api/leveret/migration`, and the operations of this API that a migration uses.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::auth::ApiUser;
 use super::error::ApiError;
@@ -13,15 +14,10 @@ use super::peers::{self, ClientFilter, ClientKind};
 use super::queue_stats::{self, QueueLocation};
 use super::request::JsonBody;
 use super::{Api, ApiResponse, Context, HandlerResult, import, no_effect, policies};
-use leveret_base::{ClusterLevel, NodeId, SessionId, SetId, Timestamp};
 use leveret_core::deadline::allow_wait;
 use leveret_core::{QueueStats, alarm};
 use leveret_migration::MigrationHost;
-use leveret_queue::Meta;
-use leveret_topology::{
-    DeclareExchange, DeclareQueue, MembersCommand, OPERATOR, PolicyScope, QueueRecord,
-    SettingsCommand, Topology, TopologyCommand, TopologyReply, display_user_name,
-};
+use leveret_topology::{OPERATOR, QueueRecord, display_user_name};
 
 /// The time for reading a large source.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -69,25 +65,37 @@ pub async fn run(api: &Arc<Api>) {
 struct Host(Arc<Api>);
 
 impl MigrationHost for Host {
-    fn import<'a>(&'a self, document: &'a Value) -> BoxFuture<'a, Result<(), String>> {
+    fn import<'a>(
+        &'a self,
+        section: &'a str,
+        rows: Vec<Value>,
+    ) -> BoxFuture<'a, Result<BTreeMap<usize, String>, String>> {
         Box::pin(async move {
-            import::import_at_startup(&self.0, document.to_string().as_bytes())
-                .await
-                .map_err(|error| one_line(&error))
+            let body = JsonBody(Map::from_iter([(section.to_owned(), Value::Array(rows))]));
+            let refused = import::import_valid_rows(&self.0, body).await;
+            let refused = refused.map_err(|error| one_line(&error))?.into_iter();
+            Ok(refused.map(|one| (one.index, one.to_string())).collect())
         })
     }
 
     fn validate(&self, section: &str, row: &Value) -> Result<Vec<String>, String> {
-        validate(
-            section,
-            &JsonBody(row.as_object().cloned().unwrap_or_default()),
-            self.0
-                .node
-                .cluster
-                .topology()
-                .read(|topology| topology.members().layout().has_zones()),
-        )
-        .map_err(|error| one_line(&error))
+        let definition = match (section, row["component"].as_str()) {
+            ("policies", _) => &row["definition"],
+            ("parameters", Some("operator_policy")) => &row["value"]["definition"],
+            ("parameters", Some(other)) if !policies::COMPONENTS.contains(&other) => {
+                return Err(format!("component {other} not found"));
+            }
+            ("exchanges" | "queues" | "parameters", _) => &Value::Null,
+            _ => return Ok(Vec::new()),
+        };
+        import::check_row(section, row).map_err(|error| one_line(&error))?;
+        let topology = self.0.node.topology();
+        let has_zones = topology.read(|topology| topology.members().layout().has_zones());
+        let keys = definition.as_object().into_iter().flat_map(Map::keys);
+        let is_ignored = |key: &&String| {
+            key.starts_with("ha-") || no_effect::policy_key(key, has_zones).is_some()
+        };
+        Ok(keys.filter(is_ignored).cloned().collect())
     }
 
     fn queue_stats<'a>(
@@ -137,116 +145,4 @@ fn one_line(error: &ApiError) -> String {
         .split_whitespace()
         .collect::<Vec<_>>()
         .join(" ")
-}
-
-/// Applies a row to an empty topology. Returns its settings that have no effect.
-fn validate(section: &str, row: &JsonBody, has_zones: bool) -> Result<Vec<String>, ApiError> {
-    let (vhost, name) = ("/".to_owned(), row.text("name")?.unwrap_or_default());
-    let (user, node, incarnation, mut ignored) = (String::new(), NodeId(1), 1, Vec::new());
-    let (durable, auto_delete) = (row.flag("durable")?, row.flag("auto_delete")?);
-    let command = match section {
-        "exchanges" if !name.starts_with("amq.") => {
-            let (kind, internal, arguments) = (
-                row.text("type")?.unwrap_or_default(),
-                row.flag("internal")?,
-                row.table("arguments")?,
-            );
-            TopologyCommand::DeclareExchange(DeclareExchange {
-                vhost,
-                name,
-                kind,
-                durable,
-                auto_delete,
-                internal,
-                arguments,
-                user,
-                node,
-                incarnation,
-            })
-        }
-        "queues" => {
-            let (mut arguments, session, sets) =
-                (row.table("arguments")?, SessionId(1), vec![SetId(1)]);
-            if let Some(kind) = row.text("type")? {
-                arguments.insert(
-                    "x-queue-type".into(),
-                    leveret_amqp::value::long_string(&kind),
-                );
-            }
-            let (server_named, exclusive, relaxed) = (false, false, false);
-            TopologyCommand::DeclareQueue(DeclareQueue {
-                vhost,
-                name,
-                server_named,
-                durable,
-                exclusive,
-                auto_delete,
-                arguments,
-                session,
-                node,
-                incarnation,
-                sets,
-                relaxed,
-                is_client_local: false,
-                user,
-            })
-        }
-        "policies" => {
-            let mut policy = policies::parse_policy(&vhost, &name, row)?;
-            let mut keys = policy.definition.inner().clone();
-            keys.retain(|key, _| {
-                let is_mirroring = key.as_str().starts_with("ha-");
-                ignored.extend(
-                    (is_mirroring || no_effect::policy_key(key.as_str(), has_zones).is_some())
-                        .then(|| key.to_string()),
-                );
-                !is_mirroring
-            });
-            if keys.is_empty() {
-                return Ok(ignored);
-            }
-            policy.definition = keys.into();
-            TopologyCommand::Settings(SettingsCommand::PutPolicy {
-                scope: PolicyScope::User,
-                policy,
-            })
-        }
-        "parameters" => {
-            let (component, value) = (
-                row.text("component")?.unwrap_or_default(),
-                row.get("value").unwrap_or(&Value::Null),
-            );
-            return match component.as_str() {
-                "operator_policy" => validate(
-                    "policies",
-                    &JsonBody(value.as_object().cloned().unwrap_or_default()),
-                    has_zones,
-                ),
-                _ => {
-                    policies::parameter_commands(&component, &vhost, &name, value).map(|_| ignored)
-                }
-            };
-        }
-        _ => return Ok(ignored),
-    };
-    let level = TopologyCommand::Members(MembersCommand::EnableLevel {
-        level: ClusterLevel::NEWEST,
-    });
-    let vhost = TopologyCommand::AddVhost {
-        name: "/".to_owned(),
-        default_queue_type: String::new(),
-    };
-    let mut topology = Topology::new();
-    match [level, vhost, command].map(|command| {
-        topology.apply(
-            Meta {
-                index: 1,
-                now: Timestamp(0),
-            },
-            command,
-        )
-    }) {
-        [.., TopologyReply::Failed(error)] => Err(ApiError::bad_request(error.text)),
-        _ => Ok(ignored),
-    }
 }

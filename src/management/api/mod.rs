@@ -99,7 +99,10 @@ use parking_lot::Mutex;
 
 use self::auth::ApiUser;
 pub use self::defaults::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
-pub use self::definition_files::{check_file as check_definition_file, files as definition_files};
+pub use self::definition_files::{
+    check_file as check_definition_file, files as definition_files,
+    read_file as read_definition_file,
+};
 use self::doctor::Doctor;
 pub(super) use self::doctor::certificates as certificates_served;
 use self::encoding::Encoding;

@@ -16,7 +16,7 @@ use leveret_topology::{ApplyTo, HOME_ZONE, Policy, PolicyScope, QueueKind, Topol
 pub const HEADER: &str = "x-leveret-warning";
 
 /// The reason why a new upstream has no effect.
-pub const UNSELECTED: &str = "no policy selects it yet";
+const UNSELECTED: &str = "no policy selects it yet";
 
 /// Returns why a policy key has no effect in a cluster with or without zones, whatever its value.
 pub fn policy_key(key: &str, has_zones: bool) -> Option<&'static str> {

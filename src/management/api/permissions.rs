@@ -95,7 +95,8 @@ pub async fn write_topic(context: &Context, vhost: &str, user: &str) -> HandlerR
         has_topic_permissions(user, vhost, None)
     });
     let body = context.request.object()?;
-    let command = topic_command(context, user, vhost, &body)?;
+    check_user_and_vhost(context, user, vhost)?;
+    let command = parse_topic(user, vhost, &body)?;
     context
         .change_topology(TopologyCommand::Settings(command))
         .await?;
@@ -234,6 +235,11 @@ pub fn command(
     body: &JsonBody,
 ) -> Result<TopologyCommand, ApiError> {
     check_user_and_vhost(context, user, vhost)?;
+    parse(user, vhost, body)
+}
+
+/// Like [`command`], for a user and a virtual host that need not exist yet.
+pub fn parse(user: &str, vhost: &str, body: &JsonBody) -> Result<TopologyCommand, ApiError> {
     let [configure, write, read] = patterns(body, ["configure", "write", "read"])?;
     Ok(TopologyCommand::SetPermissions {
         user: user.to_owned(),
@@ -245,13 +251,7 @@ pub fn command(
 }
 
 /// Builds the command that sets the topic permissions in `body`.
-pub fn topic_command(
-    context: &Context,
-    user: &str,
-    vhost: &str,
-    body: &JsonBody,
-) -> Result<SettingsCommand, ApiError> {
-    check_user_and_vhost(context, user, vhost)?;
+pub fn parse_topic(user: &str, vhost: &str, body: &JsonBody) -> Result<SettingsCommand, ApiError> {
     body.require(&["exchange", "write", "read"])?;
     let [write, read] = patterns(body, ["write", "read"])?;
     let exchange = body.text("exchange")?.unwrap_or_default();

@@ -5,7 +5,6 @@ use std::fmt::Display;
 
 use serde_json::{Value, json};
 
-use super::super::NodeDescription;
 use super::error::ApiError;
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, json as values, limits, no_effect, put_response};
@@ -181,11 +180,7 @@ pub async fn await_in_effect(context: &Context) {
 }
 
 /// Stores a policy, and warns about its keys that have no effect.
-pub async fn put_policy(
-    context: &Context,
-    scope: PolicyScope,
-    policy: Policy,
-) -> Result<(), ApiError> {
+async fn put_policy(context: &Context, scope: PolicyScope, policy: Policy) -> Result<(), ApiError> {
     let warnings = context
         .node()
         .topology()
@@ -200,7 +195,7 @@ pub async fn put_policy(
 }
 
 /// Stores a parameter, and warns about its parts that have no effect.
-pub async fn put_parameter(
+async fn put_parameter(
     context: &Context,
     component: &str,
     vhost: &str,
@@ -212,13 +207,10 @@ pub async fn put_parameter(
             .change_topology(TopologyCommand::Settings(command))
             .await?;
     }
-    let mut warnings = context
+    let warnings = context
         .node()
         .topology()
         .read(|topology| no_effect::parameter_warnings(topology, component, vhost, name, value));
-    // An import sets the policies next.
-    warnings
-        .retain(|warning| context.is_method("PUT") || !warning.ends_with(no_effect::UNSELECTED));
     context.warn(warnings);
     Ok(())
 }
@@ -496,11 +488,11 @@ fn check_local_access(
 }
 
 /// Renders all global parameters. The cluster ID is always this cluster's own, even if another was imported.
-pub fn global_rows(topology: &Topology, names: &NodeDescription) -> Vec<Value> {
+pub fn global_rows(topology: &Topology, cluster_id: &str) -> Vec<Value> {
     let globals = topology.parameter_table().globals();
     let stored = globals.filter(|(name, _)| *name != CLUSTER_ID && !name.starts_with(MIGRATION));
     let stored = stored.map(|(name, value)| (name.to_owned(), values::from_amqp(value)));
-    let id = (CLUSTER_ID.to_owned(), json!(names.cluster_id));
+    let id = (CLUSTER_ID.to_owned(), json!(cluster_id));
     let rows: BTreeMap<String, Value> = stored.chain([id]).collect();
     let rows = rows.into_iter();
     rows.map(|(name, value)| json!({"name": name, "value": value}))
@@ -509,12 +501,14 @@ pub fn global_rows(topology: &Topology, names: &NodeDescription) -> Vec<Value> {
 
 pub async fn globals(context: &Context) -> HandlerResult {
     let topology = &context.node().cluster.topology();
-    context.list_response(topology.read(|topology| global_rows(topology, &context.api.names)))
+    context.list_response(
+        topology.read(|topology| global_rows(topology, &context.api.names.cluster_id)),
+    )
 }
 
 fn find_global(context: &Context, name: &str) -> Option<Value> {
     let topology = &context.node().cluster.topology();
-    let rows = topology.read(|topology| global_rows(topology, &context.api.names));
+    let rows = topology.read(|topology| global_rows(topology, &context.api.names.cluster_id));
     rows.into_iter().find(|row| row["name"] == *name)
 }
 
@@ -523,7 +517,7 @@ pub async fn global(context: &Context, name: &str) -> HandlerResult {
 }
 
 /// Refuses changes to the cluster ID.
-fn check_mutable(name: &str) -> Result<(), ApiError> {
+pub fn check_mutable(name: &str) -> Result<(), ApiError> {
     if name.starts_with(MIGRATION) {
         return Err(ApiError::bad_request(
             "this name is reserved for the state of a migration",

@@ -3,21 +3,21 @@
 use super::error::ApiError;
 use super::{ApiResponse, Context, HandlerResult};
 use leveret_cluster::PauseError;
-use leveret_topology::{Permission, Resource};
+use leveret_topology::{Permission, QueueRecord, Resource};
 
 /// `PUT queues/VHOST/QUEUE/pause`.
 pub async fn pause(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    set_paused(context, vhost, name, true).await
+    change(context, vhost, name, true).await
 }
 
 /// `PUT queues/VHOST/QUEUE/resume`.
 pub async fn resume(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    set_paused(context, vhost, name, false).await
+    change(context, vhost, name, false).await
 }
 
-async fn set_paused(context: &Context, vhost: &str, name: &str, paused: bool) -> HandlerResult {
-    let (cluster, user) = (&context.node().cluster, &context.caller.principal);
-    let (queue, title) = cluster.topology().read(|topology| {
+async fn change(context: &Context, vhost: &str, name: &str, paused: bool) -> HandlerResult {
+    let user = &context.caller.principal;
+    let queue = context.node().topology().read(|topology| {
         let record = topology
             .queue(vhost, name)
             .ok_or_else(ApiError::not_found)?;
@@ -27,13 +27,23 @@ async fn set_paused(context: &Context, vhost: &str, name: &str, paused: bool) ->
             Permission::Configure,
         )?;
         record.check_not_delayed_queue()?;
-        Ok::<_, ApiError>((record.id, record.title()))
+        Ok::<_, ApiError>(record.clone())
     })?;
-    let Err(error) = cluster.pause_queue(queue, paused).await else {
-        return Ok(ApiResponse::NoContent);
+    set_paused(context, &queue, paused).await?;
+    Ok(ApiResponse::NoContent)
+}
+
+/// Pauses or resumes a queue, and waits until that is in effect. The caller must already have been authorised.
+pub async fn set_paused(
+    context: &Context,
+    queue: &QueueRecord,
+    paused: bool,
+) -> Result<(), ApiError> {
+    let Err(error) = context.node().cluster.pause_queue(queue.id, paused).await else {
+        return Ok(());
     };
     let action = if paused { "pause" } else { "resume" };
-    let reason = format!("cannot {action} {title}: {error}");
+    let reason = format!("cannot {action} {}: {error}", queue.title());
     Err(match error {
         PauseError::NotUpgraded => ApiError::bad_request(reason),
         PauseError::Deleted => ApiError::not_found(),

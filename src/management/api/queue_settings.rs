@@ -4,7 +4,6 @@
 //! [`leveret_topology`] validates and applies the settings.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -12,14 +11,10 @@ use super::error::ApiError;
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, json as values};
 use leveret_amqp::FieldTable;
-use leveret_base::{Feature, Timestamp};
-use leveret_core::DirectClient;
+use leveret_base::Timestamp;
 use leveret_topology::{
     ACCOUNT_DIGITS, QueueRecord, TopologyCommand, format_account, parse_account,
 };
-
-/// How long to wait for a newly formed cluster to enable this release's feature level.
-const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// `PUT leveret/queues/VHOST/QUEUE/settings`.
 pub async fn put_settings(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
@@ -36,7 +31,9 @@ pub async fn put_settings(context: &Context, vhost: &str, queue: &str) -> Handle
 }
 
 /// Parses the settings and tags in a body.
-fn parse_body(body: &JsonBody) -> Result<(FieldTable, BTreeMap<String, Option<String>>), ApiError> {
+pub fn parse_body(
+    body: &JsonBody,
+) -> Result<(FieldTable, BTreeMap<String, Option<String>>), ApiError> {
     let mut tags = BTreeMap::new();
     match body.get("tags") {
         None => {}
@@ -79,7 +76,7 @@ pub fn add_to_row(row: &mut Value, record: &QueueRecord) {
     }
 }
 
-/// Adds a queue's settings and tags, if it has any, to its exported definition.
+/// Adds a queue's settings, tags and pause, if it has any, to its exported definition.
 pub fn add_to_definition(row: &mut Value, record: &QueueRecord) {
     let metadata = &record.settings;
     if !metadata.values.inner().is_empty() {
@@ -88,41 +85,14 @@ pub fn add_to_definition(row: &mut Value, record: &QueueRecord) {
     if !metadata.tags.is_empty() {
         row["tags"] = json!(metadata.tags);
     }
+    if record.is_paused() {
+        row["paused"] = json!(true);
+    }
 }
 
-/// Applies the settings and tags of an imported definition to a queue.
-pub async fn import(direct: &DirectClient, name: &str, row: &JsonBody) -> Result<(), ApiError> {
-    let (settings, tags) = parse_body(row)?;
-    direct.update_queue_settings(name, settings, tags).await?;
-    Ok(())
-}
-
-/// Whether a queue definition has settings or tags, which require [`Feature::QueueSettings`].
+/// Whether a queue definition has settings or tags.
 pub fn has_settings(row: &JsonBody) -> bool {
     row.get("settings").is_some() || matches!(row.get("tags"), Some(Value::Object(_)))
-}
-
-/// Returns whether the cluster has the fourth feature level. Waits briefly, because a newly formed cluster enables it shortly after
-/// starting.
-pub async fn settings_supported(context: &Context) -> bool {
-    let topology = &context.node().cluster.topology();
-    let mut changes = topology.changes();
-    let enabled = async {
-        while !topology.has(Feature::QueueSettings) {
-            if changes.changed().await.is_err() {
-                return false;
-            }
-        }
-        true
-    };
-    let enabled = tokio::time::timeout(FEATURE_LEVEL_TIMEOUT, enabled).await;
-    let settings_supported = enabled.unwrap_or(false);
-    if !settings_supported {
-        tracing::warn!(
-            "skipping queue settings, queue tags and vhost account IDs; import them again when every node has been upgraded"
-        );
-    }
-    settings_supported
 }
 
 /// Formats an account ID as the HTTP APIs show it.

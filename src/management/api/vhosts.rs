@@ -10,7 +10,8 @@ use super::history::{self, SampleRanges};
 use super::node_query::NodeQuery;
 use super::samples::{self, BYTES, LENGTHS, MESSAGES, SampledObject};
 use super::{
-    Api, ApiResponse, Context, HandlerResult, coverage, list, peers, put_response, queue_settings,
+    Api, ApiOptions, ApiResponse, Context, HandlerResult, coverage, list, peers, put_response,
+    queue_settings,
 };
 use leveret_topology::{
     SettingsCommand, Topology, TopologyCommand, VhostSettings, default_account,
@@ -18,6 +19,9 @@ use leveret_topology::{
 
 /// The valid default queue types of a virtual host.
 const QUEUE_TYPES: [&str; 3] = ["classic", "quorum", "stream"];
+
+/// The key of a virtual host's deletion protection.
+pub const PROTECTED: &str = "protected_from_deletion";
 
 pub async fn get(context: &Context, name: &str) -> HandlerResult {
     let topology = &context.node().cluster.topology();
@@ -94,7 +98,8 @@ pub async fn list_all(context: &Context) -> HandlerResult {
     Ok(ApiResponse::Json(rows))
 }
 
-/// Renders a virtual host's metadata, also for definitions. The account ID is included only if it differs from the default.
+/// Renders a virtual host's metadata, also for definitions. The account ID and the flags are included only if they differ from the
+/// default.
 pub fn metadata(name: &str, settings: &VhostSettings) -> Value {
     let mut metadata = json!({
         "description": settings.description,
@@ -106,6 +111,14 @@ pub fn metadata(name: &str, settings: &VhostSettings) -> Value {
         .is_some_and(|account| account != default_account(name))
     {
         metadata["account"] = queue_settings::account(settings.account);
+    }
+    for (key, is_set) in [
+        (PROTECTED, settings.protected),
+        ("tracing", settings.tracing),
+    ] {
+        if is_set {
+            metadata[key] = json!(true);
+        }
     }
     metadata
 }
@@ -237,16 +250,16 @@ pub async fn write(context: &Context, name: &str) -> HandlerResult {
         .get("tracing")
         .map(|_| body.flag("tracing"))
         .transpose()?;
-    let protected = "protected_from_deletion";
     let protected = body
-        .get(protected)
-        .map(|_| body.flag(protected))
+        .get(PROTECTED)
+        .map(|_| body.flag(PROTECTED))
         .transpose()?;
     let account = queue_settings::account_command(name, &body)?;
     if let Some(account) = &account {
         queue_settings::check_account(context, account)?;
     }
-    check_vhost_limit(context, name)?;
+    let topology = context.node().topology();
+    topology.read(|topology| check_vhost_limit(&context.api.options, topology, name))?;
     let command = SettingsCommand::PutVhost {
         name: name.to_owned(),
         description: body.text("description")?,
@@ -278,15 +291,15 @@ pub async fn write(context: &Context, name: &str) -> HandlerResult {
 ///
 /// # Errors
 /// 400 if the limit is reached.
-pub fn check_vhost_limit(context: &Context, name: &str) -> Result<(), ApiError> {
-    let Some(max) = context.api.options.vhosts_max else {
+pub fn check_vhost_limit(
+    options: &ApiOptions,
+    topology: &Topology,
+    name: &str,
+) -> Result<(), ApiError> {
+    let Some(max) = options.vhosts_max.filter(|_| !topology.has_vhost(name)) else {
         return Ok(());
     };
-    let topology = &context.node().cluster.topology();
-    let count = topology.read(|topology| match topology.has_vhost(name) {
-        true => 0,
-        false => topology.vhost_table().names().count(),
-    });
+    let count = topology.vhost_table().names().count();
     match u32::try_from(count).is_ok_and(|count| count < max) || count == 0 {
         true => Ok(()),
         false => Err(ApiError::bad_request(format!(

@@ -7,7 +7,7 @@ use super::command::{InitialDefinitions, Removed, TopologyCommand, TopologyReply
 use super::{Topology, Vhost};
 use crate::access::password::Hashing;
 use crate::vhost::exchanges::check_alternate_type;
-use crate::{DeclareExchange, Principal, VhostSettings};
+use crate::{DeclareExchange, Principal, QueueRecord, VhostSettings, precondition};
 use leveret_base::{BrokerError, Feature, NodeId, QueueId, Timestamp};
 use leveret_queue::Meta;
 
@@ -17,6 +17,31 @@ impl Topology {
         self.now = meta.now;
         self.dispatch(meta.now, command)
             .unwrap_or_else(TopologyReply::Failed)
+    }
+
+    /// Checks that a command may be proposed at the cluster's feature level.
+    ///
+    /// # Errors
+    /// 406 if a node may be unable to decode it, or would create a queue without its message groups, which cannot be enabled later.
+    pub fn check_supported(&self, command: &TopologyCommand) -> Result<(), BrokerError> {
+        if command.required_level() > self.level {
+            let text = "this operation is unavailable until every node has been upgraded to a release that supports it";
+            return Err(precondition(text.to_owned()));
+        }
+        match command {
+            TopologyCommand::DeclareQueue(declare)
+                if !self.has(Feature::MessageGroups)
+                    && QueueRecord::requests_groups(&declare.arguments)
+                    && self.queue(&declare.vhost, &declare.name).is_none() =>
+            {
+                Err(precondition(format!(
+                    "queue '{}' cannot have x-message-groups yet: every node must first be upgraded to a release that supports them; \
+                     try again then",
+                    declare.name
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn dispatch(

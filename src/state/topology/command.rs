@@ -64,6 +64,34 @@ pub struct DeclareExchange {
     pub incarnation: u64,
 }
 
+impl DeclareExchange {
+    /// Returns the broker's own declaration of a durable exchange. The node that submits it sets `node` and `incarnation`.
+    #[must_use]
+    pub fn durable(vhost: &str, name: &str, kind: &str) -> Self {
+        Self {
+            vhost: vhost.to_owned(),
+            name: name.to_owned(),
+            kind: kind.to_owned(),
+            durable: true,
+            auto_delete: false,
+            internal: false,
+            arguments: FieldTable::default(),
+            user: String::new(),
+            node: NodeId(0),
+            incarnation: 0,
+        }
+    }
+
+    /// Like [`Self::durable`], for the event exchange.
+    #[must_use]
+    pub fn events(vhost: &str) -> Self {
+        Self {
+            internal: true,
+            ..Self::durable(vhost, crate::EVENT_EXCHANGE, "topic")
+        }
+    }
+}
+
 /// The fields of queue.declare.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DeclareQueue {
@@ -95,6 +123,29 @@ pub struct DeclareQueue {
     pub is_client_local: bool,
     /// The declaring user, who needs permissions on a new queue's dead-letter exchange. Empty for the broker itself, which is not checked.
     pub user: String,
+}
+
+impl DeclareQueue {
+    /// Returns the broker's own declaration of a durable queue. The node that submits it sets `node`, `incarnation` and `sets`.
+    #[must_use]
+    pub fn durable(vhost: &str, name: &str, arguments: FieldTable) -> Self {
+        Self {
+            vhost: vhost.to_owned(),
+            name: name.to_owned(),
+            server_named: false,
+            durable: true,
+            exclusive: false,
+            auto_delete: false,
+            arguments,
+            session: SessionId::default(),
+            node: NodeId(0),
+            incarnation: 0,
+            sets: Vec::new(),
+            relaxed: false,
+            is_client_local: false,
+            user: String::new(),
+        }
+    }
 }
 
 /// The fields of queue.bind, exchange.bind and their opposites.

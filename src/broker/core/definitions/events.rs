@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use leveret_amqp::FieldTable;
 use leveret_base::BrokerError;
 use leveret_topology::{DeclareExchange, EVENT_EXCHANGE, Principal, TopologyCommand};
 
@@ -25,16 +24,9 @@ impl Broker {
         let (vhost, name) = (vhost.to_owned(), EVENT_EXCHANGE.to_owned());
         let command = if enabled {
             TopologyCommand::DeclareExchange(DeclareExchange {
-                vhost,
-                name,
-                kind: "topic".to_owned(),
-                durable: true,
-                auto_delete: false,
-                internal: true,
-                arguments: FieldTable::default(),
-                user: String::new(),
                 node: self.cluster.pipe().node,
                 incarnation: self.cluster.pipe().incarnation,
+                ..DeclareExchange::events(&vhost)
             })
         } else {
             TopologyCommand::DeleteExchange {

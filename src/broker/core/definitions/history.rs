@@ -44,21 +44,13 @@ impl Caller {
     ) -> Result<QueueRecord, BrokerError> {
         let cluster = &self.node.cluster;
         let mut declare = DeclareQueue {
-            vhost: self.vhost.to_string(),
-            name,
-            relaxed: false,
-            is_client_local: false,
             // The name is reserved, so clients cannot declare it.
             server_named: true,
             durable,
-            exclusive: false,
-            auto_delete: false,
-            arguments,
-            session: self.session,
             node: cluster.pipe().node,
             incarnation: cluster.pipe().incarnation,
             sets: vec![cluster.local()],
-            user: String::new(),
+            ..DeclareQueue::durable(&self.vhost, &name, arguments)
         };
         cluster.place_new(&mut declare).await;
         let declare = TopologyCommand::DeclareQueue(declare);

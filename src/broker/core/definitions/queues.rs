@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use ::leveret_trace as trace;
 
-use leveret_amqp::FieldTable;
 use leveret_base::{BrokerError, ErrorCode, Feature, QueueId};
 use leveret_client::{self as client, ChannelAnswer};
 use leveret_cluster::LeaseStatus;
@@ -197,34 +196,6 @@ impl Caller {
         Ok(true)
     }
 
-    /// Waits until the cluster supports message groups, if a new queue requests them. They cannot be enabled later, so the declaration
-    /// fails otherwise.
-    pub(crate) async fn require_message_groups(
-        &self,
-        queue: &str,
-        arguments: &FieldTable,
-        upgrade_timeout: Duration,
-    ) -> Result<(), BrokerError> {
-        let topology = self.node.cluster.topology();
-        let exists = || topology.read(|topology| topology.queue(&self.vhost, queue).is_some());
-        let needs_groups = QueueRecord::requests_groups(arguments) && !exists();
-        match !needs_groups
-            || self
-                .node
-                .await_feature(Feature::MessageGroups, upgrade_timeout)
-                .await
-        {
-            true => Ok(()),
-            false => {
-                let text = format!(
-                    "queue '{queue}' cannot have x-message-groups yet: every node must first be upgraded to a release that supports them; \
-                     try again then"
-                );
-                Err(channel_error(ErrorCode::PreconditionFailed, text))
-            }
-        }
-    }
-
     pub(crate) async fn declare_record(
         &self,
         request: client::QueueDeclaration,
@@ -258,8 +229,12 @@ impl Caller {
         if let Some(record) = repeated {
             return Ok((record, false));
         }
-        self.require_message_groups(&declare.name, &declare.arguments, Duration::ZERO)
-            .await?;
+        if QueueRecord::requests_groups(&declare.arguments) {
+            // A new cluster enables the feature shortly after it has started.
+            self.node
+                .await_feature(Feature::MessageGroups, Duration::ZERO)
+                .await;
+        }
         declare.is_client_local = declare.durable && cluster.is_client_local(&declare);
         cluster.place_new(&mut declare).await;
         let existing = self.authorized(|topology| {

@@ -11,7 +11,6 @@ use leveret_topology::{
 };
 
 use crate::node::caller::Caller;
-use crate::rules::answers::channel_error;
 
 /// The maximum number of concurrent deletes when one change removes many queues.
 const CONCURRENT_DELETES_MAX: usize = 512;
@@ -123,13 +122,9 @@ impl Caller {
         command: TopologyCommand,
     ) -> Result<TopologyReply, BrokerError> {
         let cluster = &self.node.cluster;
-        if command.required_level() > cluster.topology().read(|topology| topology.level()) {
-            let text = "this operation is unavailable until every node has been upgraded to a release that supports it";
-            return Err(channel_error(
-                ErrorCode::PreconditionFailed,
-                text.to_owned(),
-            ));
-        }
+        cluster
+            .topology()
+            .read(|topology| topology.check_supported(&command))?;
         if let TopologyCommand::DeleteVhost { name } = &command {
             let partitions: Vec<_> = cluster.topology().read(|topology| {
                 let queues = topology.queues().filter(|queue| *queue.vhost == **name);

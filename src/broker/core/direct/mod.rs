@@ -21,28 +21,24 @@ pub(crate) mod receive;
 pub(crate) mod send;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 
 use leveret_amqp::{FieldTable, RawProperties};
-use leveret_base::{BrokerError, Feature, QueueId};
+use leveret_base::{BrokerError, QueueId};
 use leveret_client::{self as client, ChannelAnswer, SettleOutcome};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{
-    Bind, DeclareExchange, DeclareQueue, Destination, Permission, Principal, QueueRecord, Removed,
+    DeclareExchange, DeclareQueue, Destination, Permission, Principal, QueueRecord, Removed,
     TopologyCommand, TopologyReply,
 };
 
 use crate::direct::holder::LeaseHolder;
 use crate::node::Broker;
 use crate::node::caller::Caller;
-use crate::node::deadline::{allow_wait, optional_step, record_progress};
+use crate::node::deadline::{optional_step, record_progress};
 use crate::node::lease_pool::WithheldRetry;
 use crate::rules::stream::check_not_stream;
-
-/// Longer than an upgrade takes once the last node runs the new release. An import waits this long because definitions are not sent twice.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Performs operations as a user in a vhost, without an AMQP connection.
 pub struct DirectClient(pub(crate) Caller);
@@ -234,108 +230,43 @@ impl DirectClient {
         Ok(topology.read(|topology| topology.queue(&self.0.vhost, name).is_some()))
     }
 
-    /// Creates a queue without checking permissions.
-    ///
-    /// It omits an unusable delivery limit or key mode, and logs a warning. RabbitMQ and releases before 0.4.0 accept any value for these
-    /// arguments, so their exports can contain one.
+    /// Places and creates a queue without checking permissions.
     ///
     /// # Errors
     /// The topology rejected the declaration.
-    pub async fn import_queue(
-        &self,
-        name: String,
-        durable: bool,
-        auto_delete: bool,
-        arguments: FieldTable,
-    ) -> Result<(), BrokerError> {
-        if QueueRecord::requests_groups(&arguments) && !self.0.node.has(Feature::MessageGroups) {
-            allow_wait(UPGRADE_TIMEOUT);
-        }
-        self.0
-            .require_message_groups(&name, &arguments, UPGRADE_TIMEOUT)
-            .await?;
+    pub async fn import_queue(&self, declare: DeclareQueue) -> Result<QueueRecord, BrokerError> {
         let cluster = &self.0.node.cluster;
         let mut declare = DeclareQueue {
-            vhost: self.0.vhost.to_string(),
-            name,
-            relaxed: false,
-            is_client_local: false,
-            server_named: false,
-            durable,
-            exclusive: false,
-            auto_delete,
-            arguments,
-            session: self.0.session,
             node: cluster.pipe().node,
             incarnation: cluster.pipe().incarnation,
             sets: vec![cluster.local()],
-            user: String::new(),
+            ..declare
         };
         cluster.place_new(&mut declare).await;
-        let topology = cluster.topology();
-        for error in topology.read(|topology| topology.remove_unusable_limits(&mut declare)) {
-            let reason = error.text.as_str();
-            tracing::warn!(reason, "importing a queue without an unusable argument");
-        }
         let command = TopologyCommand::DeclareQueue(declare);
         while let TopologyReply::Queue { record, created } =
             self.0.change_topology(command.clone()).await?
-            && !self.0.ensure_queue_exists(&record, created).await?
-        {}
-        Ok(())
+        {
+            if self.0.ensure_queue_exists(&record, created).await? {
+                return Ok(*record);
+            }
+        }
+        Err(BrokerError::shutdown())
     }
 
     /// Creates an exchange without checking permissions.
     ///
     /// # Errors
     /// The topology rejected the declaration.
-    pub async fn import_exchange(
-        &self,
-        name: String,
-        kind: String,
-        flags: [bool; 3],
-        arguments: FieldTable,
-    ) -> Result<(), BrokerError> {
-        let [durable, auto_delete, internal] = flags;
-        let exchange = name.clone();
-        let pipe = self.0.node.cluster.pipe();
+    pub async fn import_exchange(&self, declare: DeclareExchange) -> Result<(), BrokerError> {
+        let (name, pipe) = (declare.name.clone(), self.0.node.cluster.pipe());
         let command = TopologyCommand::DeclareExchange(DeclareExchange {
-            vhost: self.0.vhost.to_string(),
-            name,
-            kind,
-            durable,
-            auto_delete,
-            internal,
-            arguments,
-            user: String::new(),
             node: pipe.node,
             incarnation: pipe.incarnation,
+            ..declare
         });
         self.0.change_topology(command).await?;
-        self.0.create_exchange_queue(&exchange).await
-    }
-
-    /// Creates a binding without checking permissions.
-    ///
-    /// # Errors
-    /// The topology rejected the binding.
-    pub async fn import_binding(
-        &self,
-        source: String,
-        destination: Destination,
-        routing_key: String,
-        arguments: FieldTable,
-    ) -> Result<(), BrokerError> {
-        self.0.create_event_exchange_on_use(&source).await?;
-        let bind = TopologyCommand::Bind(Bind {
-            vhost: self.0.vhost.to_string(),
-            source,
-            destination,
-            routing_key,
-            arguments,
-            session: self.0.session,
-        });
-        self.0.change_topology(bind).await.map(drop)
+        self.0.create_exchange_queue(&name).await
     }
 
     /// Applies any other topology command without checking permissions. Also deletes the messages of any queues that it removes.

@@ -26,7 +26,11 @@ export default {
 /** The lists in dependency order. @type {Record<string, Kind>} */
 const KINDS = {
   users: { label: 'user', keyFields: ['name'], fields: ['password_hash', 'tags', 'limits'] },
-  vhosts: { label: 'virtual host', keyFields: ['name'], fields: ['description', 'tags', 'default_queue_type', 'limits'] },
+  vhosts: {
+    label: 'virtual host',
+    keyFields: ['name'],
+    fields: ['description', 'tags', 'default_queue_type', 'limits', 'protected_from_deletion', 'tracing', 'account'],
+  },
   permissions: { label: 'permission', keyFields: ['user', 'vhost'], fields: ['configure', 'write', 'read'] },
   exchanges: {
     label: 'exchange',
@@ -37,13 +41,14 @@ const KINDS = {
   topic_permissions: { label: 'topic permission', keyFields: ['user', 'vhost', 'exchange'], fields: ['write', 'read'] },
   global_parameters: { label: 'global parameter', keyFields: ['name'], fields: ['value'] },
   policies: { label: 'policy', keyFields: ['vhost', 'name'], fields: ['pattern', 'apply-to', 'definition', 'priority'] },
-  parameters: { label: 'parameter', keyFields: ['component', 'vhost', 'name'], fields: ['value'] },
   queues: { label: 'queue', keyFields: ['vhost', 'name'], fields: ['type', 'durable', 'auto_delete', 'arguments'], stays: true },
   bindings: {
     label: 'binding',
     keyFields: ['vhost', 'source', 'destination_type', 'destination', 'routing_key', 'arguments'],
     fields: [],
   },
+  // Shovels and upstreams declare what they lack, so they must not be in an earlier request than the queues and exchanges.
+  parameters: { label: 'parameter', keyFields: ['component', 'vhost', 'name'], fields: ['value'] },
 };
 /** The maximum number of rows per request, because brokers reject large requests. */
 const BATCH_SIZE = 10_000;
@@ -260,7 +265,7 @@ function importPanel(page) {
         await page.api.post(vhost === undefined ? 'definitions' : path`definitions/${vhost}`, { ...metadata, ...part });
       }
     }, 'Definitions imported.');
-    // Compare again even after an error, because the definitions before the invalid one were imported.
+    // Compare again even after an error, because the earlier requests were imported.
     await act(compareWithBroker);
     if (!done) page.refresh();
     return done;
