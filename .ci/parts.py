@@ -104,6 +104,7 @@ PARTS = {
                 """
                 released::data::v0_1_0::archived released::data::v0_2_0::archived released::data::v0_3_0::archived
                 released::data::v0_4_0::archived released::data::v0_4_0::tiered
+                released::data::v0_5_0::archived released::data::v0_5_0::tiered
                 """,
                 {"RUST_TEST_THREADS": "1"},
             ),

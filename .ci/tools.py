@@ -7,7 +7,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 TOOLS = ROOT / "target/tools"
-LATEST_RELEASE = "1d015a93"
+LATEST_RELEASE = "af665b62"
 
 Variables = dict[str, str]
 

@@ -11,11 +11,12 @@
 //! | Filter | Tests |
 //! | --- | --- |
 //! | `released::data::` | The data and backups of every release |
-//! | `released::data::v0_4_0::` | Those of one release |
+//! | `released::data::v0_5_0::` | Those of one release |
 //! | `released::rolling_upgrade::latest::` | The rolling upgrade from the latest release |
 //! | `released::rolling_upgrade::earlier::` | The rolling upgrades from the other releases |
 
 mod archive;
+mod forwarding;
 mod later_features;
 mod upgrade;
 
@@ -25,6 +26,9 @@ use std::time::Duration;
 
 use self::archive::{
     archived_backup_is_restored, archived_data_opens, tiered_backup_is_restored, tiered_data_opens,
+};
+use self::forwarding::{
+    fixture_backup_forwards_its_dead_letters, fixture_forwards_its_dead_letters,
 };
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, cmq, connect, persistent, sqs, web};
 use crate::durability::backup::{download, restore_and_start};
@@ -77,6 +81,10 @@ macro_rules! releases {
 }
 
 releases! {
+    v0_5_0 = "af665b62": [
+        fixture_opens, fixture_backup_is_restored, fixture_forwards_its_dead_letters, fixture_backup_forwards_its_dead_letters,
+        archived_data_opens, archived_backup_is_restored, tiered_data_opens, tiered_backup_is_restored
+    ];
     v0_4_0 = "1d015a93": [
         fixture_opens, fixture_backup_is_restored, archived_data_opens, archived_backup_is_restored,
         tiered_data_opens, tiered_backup_is_restored
@@ -465,6 +473,8 @@ fn writes_a_fixture_on_request() {
         ("stream.listeners.tcp.default", stream.as_str()),
         // A queue needs a second broker set to move to.
         ("leveret.cluster.sets_per_node", "2"),
+        ("node_tags.zone", later_features::ZONE),
+        ("leveret.cluster.main_zone", later_features::ZONE),
     ];
     let mut broker = Broker::start_with(&[SMALL_SEGMENTS, &settings].concat());
     run(later_features::exercise(
@@ -507,6 +517,14 @@ fn start_from_fixture(stored: &str) -> Broker {
         .unwrap_or_else(|refused| panic!("{stored}: {}", refused.stderr))
 }
 
+fn restore_fixture(stored: &str) -> Broker {
+    let unpacked = Command::new("gzip")
+        .arg("-dc")
+        .arg(format!("{stored}.backup.gz"))
+        .output();
+    restore_and_start(&unpacked.unwrap().stdout)
+}
+
 fn assert_complete(broker: &Broker, stored: &str) {
     let before = std::fs::read_to_string(format!("{stored}.json")).unwrap();
     let before: Value = serde_json::from_str(&before).unwrap();
@@ -527,11 +545,7 @@ fn fixture_opens(commit: &str) {
 
 fn fixture_backup_is_restored(commit: &str) {
     let stored = fixture(commit);
-    let unpacked = Command::new("gzip")
-        .arg("-dc")
-        .arg(format!("{stored}.backup.gz"))
-        .output();
-    assert_complete(&restore_and_start(&unpacked.unwrap().stdout), &stored);
+    assert_complete(&restore_fixture(&stored), &stored);
 }
 
 #[test]

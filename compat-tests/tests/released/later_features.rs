@@ -1,4 +1,4 @@
-//! Puts the commands of the features that came with feature levels 6 and 7 into a fixture's logs.
+//! Puts the commands of the features that came with feature levels 6 to 8 into a fixture's logs.
 //!
 //! Nothing that expires or is not durable may remain afterwards, because the fixture's definitions must be complete whenever it is opened.
 
@@ -13,9 +13,12 @@ use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Connection};
 use serde_json::json;
 
-use super::{api, consume_mixed, publish_mixed, table};
+use super::{api, consume_mixed, forwarding, publish_mixed, table};
 use crate::common::site::Site;
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
+
+/// The zone of the node that writes a fixture.
+pub const ZONE: &str = "north";
 
 /// Uses each feature, kills and restarts the broker, and deletes what would not last.
 pub async fn exercise(broker: &mut Broker, mqtt_port: u16, stream_port: u16) {
@@ -30,7 +33,12 @@ pub async fn exercise(broker: &mut Broker, mqtt_port: u16, stream_port: u16) {
     share_a_backlog(&connection, &channel).await;
     use_exchanges(&site, &channel).await;
     use_limits_and_keys(&site, &connection, &channel).await;
+    refuse_duplicates(&site, &channel).await;
+    ignore_limits(&connection, &channel).await;
+    choose_home_zones(&site);
     move_a_queue(broker, &site, &channel).await;
+    forwarding::commit_transactions(broker, &connection, &channel).await;
+    forwarding::hold_up_dead_letters(broker, &channel).await;
     track_a_stream(&site, stream_port);
     let session = use_an_mqtt_session(mqtt_port);
     let expires = json!({"durable": true, "arguments": {"x-expires": 1000}});
@@ -161,6 +169,52 @@ async fn use_limits_and_keys(site: &Site, connection: &Connection, channel: &Cha
     }
 }
 
+/// Publishes duplicates to a queue that refuses them, and through an exchange whose cache a policy has enlarged.
+async fn refuse_duplicates(site: &Site, channel: &Channel) {
+    let declaration = json!({"durable": true, "arguments": {"x-message-deduplication": true}});
+    site.write("PUT", "queues/%2F/refusing", &declaration);
+    let definition = json!({"x-cache-size": 3, "x-cache-ttl": 3_600_000});
+    let policy = json!({"pattern": "^cache$", "apply-to": "exchanges", "definition": definition});
+    site.write("PUT", "policies/%2F/cache", &policy);
+    for exchange in ["", "cache"] {
+        for (key, is_new) in [("x", true), ("y", true), ("z", true), ("x", false)] {
+            let headers = table("x-deduplication-header", AMQPValue::LongString(key.into()));
+            let (options, properties) = (Default::default(), persistent().with_headers(headers));
+            let queue = "refusing".into();
+            let sent = channel.basic_publish(exchange.into(), queue, options, b"keyed", properties);
+            let is_confirmed = sent.await.unwrap().await.unwrap().is_ack();
+            assert_eq!(is_confirmed, is_new || exchange == "cache");
+        }
+    }
+}
+
+/// Takes more messages than a queue's limit allows, as the consumer of a move does.
+async fn ignore_limits(connection: &Connection, publisher: &Channel) {
+    publish_mixed(publisher, "one-by-one").await;
+    let channel = connection.create_channel().await.unwrap();
+    let (options, mover) = (
+        Default::default(),
+        table("x-ignore-limits", AMQPValue::Boolean(true)),
+    );
+    let consumer = channel.basic_consume("one-by-one".into(), "".into(), options, mover);
+    let mut deliveries = consumer.await.unwrap();
+    for _ in 0..5 {
+        let delivery = tokio::time::timeout(RESPONSE_TIMEOUT, deliveries.next()).await;
+        delivery.unwrap().unwrap().unwrap();
+    }
+    channel.close(200, "".into()).await.unwrap();
+}
+
+/// Gives one queue the node's zone as its home by a policy, and another by its leader locator.
+fn choose_home_zones(site: &Site) {
+    let definition = json!({"home-zone": ZONE});
+    let policy = json!({"pattern": "^at-home$", "apply-to": "queues", "definition": definition});
+    site.write("PUT", "policies/%2F/home", &policy);
+    site.write("PUT", "queues/%2F/at-home", &json!({"durable": true}));
+    let local = json!({"durable": true, "arguments": {"x-queue-leader-locator": "client-local"}});
+    site.write("PUT", "queues/%2F/local", &local);
+}
+
 /// Moves a queue with its messages and an unacknowledged delivery to each broker set.
 async fn move_a_queue(broker: &Broker, site: &Site, channel: &Channel) {
     let declaration = json!({"durable": true, "arguments": {"x-deduplication": 3_600_000}});
@@ -168,18 +222,20 @@ async fn move_a_queue(broker: &Broker, site: &Site, channel: &Channel) {
     publish_mixed(channel, "moved").await;
     let got = channel.basic_get("moved".into(), Default::default()).await;
     for set in ["1", "2", "1"] {
-        let mut command = Command::new(binary());
-        command
-            .arg("--data-dir")
-            .arg(broker.data_dir().join("data"));
-        let output = command
-            .args(["cluster", "move", "moved", set])
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{output:?}");
+        move_to_set(broker, "moved", set);
     }
     let acker = got.unwrap().unwrap().delivery.acker;
     acker.ack(Default::default()).await.unwrap();
+}
+
+pub fn move_to_set(broker: &Broker, queue: &str, set: &str) {
+    let output = Command::new(binary())
+        .arg("--data-dir")
+        .arg(broker.data_dir().join("data"))
+        .args(["cluster", "move", queue, set])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 fn connect_tcp(port: u16) -> TcpStream {
