@@ -1,6 +1,7 @@
 //! Keeps queues writable while their broker set has no quorum. A minority is never made to lead, so nothing that was confirmed is lost.
 //!
-//! 1. The controller marks a set as unavailable when no node has led it for `leveret.cluster.failover_after`.
+//! 1. The controller marks a set as unavailable when no node has led it for `leveret.cluster.failover_after`, if another set
+//!    could have a quorum meanwhile.
 //! 2. Each of its queues that the [rules](crate::run::rules) allow gets a new active partition in a healthy set. The old one becomes
 //!    draining.
 //!    To keep the order, the new partition is held, and [`super::release`] releases it after the old one has returned and drained.
@@ -19,7 +20,7 @@ use super::place::with_active;
 use crate::run::moves::Mover;
 use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::rules::{MoveError, QueueRules, STEP_TIMEOUT};
-use leveret_base::{Feature, QueueId, SetId};
+use leveret_base::{Feature, NodeId, QueueId, SetId};
 use leveret_topology::{FailoverMode, QueueRecord, SchedulingCommand, Topology, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -90,10 +91,18 @@ fn has_lost_old_home(topology: &Topology, record: &QueueRecord) -> bool {
         && record.ends_with_home()
 }
 
+/// Returns whether a set of the members `other` can have a quorum while a set of the members `failed` has none. If it cannot, `failed`
+/// lacks only a leader, and the wait for one is safer than a failover, which can duplicate messages.
+fn can_outlast(other: &[NodeId], failed: &[NodeId]) -> bool {
+    let shared = other.iter().filter(|node| failed.contains(node)).count();
+    let running = other.len() - shared + shared.min(failed.len() / 2);
+    running > other.len() / 2
+}
+
 impl Mover {
     /// Marks the sets that have lost their quorum, and unmarks those that have a leader again.
     async fn mark_sets(&self) {
-        let ((nodes, sets), now) = (self.cluster.records(), Instant::now());
+        let (sets, now) = (self.cluster.records().1, Instant::now());
         let marked = self
             .cluster
             .topology()
@@ -104,10 +113,11 @@ impl Mover {
                 let leaderless = history.leaderless_for(set.id, now);
                 match marked.contains(&set.id) {
                     true => leaderless < UNREACHABLE_AFTER,
-                    // If every node is a member, no other set can be better off.
                     false => {
                         limit.is_some_and(|limit| leaderless >= limit)
-                            && set.members.len() < nodes.len()
+                            && sets
+                                .iter()
+                                .any(|other| can_outlast(&other.members, &set.members))
                     }
                 }
             });
@@ -320,5 +330,37 @@ impl Mover {
         self.replace_parts(record, with_active(record, &active))
             .await?;
         Ok(target)
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    /// Returns the nodes whose bits are set.
+    fn nodes(bits: u32) -> Vec<NodeId> {
+        (0..6)
+            .filter(|node| bits >> node & 1 == 1)
+            .map(NodeId)
+            .collect()
+    }
+
+    #[test]
+    fn set_is_marked_only_if_another_can_have_a_quorum_while_it_has_none() {
+        assert!(!can_outlast(&nodes(0b111), &nodes(0b111)));
+        assert!(can_outlast(&nodes(0b1110), &nodes(0b111)));
+        let has_quorum =
+            |set: u32, running: u32| (set & running).count_ones() > set.count_ones() / 2;
+        for other in 1..64 {
+            for failed in 1..64 {
+                let expected = (0..64)
+                    .any(|running| has_quorum(other, running) && !has_quorum(failed, running));
+                assert_eq!(
+                    can_outlast(&nodes(other), &nodes(failed)),
+                    expected,
+                    "{other:b} {failed:b}"
+                );
+            }
+        }
     }
 }
