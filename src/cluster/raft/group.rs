@@ -291,6 +291,13 @@ impl Group {
                 .is_some_and(|silence| silence < shared.quiet.timing.lease / 2)
     }
 
+    /// Returns the progress of the entries that this replica waits for. A leader records it while a voter that it needs for its next
+    /// commit is receiving them. On a follower, the transport records it while they arrive.
+    #[must_use]
+    pub fn transit(&self) -> &super::TransitProgress {
+        &self.inner.shared.transit
+    }
+
     /// Returns the time since this replica was last up to date. It is zero for a leader.
     #[must_use]
     pub fn lag(&self) -> Duration {

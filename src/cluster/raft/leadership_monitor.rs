@@ -13,7 +13,7 @@
 //! | The core rejected a proposal before this was detected | Not `leading` until the next check; starts a new tenure |
 //! | A disk write takes over `stall_limit` and twice as long as the last, and a voter has stored more | Resign; transfer to that voter |
 //! | No quorum contact for `stuck_limit` | Transfer to the best voter, which stops heartbeats so that the others can elect a leader |
-//! | Proposals are pending, the disk is not slow, and nothing is applied for `stuck_limit` | The same |
+//! | Proposals are pending, the disk is not slow, and for `stuck_limit` nothing is applied or in transit to a needed voter | The same |
 //! | No voter accepted the transfer, and no election has ended the term | Retry it |
 //! | A follower has no contact with the leader for `stuck_limit` | Report no leader until contact resumes |
 //!
@@ -67,7 +67,7 @@ struct LeaderTermState {
     since: Instant,
     /// The time since which the leader has been unable to reach a quorum.
     quorum_lost: Option<Instant>,
-    /// The last applied index. `last_progress` is when it last changed or no proposals were pending.
+    /// The last applied index. `last_progress` is when it last changed, the next entry was in transit, or no proposals were pending.
     applied: Option<u64>,
     last_progress: Instant,
     /// When an entry was last applied, or the replica last woke.
@@ -108,6 +108,7 @@ impl LeaderTermState {
         if !has_pending || applied != self.applied {
             (self.applied, self.last_progress) = (applied, now);
         }
+        self.last_progress = shared.transit.last_since(self.last_progress);
     }
 }
 
@@ -201,6 +202,9 @@ impl LeadershipMonitor {
                 *term_state = LeaderTermState::new(term);
             }
             let quorum_lost = self.time_without_quorum(term_state.since) > self.quorum_timeout;
+            if self.is_next_entry_in_transit() {
+                self.shared.transit.record();
+            }
             term_state.update(&self.shared, quorum_lost);
             self.shared.quorum_lost(quorum_lost);
             let behind_follower_since = term_state
@@ -223,6 +227,25 @@ impl LeadershipMonitor {
     fn time_without_quorum(&self, since: Instant) -> Duration {
         let last_ack = last_contact(&self.shared, &self.raft).majority;
         last_ack.map_or_else(|| since.elapsed(), |last_ack| last_ack.min(since.elapsed()))
+    }
+
+    /// Returns whether the next entry to apply is not committed, and a voter that lacks it has received bytes since the last check.
+    fn is_next_entry_in_transit(&self) -> bool {
+        let receiving = std::mem::take(&mut *self.shared.receiving_members.lock());
+        !receiving.is_empty() && {
+            let (metrics, applied) = (self.raft.metrics(), self.shared.applied_index());
+            let current = metrics.borrow_watched();
+            let lacks_next = |voter: u64| {
+                let matched = current
+                    .replication
+                    .as_ref()
+                    .and_then(|all| *all.get(&voter)?);
+                matched.map(|id| id.index) <= applied
+            };
+            let mut voters = current.membership_config.voter_ids();
+            current.local_committed.map(|id| id.index) <= applied
+                && voters.any(|voter| receiving.contains(&NodeId(voter)) && lacks_next(voter))
+        }
     }
 
     /// Returns whether this replica is writing, and another member has stored more.

@@ -54,6 +54,7 @@ mod test;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod transfer;
+mod transit;
 mod transport;
 mod types;
 mod watch;
@@ -79,6 +80,7 @@ pub use restore::{RestoredMessages, RestoredState, restore};
 pub use room::accept_deleted_messages;
 pub use shipping::TransferProgress;
 pub use spill::{Spill, SpillSnapshot, SpillTurn};
+pub use transit::TransitProgress;
 pub use transport::{
     BoxFuture, BoxStream, Lane, NoPeersTransport, Peer, PeerFrame, Transport, TransportError,
 };

@@ -55,7 +55,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct RaftNetwork {
     pub(super) shared: Arc<GroupShared>,
     pub(super) transport: Arc<dyn Transport>,
-    /// Longest time that sent entries stay unanswered.
+    /// Longest time that sent entries get neither a response nor a progress report.
     pub(super) append_limit: Duration,
 }
 
@@ -280,11 +280,12 @@ async fn wait_until_stuck(progress: &ShippingProgress) {
     }
 }
 
-/// The numbers of requests sent and answered on an append stream.
+/// The numbers of requests sent and answered on an append stream, and of its progress reports.
 #[derive(Default)]
 struct AppendCounters {
     sent: AtomicU64,
     answered: AtomicU64,
+    reports: AtomicU64,
 }
 
 impl AppendCounters {
@@ -296,17 +297,18 @@ impl AppendCounters {
         self.answered.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Completes when requests have been pending without any response for between `limit` and twice `limit`.
+    /// Completes when requests have been pending without any response or report for between `limit` and twice `limit`.
     async fn overdue(&self, limit: Duration) {
         let mut waiting_at = None;
         loop {
             tokio::time::sleep(limit).await;
             let answered = self.answered.load(Ordering::Relaxed);
-            if waiting_at == Some(answered) {
+            let heard = (answered, self.reports.load(Ordering::Relaxed));
+            if waiting_at == Some(heard) {
                 return;
             }
             let has_pending = self.sent.load(Ordering::Relaxed) > answered;
-            waiting_at = has_pending.then_some(answered);
+            waiting_at = has_pending.then_some(heard);
         }
     }
 }
@@ -389,6 +391,15 @@ impl MemberClient {
                     return Err(unreachable(error));
                 }
             };
+            let (reported, leader) = (Arc::clone(&counters), Arc::clone(&shared));
+            let responses = responses.filter(move |response| {
+                let is_report = response.as_ref().is_ok_and(Bytes::is_empty);
+                if is_report {
+                    reported.reports.fetch_add(1, Ordering::Relaxed);
+                    leader.receiving_members.lock().insert(node);
+                }
+                std::future::ready(!is_report)
+            });
             let received = Arc::clone(&counters);
             let mut previous = Bytes::new();
             let read = responses.map(move |response| {

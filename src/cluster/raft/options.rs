@@ -52,7 +52,7 @@ pub struct GroupOptions {
     pub stall_limit: Duration,
     /// How long a leader may go without a quorum, or without progress on its proposals, before it transfers the leadership.
     pub stuck_limit: Duration,
-    /// How long a follower may leave entries unanswered before they are sent over a new stream.
+    /// How long a follower may neither answer entries nor report their progress before they are sent over a new stream.
     pub append_limit: Duration,
     /// Maximum number of proposals in flight. Above it, [`super::Group::propose`] returns `Busy`.
     pub proposals_in_flight_max: usize,

@@ -23,9 +23,9 @@ use super::liveness::LiveSlots;
 use super::shared::GroupShared;
 use super::snapshot::blocking;
 use super::start::LoadError;
-use super::transport::{Lane, Peer, Transport};
+use super::transport::{Peer, Transport};
 use super::wire;
-use super::{Group, GroupOptions, RaftError};
+use super::{Group, GroupOptions, RaftError, TransitProgress};
 use leveret_base::{NodeId, SetId};
 use leveret_log::{self as log, Log, LogError, Record, Recovered, SegmentRepair};
 
@@ -115,9 +115,10 @@ impl Repairer {
     ) -> Result<(), String> {
         while let (Some(&from), Some(&upto)) = (wanted.first(), wanted.last()) {
             let frame = wire::put_records_request(from, upto + 1);
-            let response = self.transport.request(peer, Lane::Snapshot, frame);
-            let response = tokio::time::timeout(REQUEST_TIMEOUT, response).await;
-            let response = response.map_err(|_| "timed out".to_owned())?;
+            let progress = TransitProgress::default();
+            let response = self.transport.fetch(peer, frame, &progress);
+            let response = progress.timeout(REQUEST_TIMEOUT, response).await;
+            let response = response.ok_or_else(|| "timed out".to_owned())?;
             let response = response.map_err(|error| error.to_string())?;
             let found =
                 wire::decode_records_response(&response).map_err(|error| error.to_string())?;

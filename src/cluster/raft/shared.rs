@@ -26,6 +26,7 @@ use super::room::FollowerRoom;
 use super::shipping::{PinnedSnapshot, ShippingProgress};
 use super::snapshot::DurableSnapshot;
 use super::store::decode_stored_commit;
+use super::transit::TransitProgress;
 use super::types::{LogId, Vote};
 use leveret_base::{NodeId, SetId};
 use leveret_log::Log;
@@ -85,6 +86,10 @@ pub(super) struct GroupShared {
     pub(super) in_flight: Arc<AtomicUsize>,
     /// Whether the leader has made contact since the last check by [`super::leadership_monitor`].
     pub(super) leader_contact: AtomicBool,
+    /// The members that have reported the arrival of a part of an append since the monitor's last check.
+    pub(super) receiving_members: Mutex<BTreeSet<NodeId>>,
+    /// See [`super::Group::transit`].
+    pub(super) transit: TransitProgress,
     pub(super) leadership: watch::Sender<Leadership>,
     /// The term and start time of a leadership transfer in progress.
     pub(super) pending_transfer: Mutex<Option<(u64, Instant)>>,
@@ -176,6 +181,8 @@ impl GroupShared {
             snapshot_every_bytes: init.snapshot_every_bytes,
             in_flight: Arc::default(),
             leader_contact: AtomicBool::new(false),
+            receiving_members: Mutex::default(),
+            transit: TransitProgress::default(),
             leadership: watch::Sender::new(Leadership::default()),
             pending_transfer: Mutex::new(None),
             addresses: Mutex::default(),

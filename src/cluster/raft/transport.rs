@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::Stream;
 
-use super::NodeHeartbeats;
+use super::{NodeHeartbeats, TransitProgress};
 use leveret_base::{NodeId, SetId};
 
 /// One message between members: parts that are written one after the other. Entry payloads are parts of their own,
@@ -63,7 +63,18 @@ pub trait Transport: Send + Sync + 'static {
         frame: PeerFrame,
     ) -> BoxFuture<Result<Bytes, TransportError>>;
 
-    /// Sends a stream of frames, and returns the answers of the peer's [`super::Group::handle_appends`] in order.
+    /// Like [`Self::request`], for a response that may be large. Its arrival is recorded in `progress`.
+    fn fetch(
+        &self,
+        to: &Peer,
+        frame: PeerFrame,
+        _progress: &TransitProgress,
+    ) -> BoxFuture<Result<Bytes, TransportError>> {
+        self.request(to, Lane::Snapshot, frame)
+    }
+
+    /// Sends a stream of frames, and returns the answers of the peer's [`super::Group::handle_appends`] in order. An empty item is no
+    /// answer, but a *progress report*: more bytes of a frame have reached the peer.
     fn appends(
         &self,
         to: &Peer,

@@ -82,6 +82,8 @@ pub struct Outbox<R> {
     room: Notify,
     /// Notified when a command is deferred while no timer runs for such commands.
     deferred: Notify,
+    /// The progress of what the batches in flight wait for, as the leader reports it or the watch sees it.
+    pub(super) transit: leveret_raft::TransitProgress,
 }
 
 /// An outbox that one connection has locked.
@@ -144,6 +146,7 @@ impl<R> Outbox<R> {
             idle: Notify::new(),
             room: Notify::new(),
             deferred: Notify::new(),
+            transit: leveret_raft::TransitProgress::default(),
         }
     }
 
@@ -401,6 +404,12 @@ impl<R> Outbox<R> {
     #[must_use]
     pub fn unapplied(&self) -> Vec<Bytes> {
         self.inner.lock().payloads_to_resend(self.set)
+    }
+
+    /// Returns the size of the payloads in flight.
+    pub(super) fn bytes_in_flight(&self) -> usize {
+        let batches = self.inner.lock();
+        batches.sent.iter().map(|batch| batch.payload.len()).sum()
     }
 
     /// Asks the proposer to propose everything in flight again.

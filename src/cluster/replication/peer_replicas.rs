@@ -7,12 +7,13 @@ use bytes::Bytes;
 
 use leveret_base::{ClusterLevel, Feature, NodeId, PositionRun, SetId};
 use leveret_queue::batch;
+use leveret_raft::TransitProgress;
 
 use super::peer::{EntryRequest, PeerLinks, UNREADABLE};
 use super::set_handle::ReadError;
 use super::topology_replica::SharedTopology;
 
-/// A replica that does not respond within this time is skipped, because a consumer is waiting for the message.
+/// A replica that sends nothing for this long is skipped, because a consumer is waiting for the message.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How far away a member of a set is, by the time that its results take to reach this node.
@@ -121,8 +122,9 @@ impl PeerReplicas {
         });
         let mut is_tiered = false;
         for (_, node) in members {
-            let call = self.links.entry(node, set, &request);
-            let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT, call).await else {
+            let progress = TransitProgress::default();
+            let call = self.links.entry(node, set, &request, &progress);
+            let Some(response) = progress.timeout(RESPONSE_TIMEOUT, call).await else {
                 tracing::warn!(%set, %node, ?position, "timed out fetching an entry from a peer");
                 continue;
             };

@@ -3,14 +3,15 @@
 //! The proposer takes everything that is pending whenever [`Outbox::may_send`] holds. An idle leader proposes a tick when the state
 //! machine's next deadline passes.
 //!
-//! Everything that is not yet applied is resent after a leader change, after a broken connection, or if no batch is applied for
-//! [`RESEND_TIMEOUT`]. The pipe's sequence numbers make duplicates harmless.
+//! Everything that is not yet applied is resent after a leader change, after a broken connection, or if the pipe makes
+//! [no progress](ResendTimer). The pipe's sequence numbers make duplicates harmless.
 //!
 //! Invariant: within one tenure of a leader, the pipe's batches are proposed without a gap, starting at the first unapplied one. A sequence
 //! that began in one tenure, locally or on a peer's stream, never continues in another.
 
 mod entries;
 mod pacing;
+mod resend;
 mod tenure;
 
 use std::pin::pin;
@@ -31,6 +32,7 @@ use leveret_raft::{Group, Leadership};
 use leveret_runtime::{BoxedTask, LazyTimer, Supervisor};
 
 pub use self::pacing::SetTurns;
+pub use self::resend::ResendTimer;
 use self::tenure::TenureProposals;
 use super::clock::SharedLeaderClock;
 use super::outage::{LEADERLESS_MIN, OutageTracker, SUSPENSION_CHECK_INTERVAL};
@@ -40,53 +42,6 @@ use super::replica::Deadline;
 
 /// Pause before a leader that cannot be reached is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// If no batch in flight is applied for this long, all are resent. The timeout doubles while that does not help, because the broker set may
-/// have no quorum or be overloaded.
-const RESEND_TIMEOUT: Duration = Duration::from_secs(3);
-const RESEND_TIMEOUT_MAX: Duration = Duration::from_secs(48);
-
-/// Decides when to resend the batches of a pipe that makes no progress.
-pub struct ResendTimer {
-    applied: u64,
-    timeout: Duration,
-    deadline: Instant,
-}
-
-impl ResendTimer {
-    /// Creates a timer that starts at `now`.
-    #[must_use]
-    pub fn new(now: Instant) -> Self {
-        Self {
-            applied: 0,
-            timeout: RESEND_TIMEOUT,
-            deadline: now + RESEND_TIMEOUT,
-        }
-    }
-
-    /// Restarts the timer if the pipe has advanced or is idle, and returns the resend deadline. Called before each send.
-    fn refresh<R>(&mut self, outbox: &Outbox<R>, now: Instant) -> Instant {
-        let applied = outbox.applied_seq();
-        if applied != self.applied || outbox.in_flight() == 0 {
-            (self.applied, self.timeout) = (applied, RESEND_TIMEOUT);
-            self.deadline = now + RESEND_TIMEOUT;
-        }
-        self.deadline
-    }
-
-    /// If the deadline has passed, requests a resend of everything in flight and doubles the timeout. Returns whether it did.
-    fn resend_if_overdue<R>(&mut self, outbox: &Outbox<R>, now: Instant) -> bool {
-        if self.refresh(outbox, now) > now {
-            return false;
-        }
-        let (set, batches) = (outbox.set(), outbox.in_flight());
-        tracing::info!(%set, batches, waited = ?self.timeout, "batches were not applied in time; resending them");
-        self.timeout = (self.timeout * 2).min(RESEND_TIMEOUT_MAX);
-        self.deadline = now + self.timeout;
-        outbox.resend();
-        true
-    }
-}
 
 /// See [`Proposer::first_commands`].
 pub type FirstCommands = Box<dyn Fn() -> BoxFuture<'static, Vec<Command>> + Send + Sync>;
@@ -136,7 +91,7 @@ impl<R: Send + 'static> Proposer<R> {
         supervisor: Supervisor,
     ) {
         let mut leadership = self.group.leadership();
-        let mut resend_timer = ResendTimer::new(Instant::now());
+        let mut resend_timer = ResendTimer::new(Instant::now(), Some(self.group.transit().clone()));
         let mut outages = OutageTracker::new(Instant::now());
         loop {
             let state = *leadership.borrow_and_update();
@@ -341,7 +296,7 @@ pub async fn forward<R>(
     // The channel is bounded in effect, because it only holds batches that are in flight.
     let (batches, out) = mpsc::unbounded_channel();
     let out = UnboundedReceiverStream::new(out);
-    let mut pipe = pin!(links.pipe(leader, outbox.set(), out));
+    let mut pipe = pin!(links.pipe(leader, outbox.set(), out, &outbox.transit));
     let mut changed = pin!(changed);
     let mut announced = 0;
     let mut send_batch = |batch| {
@@ -396,41 +351,4 @@ fn send<R>(outbox: &Outbox<R>, mut send_batch: impl FnMut(Bytes) -> bool) {
 /// Appends a tick to a broker set's outbox.
 pub fn push_tick(outbox: &Outbox<Reply>) {
     outbox.push(&Command::Tick);
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-    use leveret_base::{PipeId, SetId};
-
-    #[test]
-    fn resend_timeout_doubles_until_a_batch_is_applied() {
-        let pipe = PipeId {
-            node: NodeId(1),
-            incarnation: 1,
-        };
-        let outbox = Outbox::<()>::new(SetId(1), pipe);
-        let begin = Instant::now();
-        let mut resend_timer = ResendTimer::new(begin);
-        let mut now = begin + RESEND_TIMEOUT * 9;
-        let deadline = resend_timer.refresh(&outbox, now);
-        assert_eq!(deadline, now + RESEND_TIMEOUT, "nothing is in flight");
-        for _ in 0..2 {
-            outbox.push(&Command::Tick);
-            outbox.seal(Timestamp(1)).unwrap();
-        }
-        let mut timeout = RESEND_TIMEOUT;
-        for _ in 0..6 {
-            assert_eq!(resend_timer.refresh(&outbox, now), now + timeout);
-            assert!(!resend_timer.resend_if_overdue(&outbox, now + timeout / 2));
-            now += timeout;
-            assert!(!outbox.take_resend());
-            assert!(resend_timer.resend_if_overdue(&outbox, now));
-            assert!(outbox.take_resend());
-            timeout = (timeout * 2).min(RESEND_TIMEOUT_MAX);
-        }
-        assert_eq!(timeout, RESEND_TIMEOUT_MAX);
-        outbox.applied(1);
-        assert_eq!(resend_timer.refresh(&outbox, now), now + RESEND_TIMEOUT);
-    }
 }

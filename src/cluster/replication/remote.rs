@@ -269,7 +269,8 @@ impl RemoteSet {
             .await;
         let mut messages = opened
             .inspect_err(|error| tracing::debug!(set = %self.set(), %node, %error, "cannot watch"))
-            .ok()?;
+            .ok()?
+            .recording(&self.outbox.transit);
         let head = WatchHeader::from_bytes(&next(&mut messages).await?).ok()?;
         Some((head, messages))
     }
@@ -476,7 +477,7 @@ impl RemoteSet {
     /// Forwards the outbox to one leader after another. Never completes.
     async fn forward_to_leader(&self) {
         let mut leader = self.leader.subscribe();
-        let mut resend_timer = ResendTimer::new(Instant::now());
+        let mut resend_timer = ResendTimer::new(Instant::now(), None);
         loop {
             let now = *leader.borrow_and_update();
             let changed = async { drop(leader.changed().await) };

@@ -11,6 +11,7 @@ mod rescue;
 mod restart;
 mod ship;
 mod single_replica;
+mod slow_link;
 mod suite;
 mod three;
 

@@ -186,7 +186,7 @@ async fn commit(nodes: &[Node]) {
 }
 
 /// Repeats `attempt` until it succeeds. A stall of the test's host can wake a set or end a lease at any time.
-async fn undisturbed(mut attempt: impl AsyncFnMut() -> bool) {
+pub(super) async fn undisturbed(mut attempt: impl AsyncFnMut() -> bool) {
     for _ in 0..20 {
         if attempt().await {
             return;

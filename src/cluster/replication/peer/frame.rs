@@ -3,23 +3,30 @@
 //! tonic's codec copies each message into a growing buffer. Framing here lets a payload of several megabytes go to the socket without a
 //! copy, and arrive in a buffer of the right size. Connections, flow control and TLS are left to tonic. A message longer than
 //! [`MESSAGE_BYTES_MAX`] fails the stream.
+//!
+//! The reader of a message that arrives slowly records its progress. Its sender learns of that through [progress reports](with_reports).
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt};
 use http_body::Frame as BodyFrame;
 use http_body_util::{BodyExt, StreamBody};
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use leveret_raft::PeerFrame;
+use leveret_raft::{PeerFrame, TransitProgress};
 
 /// The maximum message size. It fits a snapshot chunk, or an entry with a full batch plus one message of the maximum size.
 pub const MESSAGE_BYTES_MAX: usize = 640 * 1024 * 1024;
 const PREFIX_BYTES: usize = 5;
 /// A first part up to this size shares its HTTP/2 frame with the prefix.
 const JOIN_MAX: usize = 4096;
+/// The progress of a message is recorded at most this often, and never if it arrives within this time.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 static MESSAGES_SENT: AtomicU64 = AtomicU64::new(0);
 
@@ -69,10 +76,25 @@ where
     Body::new(StreamBody::new(frames))
 }
 
+/// Adds a progress report, which is an empty message, to `responses` for each item of `progress`. Ends when `responses` does.
+pub fn with_reports(
+    responses: impl Stream<Item = Result<PeerFrame, Status>> + Send,
+    progress: impl Stream<Item = ()> + Send,
+) -> impl Stream<Item = Result<PeerFrame, Status>> + Send {
+    let (mut responses, mut progress) = (Box::pin(responses), Box::pin(progress.fuse()));
+    futures_util::stream::poll_fn(move |context| match responses.poll_next_unpin(context) {
+        Poll::Pending if progress.poll_next_unpin(context) == Poll::Ready(Some(())) => {
+            Poll::Ready(Some(Ok(PeerFrame::new())))
+        }
+        response => response,
+    })
+}
+
 /// A reader of the gRPC messages in an HTTP body.
 pub struct Messages {
     body: Body,
     chunk: Bytes,
+    progress: Option<TransitProgress>,
 }
 
 impl Messages {
@@ -81,7 +103,15 @@ impl Messages {
         Self {
             body,
             chunk: Bytes::new(),
+            progress: None,
         }
+    }
+
+    /// Records in `progress` that a message is arriving slowly.
+    #[must_use]
+    pub fn recording(mut self, progress: &TransitProgress) -> Self {
+        self.progress = Some(progress.clone());
+        self
     }
 
     /// The next message; `None` at the end of the body.
@@ -108,9 +138,19 @@ impl Messages {
         }
         // Limit the initial allocation, so that memory grows with the bytes received and not with the announced length.
         let mut message = Vec::with_capacity(len.min(4 << 20));
+        let mut waiting_since = None;
         while message.len() < len {
-            if self.chunk.is_empty() && !self.fill().await? {
-                return Err(truncated_error());
+            if self.chunk.is_empty() {
+                let since = *waiting_since.get_or_insert_with(Instant::now);
+                if !self.fill().await? {
+                    return Err(truncated_error());
+                }
+                if let Some(progress) = &self.progress
+                    && since.elapsed() >= PROGRESS_INTERVAL
+                {
+                    progress.record();
+                    waiting_since = None;
+                }
             }
             let take = (len - message.len()).min(self.chunk.len());
             message.extend_from_slice(&self.chunk.split_to(take));
@@ -186,6 +226,33 @@ mod test {
         assert!(messages.next().await.unwrap().unwrap().is_empty());
         assert_eq!(messages.next().await.unwrap().unwrap(), big);
         assert!(messages.next().await.unwrap().is_none());
+    }
+
+    /// Returns the number of progress reports for a message of ten parts, each of which takes `delay` to arrive.
+    async fn reports(delay: Duration) -> usize {
+        let parts = futures_util::stream::iter(chunks(vec![Bytes::from_static(b"part"); 11]));
+        let parts = parts.then(move |part| async move {
+            tokio::time::sleep(delay).await;
+            Ok::<_, !>(BodyFrame::data(part))
+        });
+        let progress = TransitProgress::default();
+        let messages = Messages::new(Body::new(StreamBody::new(parts))).recording(&progress);
+        let echoes = messages.into_stream().map(|message| Ok(vec![message?]));
+        let responses = Messages::new(body(with_reports(echoes, progress.changes())));
+        let lengths = responses.into_stream().map(|one| one.unwrap().len());
+        let lengths: Vec<_> = lengths
+            .filter(|len| std::future::ready(*len != 44))
+            .collect()
+            .await;
+        assert!(lengths.iter().all(|len| *len == 0));
+        lengths.len()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_slow_message_causes_progress_reports() {
+        assert_eq!(reports(PROGRESS_INTERVAL / 20).await, 0);
+        // The response replaces the report of the last part.
+        assert_eq!(reports(PROGRESS_INTERVAL * 4).await, 9);
     }
 
     #[tokio::test]

@@ -31,19 +31,21 @@ use super::executor::InlineExecutor;
 use super::fencing::{Fences, Standing};
 use super::frame::{self, Messages};
 use super::relay::{self, RelayRoute};
+use super::tcp::TcpConnector;
 use super::tls_io::TlsConnector;
 use super::{AUTH, CLUSTER, INCARNATION, NODE, NOT_TO, PeerSecurity, SET, TO, TO_INCARNATION};
 use crate::vault::Vault;
 use leveret_base::{HashMap, NodeId, PipeId, SetId};
 use leveret_net::tls::{InterNodeTlsMode, describe_error};
-use leveret_raft::{BoxStream, NodeHeartbeats, Peer, PeerFrame, TransportError};
+use leveret_raft::{BoxStream, NodeHeartbeats, Peer, PeerFrame, TransitProgress, TransportError};
 
 /// The flow-control window of a stream. Several batches of the largest size fit.
 pub(super) const STREAM_WINDOW: u32 = 16 << 20;
 /// The window of a connection. It is large, so that the unread streams of replicas that lag do not hold up the others.
 pub(super) const CONNECTION_WINDOW: u32 = 1 << 30;
-/// The maximum size of an HTTP/2 frame. Each frame costs a write, a read and a task switch, so most batches should fit in one.
-pub(super) const HTTP_FRAME_BYTES: u32 = 1 << 20;
+/// The maximum size of an HTTP/2 frame. Each frame costs a write, a read and a task switch, so most batches should fit in one. But only a
+/// whole frame counts as progress, and a ping can wait behind two, so this size requires about 2 Mbit/s for each connection.
+pub(super) const HTTP_FRAME_BYTES: u32 = 256 << 10;
 /// The error text of a call to a host that runs, but on which no process listens.
 pub const CONNECTION_REFUSED: &str = "connection refused";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -339,7 +341,6 @@ impl PeerLinks {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(transport_error)?
             .executor(InlineExecutor)
-            .tcp_nodelay(true)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_frame_size(HTTP_FRAME_BYTES)
@@ -356,7 +357,7 @@ impl PeerLinks {
             None if leveret_base::is_simulated() => {
                 super::wire::connect(&endpoint.connect_timeout(CONNECT_TIMEOUT))
             }
-            None => endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),
+            None => endpoint.connect_with_connector_lazy(TcpConnector::new(CONNECT_TIMEOUT)),
         };
         channels.insert(key, channel.clone());
         Ok(channel)
@@ -408,6 +409,9 @@ impl PeerLinks {
         *request.version_mut() = http::Version::HTTP_2;
         *request.uri_mut() = http::Uri::from_static(method);
         *request.headers_mut() = self.headers(set, to);
+        if matches!(kind, ChannelKind::Entries | ChannelKind::Pipe) {
+            request.headers_mut().insert(super::REPORTS, 1.into());
+        }
         let next_hop = to.relay.as_ref().map_or((to.node, &*to.address), |route| {
             route.wrap(&mut request, method, kind);
             (None, &route.relay_address)
@@ -492,6 +496,7 @@ impl PeerLinks {
         node: NodeId,
         set: SetId,
         request: &EntryRequest,
+        progress: &TransitProgress,
     ) -> Result<Vec<Bytes>, TransportError> {
         let (to, body) = (
             self.node_target(node)?,
@@ -499,7 +504,8 @@ impl PeerLinks {
         );
         let mut response = self
             .call(&to, ChannelKind::Snapshot, super::ENTRY, set, body)
-            .await?;
+            .await?
+            .recording(progress);
         let mut payloads = vec![first_message(&mut response).await?];
         // Reading to the end spares both nodes a reset of the stream.
         while let Some(further) = response.next().await.map_err(transport_error)? {
@@ -541,12 +547,13 @@ impl PeerLinks {
             .await
     }
 
-    /// Sends batches to `node`, which leads `set`; completes with the reason when the pipe ends.
+    /// Sends batches to `node`, which leads `set`; completes with the reason when the pipe ends. Records the leader's reports.
     pub async fn pipe(
         &self,
         node: NodeId,
         set: SetId,
         batches: impl Stream<Item = Bytes> + Send + 'static,
+        progress: &TransitProgress,
     ) -> TransportError {
         let to = match self.node_target(node) {
             Ok(to) => to,
@@ -557,9 +564,12 @@ impl PeerLinks {
             .call(&to, ChannelKind::Pipe, super::PIPE, set, body)
             .await
         {
-            Ok(mut responses) => match responses.next().await {
-                Ok(_) => transport_error("the leader closed the pipe"),
-                Err(error) => transport_error(error),
+            Ok(mut reports) => loop {
+                match reports.next().await {
+                    Ok(Some(_)) => progress.record(),
+                    Ok(None) => break transport_error("the leader closed the pipe"),
+                    Err(error) => break transport_error(error),
+                }
             },
             Err(error) => error,
         }

@@ -3,10 +3,10 @@
 //! | Method | Request | Response |
 //! | --- | --- | --- |
 //! | `Request` | one Raft message | one Raft message |
-//! | `Appends` | a stream of entries | a stream of responses, in order |
+//! | `Appends` | a stream of entries | a stream of responses, in order, and progress reports |
 //! | `Snapshot` | a stream of a snapshot and the pages and entries that it refers to | one response |
 //! | `Entry` | runs of messages | those messages, for a node that has no readable copy; see [`entry`] |
-//! | `Pipe` | one node's sealed batches for a set that this node leads | none; the stream ends when this node stops leading |
+//! | `Pipe` | one node's sealed batches for a set that this node leads | progress reports; the stream ends when this node stops leading |
 //! | `Watch` | a pipe and the last entry seen | a stream of the set's results for that pipe |
 //! | `Backup` | empty; used by release 0.2.0 | snapshot frames of a set that this node leads |
 //! | `BackupSteps` | the steps of a backup of a set that this node leads | one response per step, then snapshot frames |
@@ -32,6 +32,7 @@ mod relay;
 mod security;
 mod service;
 mod stoppable_io;
+mod tcp;
 mod tls_io;
 mod unauthenticated;
 mod watch;
@@ -93,5 +94,7 @@ const NOT_TO: HeaderName = HeaderName::from_static("x-leveret-not-to");
 /// The sender's incarnation, and the latest one of the recipient that the sender's topology has recorded.
 const INCARNATION: HeaderName = HeaderName::from_static("x-leveret-incarnation");
 const TO_INCARNATION: HeaderName = HeaderName::from_static("x-leveret-to-incarnation");
+/// Present if the caller understands [progress reports](frame::with_reports). Releases before 0.6.0 neither ask for them nor send them.
+const REPORTS: HeaderName = HeaderName::from_static("x-leveret-reports");
 const SET: HeaderName = HeaderName::from_static("x-leveret-set");
 const AUTH: HeaderName = HeaderName::from_static("x-leveret-auth");

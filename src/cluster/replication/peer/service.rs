@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderMap, HeaderName};
 use hyper::body::Incoming;
 use hyper::rt::Executor;
@@ -46,13 +46,13 @@ use super::tls_io::{self, AcceptedIo};
 use super::unauthenticated::Unauthenticated;
 use super::watch::watch;
 use super::{AUTH, CLUSTER, INCARNATION, NODE, NOT_TO, PeerSecurity, SET, TO, TO_INCARNATION};
-use super::{control, entry};
+use super::{control, entry, tcp};
 use crate::local_set::LocalSet;
 use crate::set_handle::SetHandle;
 use leveret_base::coding::Stored;
 use leveret_base::{NodeId, SetId};
 use leveret_net::tls::{CertificateRefused, InterNodeTlsMode};
-use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame, TransportError};
+use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame, TransitProgress, TransportError};
 use leveret_runtime::Supervisor;
 
 const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -119,6 +119,7 @@ pub fn serve(
     supervisor: Supervisor,
 ) -> BoxFuture<'static, ()> {
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+    let incoming = incoming.map(|stream| stream.inspect(tcp::limit_unsent_bytes));
     Box::pin(serve_incoming(incoming, hub, own, security, supervisor))
 }
 
@@ -258,7 +259,19 @@ fn set_header(headers: &HeaderMap) -> Result<SetId, Status> {
 }
 
 fn single_response(frame: Bytes) -> Responses {
-    Box::pin(futures_util::stream::once(async { Ok(vec![frame]) }))
+    Box::pin(stream::once(async { Ok(vec![frame]) }))
+}
+
+/// Adds progress reports to `responses` if the caller has asked for them.
+fn reporting(
+    headers: &HeaderMap,
+    responses: impl Stream<Item = Result<PeerFrame, Status>> + Send + 'static,
+    progress: impl Stream<Item = ()> + Send + 'static,
+) -> Responses {
+    match headers.contains_key(super::REPORTS) {
+        true => Box::pin(frame::with_reports(responses, progress)),
+        false => Box::pin(responses),
+    }
 }
 
 impl PeerService {
@@ -373,9 +386,15 @@ impl PeerService {
             }
             super::APPENDS => {
                 let hosted = self.hosted(&head.headers)?;
-                let frames: BoxStream<Bytes> = Box::pin(until_first_error(messages));
-                let responses = group(&hosted)?.handle_appends(frames);
-                Ok(Box::pin(responses.map(|response| Ok(vec![response]))))
+                let group = group(&hosted)?;
+                let frames = until_first_error(messages.recording(group.transit()));
+                let responses = group.handle_appends(Box::pin(frames));
+                let responses = responses.map(|response| Ok(vec![response]));
+                Ok(reporting(
+                    &head.headers,
+                    responses,
+                    group.transit().changes(),
+                ))
             }
             super::SNAPSHOT => {
                 let hosted = self.hosted(&head.headers)?;
@@ -388,13 +407,18 @@ impl PeerService {
                 let frame = require_message(messages.next().await?)?;
                 let responses = entry::serve(&hosted, &frame, self.own.pipe().incarnation).await?;
                 Ok(Box::pin(
-                    futures_util::stream::iter(responses).map(|response| Ok(vec![response])),
+                    stream::iter(responses).map(|response| Ok(vec![response])),
                 ))
             }
             super::PIPE => {
                 let hosted = self.hosted(&head.headers)?;
+                // A batch travels to this node, and then behind earlier entries to the voters.
+                let arrival = TransitProgress::default();
+                let onward = hosted.group.as_ref().map(|group| group.transit().changes());
+                let progress = stream::select(arrival.changes(), stream::iter(onward).flatten());
+                let messages = messages.recording(&arrival);
                 let end = async move { Err(serve_pipe(hosted, messages).await) };
-                Ok(Box::pin(futures_util::stream::once(end)))
+                Ok(reporting(&head.headers, stream::once(end), progress))
             }
             super::WATCH => {
                 let hosted = self.hosted(&head.headers)?;

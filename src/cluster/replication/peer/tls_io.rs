@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::Uri;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
 use tower_service::Service;
 
+use super::tcp::TcpConnector;
 use leveret_net::tls::{self, ClientStream, InterNodeTls, ServerStream, Watched};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,16 +24,14 @@ const READ_BYTES: usize = 128 * 1024;
 
 /// Opens TLS connections to other nodes.
 pub(super) struct TlsConnector {
-    tcp: HttpConnector,
+    tcp: TcpConnector,
     tls: Watched<InterNodeTls>,
 }
 
 impl TlsConnector {
     /// `connect_timeout` limits the TCP connection attempt. The TLS handshake has its own limit.
     pub(super) fn new(tls: Watched<InterNodeTls>, connect_timeout: Duration) -> Self {
-        let mut tcp = HttpConnector::new();
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(connect_timeout));
+        let tcp = TcpConnector::new(connect_timeout);
         Self { tcp, tls }
     }
 }
@@ -44,7 +42,7 @@ impl Service<Uri> for TlsConnector {
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.tcp.poll_ready(context).map_err(Into::into)
+        self.tcp.poll_ready(context)
     }
 
     fn call(&mut self, to: Uri) -> Self::Future {

@@ -98,8 +98,9 @@ impl Cluster {
             let encoded = encoded.clone();
             async move {
                 let links = &self.options.links;
-                let response =
-                    tokio::time::timeout(RESPONSE_TIMEOUT, links.control_bulk(node, encoded)).await;
+                let call = links.control_bulk(node, encoded, RESPONSE_TIMEOUT);
+                // An operator waits for these statistics, so the limit also applies to a response that is still arriving.
+                let response = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
                 let response = match response
                     .ok()
                     .and_then(Result::ok)

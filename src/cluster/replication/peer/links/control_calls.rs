@@ -1,11 +1,13 @@
 //! Sends encoded [control requests](crate::peer::control).
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
-use super::{CallTarget, ChannelKind, PeerLinks};
+use super::{CallTarget, ChannelKind, PeerLinks, first_message, single_message, transport_error};
 use crate::peer::{self, RelayRoute};
 use leveret_base::{NodeId, SetId};
-use leveret_raft::TransportError;
+use leveret_raft::{TransitProgress, TransportError};
 
 /// The recipient of a control request.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +48,7 @@ impl PeerLinks {
                 address: address.to_owned(),
             },
         };
-        self.call_control(&to, ChannelKind::Urgent, frame).await
+        self.call_control(&to, frame).await
     }
 
     /// Like [`Self::control`], over this relay or directly.
@@ -63,25 +65,41 @@ impl PeerLinks {
             relay,
             ..self.node_target(node)?
         };
-        self.call_control(&to, ChannelKind::Urgent, frame).await
+        self.call_control(&to, frame).await
     }
 
     /// Like [`Self::control`], for large responses. It uses a separate connection, so that they do not delay votes.
     ///
     /// # Errors
-    /// Fails if the node is unreachable or rejects the call.
-    pub async fn control_bulk(&self, node: NodeId, frame: Bytes) -> Result<Bytes, TransportError> {
-        self.call_control(&self.node_target(node)?, ChannelKind::Snapshot, frame)
-            .await
+    /// Fails if the node is unreachable, rejects the call, or sends nothing for `limit`.
+    pub async fn control_bulk(
+        &self,
+        node: NodeId,
+        frame: Bytes,
+        limit: Duration,
+    ) -> Result<Bytes, TransportError> {
+        let (to, body) = (self.node_target(node)?, single_message(vec![frame]));
+        let progress = TransitProgress::default();
+        let call = self.call(
+            &to,
+            ChannelKind::Snapshot,
+            peer::CONTROL,
+            SetId::TOPOLOGY,
+            body,
+        );
+        let response = async { first_message(&mut call.await?.recording(&progress)).await };
+        let response = progress.timeout(limit, response).await;
+        response.ok_or_else(|| transport_error("timed out"))?
     }
 
-    async fn call_control(
-        &self,
-        to: &CallTarget,
-        kind: ChannelKind,
-        frame: Bytes,
-    ) -> Result<Bytes, TransportError> {
-        self.call_unary(to, kind, peer::CONTROL, SetId::TOPOLOGY, vec![frame])
-            .await
+    async fn call_control(&self, to: &CallTarget, frame: Bytes) -> Result<Bytes, TransportError> {
+        self.call_unary(
+            to,
+            ChannelKind::Urgent,
+            peer::CONTROL,
+            SetId::TOPOLOGY,
+            vec![frame],
+        )
+        .await
     }
 }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::StreamExt;
 
-use super::{ChannelKind, PeerLinks, transport_error};
+use super::{ChannelKind, PeerLinks, first_message, single_message, transport_error};
 use crate::peer::{self, frame};
 use leveret_base::SetId;
 use leveret_raft::{
-    BoxFuture, BoxStream, Lane, NodeHeartbeats, Peer, PeerFrame, Transport, TransportError,
+    BoxFuture, BoxStream, Lane, NodeHeartbeats, Peer, PeerFrame, TransitProgress, Transport,
+    TransportError,
 };
 
 impl Transport for PeerLinks {
@@ -22,6 +23,20 @@ impl Transport for PeerLinks {
         let (links, set, to) = (self.clone(), to.set, self.peer_target(to));
         let kind = channel_kind(lane);
         Box::pin(async move { links.call_unary(&to, kind, peer::REQUEST, set, frame).await })
+    }
+
+    fn fetch(
+        &self,
+        to: &Peer,
+        frame: PeerFrame,
+        progress: &TransitProgress,
+    ) -> BoxFuture<Result<Bytes, TransportError>> {
+        let (links, set, to) = (self.clone(), to.set, self.peer_target(to));
+        let (body, progress) = (single_message(frame), progress.clone());
+        Box::pin(async move {
+            let call = links.call(&to, ChannelKind::Snapshot, peer::REQUEST, set, body);
+            first_message(&mut call.await?.recording(&progress)).await
+        })
     }
 
     fn appends(

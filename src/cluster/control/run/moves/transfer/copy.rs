@@ -247,13 +247,11 @@ impl<'a> QueueCopy<'a> {
         let commit = async {
             let hosted = mover.cluster.options().hub.hosted(to)?;
             let entry = batch::restamped(&report.entry, hosted.clock.now()?);
-            hosted.group?.propose(entry).ok()?.await.ok()
+            let group = hosted.group?;
+            let receipt = group.propose(entry).ok()?;
+            group.transit().timeout(STEP_TIMEOUT, receipt).await?.ok()
         };
-        timeout(STEP_TIMEOUT, commit)
-            .await
-            .ok()
-            .flatten()
-            .ok_or(MoveError::SetUnavailable(to))?;
+        commit.await.ok_or(MoveError::SetUnavailable(to))?;
         self.read_target(progress)?
             .ok_or(MoveError::TargetNotEmpty(to))?;
         self.copied_bytes += report.entry.len() as u64;

@@ -49,10 +49,12 @@ impl Mover {
         let links = &self.cluster.options().links;
         let frame = PeerRequest::Transfer(request).encode();
         let response = match request.call {
-            TransferCall::Read(_) => timeout(STEP_TIMEOUT, links.control_bulk(node, frame)).await,
-            _ => timeout(STEP_TIMEOUT, links.control(node, frame)).await,
+            TransferCall::Read(_) => links.control_bulk(node, frame, STEP_TIMEOUT).await,
+            _ => timeout(STEP_TIMEOUT, links.control(node, frame))
+                .await
+                .ok()?,
         };
-        PeerResponse::decode(&response.ok()?.ok()?).ok()
+        PeerResponse::decode(&response.ok()?).ok()
     }
 
     /// Asks the reachable members of the source until one reports. This node is the first, unless `turn` selects another.
