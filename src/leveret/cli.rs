@@ -295,7 +295,7 @@ pub fn write_man_pages(directory: &std::path::Path) -> std::io::Result<()> {
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Check a configuration file for errors, likely typos and keys that have no effect. Writes, reads and deletes an object if it names a bucket
+    /// Check a configuration file for errors, likely typos and keys that have no effect. Also tests its bucket with an object
     Check {
         /// Configuration file to check
         file: PathBuf,
