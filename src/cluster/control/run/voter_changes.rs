@@ -107,11 +107,10 @@ impl VoterChanges {
 
     /// Returns the members that should lead a broker set, the best first. While the preferred leader cannot, its zone stands in for it.
     pub(super) fn leaders_of(&self, set: &SetRecord) -> Vec<NodeId> {
-        let preferred = self.cluster.leader_with_bucket(set);
-        let mut leaders = vec![preferred];
+        let mut leaders = vec![set.leader];
         self.cluster.topology().read(|topology| {
             let layout = topology.members().layout();
-            if let zone @ Some(_) = layout.zone(preferred) {
+            if let zone @ Some(_) = layout.zone(set.leader) {
                 let is_active = |node: NodeId| {
                     topology
                         .members()
@@ -126,7 +125,7 @@ impl VoterChanges {
             }
         });
         leaders[1..].sort_by_key(|node| *node != self.cluster.node());
-        leaders
+        self.cluster.leaders_with_bucket(set, leaders)
     }
 
     /// Takes the next step towards the wanted members, if this node leads the group.
