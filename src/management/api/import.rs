@@ -19,8 +19,8 @@ use multer::Multipart;
 use serde_json::Value;
 
 pub use self::plan::Document;
-pub(super) use self::plan::Refusal;
-use self::plan::{Change, Plan, Planner, Step};
+pub(super) use self::plan::RefusedRow;
+use self::plan::{ImportChange, ImportPlanner, ImportStep, Plan};
 use super::auth::ApiUser;
 use super::error::ApiError;
 use super::internal::context;
@@ -99,7 +99,7 @@ pub async fn import_at_startup(api: &Arc<Api>, files: Vec<Document>) -> Result<(
 pub(super) async fn import_valid_rows(
     api: &Arc<Api>,
     body: JsonBody,
-) -> Result<Vec<Refusal>, ApiError> {
+) -> Result<Vec<RefusedRow>, ApiError> {
     let context = context(api, ApiUser::default());
     let plan = prepare(&context, vec![Document::unnamed(body)]).await?;
     apply(&context, &plan).await?;
@@ -109,7 +109,7 @@ pub(super) async fn import_valid_rows(
 /// Checks a row that depends on no other object, as an empty vhost of a cluster at the newest feature level would.
 pub(super) fn check_row(section: &str, row: &Value) -> Result<(), ApiError> {
     let options = ApiOptions::default();
-    let mut planner = Planner::new(Topology::new(), &options, None, Some("/"));
+    let mut planner = ImportPlanner::new(Topology::new(), &options, None, Some("/"));
     let level = ClusterLevel::NEWEST;
     planner.try_command(TopologyCommand::Members(MembersCommand::EnableLevel {
         level,
@@ -149,7 +149,7 @@ async fn prepare(context: &Context, documents: Vec<Document>) -> Result<Plan, Ap
         let restored = trial.restore(&api.node.topology().read(Topology::snapshot));
         restored.map_err(|error| failed(error.to_string()))?;
         let event_vhost = api.node.event_vhost();
-        let planner = Planner::new(trial, &api.options, event_vhost, vhost.as_deref());
+        let planner = ImportPlanner::new(trial, &api.options, event_vhost, vhost.as_deref());
         planner.plan(&documents).map(|(plan, _)| plan)
     });
     planned.await.map_err(|error| failed(error.to_string()))?
@@ -170,7 +170,7 @@ async fn apply(context: &Context, plan: &Plan) -> Result<(), ApiError> {
 }
 
 /// Submits a step that has passed the trial. It fails only if the cluster is unavailable, or another client has changed the topology.
-async fn apply_step(context: &Context, step: &Step) -> Result<(), ApiError> {
+async fn apply_step(context: &Context, step: &ImportStep) -> Result<(), ApiError> {
     let result = match has_timed_out() {
         true => Err(ApiError::unavailable("the request timed out")),
         false => submit(context, step.change.clone()).await,
@@ -196,14 +196,14 @@ async fn apply_step(context: &Context, step: &Step) -> Result<(), ApiError> {
 }
 
 /// Declares as the broker itself, without permission checks, because the exporting broker has already authorised these definitions.
-async fn submit(context: &Context, change: Change) -> Result<(), ApiError> {
+async fn submit(context: &Context, change: ImportChange) -> Result<(), ApiError> {
     let operator = |vhost: &str| DirectClient::operator(context.node(), vhost);
     match change {
-        Change::Command(TopologyCommand::DeclareExchange(declare)) => {
+        ImportChange::Command(TopologyCommand::DeclareExchange(declare)) => {
             Ok(operator(&declare.vhost).import_exchange(declare).await?)
         }
-        Change::Command(command) => context.change_topology(command).await,
-        Change::Queue {
+        ImportChange::Command(command) => context.change_topology(command).await,
+        ImportChange::Queue {
             declare,
             update,
             is_paused,

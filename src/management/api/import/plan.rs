@@ -55,7 +55,7 @@ pub(super) struct Row<'a> {
 }
 
 #[derive(Clone)]
-pub(super) enum Change {
+pub(super) enum ImportChange {
     Command(TopologyCommand),
     /// A new queue. Its settings and its pause refer to it by an ID that only the declaration reveals.
     Queue {
@@ -65,20 +65,20 @@ pub(super) enum Change {
     },
 }
 
-pub(super) struct Step {
+pub(super) struct ImportStep {
     pub subject: String,
-    pub change: Change,
+    pub change: ImportChange,
 }
 
 /// An invalid row.
-pub(in crate::api) struct Refusal {
+pub(in crate::api) struct RefusedRow {
     /// The row's position in its list, from 0.
     pub index: usize,
     subject: String,
     pub(super) error: ApiError,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for RefusedRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let words: Vec<_> = self.error.reason_text().split_whitespace().collect();
         write!(f, "{}: {}", self.subject, words.join(" "))
@@ -88,14 +88,14 @@ impl fmt::Display for Refusal {
 #[derive(Default)]
 pub(super) struct Plan {
     /// The steps of the valid rows. A stage begins when the previous one is complete.
-    pub stages: Vec<Vec<Step>>,
+    pub stages: Vec<Vec<ImportStep>>,
     /// The invalid rows. Later ones may be consequences of earlier ones.
-    pub refusals: Vec<Refusal>,
+    pub refusals: Vec<RefusedRow>,
     /// What is skipped, or will have no effect.
     pub warnings: Vec<String>,
 }
 
-pub(super) struct Planner<'a> {
+pub(super) struct ImportPlanner<'a> {
     /// The topology as the steps so far would leave it.
     pub trial: Topology,
     pub options: &'a ApiOptions,
@@ -104,13 +104,13 @@ pub(super) struct Planner<'a> {
     /// The vhost that receives all rows, if they do not name their own.
     vhost: Option<&'a str>,
     /// The changes of the current row.
-    changes: Vec<Change>,
+    changes: Vec<ImportChange>,
     /// The queue limits that wait until the queues exist.
     queue_limits: BTreeMap<String, Option<i64>>,
     plan: Plan,
 }
 
-impl<'a> Planner<'a> {
+impl<'a> ImportPlanner<'a> {
     pub fn new(
         trial: Topology,
         options: &'a ApiOptions,
@@ -187,7 +187,7 @@ impl<'a> Planner<'a> {
             Ok(()) => self.add_steps(&row.subject),
             Err(error) => {
                 self.changes.clear();
-                self.plan.refusals.push(Refusal {
+                self.plan.refusals.push(RefusedRow {
                     index: row.index,
                     subject: row.subject.clone(),
                     error,
@@ -197,7 +197,7 @@ impl<'a> Planner<'a> {
     }
 
     fn add_steps(&mut self, subject: &str) {
-        let steps = self.changes.drain(..).map(|change| Step {
+        let steps = self.changes.drain(..).map(|change| ImportStep {
             subject: subject.to_owned(),
             change,
         });
@@ -264,7 +264,7 @@ impl<'a> Planner<'a> {
     /// Judges the imported policies and parameters once all of them are in the trial, because they refer to each other.
     fn warn_of_no_effect(&mut self) {
         for step in self.plan.stages.iter().flatten() {
-            let Change::Command(TopologyCommand::Settings(command)) = &step.change else {
+            let ImportChange::Command(TopologyCommand::Settings(command)) = &step.change else {
                 continue;
             };
             self.plan.warnings.extend(match command {
@@ -299,11 +299,11 @@ impl<'a> Planner<'a> {
     /// Adds a command to the plan, if the trial accepts it.
     pub fn add(&mut self, command: TopologyCommand) -> Result<(), ApiError> {
         self.try_command(command.clone())?;
-        self.add_tried(Change::Command(command));
+        self.add_tried(ImportChange::Command(command));
         Ok(())
     }
 
-    pub fn add_tried(&mut self, change: Change) {
+    pub fn add_tried(&mut self, change: ImportChange) {
         self.changes.push(change);
     }
 

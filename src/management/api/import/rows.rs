@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 
-use super::plan::{Change, Document, Planner, Row};
+use super::plan::{Document, ImportChange, ImportPlanner, Row};
 use crate::api::request::JsonBody;
 use crate::api::{
     ApiError, bindings, json as values, permissions, policies, queue_settings, users, vhosts,
@@ -55,13 +55,13 @@ fn object(value: Option<&Value>) -> JsonBody {
     )
 }
 
-fn skip(planner: &mut Planner<'_>, row: &Row<'_>, reason: &str) -> RowResult {
+fn skip(planner: &mut ImportPlanner<'_>, row: &Row<'_>, reason: &str) -> RowResult {
     planner.warn(format!("skipping {}: {reason}", row.subject));
     Ok(())
 }
 
 /// Returns whether the cluster's feature level has a command. If not, the object is imported without that part.
-fn supports(planner: &mut Planner<'_>, row: &Row<'_>, command: &TopologyCommand) -> bool {
+fn supports(planner: &mut ImportPlanner<'_>, row: &Row<'_>, command: &TopologyCommand) -> bool {
     let is_supported = planner.trial.check_supported(command).is_ok();
     if !is_supported {
         planner.warn(format!(
@@ -95,7 +95,7 @@ fn before_3_6(document: &JsonBody) -> bool {
     }
 }
 
-pub fn user(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
+pub fn user(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let (name, mut body) = (text(row, "name")?, JsonBody(row.body.0.clone()));
     // A user without a password is exported with an empty password or an empty hash.
     for key in ["password", "password_hash"] {
@@ -111,7 +111,7 @@ pub fn user(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
     limits.try_for_each(|limit| planner.set(limit))
 }
 
-pub fn vhost(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
+pub fn vhost(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let name = name(row)?;
     // Exports have a setting in the row, in its metadata, or in both.
     let mut body = object(row.body.get("metadata"));
@@ -156,17 +156,17 @@ pub fn vhost(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
     limits.into_iter().try_for_each(|limit| planner.set(limit))
 }
 
-pub fn permissions(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
+pub fn permissions(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let (user, vhost) = (text(row, "user")?, text(row, "vhost")?);
     planner.add(permissions::parse(&user, &vhost, &row.body)?)
 }
 
-pub fn topic_permissions(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
+pub fn topic_permissions(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let (user, vhost) = (text(row, "user")?, text(row, "vhost")?);
     planner.set(permissions::parse_topic(&user, &vhost, &row.body)?)
 }
 
-pub fn global_parameter(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
+pub fn global_parameter(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let name = text(row, "name")?;
     if policies::check_mutable(&name).is_err() {
         // Every export has the ID of its cluster.
@@ -176,7 +176,7 @@ pub fn global_parameter(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
     planner.set(SettingsCommand::PutGlobal { name, value })
 }
 
-pub fn parameter(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
+pub fn parameter(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let (name, component) = (text(row, "name")?, text(row, "component")?);
     let vhost = text(row, "vhost")?;
     if !policies::COMPONENTS.contains(&component.as_str()) {
@@ -189,7 +189,7 @@ pub fn parameter(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
 
 /// Parses a policy without its mirroring keys (`ha-*`). Returns `None` if it has no others.
 pub fn policy(
-    planner: &mut Planner<'_>,
+    planner: &mut ImportPlanner<'_>,
     scope: PolicyScope,
     row: &Row<'_>,
 ) -> Result<Option<Policy>, ApiError> {
@@ -213,7 +213,7 @@ pub fn policy(
     policies::parse_policy(&vhost, &name, &body).map(Some)
 }
 
-pub fn exchange(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
+pub fn exchange(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let name = short("name", text(row, "name")?)?;
     if name == EVENT_EXCHANGE {
         return event_exchange(planner, &text(row, "vhost")?);
@@ -245,7 +245,7 @@ pub fn exchange(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
     Ok(())
 }
 
-fn event_exchange(planner: &mut Planner<'_>, vhost: &str) -> RowResult {
+fn event_exchange(planner: &mut ImportPlanner<'_>, vhost: &str) -> RowResult {
     let is_missing = planner.trial.exchange(vhost, EVENT_EXCHANGE).is_none();
     match is_missing && planner.event_vhost == Some(vhost) {
         true => planner.add(TopologyCommand::DeclareExchange(DeclareExchange::events(
@@ -255,7 +255,7 @@ fn event_exchange(planner: &mut Planner<'_>, vhost: &str) -> RowResult {
     }
 }
 
-pub fn queue(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
+pub fn queue(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let (name, vhost) = (name(row)?, text(row, "vhost")?);
     if planner.trial.queue(&vhost, &name).is_some() {
         return Ok(());
@@ -297,11 +297,11 @@ pub fn queue(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
 
 /// Tries the settings, the tags and the pause of a queue that the trial has just declared.
 fn with_settings(
-    planner: &mut Planner<'_>,
+    planner: &mut ImportPlanner<'_>,
     row: &Row<'_>,
     record: &QueueRecord,
     declare: DeclareQueue,
-) -> Result<Change, ApiError> {
+) -> Result<ImportChange, ApiError> {
     let mut try_supported = |command| match supports(planner, row, &command) {
         true => planner.try_command(command).map(|_| true),
         false => Ok(false),
@@ -318,14 +318,14 @@ fn with_settings(
     }
     let paused = row.body.flag("paused")?;
     let pause = TopologyCommand::PauseQueue(PauseQueue { queue, paused });
-    Ok(Change::Queue {
+    Ok(ImportChange::Queue {
         declare,
         update,
         is_paused: paused && try_supported(pause)?,
     })
 }
 
-pub fn binding(planner: &mut Planner<'_>, row: &Row<'_>) -> RowResult {
+pub fn binding(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let source = text(row, "source")?;
     if source.is_empty() {
         return Ok(());

@@ -31,13 +31,13 @@ fn plan_into(topology: Topology, vhost: Option<&str>, documents: &[Value]) -> (P
     let document = |value: &Value| Document::unnamed(JsonBody(value.as_object().unwrap().clone()));
     let documents: Vec<_> = documents.iter().map(document).collect();
     let options = ApiOptions::default();
-    let planner = Planner::new(topology, &options, Some("shop"), vhost);
+    let planner = ImportPlanner::new(topology, &options, Some("shop"), vhost);
     planner.plan(&documents).unwrap()
 }
 
 fn imported(topology: Topology, vhost: Option<&str>, document: &Value) -> Topology {
     let (plan, topology) = plan_into(topology, vhost, std::slice::from_ref(document));
-    let refusals: Vec<_> = plan.refusals.iter().map(Refusal::to_string).collect();
+    let refusals: Vec<_> = plan.refusals.iter().map(RefusedRow::to_string).collect();
     assert!(refusals.is_empty(), "{refusals:?}");
     topology
 }
