@@ -108,6 +108,28 @@ def test_a_commit_fails_after_its_lease_has_ended(client, job_set):
     assert client.count(results) == 0
 
 
+@pytest.mark.parametrize("failure", [None, "the lease of a delivery", "partial tx completion"])
+def test_acknowledgements_in_several_sets_take_effect_together(client, failure):
+    results = client.queue(1, FULL_AT_TWO)
+    jobs = [client.queue(1), client.queue(2), client.queue(3, {"x-visibility-timeout": 1000} if "lease" in (failure or "") else None)]
+    channel = client.transaction(jobs[0])
+    for queue in jobs[1:]:
+        client.channel.basic_publish("", queue, "job")
+        channel.basic_ack(channel.basic_get(queue)[0].delivery_tag)
+    for _ in range(3 if failure == "partial tx completion" else 1):
+        channel.basic_publish("", results, "result")
+    if failure is None:
+        channel.tx_commit()
+        channel.close()
+        assert [client.count(queue) for queue in [*jobs, results]] == [0, 0, 0, 1]
+        return
+    if "lease" in failure:
+        wait_for(lambda: client.count(jobs[2]) == 1, "the end of the lease")
+    assert failure in failure_of(channel)
+    assert [client.take(queue, 1) for queue in jobs] == [["job"]] * 3
+    assert client.count(results) == 0
+
+
 def test_a_commit_succeeds_after_the_queue_of_its_job_was_deleted(client):
     jobs, results = client.queue(1), client.queue(2)
     client.channel.basic_publish("", jobs, "consumed")
@@ -168,6 +190,23 @@ def test_a_full_target_holds_up_only_its_own_dead_letters_and_gets_each_once_aft
     assert client.take(full, 100) == numbers
     await_waiting(client, source, 0)
     assert [client.count(healthy), client.count(full)] == [0, 0]
+
+
+def test_a_dead_letter_without_a_route_arrives_once_after_thousands_have_passed_it(client):
+    exchange, target = uuid.uuid4().hex, client.queue(2)
+    source = client.queue(1, AT_LEAST_ONCE | {"x-dead-letter-exchange": exchange, "x-message-ttl": 0})
+    client.channel.exchange_declare(exchange, "direct")
+    client.channel.exchange_declare(source, "fanout")
+    client.channel.queue_bind(source, source)
+    client.channel.queue_bind(target, exchange, "bound")
+    channel = client.connection.channel()
+    for key in ["late"] + ["bound"] * 6000:
+        channel.basic_publish(source, key, key)
+    wait_for(lambda: client.count(target) == 6000, "the routable dead letters")
+    await_waiting(client, source, 1)
+    client.channel.queue_bind(target, exchange, "late")
+    await_waiting(client, source, 0)
+    assert client.count(target) == 6001
 
 
 def test_dead_letters_follow_the_replacement_of_their_only_target(client):
@@ -234,7 +273,7 @@ def test_dead_letters_for_two_full_queues_arrive_once_when_those_are_unbound(cli
     assert client.count(last) == 0
 
 
-def test_dead_letters_wait_for_the_end_of_a_disk_alarm_unless_their_target_is_deleted(client):
+def test_dead_letters_wait_in_order_for_the_end_of_a_disk_alarm_unless_their_target_is_deleted(client):
     target, unwanted = client.queue(2), client.queue(2)
     source, other = (client.queue(1, {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": key}) for key in (target, unwanted))
     for queue in source, other:
@@ -256,7 +295,9 @@ def test_dead_letters_wait_for_the_end_of_a_disk_alarm_unless_their_target_is_de
         finally:
             for node in client.nodes:
                 node.cli("ctl", "set_disk_free_limit", "50MB")
-    assert client.take(target, 1) == ["dead"]
+    client.channel.basic_publish("", source, "later")
+    client.channel.basic_reject(client.channel.basic_get(source)[0].delivery_tag, requeue=False)
+    assert client.take(target, 2) == ["dead", "later"]
 
 
 def test_lists_have_holding_queues_only_on_request(client):

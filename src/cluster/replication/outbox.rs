@@ -110,12 +110,12 @@ impl<R> LockedOutbox<'_, R> {
     }
 
     /// Appends a command that carries a message.
-    pub fn push_with_message(&mut self, command: &Command, parts: &MessageParts<'_>) {
+    pub fn push_with_message(&mut self, command: &Command, parts: &MessageParts<'_>) -> Pushed {
         if self.inner.builder.should_close_before(parts) {
             self.inner.close(self.outbox.pipe);
         }
         self.inner.builder.command_with_message(command, parts);
-        self.outbox.pushed(&mut self.inner, Some(self.from));
+        self.outbox.pushed(&mut self.inner, Some(self.from))
     }
 
     /// See [`Outbox::enqueue_request_with_seq`].

@@ -101,6 +101,7 @@ pub struct SetReplica {
     is_muted: bool,
     time_applying: Duration,
     last_applied_at: Instant,
+    entry_applied: Arc<Notify>,
     /// The streams whose readers wait for messages. Dropping a sender wakes them.
     watched_streams: parking_lot::Mutex<BTreeMap<QueueId, tokio::sync::watch::Sender<()>>>,
     reconfigured: parking_lot::Mutex<std::collections::BTreeSet<QueueId>>,
@@ -131,6 +132,7 @@ impl SetReplica {
             is_muted: false,
             time_applying: Duration::ZERO,
             last_applied_at: Instant::now(),
+            entry_applied: Arc::default(),
             watched_streams: parking_lot::Mutex::default(),
             reconfigured: parking_lot::Mutex::default(),
             set: outbox.set(),
@@ -236,7 +238,7 @@ impl SetReplica {
     #[must_use]
     pub fn has_deadline_soon(&self) -> bool {
         const COMMIT_TIME_MAX: Duration = Duration::from_secs(1);
-        let unknown = self.last_applied_at.elapsed() + COMMIT_TIME_MAX;
+        let unknown = self.since_last_entry() + COMMIT_TIME_MAX;
         let remaining = |at: Timestamp| Duration::from_millis(at.since(self.machine.clock()).0);
         self.machine
             .next_deadline()
@@ -260,7 +262,7 @@ impl SetReplica {
         self.leading = leading;
         if leading {
             for (list, _) in self.machine.outgoing() {
-                self.leader_effects.outgoing.report(self.set, list.queue);
+                self.leader_effects.outgoing.report(self.set, list);
             }
         }
         self.deadline.set(self.machine.next_deadline());
@@ -298,6 +300,8 @@ impl SetReplica {
         for stream in self.machine.take_appended_streams() {
             self.watched_streams.get_mut().remove(&stream);
         }
+        self.last_applied_at = Instant::now();
+        self.entry_applied.notify_waiters();
     }
 
     /// Returns a receiver that is closed when the stream next receives a message.
@@ -509,7 +513,6 @@ impl Machine for SetReplica {
     fn apply(&mut self, index: u64, _term: u64, payload: &Bytes) {
         let started = Instant::now();
         self.apply_entry(index, payload);
-        self.last_applied_at = Instant::now();
         self.time_applying += self.last_applied_at - started;
     }
 

@@ -255,8 +255,10 @@ features! {
         HomeZones = "home zones",
     }
     NINTH {
-        /// A broker set takes the messages that another forwards only in order, and remembers one number for each source.
+        /// Only a set's leader forwards messages. A queue takes them in order, and forgets their source once that has finished.
         OrderedForwarding = "Forwarding in order",
+        /// The sets that do not decide a transaction prepare its acknowledgements.
+        PreparedSettlements = "atomic acknowledgements in several broker sets",
     }
 }
 

@@ -11,6 +11,7 @@ mod hash;
 mod id;
 pub mod json_limit;
 mod level;
+mod limit;
 pub mod limits;
 pub mod network;
 pub mod text;
@@ -28,4 +29,7 @@ pub use id::{
     SetId, SourceSequence,
 };
 pub use level::{ClusterLevel, Feature};
+#[cfg(feature = "sim")]
+pub use limit::IS_TINY;
+pub use limit::Limit;
 pub use timestamp::{TimeFormat, UtcTime, date_and_time};

@@ -274,11 +274,18 @@ impl Connection {
         publishes: Vec<PublishRequest>,
         settlements: Vec<Settlement>,
     ) {
+        let placed_in = self
+            .io
+            .node
+            .topology()
+            .read(|topology| topology.parts_version());
         let cause = match self
             .transactions
             .place(&mut self.io, channel, &publishes, self.lease)
         {
-            Ok(Ok(routes)) => return self.begin_commit(channel, &routes, publishes, settlements),
+            Ok(Ok(routes)) => {
+                return self.begin_commit(channel, (&routes, placed_in), publishes, settlements);
+            }
             Ok(Err(wait)) => Ok(wait),
             Err(error) => Err(error),
         };

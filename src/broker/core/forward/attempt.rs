@@ -2,6 +2,9 @@
 //!
 //! From feature level 8 on, a dead letter that a queue does not store in time moves to the list for that queue, and so do the later ones
 //! for it. Any other message that is not stored stays in its list.
+//!
+//! Invariant: no message is sent to a queue, or moves to its list, past an earlier one that the queue holds up. From level 9 on, each
+//! publish also names its predecessor, so that the queue refuses it if it has refused that one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,19 +13,20 @@ use std::time::Duration;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use leveret_base::{Feature, QueueId, SetId, SourceSequence};
+use leveret_base::{Feature, Limit, QueueId, SetId, SourceSequence};
 use leveret_cluster::SetHandle;
+use leveret_queue::batch::PublishOptions;
 use leveret_queue::set::{
-    Command, DeadLetter, ForwardReport, ForwardResult, Forwarding, OutgoingBatch, OutgoingList,
-    TargetName,
+    Command, DeadLetter, ForwardReport, ForwardResult, ForwardedPublish, Forwarding, OutgoingBatch,
+    OutgoingList, TargetLists, TargetName, WhenFull,
 };
 use leveret_topology::route::QueueTarget;
 use leveret_topology::{Principal, Topology};
 
 use super::dead_letter_rules::is_at_least_once;
-use super::may_refuse;
 use super::routing::{Routed, RoutedMessage, list_target};
 use super::sender::{Sender, place};
+use super::{has_failed_over, may_refuse};
 use crate::node::Broker;
 use crate::node::caller::Caller;
 use crate::node::forwarding::Obstacle;
@@ -33,11 +37,12 @@ use crate::publish::outgoing::OwnedMessage;
 use crate::publish::routes::{group_by_set, split_by};
 
 /// The longest time for which one target holds up the messages for others, both before and after a batch is sent.
-const TARGET_WAIT_MAX: Duration = Duration::from_secs(1);
+const TARGET_WAIT_MAX: Limit<Duration> =
+    Limit::new(Duration::from_secs(1), Duration::from_millis(5));
 /// The wait for the results of a list that has only one target. Afterwards, the task checks that its messages still need that target.
 const RESULT_WAIT_MAX: Duration = Duration::from_secs(60);
 /// A batch ends early once its copies for all targets have this size.
-const SENT_BYTES_MAX: usize = 8 << 20;
+const SENT_BYTES_MAX: Limit<usize> = Limit::new(8 << 20, 1);
 
 /// The outcome of one message.
 #[derive(Default)]
@@ -53,6 +58,12 @@ pub(super) struct MessageOutcome {
 }
 
 impl MessageOutcome {
+    /// Returns the reason why it stays in its list, if later messages for the same queue must not pass it.
+    pub fn target_obstacle(&self) -> Option<Obstacle> {
+        let obstacle = self.obstacle.filter(|_| self.result.is_none());
+        obstacle.filter(|obstacle| !matches!(obstacle, Obstacle::NoRoute | Obstacle::Unreadable))
+    }
+
     fn hold_up(&mut self, queue: QueueId, obstacle: Obstacle) {
         self.pending.push(queue);
         self.obstacle.get_or_insert(obstacle);
@@ -63,8 +74,18 @@ impl MessageOutcome {
 struct SentMessage {
     message: usize,
     index: usize,
+    set: SetId,
     queues: Vec<QueueId>,
-    retains: bool,
+    when_full: WhenFull,
+}
+
+/// What the earlier messages of a batch mean for the next one.
+#[derive(Default)]
+struct Predecessors {
+    /// The last ID that was sent to each partition.
+    sent: BTreeMap<(QueueId, SetId), u64>,
+    /// The queues that one of them could not be sent to.
+    held_up: BTreeSet<QueueId>,
 }
 
 /// One attempt to forward a batch.
@@ -73,12 +94,15 @@ pub(super) struct Attempt<'a> {
     pub handle: &'a SetHandle,
     pub list: OutgoingList,
     pub batch: &'a OutgoingBatch,
+    pub lists: &'a TargetLists,
+    /// A message up to this ID that can be neither routed nor read gives up its place, because it would hold its targets' floor down.
+    pub left_behind_id: u64,
     /// The messages that this task has tried before, each with the queues that have stored it.
     pub retried: &'a BTreeMap<u64, Vec<QueueId>>,
 }
 
 impl Attempt<'_> {
-    /// Returns the outcomes of the batch's first messages, once their set has applied them. `memory` is held until they have been sent.
+    /// Returns the outcomes of the batch's first messages, and sends them to their set. `memory` is held until they have been sent.
     pub async fn run(
         &self,
         routed: Vec<Routed>,
@@ -99,10 +123,12 @@ impl Attempt<'_> {
                 None => outcome.stored_by.extend(publish.queues),
             }
         }
-        outcomes
-            .iter_mut()
-            .for_each(|outcome| self.choose_result(outcome));
-        self.report(&outcomes).await;
+        let mut may_move = true;
+        for (letter, outcome) in self.batch.messages.iter().zip(&mut outcomes) {
+            self.choose_result(letter, outcome, may_move);
+            may_move &= outcome.target_obstacle().is_none();
+        }
+        self.report(&outcomes);
         outcomes
     }
 
@@ -114,22 +140,16 @@ impl Attempt<'_> {
     }
 
     /// Whether earlier messages wait for this queue, so that a new one must follow them.
-    fn has_waiting(&self, topology: &Topology, queue: QueueId) -> bool {
-        self.may_set_aside()
-            && self.batch.heads.len() > 1
-            && list_target(topology, queue)
-                .is_some_and(|target| self.batch.head(Some(target)).is_some())
+    fn has_waiting(&self, queue: QueueId) -> bool {
+        self.may_set_aside() && self.lists.waiting.contains_key(&queue)
     }
 
     /// Waits briefly for the end of the targets' switches, and for room in their outboxes. Returns the sets that have had no room.
     async fn await_targets(&self, routed: &[Routed]) -> BTreeSet<SetId> {
-        let (topology, deadline) = (self.node.topology(), Instant::now() + TARGET_WAIT_MAX);
-        let queues = routed.iter().flat_map(|routed| match routed {
-            Routed::Queues(routed) => &routed.queues[..],
-            _ => &[],
-        });
-        let mut queues: BTreeSet<QueueId> = queues.copied().collect();
-        topology.read(|topology| queues.retain(|queue| !self.has_waiting(topology, *queue)));
+        let (topology, deadline) = (self.node.topology(), Instant::now() + TARGET_WAIT_MAX.get());
+        let mut queues: BTreeSet<QueueId> =
+            routed.iter().flat_map(Routed::queues).copied().collect();
+        queues.retain(|queue| !self.has_waiting(*queue));
         let switched = topology.until(|topology| {
             !queues
                 .iter()
@@ -168,6 +188,10 @@ impl Attempt<'_> {
         let _publishing = self.node.topology().publishing();
         self.node.cluster.reroute_publishes();
         let (mut outcomes, mut sent, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let (mut before, is_at_least_once) = (
+            Predecessors::default(),
+            is_at_least_once(self.handle, self.list.queue),
+        );
         for (letter, routed) in self.batch.messages.iter().zip(routed) {
             let mut outcome = MessageOutcome {
                 stored_by: self.stored_by(letter),
@@ -183,41 +207,41 @@ impl Attempt<'_> {
                     self.log_unrouted();
                     outcome.result = Some(ForwardResult::Unrouted);
                 }
-                Routed::Queues(mut routed) => {
-                    self.add_number(letter, &mut routed);
-                    let targets = self.open_targets(letter, &routed, congested, &mut outcome);
+                Routed::Queues(routed) => {
+                    let targets = self.open_targets(
+                        letter,
+                        &routed,
+                        (congested, &before.held_up),
+                        &mut outcome,
+                    );
+                    before.held_up.extend(&outcome.pending);
+                    let when_full = match routed.preferred_set {
+                        Some(_) => WhenFull::Store,
+                        None if routed.retains || is_at_least_once => WhenFull::Wait,
+                        None => WhenFull::Drop,
+                    };
                     routed
                         .trace
                         .iter()
                         .filter(|_| !targets.is_empty())
                         .for_each(|trace| trace.record(self.node));
                     for (set, queues) in self.group(&routed, &targets) {
-                        let mut options = routed.options;
-                        if !routed.keys.caches.is_empty() {
-                            routed.keys.select_cache(
-                                &mut options.identity,
-                                &routed.message.properties,
-                                &queues,
-                            );
-                        }
-                        options
-                            .identity
-                            .forwarding
-                            .iter_mut()
-                            .for_each(|forwarding| forwarding.floor = self.floor(&queues));
-                        let index = sender.send(set, &queues, options, &routed.message.parts());
-                        sent.push(SentMessage {
+                        let mut publish = SentMessage {
                             message: outcomes.len(),
-                            index,
+                            index: 0,
+                            set,
                             queues,
-                            retains: routed.retains,
-                        });
+                            when_full,
+                        };
+                        publish.index =
+                            self.send(sender, (letter.id, &routed), &publish, &mut before);
+                        sent.push(publish);
                         bytes += routed.message.body_size() + routed.message.properties.0.len();
                     }
                 }
             }
             outcomes.push(outcome);
-            if bytes >= SENT_BYTES_MAX {
+            if bytes >= SENT_BYTES_MAX.get() {
                 break;
             }
         }
@@ -255,32 +279,54 @@ impl Attempt<'_> {
             .unwrap_or_default()
     }
 
-    fn add_number(&self, letter: &DeadLetter, routed: &mut RoutedMessage) {
-        if let Some(source) = self.batch.source {
-            let (identity, is_committed) =
-                (&mut routed.options.identity, routed.preferred_set.is_some());
-            identity.sequence = Some(SourceSequence {
-                source,
-                number: letter.id,
-            });
-            identity.forwarding = Some(Forwarding {
-                floor: 0,
+    /// Appends one publish in the form of the cluster's feature level, and returns its index.
+    fn send(
+        &self,
+        sender: &mut Sender<'_>,
+        (number, routed): (u64, &RoutedMessage),
+        &SentMessage {
+            set,
+            ref queues,
+            when_full,
+            ..
+        }: &SentMessage,
+        before: &mut Predecessors,
+    ) -> usize {
+        let (mut options, message) = (routed.options, &routed.message);
+        if !routed.keys.caches.is_empty() {
+            routed
+                .keys
+                .select_cache(&mut options.identity, &message.properties, queues);
+        }
+        let Some(source) = self.batch.source else {
+            return sender.send(set, queues, options, &message.parts());
+        };
+        let (sequence, floor) = (SourceSequence { source, number }, self.lists.floor(queues));
+        if !self.node.has(Feature::OrderedForwarding) {
+            let is_committed = when_full == WhenFull::Store;
+            options.identity.sequence = Some(sequence);
+            options.identity.forwarding = Some(Forwarding {
+                floor,
                 is_committed,
             });
+            return sender.send(set, queues, options, &message.parts());
         }
-    }
-
-    fn floor(&self, queues: &[QueueId]) -> u64 {
-        if self.list.target.is_none() && self.batch.heads.len() == 1 {
-            return self.batch.floor(&[]);
-        }
-        let targets: Option<Vec<_>> = self.node.topology().read(|topology| {
-            queues
-                .iter()
-                .map(|queue| list_target(topology, *queue))
-                .collect()
-        });
-        targets.map_or(0, |targets| self.batch.floor(&targets))
+        options.identity.sequence = None;
+        let with_predecessor =
+            |&queue| (queue, before.sent.insert((queue, set), number).unwrap_or(0));
+        let publish = ForwardedPublish {
+            sequence,
+            floor,
+            origin: self.handle.outbox().set(),
+            round: self.lists.round,
+            queues: queues.iter().map(with_predecessor).collect(),
+            when_full,
+            options: (options != PublishOptions::default()).then(|| Box::new(options)),
+            size: u32::try_from(message.body_size()).unwrap_or(u32::MAX),
+            slot: 0,
+            whole_size: 0,
+        };
+        sender.forward(set, publish, &message.parts())
     }
 
     /// Pairs each of these queues with the one whose list it shares, unless one has been deleted. The queues of a broker set stall and
@@ -309,7 +355,7 @@ impl Attempt<'_> {
         &self,
         letter: &DeadLetter,
         routed: &RoutedMessage,
-        congested: &BTreeSet<SetId>,
+        (congested, held_up): (&BTreeSet<SetId>, &BTreeSet<QueueId>),
         outcome: &mut MessageOutcome,
     ) -> Vec<QueueTarget> {
         let full_sets = self.node.alarms.full_sets();
@@ -335,7 +381,7 @@ impl Attempt<'_> {
             targets.retain(|&QueueTarget { queue, set }| {
                 let obstacle = if routed.is_postponed
                     || topology.queue_table().is_switching(queue)
-                    || self.has_waiting(topology, queue)
+                    || self.has_waiting(queue)
                 {
                     Obstacle::Paused(queue)
                 } else if full_sets.contains(&set)
@@ -345,6 +391,8 @@ impl Attempt<'_> {
                     Obstacle::DiskAlarm(queue)
                 } else if congested.contains(&set) {
                     Obstacle::Unresponsive(queue)
+                } else if held_up.contains(&queue) && self.batch.source.is_some() {
+                    Obstacle::Paused(queue)
                 } else {
                     return true;
                 };
@@ -394,7 +442,7 @@ impl Attempt<'_> {
     }
 
     async fn await_results(&self, sender: &mut Sender<'_>, sent: &[SentMessage]) {
-        if timeout(TARGET_WAIT_MAX, sender.await_results())
+        if timeout(TARGET_WAIT_MAX.get(), sender.await_results())
             .await
             .is_ok()
         {
@@ -412,7 +460,14 @@ impl Attempt<'_> {
                 // The target could not recognise a repeat.
                 return sender.await_results().await;
             }
-            drop(timeout(RESULT_WAIT_MAX, sender.await_results()).await);
+            let has_moved = |topology: &Topology| {
+                sent.iter()
+                    .any(|publish| has_failed_over(topology, publish.set, &publish.queues))
+            };
+            tokio::select! {
+                _ = timeout(RESULT_WAIT_MAX, sender.await_results()) => {}
+                () = self.node.topology().until(has_moved) => {}
+            }
         }
         sender.give_up();
     }
@@ -423,11 +478,7 @@ impl Attempt<'_> {
         match result {
             PublishResult::Stored | PublishResult::Duplicate => None,
             // Only a queue's own refusal proves that a dead letter cannot be delivered.
-            PublishResult::Refused(_)
-                if !publish.retains && !is_at_least_once(self.handle, self.list.queue) =>
-            {
-                None
-            }
+            PublishResult::Refused(_) if publish.when_full == WhenFull::Drop => None,
             PublishResult::Refused(full) => {
                 let record = self.node.record_of(full.unwrap_or(queue));
                 // The queue has dead-lettered the message, and would do so again at every retry.
@@ -457,10 +508,22 @@ impl Attempt<'_> {
     }
 
     /// Finishes a message, or moves it to the lists of the queues that hold it up. New lists need new pages, so they wait for disk space.
-    fn choose_result(&self, outcome: &mut MessageOutcome) {
+    fn choose_result(&self, letter: &DeadLetter, outcome: &mut MessageOutcome, may_move: bool) {
+        let is_left_behind =
+            letter.id <= self.left_behind_id && outcome.target_obstacle().is_none();
         if outcome.obstacle.is_none() {
             outcome.result.get_or_insert(ForwardResult::Finished);
-        } else if self.may_set_aside()
+        } else if is_left_behind && self.batch.source.is_some() {
+            outcome.result = match self.list.target {
+                None => Some(ForwardResult::Waits {
+                    targets: vec![(TargetName::UNKNOWN, TargetName::UNKNOWN)],
+                    is_stored_elsewhere: false,
+                }),
+                Some(TargetName::UNKNOWN) => None,
+                Some(_) => Some(ForwardResult::Unrouted),
+            };
+        } else if may_move
+            && self.may_set_aside()
             && !outcome.pending.is_empty()
             && !self.node.alarms.are_all_disks_full()
             && let Some(targets) = self.propose_lists(&outcome.pending)
@@ -472,8 +535,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Sends the outcomes to the list's set, and waits until it has applied them.
-    async fn report(&self, outcomes: &[MessageOutcome]) {
+    /// Sends the outcomes to the list's set. No client waits for those of a transaction.
+    fn report(&self, outcomes: &[MessageOutcome]) {
         let (all, queue): (Vec<_>, _) = (
             self.batch
                 .messages
@@ -514,12 +577,15 @@ impl Attempt<'_> {
                 (_, None) => {}
             }
         }
-        if !commands.is_empty() {
-            commands
-                .iter()
-                .for_each(|command| _ = self.handle.push(command));
-            // If the reply is lost, the next batch may repeat these messages.
-            drop(self.handle.request(&Command::BARRIER).await);
+        let (outbox, is_committed) = (self.handle.outbox(), queue.committed_target().is_some());
+        for command in &commands {
+            match is_committed {
+                true => outbox.push_deferred(command),
+                false => outbox.push(command),
+            };
+        }
+        if !is_committed || outbox.set().is_local() {
+            self.handle.kick();
         }
     }
 }

@@ -1,24 +1,32 @@
-//! Sends a transaction's publishes from its client's node, which has them in memory and must answer the commit when they are stored.
+//! Follows a transaction's publishes on its client's node, which answers the commit when they are stored.
 //!
-//! Those for durable queues have been committed in the deciding set, and have its numbers. If this node or the client's connection fails,
-//! that set's leader forwards them. Both may send a message, because its target recognises the repeat.
+//! The leader of the deciding set forwards those for other durable sets, and this node only waits for them. It sends the others itself.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leveret_base::{QueueId, SetId, SourceSequence};
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use leveret_base::{Feature, QueueId, SetId, SourceSequence};
 use leveret_queue::set::{
-    Command, CommittedNumbers, ForwardReport, ForwardResult, Forwarding, OutgoingList,
+    Command, CommittedNumbers, CommittedPart, ForwardReport, ForwardResult, Forwarding,
+    OutgoingList, Reply,
 };
 use leveret_topology::Topology;
 
+use super::leaders::is_removed;
 use super::sender::{Sender, place};
 use crate::node::Broker;
 use crate::publish::confirms::PublishResult;
 use crate::publish::outgoing::{Envelope, TransactionPublish};
 use crate::publish::routes::group_by_set;
 
-/// The pause before a publish is repeated, usually because its queue has just moved or failed over.
+/// The target shows a stored publish first. After this time, the deciding set is asked too, because a queue may have moved or been deleted.
+/// Below feature level 9, it is the pause before a publish is repeated.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// The longest pause between two looks at a set.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 impl Envelope {
     /// Returns the queues that get the message now. The holding queue of a migration may have been deleted.
@@ -36,9 +44,87 @@ impl Envelope {
     }
 }
 
-/// Sends the publishes that remain after `set` has decided a transaction, and completes when they are stored. Returns false if one
-/// without a number may not be, because its queue is not durable and has been lost or deleted.
-pub(crate) async fn send_decided(
+/// Completes when the publishes that remain after `set` has decided a transaction are stored. Returns false if one may not be, because its
+/// queue is not durable and has been lost or deleted.
+pub(crate) async fn complete(
+    node: &Broker,
+    set: SetId,
+    numbers: &[CommittedNumbers],
+    mut publishes: Vec<TransactionPublish>,
+) -> bool {
+    if !node.has(Feature::OrderedForwarding) {
+        return send_with_numbers(node, set, numbers, publishes).await;
+    }
+    let parts: Vec<_> = numbers
+        .iter()
+        .map(|numbers| part_of(numbers, &publishes))
+        .collect();
+    publishes.retain(|publish| publish.envelope.set.is_local());
+    publishes.shrink_to_fit();
+    for publish in &mut publishes {
+        publish.envelope.options.identity.forwarding = Some(Forwarding {
+            floor: 0,
+            is_committed: true,
+        });
+    }
+    let forwarded = parts.iter().map(async |part| {
+        let in_deciding_set = async {
+            sleep(RETRY_AFTER).await;
+            await_forwarded(node, set, part).await;
+        };
+        tokio::select! {
+            biased;
+            true = await_forwarded(node, part.target, part) => {}
+            () = in_deciding_set => {}
+        }
+    });
+    let sent = async { publishes.is_empty() || send(node, publishes, false).await.is_empty() };
+    tokio::join!(sent, join_all(forwarded)).0
+}
+
+fn part_of(numbers: &CommittedNumbers, publishes: &[TransactionPublish]) -> CommittedPart {
+    let (target, mut last) = (numbers.target, BTreeMap::new());
+    let own = publishes
+        .iter()
+        .filter(|publish| publish.envelope.set == target);
+    for (publish, number) in own.zip(numbers.first..) {
+        last.extend(publish.envelope.queues.iter().map(|queue| (*queue, number)));
+    }
+    let source = numbers.source;
+    CommittedPart {
+        target,
+        source,
+        last,
+    }
+}
+
+/// Waits until a set shows that the publishes have been stored. Returns false if the set has been removed.
+async fn await_forwarded(node: &Broker, set: SetId, part: &CommittedPart) -> bool {
+    let mut pause = Duration::ZERO;
+    while let Some(handle) = node.cluster.set(set).filter(|_| !is_removed(node, set)) {
+        let next_entry = handle
+            .with(|replica| (!replica.machine().has_forwarded(part)).then(|| replica.next_entry()));
+        match next_entry {
+            Some(None) => return true,
+            // The replica may stop serving this node.
+            Some(Some(applied)) => drop(timeout(PAUSE_MAX, applied).await),
+            None => {
+                let check = Command::CheckForwarded(Box::new(part.clone()));
+                if handle.request(&check).await == Ok(Reply::Done) {
+                    return true;
+                }
+                if !pause.is_zero() {
+                    sleep(pause).await;
+                }
+                pause = PAUSE_MAX.min(2 * pause + Duration::from_millis(1));
+            }
+        }
+    }
+    false
+}
+
+/// Like [`complete`], at feature level 8. A leader of release 0.5.0 forwards the publishes only after a second, so this node sends them.
+async fn send_with_numbers(
     node: &Broker,
     set: SetId,
     numbers: &[CommittedNumbers],
@@ -71,7 +157,7 @@ pub(crate) async fn send_decided(
         if publishes.is_empty() {
             break;
         }
-        tokio::time::sleep(RETRY_AFTER).await;
+        sleep(RETRY_AFTER).await;
     }
     if let Some(handle) = node.cluster.set(set) {
         for (numbers, count) in numbers.iter().zip(counts) {

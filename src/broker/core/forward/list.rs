@@ -1,4 +1,4 @@
-//! The task of one list. It forwards one batch at a time, and reads the next when its set has applied the results.
+//! The task of one list. It forwards one batch at a time, and reads the next when the targets have answered.
 //!
 //! Nothing here needs to survive the task, because a new leader starts from the list's first message.
 
@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use leveret_base::{PositionRun, QueueId, SetId};
+use leveret_base::{Feature, Limit, PositionRun, QueueId, SetId};
 use leveret_cluster::{LeaseStatus, SetHandle};
-use leveret_queue::set::{OutgoingBatch, OutgoingList};
+use leveret_queue::set::{Command, ForwardResult, OutgoingBatch, OutgoingList};
 
 use super::attempt::{Attempt, MessageOutcome};
 use super::routing::BatchRouter;
@@ -19,21 +19,27 @@ use crate::node::Broker;
 use crate::node::forwarding::Obstacle;
 
 /// The most messages and bytes in a batch. Each message counts [`MESSAGE_BYTES`] more than its body.
-const BATCH_MESSAGES_MAX: usize = 1024;
-const BATCH_BYTES_MAX: u32 = 4 << 20;
+const BATCH_MESSAGES_MAX: Limit<usize> = Limit::new(1024, 2);
+const BATCH_BYTES_MAX: Limit<u32> = Limit::new(4 << 20, 1);
 const MESSAGE_BYTES: u32 = 1024;
+/// A batch begins at most this many IDs behind the first message of its list. That bounds the numbers that a target must remember.
+const WINDOW_IDS: Limit<u64> = Limit::new(4096, 1);
+/// The time for which an idle list waits for its set to apply the last results, before it asks.
+const REPORT_WAIT: Duration = Duration::from_millis(100);
 
 /// While this many of a queue's dead letters are being retried, its later ones wait. RabbitMQ's `at-least-once` has the same limit.
-const RETRIED_MAX: usize = 32;
+const RETRIED_MAX: Limit<usize> = Limit::new(32, 1);
 /// The same limit for a delayed exchange. It is reached only below feature level 8, where no target has a list of its own.
 const RETRIED_DELAYED_MAX: usize = 65_536;
 
 /// The pause before a retry doubles within this range.
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(20);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
+/// The longest pause while the target of a transaction holds it up, because a client waits.
+const COMMITTED_RETRY_AFTER_MAX: Duration = Duration::from_millis(200);
 /// The minimum interval between a list's synchronisations with the topology's leader, each of which is a log entry.
 const SYNC_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// A transaction's publishes are left to their client's node, until their list has made no progress for this long.
+/// At feature level 8, a transaction's publishes are left to their client's node, until their list has made no progress for this long.
 const COMMITTED_GRACE: Duration = Duration::from_secs(1);
 
 /// See the module's description.
@@ -45,6 +51,12 @@ pub(super) struct ListForwarder {
     added: Arc<Notify>,
     /// The messages that were tried and are still in the list, each with the queues that have stored it.
     retried: BTreeMap<u64, Vec<QueueId>>,
+    /// The source and the last ID of the messages that are finished, while the set may not have applied that yet.
+    finished: Option<(u128, u64)>,
+    /// The highest ID that has left the list.
+    passed_id: u64,
+    /// The version of the topology in which a retried message had no route.
+    unroutable_in: Option<u64>,
     /// The next retry begins after this ID, so that they take turns.
     retry_after_id: u64,
     retry_at: Instant,
@@ -71,10 +83,13 @@ impl ListForwarder {
             list,
             added,
             retried: BTreeMap::new(),
+            finished: None,
+            passed_id: 0,
+            unroutable_in: None,
             retry_after_id: 0,
             retry_at: Instant::now(),
             retry_pause: RETRY_AFTER_MIN,
-            batch_max: BATCH_MESSAGES_MAX,
+            batch_max: BATCH_MESSAGES_MAX.get(),
             proven_id: 0,
             overdue_id: 0,
         }
@@ -84,21 +99,19 @@ impl ListForwarder {
         self.node.forwarding.report((self.set, self.list), obstacle);
     }
 
-    /// Whether all messages of the list are for the same queue or set, so that none may overtake one that this target holds up.
-    fn has_one_target(&self) -> bool {
-        self.list.target.is_some() || self.list.queue.committed_target().is_some()
-    }
-
     /// Runs until the list is empty, or this node no longer leads its set.
     pub async fn run(mut self) {
         let node = Arc::clone(&self.node);
         let Some(handle) = node.cluster.set(self.set) else {
             return;
         };
-        while let Some((first, last)) = self.ids(handle) {
-            if self.list.queue.committed_target().is_some() && first > self.overdue_id {
+        while let Some((first, last)) = led_ids(handle, self.list) {
+            if self.is_committed()
+                && first > self.overdue_id
+                && !node.has(Feature::OrderedForwarding)
+            {
                 sleep(COMMITTED_GRACE).await;
-                if self.ids(handle).is_some_and(|(still, _)| still == first) {
+                if led_ids(handle, self.list).is_some_and(|(still, _)| still == first) {
                     self.overdue_id = last;
                 }
             } else if !node.lease_status().allows_service() {
@@ -107,20 +120,30 @@ impl ListForwarder {
                     .topology_lease()
                     .wait_for(LeaseStatus::allows_service)
                     .await;
+            } else if self
+                .finished
+                .is_some_and(|(_, id)| id >= first + WINDOW_IDS.get())
+            {
+                self.await_reports(handle).await;
             } else {
                 self.forward_next(handle, last).await;
             }
         }
     }
 
-    /// Returns the list's first ID, and one that no message of the list exceeds.
-    fn ids(&self, handle: &SetHandle) -> Option<(u64, u64)> {
-        handle.with(|replica| {
-            replica
-                .machine()
-                .outgoing_ids(self.list)
-                .filter(|_| replica.is_leader())
-        })?
+    fn is_committed(&self) -> bool {
+        self.list.queue.committed_target().is_some()
+    }
+
+    /// Waits until the set has applied the results so far. If they are lost, the next batch repeats their messages.
+    async fn await_reports(&mut self, handle: &SetHandle) {
+        drop(handle.request(&Command::BARRIER).await);
+        self.finished = None;
+    }
+
+    /// Returns the ID up to which retried messages have fallen too far behind.
+    fn left_behind_id(&self) -> u64 {
+        self.passed_id.saturating_sub(WINDOW_IDS.get())
     }
 
     fn lengthen_pause(&mut self) -> Duration {
@@ -136,15 +159,24 @@ impl ListForwarder {
                     .is_some_and(|record| record.is_delayed_queue())
             })
         };
-        self.retried.len() < RETRIED_MAX
+        self.retried.len() < RETRIED_MAX.get()
             || (self.retried.len() < RETRIED_DELAYED_MAX && is_delayed())
     }
 
     /// Forwards one batch, or waits for the reason why there is none.
     async fn forward_next(&mut self, handle: &SetHandle, last_id: u64) {
+        let version = self.node.topology().version();
+        // A later message must not take a new route before the earlier ones.
+        if self
+            .unroutable_in
+            .take_if(|then| *then != version)
+            .is_some()
+        {
+            (self.retry_at, self.retry_after_id) = (Instant::now(), 0);
+        }
         let is_retry = !self.retried.is_empty() && self.retry_at <= Instant::now();
         let after = match self.retried.last_key_value() {
-            None => 0,
+            None => self.finished.map_or(0, |(_, id)| id),
             Some(_) if is_retry => self.retry_after_id,
             Some((last, _)) if self.may_pass_retried() => *last,
             Some(_) => return sleep_until(self.retry_at).await,
@@ -160,6 +192,20 @@ impl ListForwarder {
             self.report(Some(Obstacle::Unreadable));
             return sleep(RETRY_AFTER_MAX).await;
         };
+        if self
+            .finished
+            .is_some_and(|(source, _)| batch.source != Some(source))
+        {
+            drop(queue_use);
+            let is_idle = batch.messages.is_empty();
+            if is_idle && timeout(REPORT_WAIT, self.added.notified()).await.is_ok() {
+                return;
+            }
+            if led_ids(handle, self.list).is_some() {
+                self.await_reports(handle).await;
+            }
+            return;
+        }
         if batch.messages.is_empty() {
             drop(queue_use);
             return self.await_messages(after, is_retry).await;
@@ -180,10 +226,10 @@ impl ListForwarder {
             node: &node,
             handle,
             list: self.list,
-            sharing: &batch.sharing,
             proven_id,
         };
-        let routed = match router.route(&batch.messages).await {
+        let (routed, lists) = match router.route(&batch).await {
+            Ok((routed, _)) if routed.is_empty() => return,
             Ok(routed) => routed,
             Err(obstacle) => {
                 drop((queue_use, memory));
@@ -197,11 +243,24 @@ impl ListForwarder {
             handle,
             list: self.list,
             batch: &batch,
+            lists: &lists,
+            left_behind_id: self.left_behind_id(),
             retried: &self.retried,
         };
         let outcomes = attempt.run(routed, memory).await;
+        let is_finished =
+            |outcome: &MessageOutcome| outcome.result == Some(ForwardResult::Finished);
+        match batch.source.zip(batch.messages[..outcomes.len()].last()) {
+            Some((source, last)) if self.retried.is_empty() && outcomes.iter().all(is_finished) => {
+                self.finished = Some((source, last.id))
+            }
+            _ if self.finished.is_none()
+                && batch.source.is_some()
+                && outcomes.iter().all(|outcome| outcome.result.is_none()) => {}
+            _ => self.await_reports(handle).await,
+        }
         drop(queue_use);
-        if let Some(pause) = self.record(&batch, outcomes, (after, is_retry)) {
+        if let Some(pause) = self.record(&batch, outcomes, (after, is_retry), version) {
             sleep(pause).await;
         }
     }
@@ -231,20 +290,22 @@ impl ListForwarder {
         }
     }
 
-    /// Notes the outcomes of the first messages of a batch that began after the ID `after`. Returns the pause before the next batch, if the
-    /// list's one target holds it up.
+    /// Notes the outcomes of the first messages of a batch that began after the ID `after`, and was routed in this version of the topology.
+    /// Returns the pause before the next batch, if a target holds the list up.
     fn record(
         &mut self,
         batch: &OutgoingBatch,
         mut outcomes: Vec<MessageOutcome>,
         (after, is_retry): (u64, bool),
+        version: u64,
     ) -> Option<Duration> {
         let left_by =
             |outcome: &MessageOutcome| outcome.obstacle.filter(|_| outcome.result.is_none());
-        let is_of_target = |obstacle| !matches!(obstacle, Obstacle::NoRoute | Obstacle::Unreadable);
-        let held_at = outcomes.iter().position(|outcome| {
-            self.has_one_target() && left_by(outcome).is_some_and(is_of_target)
-        });
+        // Below feature level 8, the messages for other targets can pass only in the same list.
+        let is_held = |outcome: &MessageOutcome| {
+            batch.source.is_some() && outcome.target_obstacle().is_some()
+        };
+        let held_at = outcomes.iter().position(is_held);
         // The next batch begins with that message again.
         let held_by = held_at.and_then(|at| left_by(&outcomes.split_off(at)[0]));
         let (tried, was_retrying) = (outcomes.len(), !self.retried.is_empty());
@@ -259,6 +320,11 @@ impl ListForwarder {
             if let Some(why) = left_by(&outcome) {
                 self.retried.insert(message.id, outcome.stored_by);
                 (obstacle, left) = (obstacle.or(Some(why)), left + 1);
+                self.unroutable_in = self
+                    .unroutable_in
+                    .or((why == Obstacle::NoRoute).then_some(version));
+            } else if batch.source.is_some() {
+                self.passed_id = self.passed_id.max(message.id);
             }
         }
         self.batch_max = match (held_by, tried < batch.messages.len()) {
@@ -266,7 +332,7 @@ impl ListForwarder {
             (None, true) => 2 * tried.max(1),
             (None, false) => 2 * self.batch_max,
         }
-        .min(BATCH_MESSAGES_MAX);
+        .min(BATCH_MESSAGES_MAX.get());
         if obstacle.is_some() || (self.retried.is_empty() && self.list.target.is_none()) {
             self.report(obstacle);
         }
@@ -275,7 +341,11 @@ impl ListForwarder {
             if left < tried {
                 self.retry_pause = RETRY_AFTER_MIN;
             }
-            return Some(self.lengthen_pause());
+            let pause = self.lengthen_pause();
+            return Some(match self.is_committed() {
+                true => pause.min(COMMITTED_RETRY_AFTER_MAX),
+                false => pause,
+            });
         }
         if left > 0 {
             // The topology may change until the retry.
@@ -298,8 +368,25 @@ impl ListForwarder {
                 .is_some_and(|(id, _)| *id > last);
             self.retry_after_id = if has_later { last } else { 0 };
         }
+        let is_left_behind = self
+            .retried
+            .first_key_value()
+            .is_some_and(|(id, _)| *id <= self.left_behind_id());
+        if is_left_behind && !is_retry {
+            (self.retry_at, self.retry_after_id) = (Instant::now(), 0);
+        }
         None
     }
+}
+
+/// Returns the first ID of a list that has messages and an ID that none of them exceeds, if this node leads its set.
+pub(super) fn led_ids(handle: &SetHandle, list: OutgoingList) -> Option<(u64, u64)> {
+    handle.with(|replica| {
+        replica
+            .machine()
+            .outgoing_ids(list)
+            .filter(|_| replica.is_leader())
+    })?
 }
 
 /// Shortens a batch to [`BATCH_BYTES_MAX`] or one message, and returns its size.
@@ -309,7 +396,7 @@ fn limit_size(batch: &mut OutgoingBatch) -> u32 {
         let total = bytes
             .saturating_add(message.size)
             .saturating_add(MESSAGE_BYTES);
-        let fits = bytes == 0 || total <= BATCH_BYTES_MAX;
+        let fits = bytes == 0 || total <= BATCH_BYTES_MAX.get();
         bytes = if fits { total } else { bytes };
         fits
     });

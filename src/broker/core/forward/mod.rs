@@ -9,16 +9,21 @@
 //! | [`routing`] | Reads a batch, and finds each message's queues by the rules in [`dead_letters`] and [`delayed`] |
 //! | [`attempt`] | Sends a routed batch, and reports the results to its set |
 //! | [`sender`] | Appends messages to the outboxes of their queues, and collects the results |
-//! | [`committed`] | Sends a transaction's publishes from its client's node |
+//! | [`sources`] | Lets targets forget the sources that have finished |
+//! | [`committed`] | Waits on a client's node until its transaction's publishes are stored |
+//! | [`decisions`] | Takes a transaction's decision to the further sets in which it acknowledges messages |
 
 mod attempt;
 pub(crate) mod committed;
 mod dead_letter_rules;
 mod dead_letters;
+pub(crate) mod decisions;
 mod delayed;
+mod leaders;
 mod list;
 mod routing;
 mod sender;
+mod sources;
 mod target_check;
 
 use std::collections::BTreeMap;
@@ -32,12 +37,12 @@ use tokio::time::timeout;
 use leveret_base::{Feature, QueueId, SetId};
 use leveret_queue::set::{OutgoingList, Overflow};
 use leveret_runtime::BoxedTask;
-use leveret_topology::Principal;
+use leveret_topology::{Principal, Topology};
 
 use crate::definitions::delayed_queues::maintain_delayed_queues;
 use crate::node::Broker;
 use crate::node::caller::Caller;
-use list::ListForwarder;
+use list::{ListForwarder, led_ids};
 
 /// The connection that has caused an auto-deletion removes the queue's record itself. A second removal would be another log entry.
 const REMOVAL_GRACE: Duration = Duration::from_millis(50);
@@ -49,6 +54,8 @@ pub fn run(node: Arc<Broker>) -> BoxedTask {
     Box::pin(async move {
         tokio::select! {
             () = forward_lists(&node) => {}
+            () = sources::forget_finished(&node) => {}
+            () = decisions::complete_interrupted(&node) => {}
             () = forget_deleted_queues(&node) => {}
             () = maintain_delayed_queues(Arc::clone(&node)) => {}
         }
@@ -61,6 +68,14 @@ pub(crate) fn may_refuse(node: &Broker, queue: QueueId) -> bool {
         .is_some_and(|record| node.queue_config(&record).overflow != Overflow::DropHead)
 }
 
+/// Returns whether one of these queues has left a set that has no quorum. A command cannot follow it to its new set.
+pub(crate) fn has_failed_over(topology: &Topology, set: SetId, queues: &[QueueId]) -> bool {
+    let mut records = queues
+        .iter()
+        .filter_map(|queue| topology.queue_by_id(*queue));
+    topology.scheduling().is_unavailable(set) && records.any(|record| !record.is_active_in(set))
+}
+
 /// Keeps a task running for each list that has messages.
 async fn forward_lists(node: &Arc<Broker>) {
     let mut running: BTreeMap<(SetId, OutgoingList), Arc<Notify>> = BTreeMap::new();
@@ -70,41 +85,29 @@ async fn forward_lists(node: &Arc<Broker>) {
             changed = node.cluster.effects().outgoing.take() => changed,
             Some(ended) = tasks.join_next() => match ended.map_err(tokio::task::JoinError::try_into_panic) {
                 // A message may have arrived after the task's last look at the list.
-                Ok(key @ (set, list)) => running.remove(&key).map(|_| (set, list.queue)).into_iter().collect(),
+                Ok(key) => running.remove(&key).map(|_| key).into_iter().collect(),
                 Err(Ok(panic)) => std::panic::resume_unwind(panic),
                 Err(Err(_cancelled)) => return,
             },
         };
-        for (set, queue) in changed {
-            for list in led_lists(node, set, queue) {
-                let added = running.entry((set, list)).or_insert_with(|| {
-                    let added = Arc::default();
-                    let forwarder =
-                        ListForwarder::new(Arc::clone(node), set, list, Arc::clone(&added));
-                    tasks.spawn(async move {
-                        forwarder.run().await;
-                        (set, list)
-                    });
-                    added
-                });
+        for (set, list) in changed {
+            if let Some(added) = running.get(&(set, list)) {
                 added.notify_one();
+            } else if node
+                .cluster
+                .set(set)
+                .and_then(|handle| led_ids(handle, list))
+                .is_some()
+            {
+                let added = Arc::clone(running.entry((set, list)).or_default());
+                let forwarder = ListForwarder::new(Arc::clone(node), set, list, added);
+                tasks.spawn(async move {
+                    forwarder.run().await;
+                    (set, list)
+                });
             }
         }
     }
-}
-
-/// Returns the lists with this ID that have messages, if this node leads their set.
-fn led_lists(node: &Broker, set: SetId, queue: QueueId) -> Vec<OutgoingList> {
-    let lists = node.cluster.set(set).and_then(|handle| {
-        handle.with(|replica| {
-            let lists = replica.machine().outgoing_of(queue);
-            lists
-                .filter(|_| replica.is_leader())
-                .map(|(list, _)| list)
-                .collect()
-        })
-    });
-    lists.unwrap_or_default()
 }
 
 /// Removes the queues that have expired or were auto-deleted from the topology.

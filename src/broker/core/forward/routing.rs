@@ -4,12 +4,13 @@
 //! have dead letters before its declaration or policy has been. A message is therefore dropped only with a *proof* that this node's copy of
 //! the topology is newer than the message. Below feature level 7, every message needs that proof.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use leveret_base::{Feature, PositionRun, QueueId, SetId};
+use leveret_base::{Feature, Limit, PositionRun, QueueId, SetId};
 use leveret_cluster::{ReadError, SetHandle};
 use leveret_queue::batch::{self, Message, PublishOptions};
-use leveret_queue::set::{DeadLetter, OutgoingList, TargetName};
+use leveret_queue::set::{DeadLetter, OutgoingBatch, OutgoingList, TargetLists, TargetName};
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{QueueRecord, Topology};
 
@@ -21,7 +22,7 @@ use crate::publish::outgoing::{OwnedMessage, TransactionPublish, copy_message};
 use crate::publish::trace::message_trace::TracedDeath;
 
 /// The steps in one slice of a route, which take about a millisecond.
-const SLICE_STEPS: usize = 50_000;
+const SLICE_STEPS: Limit<usize> = Limit::new(50_000, 1);
 
 /// A message with its queues.
 pub(super) struct RoutedMessage {
@@ -53,23 +54,59 @@ pub(super) enum Routed {
     Queues(Box<RoutedMessage>),
 }
 
+impl Routed {
+    pub fn queues(&self) -> &[QueueId] {
+        match self {
+            Self::Queues(routed) => &routed.queues,
+            _ => &[],
+        }
+    }
+}
+
 /// Routes one batch.
 pub(super) struct BatchRouter<'a> {
     pub node: &'a Arc<Broker>,
     pub handle: &'a SetHandle,
     pub list: OutgoingList,
-    /// See [`OutgoingBatch::sharing`](leveret_queue::set::OutgoingBatch::sharing).
-    pub sharing: &'a [TargetName],
     /// The last ID for which there is a proof.
     pub proven_id: u64,
 }
 
 impl BatchRouter<'_> {
-    /// Routes the messages up to the first that must wait.
+    /// Routes the messages up to the first that must wait, and looks up the lists of their queues. Returns no messages if the batch is
+    /// out of date.
     ///
     /// # Errors
     /// The very first message must wait.
-    pub async fn route(&self, letters: &[DeadLetter]) -> Result<Vec<Routed>, Obstacle> {
+    pub async fn route(
+        &self,
+        batch: &OutgoingBatch,
+    ) -> Result<(Vec<Routed>, TargetLists), Obstacle> {
+        let routed = self.route_all(&batch.messages).await;
+        let queues: BTreeSet<QueueId> = routed.iter().flat_map(Routed::queues).copied().collect();
+        let names: Vec<_> = self.node.topology().read(|topology| {
+            let name_of = |queue| Some((queue, list_target(topology, queue)?));
+            queues.into_iter().filter_map(name_of).collect()
+        });
+        let lists = self
+            .handle
+            .with(|replica| replica.machine().target_lists(self.list, batch, names));
+        let Some(lists) = lists.flatten() else {
+            return Ok(Default::default());
+        };
+        let mut all = Vec::with_capacity(routed.len());
+        for (letter, routed) in batch.messages.iter().zip(routed) {
+            match self.keep_list_target(letter, routed, &lists) {
+                Routed::Wait(obstacle) if all.is_empty() => return Err(obstacle),
+                Routed::Wait(_) => break,
+                routed => all.push(routed),
+            }
+        }
+        Ok((all, lists))
+    }
+
+    /// Routes the messages, up to and including the first that must wait.
+    async fn route_all(&self, letters: &[DeadLetter]) -> Vec<Routed> {
         let runs: Vec<_> = letters
             .iter()
             .map(|letter| PositionRun::single(letter.position))
@@ -107,13 +144,12 @@ impl BatchRouter<'_> {
                 Err(error) if error.may_pass() => self.unreadable(&error),
                 Err(error) => self.damaged(&error),
             };
-            match self.keep_list_target(letter, routed) {
-                Routed::Wait(obstacle) if all.is_empty() => return Err(obstacle),
-                Routed::Wait(_) => break,
-                routed => all.push(routed),
+            all.push(routed);
+            if matches!(all.last(), Some(Routed::Wait(_))) {
+                break;
             }
         }
-        Ok(all)
+        all
     }
 
     fn has_proof(&self, letter: &DeadLetter) -> bool {
@@ -197,7 +233,7 @@ impl BatchRouter<'_> {
     }
 
     /// Keeps only the targets that the list waits for, and makes a message wait if one of its queues may have ended behind a partition.
-    fn keep_list_target(&self, letter: &DeadLetter, routed: Routed) -> Routed {
+    fn keep_list_target(&self, letter: &DeadLetter, routed: Routed, lists: &TargetLists) -> Routed {
         let mut routed = match (routed, self.list.target) {
             (Routed::Queues(routed), _) => routed,
             (Routed::Reply(..), Some(_)) => {
@@ -206,13 +242,13 @@ impl BatchRouter<'_> {
             (other, _) => return other,
         };
         if let Some(target) = self.list.target {
-            self.node.topology().read(|topology| {
-                routed.queues.retain(|queue| {
-                    list_target(topology, *queue).is_some_and(|name| {
-                        name == target || self.sharing.binary_search(&name).is_ok()
-                    })
-                })
-            });
+            let is_awaited = |queue: &QueueId| {
+                lists
+                    .waiting
+                    .get(queue)
+                    .is_some_and(|(list, _)| *list == target)
+            };
+            routed.queues.retain(is_awaited);
             if routed.queues.is_empty() {
                 return self.if_proven(letter, || Routed::Unrouted);
             }
@@ -235,7 +271,7 @@ impl BatchRouter<'_> {
     ) -> Vec<QueueTarget> {
         let topology = self.node.topology();
         if let Some(targets) =
-            topology.read(|topology| topology.router().route_within(input, SLICE_STEPS))
+            topology.read(|topology| topology.router().route_within(input, SLICE_STEPS.get()))
         {
             return targets;
         }
@@ -248,7 +284,7 @@ impl BatchRouter<'_> {
             if let Some(targets) = topology.read(|topology| {
                 topology
                     .router()
-                    .route_slice(input, &mut route, SLICE_STEPS)
+                    .route_slice(input, &mut route, SLICE_STEPS.get())
             }) {
                 return targets;
             }
@@ -278,7 +314,10 @@ impl BatchRouter<'_> {
         );
         tracing::error!(%set, queue, %error, "failed to read a dead letter or a committed publish; it will be retried");
         self.node.stats.unreadable.inc();
-        Routed::Retry(Obstacle::Unreadable)
+        match self.list.queue.committed_target() {
+            Some(_) => Routed::Wait(Obstacle::Unreadable),
+            None => Routed::Retry(Obstacle::Unreadable),
+        }
     }
 }
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use leveret_base::{ChannelId, Feature, QueueId, SetId};
-use leveret_cluster::Mailbox;
+use leveret_cluster::{Mailbox, Pushed, SetHandle};
 use leveret_queue::batch::{MessageParts, PublishOptions};
-use leveret_queue::set::Reply;
+use leveret_queue::set::{Command, ForwardedPublish, Reply};
 use leveret_topology::Topology;
 use leveret_topology::route::QueueTarget;
 
@@ -86,42 +86,52 @@ impl<'a> Sender<'a> {
         options: PublishOptions,
         parts: &MessageParts<'_>,
     ) -> usize {
-        let index = self.sent.len();
-        let Some(handle) = self.node.cluster.set(set) else {
-            self.sent.push(SentPublish {
-                set,
-                result: Some(PublishResult::Misrouted),
-                check: None,
-            });
-            return index;
-        };
         let check = match queues {
             [queue] if !self.node.has(Feature::ReportsOfMissedQueues) => {
                 Some(target_check::request(self.node.level(), *queue))
             }
             _ => None,
         };
-        let (mut checks, pushed) = handle.outbox().request_and_publish(
-            &self.mailbox,
-            check.as_slice(),
-            queues,
-            options,
-            parts,
-        );
-        self.publisher.track(
-            set,
-            pushed,
-            Some(ConfirmTicket::new(ChannelId(0), index as u64)),
-        );
-        self.sent.push(SentPublish {
-            set,
-            result: None,
-            check: checks.pop(),
-        });
-        self.unanswered += 1;
-        if !self.sets.contains(&set) {
-            self.sets.push(set);
+        self.append(set, |handle, mailbox| {
+            let outbox = handle.outbox();
+            let (mut checks, pushed) =
+                outbox.request_and_publish(mailbox, check.as_slice(), queues, options, parts);
+            (pushed, checks.pop())
+        })
+    }
+
+    /// Like [`Self::send`], from feature level 9 on.
+    pub fn forward(
+        &mut self,
+        set: SetId,
+        publish: ForwardedPublish,
+        parts: &MessageParts<'_>,
+    ) -> usize {
+        let command = Command::Forward(Box::new(publish));
+        self.append(set, |handle, mailbox| {
+            let mut outbox = handle.outbox().lock_for(mailbox);
+            (outbox.push_with_message(&command, parts), None)
+        })
+    }
+
+    fn append(
+        &mut self,
+        set: SetId,
+        push: impl FnOnce(&SetHandle, &Arc<Mailbox>) -> (Pushed, Option<oneshot::Receiver<Reply>>),
+    ) -> usize {
+        let (index, mut result, mut check) =
+            (self.sent.len(), Some(PublishResult::Misrouted), None);
+        if let Some(handle) = self.node.cluster.set(set) {
+            let pushed;
+            ((pushed, check), result) = (push(handle, &self.mailbox), None);
+            let ticket = ConfirmTicket::new(ChannelId(0), index as u64);
+            self.publisher.track(set, pushed, Some(ticket));
+            self.unanswered += 1;
+            if !self.sets.contains(&set) {
+                self.sets.push(set);
+            }
         }
+        self.sent.push(SentPublish { set, result, check });
         index
     }
 

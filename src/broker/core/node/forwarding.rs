@@ -1,22 +1,23 @@
 //! The state that a node's [forwarding tasks](crate::forward) share: their limits, and what holds each of them up.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use leveret_base::{QueueId, SetId};
+use leveret_base::{Limit, PipeId, QueueId, SetId};
 use leveret_cluster::SetHandle;
-use leveret_queue::set::OutgoingList;
+use leveret_queue::set::{OutgoingList, TransactionId};
 
 use crate::node::Broker;
 use crate::observe::log_limit::LogLimit;
 
 /// The most bytes of messages that have been read from the disk and not yet sent. Those from the bucket have the same limit of their own,
 /// so that they hold up no others.
-const READ_BYTES_MAX: u32 = 16 << 20;
+const READ_BYTES_MAX: Limit<u32> = Limit::new(16 << 20, 1);
 
 /// The reason why messages cannot be forwarded now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +60,8 @@ pub(crate) struct ForwarderState {
     /// For each set that has not stored a message in time, how far it had applied this node's pipe then.
     slow_sets: Mutex<BTreeMap<SetId, u64>>,
     costly_routes: Mutex<BTreeMap<Arc<str>, Weak<tokio::sync::Mutex<()>>>>,
+    staging_locks: Mutex<BTreeMap<SetId, Arc<tokio::sync::Mutex<()>>>>,
+    prepared_transactions: AtomicU64,
     obstacles: Mutex<BTreeMap<(SetId, OutgoingList), (Obstacle, Instant)>>,
     pub missing_logged: LogLimit,
     pub dropped_logged: LogLimit,
@@ -69,10 +72,12 @@ pub(crate) struct ForwarderState {
 impl Default for ForwarderState {
     fn default() -> Self {
         Self {
-            disk_reads: Semaphore::new(READ_BYTES_MAX as usize),
-            bucket_reads: Semaphore::new(READ_BYTES_MAX as usize),
+            disk_reads: Semaphore::new(READ_BYTES_MAX.get() as usize),
+            bucket_reads: Semaphore::new(READ_BYTES_MAX.get() as usize),
             slow_sets: Mutex::default(),
             costly_routes: Mutex::default(),
+            staging_locks: Mutex::default(),
+            prepared_transactions: AtomicU64::new(0),
             obstacles: Mutex::default(),
             missing_logged: LogLimit::default(),
             dropped_logged: LogLimit::default(),
@@ -90,7 +95,10 @@ impl ForwarderState {
         } else {
             &self.disk_reads
         };
-        reads.acquire_many(bytes.min(READ_BYTES_MAX)).await.ok()
+        reads
+            .acquire_many(bytes.min(READ_BYTES_MAX.get()))
+            .await
+            .ok()
     }
 
     /// Notes that a set has left this node's commands unanswered for too long.
@@ -116,6 +124,20 @@ impl ForwarderState {
         lock
     }
 
+    /// Returns the lock that a transaction holds while it stages its publishes in a set.
+    pub fn staging_lock(&self, set: SetId) -> Arc<tokio::sync::Mutex<()>> {
+        Arc::clone(self.staging_locks.lock().entry(set).or_default())
+    }
+
+    pub fn next_transaction_id(&self, PipeId { node, incarnation }: PipeId) -> TransactionId {
+        let number = self.prepared_transactions.fetch_add(1, Ordering::Relaxed);
+        TransactionId {
+            node,
+            incarnation,
+            number,
+        }
+    }
+
     pub fn report(&self, list: (SetId, OutgoingList), obstacle: Option<Obstacle>) {
         let mut obstacles = self.obstacles.lock();
         match obstacle {
@@ -138,11 +160,10 @@ impl Broker {
         let held_up = obstacles
             .into_iter()
             .filter_map(|((set, list), (obstacle, since))| {
-                let found = self.cluster.set(set)?.with(|replica| {
-                    let mut lists = replica.machine().outgoing_of(list.queue);
-                    lists.find(|(one, _)| *one == list && replica.is_leader())
-                });
-                let (_, messages) = found??;
+                let messages = self.cluster.set(set)?.with(|replica| {
+                    let count = replica.machine().outgoing_count(list);
+                    (count > 0 && replica.is_leader()).then_some(count)
+                })??;
                 Some(HeldUpList {
                     set,
                     list,

@@ -87,7 +87,7 @@ fields!(Envelope {
 });
 
 /// A transaction's publish to the queues of one broker set.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct TransactionPublish {
     pub envelope: Envelope,
     pub message: OwnedMessage,

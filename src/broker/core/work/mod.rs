@@ -68,6 +68,8 @@ pub(crate) enum CommitProgress {
     Decided(Vec<CommittedNumbers>),
     /// Nothing of it has taken effect.
     Refused(CommitRefusal),
+    /// Nothing of it has taken effect, because one of its queues has moved meanwhile. The connection begins it again.
+    Outdated,
     /// A queue or a broker set has not confirmed its part.
     Unknown,
     /// Everything has been stored.

@@ -1,6 +1,6 @@
 //! Runs the effects of an entry: posts them to this node's connections, or buffers them for the nodes that they concern.
 
-use leveret_queue::set::{DeadLetter, PageError};
+use leveret_queue::set::{DeadLetter, OutgoingList, PageError};
 
 use super::*;
 
@@ -8,6 +8,17 @@ impl SetReplica {
     /// Returns the results that wait for nodes without a replica.
     pub(crate) fn ring(&self) -> &crate::ring::EventRing {
         &self.ring
+    }
+
+    /// Returns a future that completes when the next entry has been applied.
+    pub fn next_entry(&self) -> impl Future<Output = ()> + use<> {
+        Arc::clone(&self.entry_applied).notified_owned()
+    }
+
+    /// Returns the time for which the state machine's clock has stood still.
+    #[must_use]
+    pub fn since_last_entry(&self) -> Duration {
+        self.last_applied_at.elapsed()
     }
 
     /// Applies a node's acknowledgement of its results up to entry `index`.
@@ -125,10 +136,12 @@ impl SetReplica {
                 Effect::Available(pipe, queue) => {
                     self.buffer_for_pipe(pipe, index, PipeEvent::Available(queue));
                 }
-                Effect::DeadLetter(DeadLetter { queue, .. }) | Effect::Outgoing(queue)
-                    if self.leading =>
-                {
-                    self.leader_effects.outgoing.report(self.set, queue);
+                Effect::DeadLetter(DeadLetter { queue, .. }) if self.leading => {
+                    let list = OutgoingList::of(queue);
+                    self.leader_effects.outgoing.report(self.set, list);
+                }
+                Effect::Outgoing(list) if self.leading => {
+                    self.leader_effects.outgoing.report(self.set, list)
                 }
                 Effect::QueueDeleted(queue) if self.leading => {
                     self.leader_effects.deleted.report(self.set, queue)

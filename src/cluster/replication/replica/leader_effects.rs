@@ -7,27 +7,37 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use leveret_base::{QueueId, SetId};
+use leveret_queue::set::OutgoingList;
 
-/// The partitions of queues that one worker must attend to.
-#[derive(Debug, Default)]
-pub struct ReportedQueues {
-    queues: Mutex<BTreeSet<(SetId, QueueId)>>,
+/// The partitions of queues, or the lists, that one worker must attend to.
+#[derive(Debug)]
+pub struct Reported<T> {
+    items: Mutex<BTreeSet<(SetId, T)>>,
     added: Notify,
 }
 
-impl ReportedQueues {
-    pub(super) fn report(&self, set: SetId, queue: QueueId) {
-        if self.queues.lock().insert((set, queue)) {
+impl<T> Default for Reported<T> {
+    fn default() -> Self {
+        Self {
+            items: Mutex::default(),
+            added: Notify::new(),
+        }
+    }
+}
+
+impl<T: Ord> Reported<T> {
+    pub(super) fn report(&self, set: SetId, item: T) {
+        if self.items.lock().insert((set, item)) {
             self.added.notify_one();
         }
     }
 
     /// Waits until there are some, and takes them. This is cancel-safe.
-    pub async fn take(&self) -> BTreeSet<(SetId, QueueId)> {
+    pub async fn take(&self) -> BTreeSet<(SetId, T)> {
         loop {
-            let queues = std::mem::take(&mut *self.queues.lock());
-            if !queues.is_empty() {
-                return queues;
+            let items = std::mem::take(&mut *self.items.lock());
+            if !items.is_empty() {
+                return items;
             }
             self.added.notified().await;
         }
@@ -37,10 +47,10 @@ impl ReportedQueues {
 /// The effects of all sets that this node leads. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct SetEffects {
-    /// The IDs whose lists have new messages to forward.
-    pub outgoing: Arc<ReportedQueues>,
+    /// The lists that have new messages to forward.
+    pub outgoing: Arc<Reported<OutgoingList>>,
     /// The partitions that have expired or were auto-deleted. Their queues must leave the topology.
-    pub deleted: Arc<ReportedQueues>,
+    pub deleted: Arc<Reported<QueueId>>,
     /// The queues whose `x-expires` has passed.
-    pub overdue: Arc<ReportedQueues>,
+    pub overdue: Arc<Reported<QueueId>>,
 }

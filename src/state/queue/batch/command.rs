@@ -78,6 +78,15 @@ variants!(ByOpcode for Command {
     60 => Stage(publish),
     61 => Commit(commit),
     62 => CheckCommit(conditions),
+    63 => Forward(publish),
+    64 => CheckForwarded(part),
+    65 => FindUnfinished { queues },
+    66 => ForgetSources(finished),
+    67 => Decide(decision),
+    68 => Prepare(preparation),
+    69 => Resolve(id, resolution),
+    70 => AskDecision(id),
+    71 => ForgetDecision(id),
 } + {
     24 => [SettleByReceipt { consumer, no, outcome, claim: None }] (consumer, no, outcome),
     26 => [SettleByReceipt { consumer, no, outcome, claim: Some(claim) }] (consumer, no, outcome, claim as Fixed),
@@ -158,6 +167,8 @@ variants!(PartChange {
     12 => Survey { set as Fixed, active as List<Fixed> },
     13 => ExportKeys(cursor),
     14 => ImportKeys { keys as Raw, is_partial },
+    15 => ExportSources,
+    16 => ImportSources(sources),
 });
 
 impl Stored for Rewind {

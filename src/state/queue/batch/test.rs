@@ -525,6 +525,8 @@ fn every_command_round_trips() {
             active: vec![leveret_base::SetId(7)],
         }),
         change_part(PartChange::Open),
+        change_part(PartChange::ExportSources),
+        change_part(PartChange::ImportSources(Box::default())),
         Command::Retire { queue: QueueId(7) },
         Command::CloseNode {
             node: leveret_base::NodeId(3),
@@ -554,6 +556,40 @@ fn every_command_round_trips() {
         items.next_item().unwrap(),
         Some(BatchItem::Opaque(b"topology"))
     ));
+}
+
+#[test]
+fn a_forwarded_publish_finds_its_message() {
+    let mut publish = Box::new(crate::set::ForwardedPublish {
+        sequence: leveret_base::SourceSequence {
+            source: 1 << 100,
+            number: 9,
+        },
+        floor: 7,
+        origin: leveret_base::SetId(2),
+        round: 5,
+        queues: vec![(QueueId(1), 8), (QueueId(3), 0)],
+        when_full: crate::set::WhenFull::Drop,
+        options: Some(Box::default()),
+        size: 4,
+        slot: 0,
+        whole_size: 0,
+    });
+    let (mut builder, body) = (BatchBuilder::default(), [Bytes::from("body")]);
+    builder.publish(
+        &[QueueId(1)],
+        PublishOptions::default(),
+        &parts(b"k", &body),
+    );
+    builder.command_with_message(&Command::Forward(publish.clone()), &parts(b"k", &body));
+    let payload = builder.seal(PIPE, 1, Timestamp(0));
+    let mut batch = Batch::new(&payload).unwrap();
+    let (_, mut items) = batch.next_chunk().unwrap().unwrap();
+    (publish.slot, publish.whole_size) = (1, items.next_publish().unwrap().unwrap().whole_size);
+    assert!(
+        matches!(items.next_item().unwrap(), Some(BatchItem::Command(Command::Forward(read))) if read == publish)
+    );
+    assert_eq!(message(&payload, 1).unwrap().body, body[0]);
 }
 
 #[test]

@@ -35,16 +35,17 @@ pub use machine::{
 };
 pub use model::{
     Annotations, AnnotationsFormat, CachedKey, Command, Commit, CommitConditions, CommitRefusal,
-    CommittedNumbers, ConsumerChannel, ConsumerConfig, Credit, DeadLetter, DeathReason,
-    DeduplicationKey, DelayedRetry, Delivery, DeliveryLimit, DeliveryLimits, DeliveryRate, Effect,
-    Effects, EndedLease, Enqueue, ExchangeCache, ExportedKeys, ForwardReport, ForwardResult,
-    Forwarding, Gaps, IfMissing, KeyChange, KeyCursor, KeyMode, KeyRole, LateReason,
-    LeaseSettlement, MessageKey, NodeFailure, OriginalPublish, Outcome, OutgoingBatch,
-    OutgoingList, Overflow, PartChange, PartStatus, PartSurvey, PauseState, PublishIdentity,
-    PublishOptions, QueueConfig, QueueCounters, QueueLoss, QueueStats, ReachedLimit, ReceiptClaim,
-    ReceiveOptions, ReceivedRun, Refusal, Reply, RequiredRoom, RetainConfig, Rewind, Rewound,
-    SendState, SetTotals, Source, StagedPublish, StagedTarget, StreamRules, StreamStart,
-    TargetName, TimedOut, TimeoutAction, TrackingAction, TransferAction, WindowEntry,
-    partition_of_group,
+    CommittedNumbers, CommittedPart, ConsumerChannel, ConsumerConfig, Credit, DeadLetter,
+    DeathReason, Decision, DeduplicationKey, DelayedRetry, Delivery, DeliveryLimit, DeliveryLimits,
+    DeliveryRate, Effect, Effects, EndedLease, Enqueue, ExchangeCache, ExportedKeys,
+    FinishedSources, ForwardReport, ForwardResult, ForwardedPublish, Forwarding, Gaps, IfMissing,
+    KeyChange, KeyCursor, KeyMode, KeyRole, KnownSources, LateReason, LeaseSettlement, MessageKey,
+    NodeFailure, OriginalPublish, Outcome, OutgoingBatch, OutgoingList, Overflow, PartChange,
+    PartStatus, PartSurvey, PauseState, Preparation, PublishIdentity, PublishOptions, QueueConfig,
+    QueueCounters, QueueLoss, QueueStats, ReachedLimit, ReceiptClaim, ReceiveOptions, ReceivedRun,
+    Refusal, Reply, RequiredRoom, Resolution, RetainConfig, Rewind, Rewound, SendState, SetTotals,
+    Source, SourceProgress, StagedPublish, StagedTarget, StreamRules, StreamStart, TargetLists,
+    TargetName, TimedOut, TimeoutAction, TrackingAction, TransactionId, TransferAction,
+    UnfinishedSources, WhenFull, WindowEntry, partition_of_group, queue_of_source,
 };
 pub use queue::{stream_publisher_source, turn_signal};

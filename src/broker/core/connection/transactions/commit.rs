@@ -1,5 +1,6 @@
 //! Takes a commit through its steps, and answers it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use leveret_base::{BrokerError, ChannelId, ErrorCode, Feature, QueueId, SetId};
@@ -12,8 +13,8 @@ use leveret_queue::set::{Command, CommitRefusal, CommittedNumbers, KeyRole};
 use leveret_trace::Uid;
 
 use super::PlacedRoutes;
-use super::decision::decide;
-use super::plan::CommitParts;
+use super::decision::Undecided;
+use super::plan::{CommitParts, removes_messages};
 use crate::connection::Connection;
 use crate::connection::publisher::handle_unroutable;
 use crate::consume::LeasePlace;
@@ -29,7 +30,8 @@ pub(super) enum CommitStage {
     Checking(Vec<PublishRequest>, Vec<Settlement>),
     /// That second run.
     Checked,
-    Deciding(Box<AfterDecision>),
+    /// The decision. The request is kept in case it must be run again.
+    Deciding(Box<AfterDecision>, Vec<PublishRequest>),
     Completing,
 }
 
@@ -39,19 +41,19 @@ pub(super) struct AfterDecision {
     deciding_set: Option<SetId>,
     /// Each with whether the decision applies it.
     settlements: Vec<(Settlement, bool)>,
-    /// The publishes for other sets.
-    publishes: Vec<TransactionPublish>,
+    /// The publishes, which the wait for the decision shares.
+    publishes: Arc<Vec<TransactionPublish>>,
     /// The direct replies and the messages without a queue, each with whether it has none.
     unqueued: Vec<(PublishRequest, bool)>,
     traced: Vec<Uid>,
 }
 
 impl Connection {
-    /// Begins a commit along these routes. The caller holds the topology's `publishing` guard.
+    /// Begins a commit along these routes, which are at least as new as this version of the placement. The caller holds the topology's `publishing` guard.
     pub(in crate::connection) fn begin_commit(
         &mut self,
         channel: ChannelId,
-        routes: &PlacedRoutes,
+        (routes, placed_in): (&PlacedRoutes, u64),
         publishes: Vec<PublishRequest>,
         settlements: Vec<Settlement>,
     ) {
@@ -72,7 +74,7 @@ impl Connection {
             places.push(match self.receivers.locate(&node, settlement) {
                 LeasePlace::Set(set, leases) => {
                     parts.of(set).settlements.push(leases);
-                    Some(set)
+                    Some((set, removes_messages(&leases)))
                 }
                 LeasePlace::Ended if is_atomic => {
                     return self.answer_commit(channel, Err(lease_ended(None)));
@@ -99,6 +101,11 @@ impl Connection {
         let needs_queues = self.lease != LeaseStatus::Held;
         parts.require_queues(needs_queues);
         let deciding = parts.take_deciding().filter(|_| is_atomic);
+        let settled_later: BTreeSet<QueueId> = parts.settlements().map(|one| one.queue).collect();
+        let further = match node.has(Feature::PreparedSettlements) {
+            true => parts.take_prepared(),
+            false => Vec::new(),
+        };
         let is_checked = self
             .transactions
             .commits
@@ -117,11 +124,12 @@ impl Connection {
             );
         }
 
-        self.transactions.routes.remove(&channel);
         let deciding_set = deciding.as_ref().map(|(set, _)| *set);
-        let is_applied = places
-            .into_iter()
-            .map(|set| set.is_some() && set == deciding_set);
+        let is_applied = places.into_iter().map(|place| {
+            place.is_some_and(|(set, removes)| {
+                Some(set) == deciding_set || (removes && further.iter().any(|(one, _)| *one == set))
+            })
+        });
         let settlements = settlements.into_iter().zip(is_applied).collect();
         let mut after = Box::new(AfterDecision {
             deciding_set,
@@ -138,19 +146,33 @@ impl Connection {
                 after.unqueued.push((publish.clone(), route.unroutable));
             }
         }
-        exempt_retries_from_leased_keys(&mut all, &parts);
-        match deciding.map(|(set, conditions)| (node.cluster.set(set), conditions)) {
+        drop(plans);
+        exempt_retries_from_leased_keys(&mut all, &settled_later);
+        match deciding.map(|(set, conditions)| (node.cluster.set(set).cloned(), conditions)) {
             Some((Some(handle), conditions)) => {
-                let decision = decide(io, handle.clone(), conditions, &all);
-                all.retain(|publish| Some(publish.envelope.set) != deciding_set);
-                after.publishes = all;
+                after.publishes = Arc::new(all);
+                let bytes = publishes.iter().map(|publish| publish.body.size).sum();
+                let undecided = Undecided {
+                    _memory: node.memory.waiting.charge(bytes),
+                    node,
+                    mailbox: Arc::clone(&io.context.mailbox),
+                    handle,
+                    conditions,
+                    further,
+                    publishes: Arc::clone(&after.publishes),
+                    placed_in,
+                };
+                let stage = CommitStage::Deciding(after, publishes);
                 self.transactions
-                    .run_step(io, channel, CommitStage::Deciding(after), decision);
+                    .run_step(io, channel, stage, undecided.decide());
             }
             Some((None, _)) => self.answer_commit(channel, Err(interrupted())),
             None => {
-                self.transactions
-                    .run_step(io, channel, CommitStage::Deciding(after), async move {
+                self.transactions.run_step(
+                    io,
+                    channel,
+                    CommitStage::Deciding(after, Vec::new()),
+                    async move {
                         let failed = committed::send(&node, all, needs_queues).await;
                         if failed.is_empty() {
                             CommitProgress::Decided(Vec::new())
@@ -163,7 +185,8 @@ impl Connection {
                             // This path does not find out which queue has refused, or why.
                             CommitProgress::Refused(CommitRefusal::Full(QueueId(0)))
                         }
-                    })
+                    },
+                )
             }
         }
     }
@@ -206,21 +229,17 @@ impl Connection {
             progress,
         ) {
             (CommitStage::Checking(publishes, settlements), CommitProgress::Checked) => {
-                let node = Arc::clone(&self.io.node);
-                return self.request(
-                    &node,
-                    channel,
-                    ChannelRequest::Commit {
-                        publishes,
-                        settlements,
-                    },
-                );
+                return self.repeat_commit(channel, publishes, settlements);
             }
-            (CommitStage::Deciding(after), CommitProgress::Decided(numbers)) => {
+            (CommitStage::Deciding(after, publishes), CommitProgress::Outdated) => {
+                let settlements = after.settlements.into_iter().map(|(one, _)| one);
+                return self.repeat_commit(channel, publishes, settlements.collect());
+            }
+            (CommitStage::Deciding(after, _), CommitProgress::Decided(numbers)) => {
                 return self.complete_commit(channel, *after, numbers);
             }
             (stage, CommitProgress::Refused(why)) => {
-                if let CommitStage::Deciding(after) = stage {
+                if let CommitStage::Deciding(after, _) = stage {
                     after
                         .traced
                         .iter()
@@ -231,13 +250,32 @@ impl Connection {
                     CommitRefusal::LeaseEnded(queue) => {
                         lease_ended(self.io.node.record_of(queue).map(|record| record.title()))
                     }
-                    CommitRefusal::Misrouted(_) | CommitRefusal::Incomplete => interrupted(),
+                    CommitRefusal::Misrouted(_)
+                    | CommitRefusal::WouldOvertake(_)
+                    | CommitRefusal::Incomplete => interrupted(),
                 })
             }
             (_, CommitProgress::Complete) => Ok(()),
             _ => Err(COMMIT_OUTCOME_UNKNOWN.to_owned()),
         };
         self.answer_commit(channel, result);
+    }
+
+    fn repeat_commit(
+        &mut self,
+        channel: ChannelId,
+        publishes: Vec<PublishRequest>,
+        settlements: Vec<Settlement>,
+    ) {
+        let node = Arc::clone(&self.io.node);
+        self.request(
+            &node,
+            channel,
+            ChannelRequest::Commit {
+                publishes,
+                settlements,
+            },
+        );
     }
 
     /// Sends what follows the decision, and answers the commit when its broker sets have applied that.
@@ -267,6 +305,8 @@ impl Connection {
             publishes,
             ..
         } = after;
+        let mut publishes = Arc::unwrap_or_clone(publishes);
+        publishes.retain(|publish| Some(publish.envelope.set) != deciding_set);
         if sets.is_empty() && publishes.is_empty() {
             return self.answer_commit(channel, Ok(()));
         }
@@ -278,7 +318,7 @@ impl Connection {
             .run_step(io, channel, CommitStage::Completing, async move {
                 let mut is_complete = true;
                 if let Some(set) = deciding_set.filter(|_| !publishes.is_empty()) {
-                    is_complete = committed::send_decided(&node, set, &numbers, publishes).await;
+                    is_complete = committed::complete(&node, set, &numbers, publishes).await;
                 }
                 for barrier in barriers {
                     is_complete &= barrier.reply().await.is_ok();
@@ -303,11 +343,10 @@ impl Connection {
 }
 
 /// Keeps a retry from counting as a duplicate of its original, if that is settled in a further set. The forwarder may be first there.
-fn exempt_retries_from_leased_keys(publishes: &mut [TransactionPublish], further: &CommitParts) {
-    let settled: std::collections::BTreeSet<QueueId> = further
-        .settlements()
-        .map(|settlement| settlement.queue)
-        .collect();
+fn exempt_retries_from_leased_keys(
+    publishes: &mut [TransactionPublish],
+    settled: &BTreeSet<QueueId>,
+) {
     for TransactionPublish { envelope, .. } in publishes {
         if let Some(key) = &mut envelope.options.identity.message_key
             && envelope.queues.iter().any(|queue| settled.contains(queue))

@@ -3,10 +3,11 @@
 //! | Step of a commit | Module |
 //! | --- | --- |
 //! | 1. Choose the deciding broker set, and check the parts in the others | [`plan`] |
-//! | 2. Stage the publishes in the deciding set, and commit them with its settlements | [`decision`] |
-//! | 3. Send the other settlements, and then the other publishes | [`commit`] |
+//! | 2. Prepare the acknowledgements in the other sets | [`decision`] |
+//! | 3. Stage the publishes in the deciding set, and commit them with its settlements | [`decision`] |
+//! | 4. Send the remaining settlements, and wait until the other publishes are stored | [`commit`] |
 //!
-//! Below feature level 8, the second step sends all publishes to their queues, and the third all settlements.
+//! Below feature level 9, the second step is left out. Below level 8, the third sends all publishes to their queues.
 
 mod commit;
 mod decision;

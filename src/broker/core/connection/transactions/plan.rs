@@ -20,7 +20,7 @@ pub(super) struct CommitParts {
     parts: BTreeMap<SetId, CommitConditions>,
 }
 
-fn removes_messages(settlement: &LeaseSettlement) -> bool {
+pub(super) fn removes_messages(settlement: &LeaseSettlement) -> bool {
     !matches!(settlement.outcome, Outcome::Requeue { .. })
 }
 
@@ -52,8 +52,8 @@ impl CommitParts {
             .for_each(|part| part.needs_queues = needs_queues);
     }
 
-    /// Removes the part of the deciding set. Only that set checks its leases exactly, so it is that of the acknowledged messages if it can
-    /// be. It must be durable if any is, because it keeps the publishes for the others.
+    /// Removes the part of the deciding set. Any other set must prepare its acknowledgements, so it is that of the acknowledged messages
+    /// if it can be. It must be durable if any is, because it keeps the publishes for the others.
     pub fn take_deciding(&mut self) -> Option<(SetId, CommitConditions)> {
         let rank = |(set, part): &(&SetId, &CommitConditions)| {
             let bytes: u64 = part.room.values().map(|room| room.bytes + room.count).sum();
@@ -65,6 +65,18 @@ impl CommitParts {
         };
         let set = *self.parts.iter().max_by_key(rank)?.0;
         self.parts.remove_entry(&set)
+    }
+
+    /// Removes the acknowledgements and rejections in durable sets, which must prepare them.
+    pub fn take_prepared(&mut self) -> Vec<(SetId, Vec<LeaseSettlement>)> {
+        let durable = self.parts.iter_mut().filter(|(set, _)| !set.is_local());
+        let taken = durable.map(|(set, part)| {
+            let removing = part.settlements.extract_if(.., |one| removes_messages(one));
+            (*set, removing.collect::<Vec<_>>())
+        });
+        taken
+            .filter(|(_, settlements)| !settlements.is_empty())
+            .collect()
     }
 
     pub fn settlements(&self) -> impl Iterator<Item = &LeaseSettlement> {

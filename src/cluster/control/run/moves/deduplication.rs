@@ -8,8 +8,8 @@ use futures_util::future::try_join_all;
 
 use super::{Mover, QueueSnapshot};
 use crate::run::rules::MoveError;
-use leveret_base::{SetId, limits};
-use leveret_queue::set::{Command, KeyCursor, PartChange, Reply};
+use leveret_base::{Feature, SetId, limits};
+use leveret_queue::set::{Command, KeyCursor, KnownSources, PartChange, Reply};
 
 /// How far the window of each active partition has been copied.
 pub(super) type KeyCursors = BTreeMap<SetId, KeyCursor>;
@@ -73,6 +73,9 @@ impl Mover {
                 .await?;
             }
             self.copy_forwarded(queue, source, &targets).await?;
+            if self.cluster.topology().has(Feature::OrderedForwarding) {
+                self.copy_sources(queue, source, &targets).await?;
+            }
         }
         Ok(())
     }
@@ -171,5 +174,26 @@ impl Mover {
                 .await?;
         }
         Ok(())
+    }
+
+    /// Lets the new partition recognise the repeats of broker sets.
+    async fn copy_sources(
+        &self,
+        queue: &QueueSnapshot,
+        source: SetId,
+        targets: &[SetId],
+    ) -> Result<(), MoveError> {
+        match self
+            .command_part(queue, source, PartChange::ExportSources)
+            .await?
+        {
+            Reply::Sources(sources) if *sources == KnownSources::default() => Ok(()),
+            Reply::Sources(sources) => {
+                self.change_parts(queue, targets, PartChange::ImportSources(sources))
+                    .await
+            }
+            Reply::NoQueue => Err(MoveError::Deleted),
+            _ => Err(MoveError::Superseded),
+        }
     }
 }

@@ -28,6 +28,8 @@ pub(crate) struct Leases {
     pub extended: LeaseMap,
     pub by_deadline: BTreeSet<(Timestamp, u64)>,
     pub last_deadline: Timestamp,
+    /// The leases that wait for the decision of a [transaction](crate::set::machine::prepared). Nothing else settles or expires them.
+    pub prepared: LeaseMap,
 }
 
 impl Leases {
@@ -47,7 +49,7 @@ impl Leases {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.plain.is_empty() && self.extended.is_empty()
+        self.plain.is_empty() && self.extended.is_empty() && self.prepared.is_empty()
     }
 
     pub fn push(&mut self, no: u64, lease: LeasedRun) {
@@ -74,6 +76,25 @@ impl Leases {
         }
     }
 
+    pub fn prepare(&mut self, first: u64, last: u64) {
+        let mut taken = TakenLeases::new();
+        self.take(first, last, &mut taken);
+        for (no, lease) in taken {
+            self.prepared.insert(no, lease);
+        }
+    }
+
+    /// Takes the leases that [`Self::prepare`] has set aside for the same numbers.
+    pub fn take_prepared(&mut self, first: u64, last: u64, out: &mut TakenLeases) {
+        while let Some((no, _)) = self
+            .prepared
+            .at_or_after(first)
+            .filter(|(no, _)| *no <= last)
+        {
+            out.extend(self.prepared.remove(no));
+        }
+    }
+
     /// The earliest deadline.
     pub fn earliest(&self) -> Option<Timestamp> {
         let plain = self.plain.first().map(|(_, l)| l.deadline);
@@ -86,7 +107,7 @@ impl Leases {
 
     /// The log index of the message with the lowest delivery number.
     pub fn first(&self) -> Option<u64> {
-        let firsts = [&self.plain, &self.extended].map(LeaseMap::first);
+        let firsts = [&self.plain, &self.extended, &self.prepared].map(LeaseMap::first);
         let first = firsts.into_iter().flatten().min_by_key(|(no, _)| *no);
         first.map(|(_, lease)| lease.piece.run.first.index())
     }
@@ -180,9 +201,11 @@ impl Leases {
         self.plain.remove(no)
     }
 
-    /// Iterates over the plain leases and then the extended ones, each by delivery number.
+    /// Iterates over the plain, the extended and the prepared leases, each by delivery number.
     pub fn all(&self) -> impl Iterator<Item = NumberedLease> {
-        self.plain.iter().chain(self.extended.iter())
+        [&self.plain, &self.extended, &self.prepared]
+            .into_iter()
+            .flat_map(LeaseMap::iter)
     }
 
     /// Takes the leases of `queue`.
@@ -285,9 +308,12 @@ fields!(LeasedRun {
     deadline
 });
 
-fields!(Leases {
-    plain,
-    extended,
-    by_deadline,
-    last_deadline
-});
+// The prepared leases are in a later section of the snapshot.
+fields!(
+    Leases {
+        plain,
+        extended,
+        by_deadline,
+        last_deadline
+    } + { prepared }
+);

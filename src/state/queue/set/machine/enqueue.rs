@@ -2,8 +2,8 @@
 
 use super::SetMachine;
 use crate::set::model::{
-    Effect, Effects, Enqueue, Forwarding, KeyChange, MessageKey, OldRule, PublishIdentity, Refusal,
-    Reply, Source,
+    Effect, Effects, Enqueue, Forwarding, KeyChange, MessageKey, OldRule, PublishIdentity,
+    PublishOptions, Refusal, Reply, Source, WhenFull,
 };
 use leveret_base::{Position, QueueId, SourceSequence};
 
@@ -22,6 +22,32 @@ impl SetMachine {
     #[must_use]
     pub fn drops_publishes_to(&self, queue: QueueId) -> bool {
         !self.has_queue(queue) && self.deleted.contains(&queue) && !self.moved.contains(&queue)
+    }
+
+    /// Returns the run for `count` messages from `first` on, each with this size of its body and this whole size.
+    pub(super) fn run_for(
+        &self,
+        queue: QueueId,
+        (first, count): (Position, u32),
+        (body_size, whole_size): (u32, u32),
+        options: &PublishOptions,
+    ) -> Enqueue {
+        let size = match self.counts_whole_messages(queue) {
+            true => whole_size,
+            false => body_size,
+        };
+        Enqueue {
+            queue,
+            first,
+            count,
+            size,
+            overhead: whole_size.saturating_sub(size).saturating_mul(count),
+            ttl: options.ttl,
+            priority: options.priority,
+            delay: options.delay,
+            group: options.group,
+            fair: options.fair,
+        }
     }
 
     pub(super) fn enqueue(
@@ -92,37 +118,26 @@ impl SetMachine {
         else {
             return self.enqueue_unless_duplicate(source, run, identity, effects);
         };
-        let (sequence, before) = (identity.sequence.take(), effects.len());
-        let sources = self
-            .queues
-            .get(&run.queue)
-            .and_then(|queue| queue.header().sources());
-        if sources
-            .zip(sequence)
-            .is_some_and(|(sources, sequence)| sources.contains(sequence))
-        {
+        let sequence = identity.sequence.take();
+        if sequence.is_some_and(|sequence| self.has_taken(run.queue, sequence)) {
             return;
         }
-        self.context.is_committing = is_committed;
-        self.enqueue_unless_duplicate(source, run, identity, effects);
-        self.context.is_committing = false;
-        let Some((queue, sequence)) = self.queues.get_mut(&run.queue).zip(sequence) else {
-            return;
+        let when_full = match is_committed {
+            true => WhenFull::Store,
+            false => WhenFull::Wait,
         };
-        let may_return = |effect: &Effect| match effect {
-            Effect::Refused(_, Refusal::Full(_)) => !queue.config().dead_letters_refused(),
-            Effect::Refused(_, why) => *why != Refusal::Duplicate,
-            _ => false,
-        };
-        if !effects[before..].iter().any(may_return) {
+        if self.take_forwarded(source, (run, identity), when_full, effects)
+            && let Some((queue, sequence)) = self.queues.get_mut(&run.queue).zip(sequence)
+        {
+            let when = (self.context.now, self.context.rules);
             queue
                 .header_mut()
                 .sources_mut()
-                .insert(sequence, floor, self.context.now);
+                .insert(sequence, floor, when);
         }
     }
 
-    fn enqueue_unless_duplicate(
+    pub(super) fn enqueue_unless_duplicate(
         &mut self,
         source: Source,
         run: Enqueue,

@@ -379,7 +379,10 @@ impl SetMachine {
                 );
             }
 
-            let unowned = is_settling || consumer.keep_leases || *id == receiver_of(consumer.queue);
+            let unowned = is_settling
+                || consumer.keep_leases
+                || !consumer.leases.prepared.is_empty()
+                || *id == receiver_of(consumer.queue);
             assert!(
                 consumer.session.is_some() || unowned,
                 "consumer {id} has no session"

@@ -32,12 +32,14 @@ mod perform;
 pub(super) mod pick;
 mod pipes;
 mod pool;
+pub(super) mod prepared;
 pub(super) mod purge;
 pub(super) mod receive;
 pub(super) mod rescue;
 mod session;
 mod settle;
 pub(super) mod snapshot;
+mod sources;
 mod stream_view;
 mod tier;
 mod tier_fetch;
@@ -55,6 +57,7 @@ pub use self::capacity::{ConsumerCapacity, QueueDemand};
 use self::deleted::RecentDeletions;
 pub use self::live_positions::{FoundRuns, LiveSearchError};
 use self::pipes::Pipes;
+use self::prepared::SharedTransactions;
 pub use self::rescue::RescuedState;
 pub use self::stream_view::{ReadFrom, StreamQuery, StreamRun, StreamView};
 use self::transaction::StagedPublishes;
@@ -134,6 +137,11 @@ pub struct SetMachine {
     pub(super) rescued_until: Option<u64>,
     pub(super) transfers: Transfers,
     staged: StagedPublishes,
+    shared: SharedTransactions,
+    /// For each queue with committed publishes that wait to be forwarded: the set whose list they are in, and the last one's number.
+    committed_to: BTreeMap<QueueId, (SetId, u64)>,
+    /// The round of the last reply to [`Command::FindUnfinished`].
+    round: u64,
     pub(super) context: QueueContext,
     /// Set by a restore and by a handover, until the simulation has checked the result. This is not replicated state.
     #[cfg(any(test, feature = "sim"))]
@@ -160,6 +168,9 @@ impl SetMachine {
             rescued_until: None,
             transfers: Transfers::default(),
             staged: StagedPublishes::default(),
+            shared: SharedTransactions::default(),
+            committed_to: BTreeMap::new(),
+            round: 0,
             context: QueueContext::new(pages),
             #[cfg(any(test, feature = "sim"))]
             needs_check: true.into(),

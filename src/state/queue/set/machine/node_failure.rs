@@ -66,6 +66,7 @@ impl SetMachine {
         self.release_node(pipe, AutoDeletion::AfterNextConsumer, effects);
         if !self.context.rules.include(OldRule::LostNodeIsNotFenced) {
             self.pipes.forget(pipe.node);
+            self.shared.forget_node(pipe.node);
         }
         Reply::Done
     }

@@ -4,7 +4,8 @@ use super::SetMachine;
 use super::work_queue_mut;
 use crate::set::index::PageError;
 use crate::set::model::{
-    DeadLetter, Effect, Effects, ForwardReport, ForwardResult, OldRule, OutgoingBatch, OutgoingList,
+    DeadLetter, Effect, Effects, ForwardReport, OldRule, OutgoingBatch, OutgoingList, TargetLists,
+    TargetName, UnfinishedSources,
 };
 use crate::set::queue::{OutgoingMessages, QueueContext};
 use leveret_base::coding::{CodecError, Reader, Stored};
@@ -52,8 +53,53 @@ impl SetMachine {
     #[must_use]
     pub fn outgoing_ids(&self, list: OutgoingList) -> Option<(u64, u64)> {
         let lists = self.lists_of(list.queue)?;
-        let (_, first) = lists.heads().find(|(target, _)| *target == list.target)?;
-        Some((first, lists.last_id()))
+        Some((lists.first_id(list.target)?, lists.last_id()))
+    }
+
+    /// Returns the number of messages in a list.
+    #[must_use]
+    pub fn outgoing_count(&self, list: OutgoingList) -> u64 {
+        let runs = self
+            .lists_of(list.queue)
+            .and_then(|all| all.list(list.target));
+        runs.map_or(0, |runs| runs.messages())
+    }
+
+    /// Returns the lists that have messages for these targets of a batch. Returns `None` if the batch's list has moved, or another leader
+    /// has finished its first message. The targets may then have forgotten its source.
+    pub fn target_lists(
+        &self,
+        list: OutgoingList,
+        batch: &OutgoingBatch,
+        targets: impl IntoIterator<Item = (QueueId, TargetName)>,
+    ) -> Option<TargetLists> {
+        let (first, lists) = (batch.messages.first()?.id, self.lists_of(list.queue)?);
+        let is_current =
+            lists.first_id(list.target)? <= first && lists.source_of(first) == batch.source;
+        let waiting = targets
+            .into_iter()
+            .filter_map(|(queue, name)| Some((queue, lists.list_for(name)?)));
+        is_current.then(|| TargetLists {
+            round: self.current_round(),
+            first: lists.first_id(None),
+            waiting: waiting.collect(),
+        })
+    }
+
+    /// The clock keeps the round from going back when a recovery undoes entries.
+    fn current_round(&self) -> u64 {
+        self.round.max(self.context.now.0)
+    }
+
+    pub(super) fn find_unfinished(&mut self, queues: Vec<QueueId>) -> UnfinishedSources {
+        self.round = self.current_round().saturating_add(1);
+        let is_unfinished = |queue: &QueueId| {
+            self.is_in_transit(*queue) || self.lists_of(*queue).is_some_and(|all| !all.is_empty())
+        };
+        UnfinishedSources {
+            round: self.round,
+            queues: queues.into_iter().filter(is_unfinished).collect(),
+        }
     }
 
     /// Returns up to `max` messages of a list that follow the ID `after`.
@@ -189,11 +235,13 @@ impl SetMachine {
     }
 
     pub(super) fn apply_forward_report(&mut self, report: &ForwardReport, effects: &mut Effects) {
-        self.change_outgoing(report.list.queue, |lists, context| {
-            lists.apply(report, context)
+        let queue = report.list.queue;
+        self.change_outgoing(queue, |lists, context| {
+            let grown = lists.apply(report, context).into_iter();
+            effects.extend(grown.map(|target| Effect::Outgoing(OutgoingList { queue, target })));
         });
-        if report.result != ForwardResult::Finished {
-            effects.push(Effect::Outgoing(report.list.queue));
+        if queue.committed_target().is_some() {
+            self.forget_finished_commits();
         }
     }
 

@@ -107,12 +107,30 @@ impl SetMachine {
             }
             Command::DeadLettered { queue, id } => return self.remove_dead_letter(queue, id),
             Command::Forwarded(report) => return self.apply_forward_report(&report, effects),
-            Command::CountOutgoing => Reply::Count(self.count_outgoing()),
+            Command::CountOutgoing => {
+                Reply::Count(self.count_outgoing() + self.shared.commits() as u64)
+            }
             Command::Stage(publish) => return self.stage(source.pipe, *publish),
             Command::Commit(commit) => self.commit(source, &commit, effects),
             Command::CheckCommit(conditions) => self
                 .check_commit_exactly(&conditions)
                 .map_or_else(Reply::CommitRefused, |()| Reply::Done),
+            Command::Forward(publish) => return self.forward(source, &publish, effects),
+            Command::CheckForwarded(part) if self.has_forwarded(&part) => Reply::Done,
+            Command::CheckForwarded(_) => Reply::Late(LateReason::Withheld),
+            Command::FindUnfinished { queues } => Reply::Unfinished(self.find_unfinished(queues)),
+            Command::ForgetSources(finished) => {
+                self.forget_sources(&finished);
+                Reply::Done
+            }
+            Command::Decide(decision) => self.decide(source, *decision, effects),
+            Command::Prepare(preparation) => self.prepare(*preparation),
+            Command::Resolve(id, resolution) => {
+                self.resolve(id, resolution, effects);
+                Reply::Done
+            }
+            Command::AskDecision(id) => self.shared.report_decision(id),
+            Command::ForgetDecision(id) => return self.shared.forget_commit(id),
             Command::OpenPipe => {
                 self.drop_staged(source.pipe);
                 self.release_older(source.pipe, effects);
@@ -452,6 +470,7 @@ impl SetMachine {
 
     /// Deletes a queue with all its messages except the dead letters, and cancels its consumers. Returns the number of ready messages.
     pub(super) fn delete(&mut self, id: QueueId, effects: &mut Effects) -> u64 {
+        self.unprepare(id);
         self.dead_letter_overflow(id, effects);
         let requeued = self.purge_requeues(id, PurgedMessages::Ready);
         self.end_settlements_for_deletion(id, effects);

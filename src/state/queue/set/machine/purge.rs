@@ -77,6 +77,7 @@ impl SetMachine {
         queue.discard_pools(&mut self.context, effects);
         let holders = queue.header().holders().clone();
         self.purge_ready(id, effects);
+        self.unprepare(id);
         let mut budget = self.context.step_runs();
         for holder in holders {
             let consumer = self.context.consumers.get_mut(&holder);

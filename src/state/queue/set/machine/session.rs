@@ -198,7 +198,7 @@ impl SetMachine {
         if consumer.keep_leases && !consumer.leases.is_empty() {
             return self.context.consumers.outlive_session(id);
         }
-        let read_only = consumer.read_only;
+        let (read_only, has_prepared) = (consumer.read_only, !consumer.leases.prepared.is_empty());
         // Only the first unsettled message counts as failed. The client was working on it, and the others were only prefetched.
         let all_fail = consumer.is_get_holder()
             || self
@@ -211,7 +211,8 @@ impl SetMachine {
         if let Some(no) = self.first_beyond_settlements(id) {
             self.begin_settlement(id, (no, no), outcome, budget, &mut taken);
         }
-        let is_unfinished = self.begin_settlement(id, (0, u64::MAX), outcome, budget, &mut taken);
+        let is_unfinished =
+            self.begin_settlement(id, (0, u64::MAX), outcome, budget, &mut taken) || has_prepared;
         let count: u64 = taken
             .iter()
             .map(|(_, lease)| u64::from(lease.piece.run.count))

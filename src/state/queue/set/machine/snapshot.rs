@@ -3,7 +3,7 @@
 //! | Field | Size | Content |
 //! | --- | --- | --- |
 //! | Magic `LVQM` | 4 | |
-//! | Version | 1 | By feature level, from [`FIRST`] to [`SEVENTH`], and [`VERSION`] from level 8 on |
+//! | Version | 1 | By feature level, from [`FIRST`] to [`EIGHTH`], and [`VERSION`] from level 9 on |
 //! | Body | | Varints; a list is a count and its items, in the state machine's order |
 //! | From version 6 | | The feature level; in-flight runs of no-ack consumers; retained messages |
 //! | From version 7 | | Read-only consumers, and consumers whose leases outlive them |
@@ -23,6 +23,8 @@
 //! | | | The MQTT shards |
 //! | From version 13 | | Per queue, its movers and the sources that forward to it; the sources and waiting lists of outgoing messages |
 //! | | | The staged publishes of transactions |
+//! | From version 14 | | Per queue, the broker sets of its sources; the set's round; the queues with committed publishes to forward |
+//! | | | The prepared and the recorded transactions; per consumer, its prepared leases |
 //! | Only after a [rescue](crate::set::machine::rescue) | | The last entry of its replay, and the queues that have lost messages |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
@@ -40,8 +42,10 @@ use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{ClusterLevel, ConsumerId, QueueId};
 
 const MAGIC: &[u8; 4] = b"LVQM";
-/// The version written from feature level 8 on.
-const VERSION: u8 = 13;
+/// The version written from feature level 9 on.
+const VERSION: u8 = 14;
+/// The version written at feature level 8.
+const EIGHTH: u8 = 13;
 /// The version written at feature level 7.
 const SEVENTH: u8 = 12;
 /// The version written at feature level 6.
@@ -74,6 +78,7 @@ impl SetMachine {
             ClusterLevel::FIFTH => FIFTH,
             ClusterLevel::SIXTH => SIXTH,
             ClusterLevel::SEVENTH => SEVENTH,
+            ClusterLevel::EIGHTH => EIGHTH,
             _ => VERSION,
         });
         let context = &self.context;
@@ -119,6 +124,9 @@ impl SetMachine {
         }
         if self.level() >= ClusterLevel::EIGHTH {
             self.put_eighth(&mut out);
+        }
+        if self.level() >= ClusterLevel::NINTH {
+            self.put_ninth(&mut out);
         }
         if self.rescued_until.is_some()
             || self
@@ -191,6 +199,10 @@ impl SetMachine {
         if version > SEVENTH {
             let eighth = machine.get_eighth(&mut from);
             eighth.map_err(|_| SnapshotError::Damaged)?;
+        }
+        if version > EIGHTH {
+            let ninth = machine.get_ninth(&mut from);
+            ninth.map_err(|_| SnapshotError::Damaged)?;
         }
         if !from.is_empty() {
             let rescued = machine.get_rescued(&mut from);
@@ -438,6 +450,31 @@ impl SetMachine {
         self.get_sources(from)?;
         self.staged = Stored::get(from)?;
         self.context.tier.ownership = Stored::get(from)?;
+        Ok(())
+    }
+
+    fn put_ninth(&self, out: &mut Vec<u8>) {
+        self.put_queues(QueueSection::SourceOrigins, out);
+        self.round.put(out);
+        self.committed_to.put(out);
+        self.shared.put(out);
+        let consumers = self.context.consumers.iter();
+        let prepared = consumers.filter(|(_, one)| !one.leases.prepared.is_empty());
+        let prepared: Vec<_> = prepared.collect();
+        prepared.len().put(out);
+        for (id, consumer) in prepared {
+            id.put(out);
+            consumer.leases.prepared.put(out);
+        }
+    }
+
+    fn get_ninth(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
+        self.get_queues(QueueSection::SourceOrigins, from)?;
+        (self.round, self.committed_to, self.shared) = Stored::get(from)?;
+        for _ in 0..from.varint()? {
+            let consumer = self.context.consumers.get_mut(&ConsumerId::get(from)?);
+            consumer.ok_or(CodecError::Inconsistent)?.leases.prepared = Stored::get(from)?;
+        }
         Ok(())
     }
 

@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 
 use super::{SetMachine, work_queue_mut};
 use crate::set::model::{
-    Commit, CommitConditions, CommitRefusal, CommittedNumbers, DeathReason, Effect, Effects,
-    Enqueue, LeaseSettlement, Outcome, PublishOptions, Reply, Source, StagedPublish, StagedTarget,
+    Commit, CommitConditions, CommitRefusal, CommittedNumbers, CommittedPart, DeathReason,
+    Decision, Effect, Effects, LeaseSettlement, Outcome, OutgoingList, PublishOptions, Reply,
+    Source, StagedPublish, StagedTarget,
 };
-use leveret_base::{NodeId, PipeId, Position, QueueId, SetId, Timestamp, fields};
+use leveret_base::{NodeId, PipeId, Position, QueueId, SetId, SourceSequence, Timestamp, fields};
 
 /// A staged publish, with the position and the whole size of its message.
 type StagedMessage = (Position, u32, StagedPublish);
@@ -149,6 +150,67 @@ impl SetMachine {
             || is_rescued()
     }
 
+    pub(super) fn decide(
+        &mut self,
+        source: Source,
+        decision: Decision,
+        effects: &mut Effects,
+    ) -> Reply {
+        let is_elsewhere = |(queue, set): &&(QueueId, SetId)| {
+            let earlier = self.committed_to.get(queue);
+            earlier.is_some_and(|(list, last)| list != set && !self.has_finished(*list, *last))
+        };
+        let refusal = match (
+            &decision.prepared,
+            decision.placements.iter().find(is_elsewhere),
+        ) {
+            (Some((id, _)), _) if !self.shared.may_commit(*id) => Some(CommitRefusal::Incomplete),
+            (_, moved) => moved.map(|(queue, _)| CommitRefusal::WouldOvertake(*queue)),
+        };
+        if let Some(why) = refusal {
+            self.drop_staged(source.pipe);
+            return Reply::CommitRefused(why);
+        }
+        let reply = self.commit(source, &decision.commit, effects);
+        if matches!(reply, Reply::Committed(_)) {
+            for (queue, set) in decision.placements {
+                let list = self.detached.get(&QueueId::committed_for(set));
+                if let Some(list) = list.filter(|list| !list.is_empty()) {
+                    self.committed_to.insert(queue, (set, list.last_id()));
+                }
+            }
+            if let Some((id, sets)) = decision.prepared {
+                self.shared.record_commit(id, sets);
+            }
+        }
+        reply
+    }
+
+    /// Returns whether this set has forwarded its committed publishes for `target`, up to the number `last`.
+    fn has_finished(&self, target: SetId, last: u64) -> bool {
+        let list = self.detached.get(&QueueId::committed_for(target));
+        list.and_then(|list| list.first_id(None))
+            .is_none_or(|first| first > last)
+    }
+
+    pub(super) fn forget_finished_commits(&mut self) {
+        let mut all = std::mem::take(&mut self.committed_to);
+        all.retain(|_, (set, last)| !self.has_finished(*set, *last));
+        self.committed_to = all;
+    }
+
+    /// Returns whether a transaction's publishes have been stored. Ask its deciding set or their target, which knows it first.
+    #[must_use]
+    pub fn has_forwarded(&self, part: &CommittedPart) -> bool {
+        let source = part.source;
+        part.last
+            .iter()
+            .all(|(queue, &number)| match part.target == self.context.set {
+                true => self.has_taken(*queue, SourceSequence { source, number }),
+                false => self.has_finished(part.target, number),
+            })
+    }
+
     pub(super) fn commit(
         &mut self,
         source: Source,
@@ -198,7 +260,7 @@ impl SetMachine {
         effects.extend(
             numbers
                 .iter()
-                .map(|one| Effect::Outgoing(QueueId::committed_for(one.target))),
+                .map(|one| Effect::Outgoing(OutgoingList::of(QueueId::committed_for(one.target)))),
         );
         Reply::Committed(numbers)
     }
@@ -212,35 +274,9 @@ impl SetMachine {
         effects: &mut Effects,
     ) {
         let (first, whole_size, publish) = &run[0];
-        let (count, size) = (
-            run.len() as u32,
-            if self.counts_whole_messages(queue) {
-                *whole_size
-            } else {
-                publish.size
-            },
-        );
-        let PublishOptions {
-            ttl,
-            priority,
-            delay,
-            identity,
-            group,
-            fair,
-        } = *options;
-        let overhead = whole_size.saturating_sub(size).saturating_mul(count);
-        let messages = Enqueue {
-            queue,
-            first: *first,
-            count,
-            size,
-            overhead,
-            ttl,
-            priority,
-            delay,
-            group,
-            fair,
-        };
+        let sizes = (publish.size, *whole_size);
+        let messages = self.run_for(queue, (*first, run.len() as u32), sizes, options);
+        let identity = options.identity;
         self.context.is_committing = true;
         match identity.is_empty() {
             true => self.enqueue(source, 0, (messages, None), effects),
@@ -269,7 +305,7 @@ impl SetMachine {
         if !numbers.iter().any(|known| known.target == target) {
             let (source, floor) = (
                 list.source_of(first).unwrap_or_default(),
-                list.heads().map(|(_, id)| id).min().unwrap_or(first),
+                list.first_id(None).unwrap_or(first),
             );
             numbers.push(CommittedNumbers {
                 target,

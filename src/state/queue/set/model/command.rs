@@ -12,7 +12,11 @@ use super::forward::ForwardReport;
 use super::keys::{KeyChange, MessageKey};
 use super::mqtt::MqttAction;
 use super::part::PartChange;
-use super::transaction::{Commit, CommitConditions, StagedPublish};
+use super::sources::{FinishedSources, ForwardedPublish};
+use super::transaction::{
+    Commit, CommitConditions, CommittedPart, Decision, Preparation, Resolution, StagedPublish,
+    TransactionId,
+};
 use super::transfer::TransferAction;
 use leveret_base::coding::{Map, Plain, Raw};
 #[cfg(doc)]
@@ -275,7 +279,7 @@ pub enum Command {
     },
     /// Reports the result of forwarding some messages. It replaces the two commands above from [`ClusterLevel::EIGHTH`] on.
     Forwarded(Box<ForwardReport>),
-    /// Counts the messages that wait to be forwarded. [`Reply::Count`]. From [`ClusterLevel::EIGHTH`] on.
+    /// Counts the messages that wait to be forwarded, and the decisions that other sets may need. [`Reply::Count`]. From [`ClusterLevel::EIGHTH`] on.
     CountOutgoing,
     /// Keeps a publish for the next [`Command::Commit`] of this pipe. From [`ClusterLevel::EIGHTH`] on.
     Stage(Box<StagedPublish>),
@@ -285,6 +289,25 @@ pub enum Command {
     /// Checks the part of a transaction that another set decides. [`Reply::Done`] or [`Reply::CommitRefused`]. From
     /// [`ClusterLevel::EIGHTH`] on.
     CheckCommit(Box<CommitConditions>),
+    /// Adds a forwarded message to each of its queues that has not taken it yet. This command and the following ones, up to
+    /// [`Command::ForgetDecision`], need [`ClusterLevel::NINTH`].
+    Forward(Box<ForwardedPublish>),
+    /// Asks the deciding set or the target whether a transaction's publishes have been stored. [`Reply::Done`] or [`Reply::Late`].
+    CheckForwarded(Box<CommittedPart>),
+    /// Finds those of these queues that still have messages to forward, and begins a new round. [`Reply::Unfinished`].
+    FindUnfinished { queues: Vec<QueueId> },
+    /// Lets all queues forget these sources. [`Reply::Done`].
+    ForgetSources(Box<FinishedSources>),
+    /// Like [`Command::Commit`], with further conditions.
+    Decide(Box<Decision>),
+    /// Keeps leases from ending until [`Command::Resolve`]. [`Reply::Done`] or [`Reply::CommitRefused`].
+    Prepare(Box<Preparation>),
+    /// Passes on the decision about a prepared transaction. [`Reply::Done`].
+    Resolve(TransactionId, Resolution),
+    /// Asks the deciding set about a prepared transaction. [`Reply::Done`] if it is committed, and otherwise [`Reply::CommitRefused`].
+    AskDecision(TransactionId),
+    /// Reports that all sets know about the commit of a prepared transaction. There is no reply.
+    ForgetDecision(TransactionId),
     /// Only advances the time, so that deadlines fire.
     Tick,
     /// Reports that this pipe's node has received its results of all entries up to `index`. The replicas may then drop the copies that
@@ -333,6 +356,7 @@ impl Command {
     ) -> Result<(), E> {
         match self {
             Self::Stage(publish) => (publish.slot, publish.whole_size) = read()?,
+            Self::Forward(publish) => (publish.slot, publish.whole_size) = read()?,
             Self::Mqtt(_, action) => {
                 if let MqttAction::Retain(retain) = &mut **action {
                     retain.slot = read()?.0;

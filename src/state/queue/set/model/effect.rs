@@ -5,7 +5,9 @@
 
 use super::command::Source;
 use super::deduplication::{ExportedKeys, OriginalPublish, WindowEntry};
+use super::forward::OutgoingList;
 use super::part::{PartStatus, PartSurvey};
+use super::sources::{KnownSources, UnfinishedSources};
 use super::transaction::{CommitRefusal, CommittedNumbers};
 use leveret_base::coding::{Bits, DefaultIsNone, Fixed, PlusOne};
 use leveret_base::coding::{CodecError, Reader, Stored};
@@ -23,7 +25,7 @@ pub enum Refusal {
     /// This queue is full.
     Full(QueueId),
     /// The broker set has no partition of the queue that takes publishes. The queue has moved or is still being created, so it may well
-    /// accept the message.
+    /// accept the message. A forwarded message also has this reason if it is out of order.
     Misrouted,
     /// The broker set has deleted all the queues that the publish names (from feature level 7 on). The publisher's node decides whether
     /// the message may be dropped. A change by key that finds no message has this reason too.
@@ -53,8 +55,8 @@ pub enum Effect {
     Available(PipeId, QueueId),
     /// Set: a dead letter must be forwarded.
     DeadLetter(DeadLetter),
-    /// Set: other messages have joined the [lists](super::OutgoingList) with this ID.
-    Outgoing(QueueId),
+    /// Set: other messages have joined this list.
+    Outgoing(OutgoingList),
     /// Set: the queue deleted itself (auto-delete or expiry), so its topology record must be removed.
     QueueDeleted(QueueId),
     /// Set: the queue's `x-expires` has passed. This is repeated until the leader sends `Command::Expire`, or a client uses the queue.
@@ -230,6 +232,10 @@ pub enum Reply {
     Committed(Vec<CommittedNumbers>),
     /// Nothing of the transaction has taken effect.
     CommitRefused(CommitRefusal),
+    /// The reply to [`Command::FindUnfinished`](super::Command::FindUnfinished).
+    Unfinished(UnfinishedSources),
+    /// The reply to [`PartChange::ExportSources`](crate::set::PartChange::ExportSources).
+    Sources(Box<KnownSources>),
 }
 
 /// A run of messages that were received.
@@ -298,6 +304,8 @@ variants!(Reply {
     24 => PartlyChanged { count, next },
     25 => Committed(numbers),
     26 => CommitRefused(why),
+    27 => Unfinished(sources),
+    28 => Sources(sources),
 });
 
 /// The reason for [`Reply::Late`].

@@ -1,5 +1,7 @@
 //! The command and the queries by which a broker set's leader forwards dead letters and the publishes of committed transactions.
 
+use std::collections::BTreeMap;
+
 use super::effect::DeadLetter;
 use leveret_base::{Digest, QueueId, fields, variants};
 
@@ -11,6 +13,9 @@ pub struct TargetName {
 }
 
 impl TargetName {
+    /// Stands for the missing target of the messages that can be neither routed nor read.
+    pub const UNKNOWN: Self = Self { digest: 0 };
+
     /// Returns the digest of a queue's name. Its value is part of the stored format.
     #[must_use]
     pub fn of(name: &str) -> Self {
@@ -26,7 +31,7 @@ impl TargetName {
 pub struct OutgoingList {
     /// The queue whose dead letters they are, or an ID from [`QueueId::committed_for`].
     pub queue: QueueId,
-    /// The queue that they wait for. Others in its broker set may [share](OutgoingBatch::sharing) the list. Without it, they
+    /// The queue that they wait for. Others in its broker set may [share](TargetLists::waiting) the list. Without it, they
     /// are for all their targets.
     pub target: Option<TargetName>,
 }
@@ -47,28 +52,26 @@ pub struct OutgoingBatch {
     pub messages: Vec<DeadLetter>,
     /// The name under which targets know their IDs. There is none below feature level 8.
     pub source: Option<u128>,
-    /// The further queues that the list waits for, in order. One publish serves all of them.
-    pub sharing: Vec<TargetName>,
-    /// The first ID of each of the queue's lists, for each of its targets, in their order.
-    pub heads: Vec<(Option<TargetName>, u64)>,
 }
 
-impl OutgoingBatch {
+/// The lists that have messages for the targets of one batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TargetLists {
+    /// See [`ForwardedPublish::round`](super::ForwardedPublish::round).
+    pub round: u64,
+    /// The first ID in the list for all targets.
+    pub first: Option<u64>,
+    /// For each queue that messages wait for: their list, which several queues may share, and its first ID.
+    pub waiting: BTreeMap<QueueId, (TargetName, u64)>,
+}
+
+impl TargetLists {
     /// Returns the lowest ID that one of these queues may still need.
     #[must_use]
-    pub fn floor(&self, targets: &[TargetName]) -> u64 {
-        let heads = targets.iter().copied().map(Some).chain([None]);
-        heads
-            .filter_map(|target| self.head(target))
-            .min()
-            .unwrap_or(0)
-    }
-
-    /// Returns the first ID in the list for this target.
-    #[must_use]
-    pub fn head(&self, target: Option<TargetName>) -> Option<u64> {
-        let at = self.heads.binary_search_by_key(&target, |(of, _)| *of);
-        Some(self.heads[at.ok()?].1)
+    pub fn floor(&self, queues: &[QueueId]) -> u64 {
+        let waiting = queues.iter().filter_map(|queue| self.waiting.get(queue));
+        let firsts = waiting.map(|(_, first)| *first).chain(self.first);
+        firsts.min().unwrap_or(0)
     }
 }
 
@@ -105,7 +108,8 @@ pub enum ForwardResult {
     Unrouted,
 }
 
-/// The part of a publish's identity that only the broker's own forwarding has (from feature level 8 on).
+/// The part of a publish's identity that only the broker's own forwarding has (from feature level 8 on). Level 9 replaces it with
+/// [`ForwardedPublish`](super::ForwardedPublish), except for a transaction's publishes to queues that are not durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Forwarding {
     /// The source has finished all lower numbers for the queues of this publish.

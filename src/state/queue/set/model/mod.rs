@@ -12,6 +12,7 @@ mod mqtt;
 pub(super) mod part;
 mod pause;
 mod publish;
+mod sources;
 mod totals;
 mod transaction;
 mod transfer;
@@ -35,7 +36,7 @@ pub use self::effect::{
     Refusal, Reply, Rewound, TimedOut,
 };
 pub use self::forward::{
-    ForwardReport, ForwardResult, Forwarding, OutgoingBatch, OutgoingList, TargetName,
+    ForwardReport, ForwardResult, Forwarding, OutgoingBatch, OutgoingList, TargetLists, TargetName,
 };
 pub use self::keys::{KeyChange, KeyMode, KeyRole, MessageKey};
 pub(crate) use self::legacy::{OldRule, Rules};
@@ -46,9 +47,14 @@ pub use self::mqtt::{
 pub use self::part::{ConsumerChannel, PartChange, PartStatus, PartSurvey, partition_of_group};
 pub use self::pause::PauseState;
 pub use self::publish::PublishOptions;
+pub use self::sources::{
+    FinishedSources, ForwardedPublish, KnownSources, SourceProgress, UnfinishedSources, WhenFull,
+    queue_of_source,
+};
 pub use self::totals::{QueueCounters, QueueLoss, QueueStats, SetTotals};
 pub use self::transaction::{
-    Commit, CommitConditions, CommitRefusal, CommittedNumbers, LeaseSettlement, RequiredRoom,
-    StagedPublish, StagedTarget,
+    Commit, CommitConditions, CommitRefusal, CommittedNumbers, CommittedPart, Decision,
+    LeaseSettlement, Preparation, RequiredRoom, Resolution, StagedPublish, StagedTarget,
+    TransactionId,
 };
 pub use self::transfer::TransferAction;

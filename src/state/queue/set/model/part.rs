@@ -11,6 +11,7 @@
 
 use super::deduplication::{KeyCursor, WindowEntry};
 use super::pause::PauseState;
+use super::sources::KnownSources;
 use leveret_base::coding::{Fixed, List, Maybe, Plain, PlusOne};
 use leveret_base::{SessionId, SetId, fields};
 
@@ -55,6 +56,10 @@ pub enum PartChange {
     /// Change nothing, and reply `Reply::Survey`. New messages go to `active`. `set` is normally the partition's own.
     /// For message groups, both are the keys that partitions keep when they move.
     Survey { set: SetId, active: Vec<SetId> },
+    /// Change nothing, and reply `Reply::Sources`. This change and the next need feature level 9.
+    ExportSources,
+    /// Remember those sources too.
+    ImportSources(Box<KnownSources>),
 }
 
 /// The state of a partition that decides when held messages are released. A *released* message precedes all of the partition's holds.

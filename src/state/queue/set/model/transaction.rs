@@ -2,7 +2,7 @@
 
 use super::command::Outcome;
 use super::publish::PublishOptions;
-use leveret_base::{ConsumerId, Millis, QueueId, SetId, fields, variants};
+use leveret_base::{ConsumerId, Millis, NodeId, QueueId, SetId, fields, variants};
 
 /// A transaction's publish, which takes effect with the [`Commit`] that follows it. Its message follows it in the entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,6 +95,61 @@ pub struct Commit {
     pub conditions: CommitConditions,
 }
 
+/// A [`Commit`] from feature level 9 on.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Decision {
+    /// The commit.
+    pub commit: Commit,
+    /// The queues whose messages must stay in order, each with the broker set that it is in.
+    pub placements: Vec<(QueueId, SetId)>,
+    /// The transaction's ID and the sets in which it has been [prepared](Preparation), if there are any.
+    pub prepared: Option<(TransactionId, Vec<SetId>)>,
+}
+
+/// Identifies a transaction that acknowledges messages in several broker sets. The IDs of one node rise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TransactionId {
+    /// The client's node.
+    pub node: NodeId,
+    /// That node's incarnation.
+    pub incarnation: u64,
+    /// A counter of that incarnation.
+    pub number: u64,
+}
+
+/// A transaction's acknowledgements and rejections in a broker set that does not decide it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Preparation {
+    /// The transaction.
+    pub id: TransactionId,
+    /// The set that decides it.
+    pub deciding_set: SetId,
+    /// The leases that must not end until the decision is known.
+    pub settlements: Vec<LeaseSettlement>,
+}
+
+/// What the sender knows about a prepared transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resolution {
+    /// Its settlements take effect.
+    Committed,
+    /// Its leases return to their consumers. If those have ended, the messages are requeued.
+    RolledBack,
+    /// The set's leader must ask the deciding set.
+    Unknown,
+}
+
+/// A committed transaction's publishes for another broker set.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommittedPart {
+    /// That set.
+    pub target: SetId,
+    /// See [`CommittedNumbers::source`].
+    pub source: u128,
+    /// Each queue, with the number of its last message.
+    pub last: std::collections::BTreeMap<QueueId, u64>,
+}
+
 /// The numbers that the deciding set has given to a transaction's publishes for another set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommittedNumbers {
@@ -117,8 +172,10 @@ pub enum CommitRefusal {
     Full(QueueId),
     /// The broker set has no partition of this queue that takes publishes.
     Misrouted(QueueId),
-    /// Some of the publishes were withdrawn, or were dropped when their node was declared lost.
+    /// Some of the publishes were withdrawn, or were dropped when their node was declared lost. Or a further set has rolled it back.
     Incomplete,
+    /// This queue has moved, and the publishes of an earlier transaction have not followed it yet. The node tries again.
+    WouldOvertake(QueueId),
 }
 
 fields!(StagedPublish { index, size, target } + { slot, whole_size });
@@ -150,4 +207,25 @@ fields!(CommittedNumbers {
     first,
     floor
 });
-variants!(CommitRefusal { 0 => LeaseEnded(queue), 1 => Full(queue), 2 => Misrouted(queue), 3 => Incomplete });
+variants!(CommitRefusal { 0 => LeaseEnded(queue), 1 => Full(queue), 2 => Misrouted(queue), 3 => Incomplete, 4 => WouldOvertake(queue) });
+fields!(Decision {
+    commit,
+    placements,
+    prepared
+});
+fields!(TransactionId {
+    node,
+    incarnation,
+    number
+});
+fields!(Preparation {
+    id,
+    deciding_set,
+    settlements
+});
+variants!(Resolution { 0 => Committed, 1 => RolledBack, 2 => Unknown });
+fields!(CommittedPart {
+    target,
+    source,
+    last
+});

@@ -42,7 +42,9 @@ impl Queue {
             PartChange::ImportForwarded(entries) => {
                 forwarded.import(header.id, &entries, context.now);
                 for entry in entries.iter().filter(|entry| !entry.gaps.is_empty()) {
-                    header.sources_mut().import(entry, context.now);
+                    header
+                        .sources_mut()
+                        .import(entry, context.now, context.rules);
                 }
             }
             PartChange::CountOthers { size } => self.count_others(size, context, effects),
@@ -68,6 +70,14 @@ impl Queue {
             }
             PartChange::Survey { set, active } => {
                 return Reply::Survey(Box::new(self.survey(set, &active, context)));
+            }
+            PartChange::ExportSources => {
+                return Reply::Sources(Box::new(header.sources().cloned().unwrap_or_default()));
+            }
+            PartChange::ImportSources(sources) => {
+                header
+                    .sources_mut()
+                    .merge(&sources, context.now, context.rules)
             }
             PartChange::Seal => header.part.set_sealed(true),
             PartChange::Open => header.part.set_sealed(false),

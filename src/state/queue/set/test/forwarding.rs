@@ -13,10 +13,12 @@ const SECOND: TargetName = TargetName { digest: 8 };
 const OTHER_SET: SetId = SetId(2);
 
 fn at_level_8(config: QueueConfig) -> TestSet {
+    at_level(ClusterLevel::EIGHTH, config)
+}
+
+pub(super) fn at_level(level: ClusterLevel, config: QueueConfig) -> TestSet {
     let mut set = TestSet::new(plain());
-    set.run(Command::EnableLevel {
-        level: ClusterLevel::EIGHTH,
-    });
+    set.run(Command::EnableLevel { level });
     set.run(Command::Configure {
         queue: Q,
         config: Box::new(config),
@@ -24,14 +26,14 @@ fn at_level_8(config: QueueConfig) -> TestSet {
     set
 }
 
-fn expiring() -> QueueConfig {
+pub(super) fn expiring() -> QueueConfig {
     QueueConfig {
         message_ttl: Some(Millis(0)),
         ..plain()
     }
 }
 
-fn limited(max: u64, overflow: Overflow) -> QueueConfig {
+pub(super) fn limited(max: u64, overflow: Overflow) -> QueueConfig {
     QueueConfig {
         max_length: Some(max),
         overflow,
@@ -43,6 +45,20 @@ fn batch(set: &TestSet, target: Option<TargetName>, after: u64) -> OutgoingBatch
     set.machine
         .outgoing_batch(OutgoingList { queue: Q, target }, after, 1000)
         .unwrap()
+}
+
+/// Returns the list in which messages wait for a target, and the floor of its publishes.
+fn list_and_floor(set: &TestSet, target: TargetName) -> (Option<TargetName>, u64) {
+    let (list, _) = set.machine.outgoing().next().unwrap();
+    let batch = batch(set, list.target, 0);
+    let lists = set
+        .machine
+        .target_lists(list, &batch, [(Q, target)])
+        .unwrap();
+    (
+        lists.waiting.get(&Q).map(|(list, _)| *list),
+        lists.floor(&[Q]),
+    )
 }
 
 fn ids(set: &TestSet, target: Option<TargetName>) -> Vec<u64> {
@@ -79,7 +95,7 @@ fn waits_for(targets: &[TargetName], is_stored_elsewhere: bool) -> ForwardResult
     }
 }
 
-fn ready(set: &TestSet) -> u64 {
+pub(super) fn ready(set: &TestSet) -> u64 {
     set.machine.queue_stats(Q).unwrap().ready
 }
 
@@ -107,7 +123,7 @@ fn forward(set: &mut TestSet, number: u64, forwarding: Forwarding) -> bool {
         .any(|effect| matches!(effect, Effect::Refused(..)))
 }
 
-fn stage(set: &mut TestSet, index: u32, target: StagedTarget) {
+pub(super) fn stage(set: &mut TestSet, index: u32, target: StagedTarget) {
     set.run(Command::Stage(Box::new(StagedPublish {
         index,
         size: 10,
@@ -165,7 +181,7 @@ fn commit(
     )
 }
 
-fn reply_to(set: &mut TestSet, command: Command) -> Reply {
+pub(super) fn reply_to(set: &mut TestSet, command: Command) -> Reply {
     match set.run(command).pop() {
         Some(Effect::Reply(_, reply)) => reply,
         other => panic!("{other:?} is no reply"),
@@ -194,7 +210,7 @@ fn dead_letters_keep_their_numbers_in_the_paged_list_of_their_target() {
 
     report(&mut set, None, (1, 1), ForwardResult::Finished);
     assert_eq!(
-        [TARGET, SECOND].map(|target| batch(&set, None, 0).floor(&[target])),
+        [TARGET, SECOND].map(|target| list_and_floor(&set, target).1),
         [2, 200]
     );
     report(&mut set, Some(TARGET), (2, 1), ForwardResult::Unrouted);
@@ -243,8 +259,7 @@ fn targets_share_a_list_until_it_is_empty() {
         (ids(&set, Some(TARGET)), ids(&set, Some(SECOND))),
         (vec![1, 2], vec![])
     );
-    assert_eq!(batch(&set, Some(TARGET), 0).sharing, [SECOND]);
-    assert_eq!(batch(&set, None, 0).floor(&[SECOND]), 1);
+    assert_eq!(list_and_floor(&set, SECOND), (Some(TARGET), 1));
     report(&mut set, Some(TARGET), (1, 2), ForwardResult::Finished);
     report(&mut set, None, (3, 1), waits_for(&[SECOND], false));
     assert_eq!(ids(&set, Some(SECOND)), [3]);

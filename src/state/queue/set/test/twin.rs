@@ -20,9 +20,11 @@ mod observed;
 mod pair;
 mod part;
 mod pool;
+mod prepared;
 mod purge;
 mod queue;
 mod read_ahead;
+mod sources;
 mod strategies;
 mod tracking;
 mod transactions;
@@ -87,6 +89,8 @@ impl Message {
 
 #[derive(Debug)]
 struct ModelQueue {
+    sources: BTreeMap<u128, sources::ModelSource>,
+    rounds: BTreeMap<SetId, u64>,
     config: QueueConfig,
     /// In delivery order within a priority level: returned messages by position, then those never delivered.
     ready: Vec<Message>,
@@ -199,6 +203,7 @@ struct ModelLease {
     queue: QueueId,
     message: Message,
     deadline: u64,
+    is_prepared: bool,
 }
 
 #[derive(Default)]
@@ -226,8 +231,17 @@ struct ReferenceModel {
     serves_movers: bool,
     /// The staged publishes, by node and incarnation.
     staged: BTreeMap<(NodeId, u64), Vec<(Position, crate::set::StagedPublish)>>,
-    /// The number of committed publishes for other sets.
-    committed: u64,
+    /// The number of committed publishes for each other set.
+    committed: BTreeMap<SetId, u64>,
+    /// Feature level 9.
+    ninth: bool,
+    /// The set for which each queue has committed publishes.
+    committed_to: BTreeMap<QueueId, SetId>,
+    prepared: BTreeMap<TransactionId, LeaseSettlement>,
+    decisions: BTreeSet<TransactionId>,
+    /// The transactions that were asked for before their commit.
+    asked: Vec<TransactionId>,
+    round: u64,
     /// Set while a commit stores its publishes.
     is_committing: bool,
     required_epoch: u64,
@@ -363,6 +377,7 @@ impl ReferenceModel {
         let mut events: Vec<_> = self
             .leases
             .iter()
+            .filter(|l| !l.is_prepared)
             .map(|l| (l.deadline, 0, l.consumer.0))
             .collect();
         for (id, q) in &self.queues {

@@ -19,12 +19,14 @@ impl SetMachine {
         command: &mut Command,
         effects: &mut Effects,
     ) -> ControlFlow<()> {
-        if self.level() >= ClusterLevel::EIGHTH {
+        if self.level() >= ClusterLevel::NINTH {
             return ControlFlow::Continue(());
         }
-        if belongs_to_forwarder(command) {
-            // The sender knows that all nodes support level 8, and this set may not have been told yet.
-            self.enable_level(ClusterLevel::EIGHTH);
+        if let Some(level) = implied_level(command) {
+            // The sender knows that all nodes support that level, and this set may not have been told yet.
+            self.enable_level(level);
+        }
+        if self.level() >= ClusterLevel::EIGHTH {
             return ControlFlow::Continue(());
         }
         remove_later_options(command, self.level());
@@ -194,9 +196,19 @@ fn remove_later_settings(config: &mut QueueConfig, level: ClusterLevel) {
     config.fair = false;
 }
 
-/// Returns whether a command needs [`Feature::Forwarding`](leveret_base::Feature::Forwarding).
-fn belongs_to_forwarder(command: &Command) -> bool {
-    match command {
+/// Returns the feature level that a command of the forwarder or of a transaction needs.
+fn implied_level(command: &Command) -> Option<ClusterLevel> {
+    let needs_level_8 = match command {
+        Command::Forward(_)
+        | Command::FindUnfinished { .. }
+        | Command::ForgetSources(_)
+        | Command::Decide(_)
+        | Command::Prepare(_)
+        | Command::AskDecision(_)
+        | Command::ChangePart {
+            change: PartChange::ImportSources(_),
+            ..
+        } => return Some(ClusterLevel::NINTH),
         Command::Stage(_) | Command::Commit(_) => true,
         Command::EnqueueDeduplicated(publish) => publish.1.forwarding.is_some(),
         Command::ChangePart {
@@ -204,5 +216,6 @@ fn belongs_to_forwarder(command: &Command) -> bool {
             ..
         } => entries.iter().any(|entry| !entry.gaps.is_empty()),
         _ => false,
-    }
+    };
+    needs_level_8.then_some(ClusterLevel::EIGHTH)
 }

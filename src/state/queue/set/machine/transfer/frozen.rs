@@ -131,7 +131,8 @@ impl SetMachine {
             .as_work()
             .is_some_and(|queue| !queue.pools().is_empty())
             || queue.header().is_rescued()
-            || self.context.unfinished.has_queue(id);
+            || self.context.unfinished.has_queue(id)
+            || self.shared.has_leases_of(id);
         if is_busy || self.context.consumers.iter().any(must_stay) {
             return Reply::InUse;
         }
@@ -174,8 +175,8 @@ impl SetMachine {
             {
                 // After a recovery, two broker sets can have copies of this queue.
                 letters.renew_source(id, self.index, &self.context);
-                effects.extend((!letters.is_empty()).then_some(Effect::Outgoing(id)));
             }
+            effects.extend(self.outgoing_of(id).map(|(list, _)| Effect::Outgoing(list)));
         }
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;

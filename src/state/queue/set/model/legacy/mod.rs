@@ -68,6 +68,8 @@ pub(crate) enum OldRule {
     LongDurationsAreShifted,
     /// A dead letter has no source, so its target cannot recognise a repeat.
     DeadLettersMayRepeat,
+    /// A queue forgets the numbers of forwarded messages at a limit, and so may store one twice.
+    SourcesAreForgottenAtLimits,
 }
 
 impl OldRule {
@@ -102,6 +104,7 @@ impl OldRule {
             | Self::FullCacheDropsFirstToExpire
             | Self::LongDurationsAreShifted
             | Self::DeadLettersMayRepeat => ClusterLevel::EIGHTH,
+            Self::SourcesAreForgottenAtLimits => ClusterLevel::NINTH,
         }
     }
 }

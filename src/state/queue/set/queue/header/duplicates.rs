@@ -2,12 +2,12 @@
 
 use super::QueueHeader;
 use crate::set::deduplication::{
-    DeduplicationWindow, EXPIRED_KEYS_MAX, ExchangeCaches, ForwardingSources, PublishOutcome,
+    DeduplicationWindow, EXPIRED_KEYS_MAX, ExchangeCaches, PublishOutcome,
 };
 use crate::set::index::TimedTable;
 use crate::set::model::{
-    CachedKey, DeduplicationKey, Effect, Effects, ExportedKeys, KeyCursor, OldRule, Source,
-    WindowEntry,
+    CachedKey, DeduplicationKey, Effect, Effects, ExportedKeys, KeyCursor, KnownSources, OldRule,
+    Source, WindowEntry,
 };
 use crate::set::queue::context::QueueContext;
 use leveret_base::{Millis, Timestamp};
@@ -17,11 +17,11 @@ impl QueueHeader {
         self.deduplication.as_deref()
     }
 
-    pub fn sources(&self) -> Option<&ForwardingSources> {
+    pub fn sources(&self) -> Option<&KnownSources> {
         self.sources.as_deref()
     }
 
-    pub fn sources_mut(&mut self) -> &mut ForwardingSources {
+    pub fn sources_mut(&mut self) -> &mut KnownSources {
         self.sources.get_or_insert_default()
     }
 

@@ -21,9 +21,11 @@ use self::timers::{QueueTimer, QueueTimers};
 use self::transfer_history::TransferHistory;
 use super::context::QueueContext;
 use super::message_count::MessageCount;
-use crate::set::deduplication::{DeduplicationWindow, ExchangeCaches, ForwardingSources};
+use crate::set::deduplication::{DeduplicationWindow, ExchangeCaches};
 use crate::set::index::{LostPages, Piece};
-use crate::set::model::{Enqueue, OldRule, QueueConfig, QueueCounters, QueueStats, Rules};
+use crate::set::model::{
+    Enqueue, KnownSources, OldRule, QueueConfig, QueueCounters, QueueStats, Rules,
+};
 use leveret_base::{ConsumerId, QueueId, Timestamp};
 
 /// The part of a queue's replicated state that does not depend on its kind.
@@ -46,7 +48,7 @@ pub(crate) struct QueueHeader {
     pub(super) is_rescued: bool,
     pub(super) deduplication: Option<Box<DeduplicationWindow>>,
     pub(super) exchange_caches: Option<Box<ExchangeCaches>>,
-    pub(super) sources: Option<Box<ForwardingSources>>,
+    pub(super) sources: Option<Box<KnownSources>>,
     pub(super) part: Partition,
     pub(super) transfer_history: Option<Box<TransferHistory>>,
 }

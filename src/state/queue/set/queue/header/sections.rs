@@ -39,6 +39,8 @@ pub(crate) enum QueueSection {
     Movers,
     /// The sources that have forwarded messages to it.
     Sources,
+    /// The broker sets of those sources.
+    SourceOrigins,
     Rescued,
 }
 
@@ -61,7 +63,7 @@ impl QueueHeader {
             QueueSection::Overhead => self.overhead != RecentOverhead::default(),
             QueueSection::Rescued => self.is_rescued,
             QueueSection::ExchangeCaches => self.exchange_caches.is_some(),
-            QueueSection::Sources => self.sources.is_some(),
+            QueueSection::Sources | QueueSection::SourceOrigins => self.sources.is_some(),
             _ => false,
         }
     }
@@ -91,7 +93,11 @@ impl QueueHeader {
             QueueSection::DeliveryLimits => config.limits.put(out),
             QueueSection::MessageKeys => config.keys.put(out),
             QueueSection::ExchangeCaches => self.exchange_caches.put(out),
-            QueueSection::Sources => self.sources.put(out),
+            QueueSection::Sources => {
+                self.sources.is_some().put(out);
+                self.sources.iter().for_each(|all| all.put_numbers(out));
+            }
+            QueueSection::SourceOrigins => self.sources.iter().for_each(|all| all.put_origins(out)),
             _ => {}
         }
     }
@@ -129,7 +135,11 @@ impl QueueHeader {
             QueueSection::DeliveryLimits => self.config_mut().limits = Stored::get(from)?,
             QueueSection::MessageKeys => self.config_mut().keys = Stored::get(from)?,
             QueueSection::ExchangeCaches => self.exchange_caches = Stored::get(from)?,
-            QueueSection::Sources => self.sources = Stored::get(from)?,
+            QueueSection::Sources => {
+                bool::get(from)?;
+                self.sources_mut().get_numbers(from)?;
+            }
+            QueueSection::SourceOrigins => self.sources_mut().get_origins(from)?,
             _ => {}
         }
         Ok(())

@@ -34,6 +34,8 @@ pub(crate) struct OutgoingMessages {
     waiting: BTreeMap<TargetName, SortedRuns>,
     /// The targets that share the list of another, until that is empty.
     shared: BTreeMap<TargetName, TargetName>,
+    /// The same pairs, each with the list first.
+    sharing: BTreeSet<(TargetName, TargetName)>,
     /// The number and the body size of the messages in all lists.
     count: u64,
     bytes: u64,
@@ -50,6 +52,7 @@ impl Default for OutgoingMessages {
             runs: SortedRuns::default(),
             waiting: BTreeMap::new(),
             shared: BTreeMap::new(),
+            sharing: BTreeSet::new(),
             count: 0,
             bytes: 0,
             next_id: 1,
@@ -162,6 +165,24 @@ impl OutgoingMessages {
         iter::once((None, &self.runs)).chain(waiting)
     }
 
+    pub fn list(&self, target: Option<TargetName>) -> Option<&SortedRuns> {
+        match target {
+            Some(target) => self.waiting.get(&target),
+            None => Some(&self.runs),
+        }
+    }
+
+    /// Returns the first ID of a list that has messages.
+    pub fn first_id(&self, target: Option<TargetName>) -> Option<u64> {
+        Some(self.list(target)?.first()?.0.0)
+    }
+
+    /// Returns the list in which messages wait for a target, with its first ID.
+    pub fn list_for(&self, target: TargetName) -> Option<(TargetName, u64)> {
+        let list = *self.shared.get(&target).unwrap_or(&target);
+        Some((list, self.first_id(Some(list))?))
+    }
+
     fn list_mut(&mut self, target: Option<TargetName>) -> Option<&mut SortedRuns> {
         match target {
             Some(target) => self.waiting.get_mut(&target),
@@ -198,9 +219,9 @@ impl OutgoingMessages {
         max: usize,
         store: &mut PageContext,
     ) -> OutgoingBatch {
-        let runs = self.lists().find(|(target, _)| *target == list.target);
-        let next =
-            runs.map(|(_, runs)| runs.starting_at(key_of(after.saturating_add(1)), max, store));
+        let next = self
+            .list(list.target)
+            .map(|runs| runs.starting_at(key_of(after.saturating_add(1)), max, store));
         let mut messages: Vec<_> = next
             .into_iter()
             .flatten()
@@ -208,21 +229,7 @@ impl OutgoingMessages {
             .collect();
         let source = messages.first().and_then(|first| self.source_of(first.id));
         messages.retain(|message| self.source_of(message.id) == source);
-        let sharing = self
-            .shared
-            .iter()
-            .filter(|(_, owner)| Some(**owner) == list.target);
-        let shared_heads = self.shared.iter().filter_map(|(target, owner)| {
-            Some((Some(*target), self.waiting.get(owner)?.first()?.0.0))
-        });
-        let mut heads: Vec<_> = self.heads().chain(shared_heads).collect();
-        heads.sort_unstable();
-        OutgoingBatch {
-            messages,
-            source,
-            sharing: sharing.map(|(target, _)| *target).collect(),
-            heads,
-        }
+        OutgoingBatch { messages, source }
     }
 
     /// Returns the first ID of each list that has messages, with its target.
@@ -317,6 +324,7 @@ impl OutgoingMessages {
         self.waiting.retain(|_, list| !list.is_empty());
         self.shared
             .retain(|_, owner| self.waiting.contains_key(owner));
+        self.index_shared();
         self.accepted.clear();
         before - self.count
     }
@@ -332,7 +340,10 @@ impl OutgoingMessages {
         let piece = list.remove_due(key_of(id), context.store.get_mut())?;
         if let Some(target) = target.filter(|_| list.is_empty()) {
             self.waiting.remove(&target);
-            self.shared.retain(|_, owner| *owner != target);
+            let all = (target, TargetName::UNKNOWN)..=(target, TargetName { digest: u64::MAX });
+            for (_, sharer) in self.sharing.extract_if(all, |_| true) {
+                self.shared.remove(&sharer);
+            }
         }
         self.count -= 1;
         self.bytes -= piece.run.bytes();
@@ -343,13 +354,22 @@ impl OutgoingMessages {
         Some(piece)
     }
 
-    /// Applies the result of forwarding some messages.
-    pub fn apply(&mut self, report: &ForwardReport, context: &mut QueueContext) {
-        let OutgoingList { queue, target } = report.list;
+    fn index_shared(&mut self) {
+        let pairs = self.shared.iter();
+        self.sharing = pairs.map(|(target, list)| (*list, *target)).collect();
+    }
+
+    /// Applies the result of forwarding some messages. Returns the lists that have got messages.
+    pub fn apply(
+        &mut self,
+        report: &ForwardReport,
+        context: &mut QueueContext,
+    ) -> BTreeSet<Option<TargetName>> {
+        let (OutgoingList { queue, target }, mut grown) = (report.list, BTreeSet::new());
         if let (ForwardResult::Waits { .. }, Some(_)) | (ForwardResult::Unrouted, None) =
             (&report.result, target)
         {
-            return;
+            return grown;
         }
         for id in report.first..report.first.saturating_add(report.count.into()) {
             if self.source_of(id) != Some(report.source) {
@@ -372,6 +392,7 @@ impl OutgoingMessages {
                     for target in targets {
                         context.live.add(piece.run.first, 1);
                         self.insert(Some(target), (key_of(id), piece), context);
+                        grown.insert(Some(target));
                     }
                 }
                 ForwardResult::Unrouted if piece.acquired == 1 => {
@@ -383,6 +404,7 @@ impl OutgoingMessages {
                         (reason, run.expires_at),
                         context,
                     );
+                    grown.insert(None);
                 }
                 ForwardResult::Unrouted if piece.acquired > 1 => {
                     self.subtract_target(id, context.store.get_mut())
@@ -390,6 +412,7 @@ impl OutgoingMessages {
                 ForwardResult::Unrouted | ForwardResult::Finished => {}
             }
         }
+        grown
     }
 
     /// Returns the lists for a message that waits for these targets. A target that has a list keeps it, so its messages stay in order.
@@ -403,6 +426,7 @@ impl OutgoingMessages {
             let list = *self.shared.get(named).unwrap_or(named);
             if list != *target {
                 self.shared.insert(*target, list);
+                self.sharing.insert((list, *target));
             }
             lists.insert(list);
         }
@@ -476,6 +500,7 @@ impl OutgoingMessages {
     pub(crate) fn get_sources(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         (self.sources, self.waiting) = Stored::get(from)?;
         self.shared = Stored::get(from)?;
+        self.index_shared();
         self.waiting
             .values_mut()
             .try_for_each(|list| list.get_later(from))

@@ -96,7 +96,9 @@ impl ReferenceModel {
             } => {
                 let mut leases = self.leases.iter();
                 let same = |m: &Message| claim.is_none_or(|claim| claim.position == m.position);
-                let runs = leases.any(|l| l.consumer == consumer && l.no == no && same(&l.message));
+                let runs = leases.any(|l| {
+                    l.consumer == consumer && l.no == no && !l.is_prepared && same(&l.message)
+                });
                 if let (Outcome::Extend { visibility }, Some(claim)) = (&mut outcome, claim) {
                     let end = claim.at.0 + limits::VISIBILITY_TIMEOUT_MS_MAX;
                     visibility.0 = visibility.0.min(end - self.now);
@@ -177,6 +179,15 @@ impl ReferenceModel {
                 .check_commit(&conditions)
                 .map_or_else(Reply::CommitRefused, |()| Reply::Done),
             Command::CountOutgoing => Reply::Count(self.count_outgoing()),
+            Command::Forward(publish) => return self.forward(source, &publish),
+            Command::CheckForwarded(part) => self.check_forwarded(&part),
+            Command::FindUnfinished { queues } => self.find_unfinished(queues),
+            Command::ForgetSources(finished) => self.forget_sources(&finished),
+            Command::Decide(decision) => self.decide(source, *decision),
+            Command::Prepare(preparation) => self.prepare(*preparation),
+            Command::Resolve(id, resolution) => self.resolve(id, resolution),
+            Command::AskDecision(id) => self.ask_decision(id),
+            Command::ForgetDecision(id) => return self.decisions.retain(|other| *other != id),
             Command::DeadLettered { .. }
             | Command::Forwarded(_)
             | Command::DeadLetterAccepted { .. }
@@ -190,6 +201,7 @@ impl ReferenceModel {
                 self.fifth |= level >= ClusterLevel::FIFTH;
                 self.sixth |= level >= ClusterLevel::SIXTH;
                 self.eighth |= level >= ClusterLevel::EIGHTH;
+                self.ninth |= level >= ClusterLevel::NINTH;
                 if !self.seventh && level >= ClusterLevel::SEVENTH {
                     self.seventh = true;
                     self.deleted.clear();

@@ -343,6 +343,7 @@ impl ReferenceModel {
                 queue,
                 message,
                 deadline,
+                is_prepared: false,
             });
         }
         delivery
@@ -357,7 +358,7 @@ impl ReferenceModel {
     ) {
         let (ended, stay): (Vec<_>, Vec<_>) = std::mem::take(&mut self.leases)
             .into_iter()
-            .partition(which);
+            .partition(|lease| !lease.is_prepared && which(lease));
         self.leases = stay;
         let mut touched: Vec<_> = ended.iter().map(|l| l.queue).collect();
         let any_ended = !ended.is_empty();
@@ -413,7 +414,11 @@ impl ReferenceModel {
         let (leases, keeps) = (&self.leases, self.second);
         self.consumers.retain(|id, c| {
             let holds = leases.iter().any(|l| l.consumer == *id);
-            c.attached || c.getter || holds || keeps && !c.in_flight.is_empty()
+            c.attached
+                || (c.getter && c.config.session != SessionId(0))
+                || *id == receiver_of(c.queue)
+                || holds
+                || keeps && !c.in_flight.is_empty()
         });
     }
 }

@@ -144,7 +144,7 @@ impl ReferenceModel {
         });
         let (ended, stay): (Vec<_>, Vec<_>) = std::mem::take(&mut self.leases)
             .into_iter()
-            .partition(|l| members.contains(&l.consumer));
+            .partition(|l| members.contains(&l.consumer) && !l.is_prepared);
         let ended: Vec<_> = ended
             .into_iter()
             .filter(|lease| !self.reads(lease.consumer))
@@ -165,7 +165,12 @@ impl ReferenceModel {
         if self.second {
             members.iter().for_each(|id| self.requeue_unsent(*id));
         }
-        self.consumers.retain(|id, _| !members.contains(id));
+        self.consumers.retain(|id, c| {
+            if members.contains(id) {
+                c.config.session = SessionId(0);
+            }
+            !members.contains(id) || self.leases.iter().any(|l| l.consumer == *id)
+        });
         self.limits
             .retain(|(s, c), _| *s != session || channel.is_some_and(|n| n != *c));
         if channel.is_none() {
@@ -188,6 +193,7 @@ impl ReferenceModel {
                 queue,
                 message,
                 deadline: 0,
+                is_prepared: false,
             };
             self.requeue(lease, false);
         }
@@ -493,7 +499,9 @@ impl ReferenceModel {
     }
 
     pub(super) fn settle(&mut self, consumer: ConsumerId, first: u64, last: u64, outcome: Outcome) {
-        let mine = |l: &ModelLease| l.consumer == consumer && (first..=last).contains(&l.no);
+        let mine = |l: &ModelLease| {
+            l.consumer == consumer && !l.is_prepared && (first..=last).contains(&l.no)
+        };
         if let Outcome::Mark(state) = outcome {
             if let (SendState::Uncertain, Some(c)) = (state, self.consumers.get_mut(&consumer)) {
                 c.announced = c.announced.min(first.saturating_sub(1));

@@ -4,6 +4,8 @@ use proptest::prelude::*;
 
 use super::super::paged::TinyPages;
 use super::super::random::config;
+use super::prepared::shared_transaction_step;
+use super::sources::{forwarding_step, normalize};
 use super::strategies::{backlog_step, extra, job_config, job_step, pool_step};
 use super::*;
 use crate::set::{ForwardResult, OutgoingList};
@@ -22,6 +24,8 @@ struct Pair {
     /// The messages leased by HTTP receives so far.
     received: Vec<Delivery>,
     second: super::transfers::SecondSet,
+    /// Whether the last command was `ExportForwarded`.
+    exports_forwarded: bool,
     /// For each dead letter that has waited for targets, the number of those that have stored it or may still do so.
     targets: std::collections::BTreeMap<(QueueId, u64), usize>,
 }
@@ -133,6 +137,7 @@ impl Pair {
             self.model.accepted.insert((queue, id, target));
         }
         self.forward(&mut command);
+        self.exports_forwarded = matches!(command, Command::ExportForwarded { .. });
         assert_eq!(
             self.machine.apply(
                 source,
@@ -275,6 +280,16 @@ impl Pair {
         self.effects
             .iter_mut()
             .for_each(|effect| self.second.translate_effect(effect));
+        for effect in &mut self.effects {
+            match effect {
+                Effect::Reply(_, Reply::Sources(sources)) => normalize(sources),
+                // The model exports sources only in the form of level 9.
+                Effect::Reply(_, Reply::Window(entries)) if self.model.ninth => {
+                    entries.retain(|entry| entry.gaps.is_empty() || !self.exports_forwarded)
+                }
+                _ => {}
+            }
+        }
         self.received.extend(received(&self.effects));
         let mut seen = ObservedEffects::of(&self.effects);
         self.effects.clear();
@@ -333,7 +348,18 @@ proptest! {
         first in prop::collection::vec(config(), 3),
         steps in prop::collection::vec((extra(), 0..14u64, 0..16u8, 0..2usize, 1..4u64), 1..60),
     ) {
-        compare_runs(steps.len() % 8, first, steps);
+        compare_runs(steps.len() % 9, first, steps);
+    }
+
+    #[test]
+    fn forwarding_and_prepared_leases_match_the_reference_model(
+        first in prop::collection::vec(config(), 3),
+        steps in prop::collection::vec(
+            (prop_oneof![3 => extra(), 1 => forwarding_step(), 1 => shared_transaction_step()], 0..14u64, 0..16u8, 0..2usize, 1..4u64),
+            1..120,
+        ),
+    ) {
+        compare_runs(8, first, steps);
     }
 
     /// Short random sequences rarely have enough delayed and returned messages for a page.
@@ -396,6 +422,7 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
         effects: Vec::new(),
         received: Vec::new(),
         second: super::transfers::SecondSet::new(2),
+        exports_forwarded: false,
         targets: Default::default(),
     };
     pair.begin(0);

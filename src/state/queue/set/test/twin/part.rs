@@ -274,6 +274,8 @@ impl ReferenceModel {
                 self.import_keys(queue, &decode_keys(&keys), is_partial)
             }
             PartChange::Release { active } => self.release_holds(queue, u64::MAX, active),
+            PartChange::ExportSources => return q.export_sources(),
+            PartChange::ImportSources(sources) => q.import_sources(&sources, self.now),
             PartChange::Seal => q.sealed = true,
             PartChange::Open => q.sealed = false,
         }

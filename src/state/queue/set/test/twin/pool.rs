@@ -229,6 +229,7 @@ impl ReferenceModel {
     fn requeue_pooled(&mut self, queue: QueueId, message: Message) {
         self.requeue(
             ModelLease {
+                is_prepared: false,
                 consumer: ConsumerId(0),
                 no: 0,
                 queue,

@@ -54,6 +54,10 @@ impl ReferenceModel {
         for consumer in self.consumers.values_mut().filter(|c| c.queue == queue) {
             consumer.in_flight.iter_mut().for_each(|m| m.purged = true);
         }
+        let leases = self.leases.iter_mut();
+        leases
+            .filter(|l| l.queue == queue)
+            .for_each(|l| l.is_prepared = false);
         holders.sort_unstable();
         holders.dedup();
         for holder in holders {

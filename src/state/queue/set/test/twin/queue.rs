@@ -19,6 +19,8 @@ impl ModelQueue {
 
     pub(super) fn new(config: QueueConfig, now: u64) -> Self {
         Self {
+            sources: BTreeMap::new(),
+            rounds: BTreeMap::new(),
             limiter: limiter::ModelLimiter::new(&config),
             cached: BTreeSet::new(),
             config,

@@ -66,6 +66,8 @@ pub(super) fn extra() -> impl Strategy<Value = Command> {
             .prop_map(|(node, incarnation, failure)| Command::NodeFailed { node, incarnation, failure }),
         1 => Just(Command::NodeReturned),
         6 => super::transactions::transaction_step(),
+        3 => super::prepared::shared_transaction_step(),
+        3 => super::sources::forwarding_step(),
         1 => Just(Command::CountOutgoing),
         2 => ((1..4u64).prop_map(QueueId), 0..9u64, 0..3u8).prop_map(|(queue, first, kind)| {
             let waits = ForwardResult::Waits { targets: ["a", "b"].map(TargetName::of).map(|target| (target, target)).into(), is_stored_elsewhere: first % 3 == 0 };
@@ -88,7 +90,7 @@ pub(super) fn extra() -> impl Strategy<Value = Command> {
             if export { Command::ExportWindow { queue, after } } else { Command::InspectPart { queue } }
         }),
         1 => (1..4u64).prop_map(|queue| Command::ExportForwarded { queue: QueueId(queue) }),
-        1 => prop_oneof![Just(ClusterLevel::SECOND), Just(ClusterLevel::THIRD), Just(ClusterLevel::FOURTH), Just(ClusterLevel::FIFTH), Just(ClusterLevel::SIXTH), Just(ClusterLevel::SEVENTH), Just(ClusterLevel::EIGHTH)]
+        1 => prop_oneof![Just(ClusterLevel::SECOND), Just(ClusterLevel::THIRD), Just(ClusterLevel::FOURTH), Just(ClusterLevel::FIFTH), Just(ClusterLevel::SIXTH), Just(ClusterLevel::SEVENTH), Just(ClusterLevel::EIGHTH), Just(ClusterLevel::NINTH)]
             .prop_map(|level| Command::EnableLevel { level }),
         4 => ((1..7u64).prop_map(ConsumerId), 1..20u64, outcome())
             .prop_map(|(consumer, no, outcome)| Command::SettleByReceipt { consumer, no, outcome, claim: None }),

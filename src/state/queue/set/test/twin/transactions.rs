@@ -37,13 +37,20 @@ pub(super) fn transaction_step() -> impl Strategy<Value = Command> {
             whole_size: size,
         }))
     });
+    prop_oneof![
+        stage,
+        commit().prop_map(|commit| Command::Commit(Box::new(commit)))
+    ]
+}
+
+pub(super) fn settlement() -> impl Strategy<Value = LeaseSettlement> {
     let ends_lease = |outcome: &Outcome| {
         matches!(
             outcome,
             Outcome::Ack | Outcome::Reject | Outcome::Requeue { .. }
         )
     };
-    let settlement = (
+    (
         0..6u64,
         0..2u64,
         outcome().prop_filter("no client sends it", ends_lease),
@@ -54,20 +61,18 @@ pub(super) fn transaction_step() -> impl Strategy<Value = Command> {
             first,
             last: more,
             outcome,
-        });
-    let commit =
-        (prop::option::of(settlement), any::<bool>()).prop_map(|(settlement, needs_queues)| {
-            let conditions = CommitConditions {
-                settlements: settlement.into_iter().collect(),
-                needs_queues,
-                ..CommitConditions::default()
-            };
-            Command::Commit(Box::new(Commit {
-                publishes: 0,
-                conditions,
-            }))
-        });
-    prop_oneof![stage, commit]
+        })
+}
+
+pub(super) fn commit() -> impl Strategy<Value = Commit> {
+    (prop::option::of(settlement()), any::<bool>()).prop_map(|(settlement, needs_queues)| Commit {
+        publishes: 0,
+        conditions: CommitConditions {
+            settlements: settlement.into_iter().collect(),
+            needs_queues,
+            ..CommitConditions::default()
+        },
+    })
 }
 
 impl ReferenceModel {
@@ -83,34 +88,67 @@ impl ReferenceModel {
         let count = staged.len() as u32 + u32::from(has_gap);
         match command {
             Command::Stage(_) | Command::Commit(_) if !self.eighth => *command = Command::Tick,
-            Command::Stage(publish) => publish.index = count,
-            Command::Commit(commit) => {
-                commit.publishes = count;
-                for (_, publish) in staged {
-                    if let StagedTarget::Queues(queues, _) = &publish.target {
-                        queues.iter().for_each(|queue| {
-                            commit
-                                .conditions
-                                .room
-                                .entry(*queue)
-                                .or_default()
-                                .add(publish.size, None)
-                        });
-                    }
-                }
-                for one in &mut commit.conditions.settlements {
-                    if let Some(lease) = self
-                        .leases
-                        .get(one.first as usize % self.leases.len().max(1))
-                    {
-                        (one.queue, one.consumer, one.first) =
-                            (lease.queue, lease.consumer, lease.no);
-                    }
-                    one.last += one.first;
-                }
+            // A node never uses a holder again after its channel has closed.
+            Command::Get { holder, .. } | Command::Pick { holder, .. }
+                if self
+                    .consumers
+                    .get(holder)
+                    .is_some_and(|c| c.getter && c.config.session == SessionId(0)) =>
+            {
+                *command = Command::Tick
             }
+            Command::Stage(publish) => publish.index = count,
+            Command::Commit(commit) => self.complete_commit(commit, staged, count),
+            Command::Forward(_)
+            | Command::FindUnfinished { .. }
+            | Command::ForgetSources(_)
+            | Command::Decide(_)
+            | Command::Prepare(_)
+            | Command::AskDecision(_)
+            | Command::ChangePart {
+                change: PartChange::ImportSources(_) | PartChange::ExportSources,
+                ..
+            } if !self.ninth => *command = Command::Tick,
+            Command::Decide(decision) => self.complete_commit(&mut decision.commit, staged, count),
+            Command::Prepare(preparation) => self.point_at_lease(&mut preparation.settlements[0]),
             _ => {}
         }
+    }
+
+    fn complete_commit(
+        &self,
+        commit: &mut Commit,
+        staged: &[(Position, StagedPublish)],
+        count: u32,
+    ) {
+        commit.publishes = count;
+        for (_, publish) in staged {
+            if let StagedTarget::Queues(queues, _) = &publish.target {
+                for queue in queues {
+                    commit
+                        .conditions
+                        .room
+                        .entry(*queue)
+                        .or_default()
+                        .add(publish.size, None);
+                }
+            }
+        }
+        commit
+            .conditions
+            .settlements
+            .iter_mut()
+            .for_each(|one| self.point_at_lease(one));
+    }
+
+    fn point_at_lease(&self, one: &mut LeaseSettlement) {
+        if let Some(lease) = self
+            .leases
+            .get(one.first as usize % self.leases.len().max(1))
+        {
+            (one.queue, one.consumer, one.first) = (lease.queue, lease.consumer, lease.no);
+        }
+        one.last += one.first;
     }
 
     pub(super) fn stage(&mut self, pipe: PipeId, publish: StagedPublish) {
@@ -127,7 +165,7 @@ impl ReferenceModel {
             .retain(|(node, incarnation), _| *node != pipe.node || *incarnation > pipe.incarnation);
     }
 
-    fn is_deleted(&self, queue: QueueId) -> bool {
+    pub(super) fn is_deleted(&self, queue: QueueId) -> bool {
         !self.queues.contains_key(&queue)
             && self.deleted.contains(&queue)
             && !self.moved.contains(&queue)
@@ -150,9 +188,9 @@ impl ReferenceModel {
     pub(super) fn check_commit(&self, conditions: &CommitConditions) -> Result<(), CommitRefusal> {
         for one in &conditions.settlements {
             let is_leased = |no| {
-                self.leases
-                    .iter()
-                    .any(|lease| (lease.consumer, lease.no) == (one.consumer, no))
+                self.leases.iter().any(|lease| {
+                    (lease.consumer, lease.no) == (one.consumer, no) && !lease.is_prepared
+                })
             };
             if !(matches!(one.outcome, Outcome::Requeue { .. })
                 || (one.first..=one.last).all(is_leased)
@@ -193,7 +231,7 @@ impl ReferenceModel {
         }
         for (first, StagedPublish { size, target, .. }) in staged {
             match target {
-                StagedTarget::Set(_) => self.committed += 1,
+                StagedTarget::Set(set) => *self.committed.entry(set).or_default() += 1,
                 StagedTarget::Queues(queues, options) => {
                     let PublishOptions {
                         ttl,
@@ -235,6 +273,8 @@ impl ReferenceModel {
             .values()
             .map(|q| &q.dead)
             .chain(self.detached.values());
-        lists.map(|dead| dead.len() as u64).sum::<u64>() + self.committed
+        lists.map(|dead| dead.len() as u64).sum::<u64>()
+            + self.committed.values().sum::<u64>()
+            + self.decisions.len() as u64
     }
 }
