@@ -8,7 +8,7 @@ use super::{
     ApiResponse, Context, HandlerResult, bindings, exchanges, json as values, limits, permissions,
     policies, queue_settings, users, vhosts,
 };
-use leveret_topology::{EVENT_EXCHANGE, PolicyScope, QueueRecord, Topology};
+use leveret_topology::{PolicyScope, QueueRecord, Topology};
 
 pub async fn export(context: &Context) -> HandlerResult {
     let vhost = context.vhost();
@@ -126,8 +126,7 @@ fn objects(topology: &Topology, vhost: Option<&str>) -> Map<String, Value> {
         queue_settings::add_to_definition(&mut row, queue);
         row
     });
-    let declared =
-        |name: &str| name == EVENT_EXCHANGE || !(name.is_empty() || name.starts_with("amq."));
+    let declared = |name: &str| !(name.is_empty() || name.starts_with("amq."));
     let exchanges = topology.vhost_table().exchanges();
     let exchanges =
         exchanges.filter(|exchange| in_scope(&exchange.vhost) && declared(&exchange.name));

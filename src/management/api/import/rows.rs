@@ -215,9 +215,6 @@ pub fn policy(
 
 pub fn exchange(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let name = short("name", text(row, "name")?)?;
-    if name == EVENT_EXCHANGE {
-        return event_exchange(planner, &text(row, "vhost")?);
-    }
     if name.is_empty() || name.starts_with(RESERVED_PREFIX) {
         return Ok(());
     }

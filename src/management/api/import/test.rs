@@ -89,8 +89,8 @@ fn everything() -> Topology {
         "parameters": [shovel(), upstream(), parameter("operator_policy", "op", &operator)],
         "exchanges": [
             {"vhost": "shop", "name": "x", "type": "headers", "auto_delete": true, "internal": true, "arguments": {"alternate-exchange": "y"}},
-            {"vhost": "shop", "name": "amq.rabbitmq.event"},
         ],
+        "bindings": [{"vhost": "shop", "source": "amq.rabbitmq.event", "destination": "a", "destination_type": "queue", "routing_key": "#"}],
         "queues": [
             {"vhost": "shop", "name": "a", "durable": true, "arguments": {"x-parts": 2}, "settings": {"delay": 5}, "tags": {"k": "v"}},
             {"vhost": "shop", "name": "b", "auto_delete": true},
