@@ -29,11 +29,11 @@ use super::shared::GroupShared;
 use super::snapshot::blocking;
 use super::types::RaftTypes;
 use super::{GroupOptions, Machine, ProposeError, RaftError, start};
-use leveret_base::NodeId;
+use leveret_base::{Limit, NodeId};
 use leveret_log::{Log, LogStats};
 
 /// Maximum number of queued snapshot requests.
-const SNAPSHOT_REQUESTS_MAX: usize = 16;
+const SNAPSHOT_REQUESTS_MAX: Limit<usize> = Limit::new(16, 1);
 /// Longest wait for a follower to take over at a planned stop.
 const TRANSFER_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Longest wait for the final snapshot at shutdown.
@@ -144,7 +144,7 @@ impl Group {
         rule: MaintenancePolicy,
         monitor: LeadershipMonitor,
     ) -> Self {
-        let (snapshot_requests, receiver) = mpsc::channel(SNAPSHOT_REQUESTS_MAX);
+        let (snapshot_requests, receiver) = mpsc::channel(SNAPSHOT_REQUESTS_MAX.get());
         let upkeep = LogMaintenance {
             shared: Arc::clone(&shared),
             raft: raft.clone(),

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use super::Group;
 use super::liveness::ExtractSlots;
 use super::snapshot::blocking;
-use leveret_base::Position;
+use leveret_base::{Limit, Position};
 use leveret_log::{BlockReader, Log, LogError, Record};
 
 /// Payload bytes per response, unless a single record is larger.
-const RESPONSE_BYTES: usize = 1024 * 1024;
+const RESPONSE_BYTES: Limit<usize> = Limit::new(1024 * 1024, 1);
 
 /// Records returned by a peer, and the range that they cover.
 pub(super) struct PeerRecords {
@@ -64,7 +64,7 @@ fn read_records(
         }
         _ => {
             let end = file.map_or(end, |file| end.min(file.first));
-            (log.read_surviving(first, end, RESPONSE_BYTES), end)
+            (log.read_surviving(first, end, RESPONSE_BYTES.get()), end)
         }
     };
     let records = records.map_err(io::Error::other)?;
@@ -88,7 +88,7 @@ fn from_blocks(
     end: u64,
 ) -> Result<Vec<Record>, LogError> {
     let (mut records, mut bytes, mut next) = (Vec::new(), 0, Position::new(first, 0));
-    while bytes < RESPONSE_BYTES
+    while bytes < RESPONSE_BYTES.get()
         && let Some(found) = reader
             .seek(next)?
             .filter(|found| found.run.first.index() < end)

@@ -30,10 +30,11 @@ use super::snapshot::{DurableSnapshot, blocking};
 use super::store::{LogStore, decode_vote};
 use super::types::{RaftTypes, Vote};
 use super::{Group, GroupOptions, RaftError};
+use leveret_base::Limit;
 use leveret_log::{Log, Recovered};
 
 /// Maximum number of entries in one append to a follower. The store's reads limit their bytes.
-const APPEND_ENTRIES_MAX: u64 = 1024;
+const APPEND_ENTRIES_MAX: Limit<u64> = Limit::new(1024, 4);
 
 /// See [`Group::start`]. The future is boxed, so that openraft is compiled once, in this crate.
 pub(super) fn start(
@@ -258,7 +259,7 @@ fn config(options: &GroupOptions) -> Result<Config, RaftError> {
         election_timeout_min: millis(options.election_timeout_min),
         election_timeout_max: millis(options.election_timeout_max),
         enable_pre_vote: Some(true),
-        max_payload_entries: APPEND_ENTRIES_MAX,
+        max_payload_entries: APPEND_ENTRIES_MAX.get(),
         snapshot_policy: SnapshotPolicy::Never,
         // Entries are sent to followers while the leader's own disk is still syncing. A leader that lost some and resumed its old term
         // would write different entries with the same log IDs.

@@ -27,18 +27,19 @@ use super::repair::repair_segment;
 use super::shared::GroupShared;
 use super::snapshot::blocking;
 use super::types::{Entry, EntryContent, LogId, RaftTypes, Vote};
+use leveret_base::Limit;
 use leveret_base::coding::Reader;
 use leveret_log::{LogError, Record};
 use leveret_runtime::inline::run_woken;
 
 /// Payload bytes one read returns at most, but always at least one entry.
-const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
+const READ_BYTES_MAX: Limit<usize> = Limit::new(4 * 1024 * 1024, 1);
 
 /// A stream of committed entries leaves out further payloads once it has yielded this many bytes.
-const APPLY_BYTES_MAX: usize = 2 * READ_BYTES_MAX;
+const APPLY_BYTES_MAX: Limit<usize> = Limit::new(2 * READ_BYTES_MAX.usual(), 1);
 
 /// The commit index is stored again after this many appended bytes. After a crash, a snapshot may repeat as many.
-const STORED_COMMIT_BYTES: u64 = 4 << 20;
+const STORED_COMMIT_BYTES: Limit<u64> = Limit::new(4 << 20, 1);
 
 /// openraft's log store and log reader, which are both handles to the same log.
 #[derive(Clone)]
@@ -105,7 +106,7 @@ impl LogStore {
             .bytes_since_stored_commit
             .fetch_add(bytes, Ordering::Relaxed)
             + bytes;
-        if unmarked < STORED_COMMIT_BYTES.min(shared.log.segment_size()) {
+        if unmarked < STORED_COMMIT_BYTES.get().min(shared.log.segment_size()) {
             return;
         }
         shared.bytes_since_stored_commit.store(0, Ordering::Relaxed);
@@ -122,7 +123,7 @@ impl LogStore {
 
     async fn read(&self, from: u64, end: u64) -> io::Result<Result<Vec<Record>, LogError>> {
         let shared = Arc::clone(&self.0);
-        blocking(move || Ok(shared.log.read(from, end, READ_BYTES_MAX))).await
+        blocking(move || Ok(shared.log.read(from, end, READ_BYTES_MAX.get()))).await
     }
 }
 
@@ -135,7 +136,7 @@ fn cached(shared: &GroupShared, from: u64, end: u64) -> Option<Vec<Record>> {
             break;
         };
         bytes += record.payload.len();
-        if bytes > READ_BYTES_MAX && !records.is_empty() {
+        if bytes > READ_BYTES_MAX.get() && !records.is_empty() {
             break;
         }
         records.push(record);
@@ -229,7 +230,7 @@ impl EntryCursor {
 /// Empties the payload of an entry if the `bytes` before it have reached [`APPLY_BYTES_MAX`].
 fn leave_out_excess(entry: &mut Entry, bytes: &mut usize) {
     if let EntryContent::Normal(payload) = &mut entry.payload {
-        if *bytes >= APPLY_BYTES_MAX {
+        if *bytes >= APPLY_BYTES_MAX.get() {
             payload.0 = Bytes::new();
         }
         *bytes += payload.0.len();

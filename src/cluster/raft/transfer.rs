@@ -26,11 +26,12 @@ use super::PeerFrame;
 use super::codec::{self, RaftCodecError};
 use super::holdings::{KeptSamples, TransferStart};
 use super::types::{SnapshotMeta, Vote};
+use leveret_base::Limit;
 use leveret_base::coding::{Reader, Stored, Truncated, Writer};
 use leveret_log::Record;
 
 /// Bytes of items in one frame.
-pub(super) const PART_BYTES: usize = 1024 * 1024;
+pub(super) const PART_BYTES: Limit<usize> = Limit::new(1024 * 1024, 256);
 /// Bytes before the items in a frame.
 const FRAME_HEADER_BYTES: usize = 6;
 /// Bytes before an item's content.
@@ -162,7 +163,7 @@ impl SnapshotPacker {
         full: &mut dyn FnMut(PeerFrame) -> Result<(), E>,
     ) -> Result<(), E> {
         while !bytes.is_empty() {
-            let piece = bytes.split_to(bytes.len().min(PART_BYTES - self.size));
+            let piece = bytes.split_to(bytes.len().min(PART_BYTES.get() - self.size));
             self.crc.update(&piece);
             self.size += piece.len();
             if piece.len() <= COPY_MAX {
@@ -171,7 +172,7 @@ impl SnapshotPacker {
                 self.close();
                 self.parts.push(piece);
             }
-            if self.size == PART_BYTES {
+            if self.size == PART_BYTES.get() {
                 full(self.frame(PART, &[]))?;
             }
         }
@@ -362,10 +363,10 @@ mod test {
             0,
             1,
             5000,
-            PART_BYTES,
-            3 * PART_BYTES + 7,
+            PART_BYTES.get(),
+            3 * PART_BYTES.get() + 7,
             10,
-            PART_BYTES - 40,
+            PART_BYTES.get() - 40,
         ];
         let records: Vec<_> = (1..).zip(lens).map(|(at, len)| record(at, len)).collect();
         let frames = packed(&records);
@@ -373,14 +374,14 @@ mod test {
         assert!(
             frames
                 .iter()
-                .all(|one| one.len() <= PART_BYTES + FRAME_HEADER_BYTES)
+                .all(|one| one.len() <= PART_BYTES.get() + FRAME_HEADER_BYTES)
         );
         assert_eq!(unpacked(&frames).unwrap(), records);
     }
 
     #[test]
     fn a_missing_a_repeated_or_a_changed_frame_is_noticed() {
-        let frames = packed(&[record(1, 2 * PART_BYTES), record(2, 100)]);
+        let frames = packed(&[record(1, 2 * PART_BYTES.get()), record(2, 100)]);
         assert_eq!(frames.len(), 4);
         for at in 0..frames.len() {
             let mut less = frames.clone();

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use leveret_base::{Clock, SystemClock, Timestamp};
+use leveret_base::{Clock, Limit, SystemClock, Timestamp};
 use leveret_queue::batch::{detach_payload, restamp};
 use leveret_queue::set::{Command, Reply};
 use leveret_runtime::Supervisor;
@@ -30,10 +30,10 @@ use super::outbox::Outbox;
 use super::replica::{Deadline, SetReplica};
 
 /// Dead entries are swept after this many bytes or entries have been added, or a quarter of what the last sweep kept if that is more.
-const SWEEP_BYTES: usize = 1024 * 1024;
+const SWEEP_BYTES: Limit<usize> = Limit::new(1024 * 1024, 256);
 const SWEEP_ENTRIES: usize = 1024;
 /// A set that holds more than this many bytes is also swept by time, because a memory alarm keeps publishers from adding entries.
-const TIMED_SWEEP_BYTES: usize = 4 * SWEEP_BYTES;
+const TIMED_SWEEP_BYTES: usize = 4 * SWEEP_BYTES.usual();
 /// The pause between those sweeps: at least a second, and so long that they take about one percent of a core.
 const TIMED_SWEEP_PAUSE_MIN: Duration = Duration::from_secs(1);
 const TIMED_SWEEP_PAUSE_PER_ENTRY: Duration = Duration::from_micros(10);
@@ -106,7 +106,7 @@ impl LocalSet {
             is_spilling: false,
             unswept_bytes: 0,
             unswept_entries: 0,
-            sweep_at_bytes: SWEEP_BYTES,
+            sweep_at_bytes: SWEEP_BYTES.get(),
             sweep_at_entries: SWEEP_ENTRIES,
         };
         Self {
@@ -196,7 +196,7 @@ impl LocalSet {
         if bytes > inner.live_bytes_max {
             self.is_full.notify_one();
         }
-        inner.sweep_at_bytes = (bytes / 4).max(SWEEP_BYTES);
+        inner.sweep_at_bytes = (bytes / 4).max(SWEEP_BYTES.get());
         inner.sweep_at_entries = (entries / 4).max(SWEEP_ENTRIES);
         inner.unswept_bytes = 0;
         inner.unswept_entries = 0;
@@ -301,7 +301,7 @@ mod test {
         publish_megabytes(&set, 80);
         assert!(!set.outbox.has_room());
         set.wait_for_room().await;
-        assert!(set.inner.lock().live_bytes < 50 * SWEEP_BYTES);
+        assert!(set.inner.lock().live_bytes < 50 * SWEEP_BYTES.get());
     }
 
     /// Starts the set of node 1, with queue 1.
@@ -349,7 +349,7 @@ mod test {
             routing_key: b"q",
             bcc_keys: &[],
             properties: &[],
-            body: &[Bytes::from(vec![0; SWEEP_BYTES])],
+            body: &[Bytes::from(vec![0; SWEEP_BYTES.get()])],
         };
         for _ in 0..count {
             set.outbox.publish(
@@ -369,7 +369,7 @@ mod test {
         publish_megabytes(&set, 20);
         let held = || set.store.0.lock().values().map(Bytes::len).sum::<usize>();
         tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 3).await;
-        assert!(held() > 20 * SWEEP_BYTES);
+        assert!(held() > 20 * SWEEP_BYTES.get());
         let peer = PipeId {
             node: NodeId(2),
             ..pipe
@@ -389,7 +389,7 @@ mod test {
         outbox.push(&Command::Purge { queue });
         set.kick();
         tokio::time::sleep(TIMED_SWEEP_PAUSE_MIN * 5).await;
-        assert_eq!(held() / SWEEP_BYTES, 5);
+        assert_eq!(held() / SWEEP_BYTES.get(), 5);
 
         if peer_reads {
             let (_, sent) = read(peer, 0).unwrap();

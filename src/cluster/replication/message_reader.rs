@@ -11,15 +11,15 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use bytes::Bytes;
 
 use crate::tier::SetTier;
-use leveret_base::PositionRun;
+use leveret_base::{Limit, PositionRun};
 use leveret_log::{Log, LogError};
 use leveret_queue::batch;
 
-const READ_AHEAD_BYTES: usize = 1024 * 1024;
+const READ_AHEAD_BYTES: Limit<usize> = Limit::new(1024 * 1024, 256);
 /// The highest balance, and the highest debt.
-const BALANCE_MAX: i64 = 4 * READ_AHEAD_BYTES as i64;
+const BALANCE_MAX: i64 = 4 * READ_AHEAD_BYTES.usual() as i64;
 /// A call returns once it has read this much.
-const BATCH_BYTES: usize = 256 * 1024;
+const BATCH_BYTES: Limit<usize> = Limit::new(256 * 1024, 1);
 
 /// The reader of one replica.
 pub struct MessageReader {
@@ -85,7 +85,7 @@ impl MessageReader {
     /// Returns a payload for each of the first `runs`. The error is that of the very first. Blocks.
     pub(crate) fn read(&self, runs: &[PositionRun]) -> Result<Vec<Bytes>, LogError> {
         let (mut payloads, mut bytes) = (Vec::new(), 0);
-        while payloads.len() < runs.len() && bytes < BATCH_BYTES {
+        while payloads.len() < runs.len() && bytes < BATCH_BYTES.get() {
             let rest = &runs[payloads.len()..];
             match self.read_next(rest) {
                 Ok((payload, count)) => {
@@ -132,7 +132,7 @@ impl MessageReader {
     fn read_from_log(&self, runs: &[PositionRun]) -> Result<Bytes, LogError> {
         let index = runs[0].first.index();
         if self.balance.load(Relaxed) >= 0 {
-            let records = self.log.read_ahead(index, READ_AHEAD_BYTES)?;
+            let records = self.log.read_ahead(index, READ_AHEAD_BYTES.get())?;
             let cost: usize = records.iter().map(|record| record.payload.len()).sum();
             if let Some(record) = records.into_iter().find(|record| record.index == index) {
                 let used: usize = runs.iter().map(|run| share(&record.payload, *run)).sum();

@@ -208,7 +208,7 @@ impl<R> Outbox<R> {
     ) -> (Vec<oneshot::Receiver<R>>, Pushed) {
         let inner = &mut *self.inner.lock();
         let is_full =
-            inner.builder.commands() as usize + requests.len() >= limits::ENTRY_COMMANDS_MAX;
+            inner.builder.commands() as usize + requests.len() >= limits::ENTRY_COMMANDS_MAX.get();
         if is_full || inner.builder.should_close_before(parts) {
             inner.close(self.pipe);
         }
@@ -317,8 +317,8 @@ impl<R> Outbox<R> {
             seq,
             batch: inner.batch,
         };
-        if inner.builder.size() >= limits::BATCH_SPLIT_BYTES
-            || inner.builder.commands() as usize >= limits::ENTRY_COMMANDS_MAX
+        if inner.builder.size() >= limits::BATCH_SPLIT_BYTES.get()
+            || inner.builder.commands() as usize >= limits::ENTRY_COMMANDS_MAX.get()
         {
             inner.close(self.pipe);
         }
@@ -341,7 +341,7 @@ impl<R> Outbox<R> {
     #[must_use]
     #[inline]
     pub fn has_room(&self) -> bool {
-        self.waiting_bytes.load(Ordering::Relaxed) < limits::OUTBOX_BYTES_MAX
+        self.waiting_bytes.load(Ordering::Relaxed) < limits::OUTBOX_BYTES_MAX.get()
             && !self.is_congested.load(Ordering::Relaxed)
     }
 

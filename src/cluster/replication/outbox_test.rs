@@ -74,7 +74,7 @@ fn batch_is_timestamped_when_it_is_sent() {
     let from = Arc::new(Mailbox::default());
     publish(&outbox, &from, 1);
     let first = outbox.seal(Timestamp(10)).unwrap();
-    publish(&outbox, &from, limits::BATCH_SPLIT_BYTES);
+    publish(&outbox, &from, limits::BATCH_SPLIT_BYTES.get());
     publish(&outbox, &from, 1);
     let later = [20, 30].map(|now| outbox.seal(Timestamp(now)).unwrap());
     let stamps = |payloads: &[Bytes]| -> Vec<Option<Timestamp>> {
@@ -92,7 +92,7 @@ fn full_pipe_blocks_only_the_connection_that_filled_it() {
     let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let (light, heavy) = (Arc::new(Mailbox::default()), Arc::new(Mailbox::default()));
     publish(&outbox, &light, 1);
-    publish(&outbox, &heavy, limits::OUTBOX_BYTES_MAX);
+    publish(&outbox, &heavy, limits::OUTBOX_BYTES_MAX.get());
     let if_full = |set| (!outbox.has_room()).then_some(set);
     assert_eq!(light.find_full_pipe(if_full), None);
     assert_eq!(heavy.find_full_pipe(if_full), Some(SetId(1)));
@@ -275,8 +275,8 @@ fn request_is_in_the_batch_of_its_publish_whatever_their_sizes() {
         Arc::new(Mailbox::default()),
     );
     outbox.push(&Command::Tick);
-    let sizes = std::iter::repeat_n(0, limits::ENTRY_COMMANDS_MAX).chain([800_000; 5]);
-    for size in sizes.chain([limits::BATCH_SPLIT_BYTES, 1]) {
+    let sizes = std::iter::repeat_n(0, limits::ENTRY_COMMANDS_MAX.get()).chain([800_000; 5]);
+    for size in sizes.chain([limits::BATCH_SPLIT_BYTES.get(), 1]) {
         let parts = MessageParts {
             flags: MessageFlags::default(),
             exchange: b"",

@@ -147,7 +147,7 @@ impl<R: Send + 'static> Proposer<R> {
         last_stamp: Timestamp,
     ) {
         // The old stamp keeps deadlines from passing before these commands.
-        for commands in commands.chunks(limits::ENTRY_COMMANDS_MAX) {
+        for commands in commands.chunks(limits::ENTRY_COMMANDS_MAX.get()) {
             drop(
                 self.group
                     .propose_in(term, batch::leader_entry(commands, last_stamp)),

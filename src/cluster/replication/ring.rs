@@ -23,14 +23,14 @@ use tokio::time::Instant;
 
 use super::outbox::Outbox;
 use leveret_base::{
-    ClusterLevel, ConsumerId, Feature, HashSet, Millis, NodeId, PipeId, QueueId, Timestamp,
+    ClusterLevel, ConsumerId, Feature, HashSet, Limit, Millis, NodeId, PipeId, QueueId, Timestamp,
 };
 use leveret_queue::set::{Command, Delivery, OriginalPublish, Refusal, Reply, TimedOut};
 
 /// A node's newest events, up to this number, are recent and have no time limit. Below feature level 8, a member keeps only these.
 pub(crate) const RECENT_EVENTS: usize = 64 * 1024;
 /// A node acknowledges its events when it has received this many. They stay in every member's memory until then.
-const UNACKNOWLEDGED_MAX: usize = 1024;
+const UNACKNOWLEDGED_MAX: Limit<usize> = Limit::new(1024, 4);
 /// The size that an event has in a watch, without the bodies of its messages.
 pub(crate) const EVENT_BYTES: usize = 128;
 /// The longest time for which events wait for their acknowledgement after they have ceased to be recent.
@@ -123,7 +123,7 @@ impl Acknowledger {
         index: u64,
         level: impl FnOnce() -> ClusterLevel,
     ) {
-        if self.unacknowledged >= (recent_events() / 4).min(UNACKNOWLEDGED_MAX)
+        if self.unacknowledged >= (recent_events() / 4).min(UNACKNOWLEDGED_MAX.get())
             && level().has(Feature::WatchFlowControl)
         {
             self.unacknowledged = 0;
@@ -488,9 +488,9 @@ impl NodeBuffer {
         if let Some((last, ..)) = self.events.drain(..count).next_back() {
             self.dropped_through = self.dropped_through.max(last);
         }
-        if self.events.capacity() > 4 * self.events.len().max(UNACKNOWLEDGED_MAX) {
+        if self.events.capacity() > 4 * self.events.len().max(UNACKNOWLEDGED_MAX.get()) {
             self.events
-                .shrink_to(2 * self.events.len().max(UNACKNOWLEDGED_MAX));
+                .shrink_to(2 * self.events.len().max(UNACKNOWLEDGED_MAX.get()));
         }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use leveret_base::{NodeId, QueueId, SetId};
+use leveret_base::{Limit, NodeId, QueueId, SetId};
 use leveret_queue::batch::{MessageParts, PublishOptions};
 use leveret_queue::set::{Command, QueueCounters, QueueStats, Reply};
 use leveret_raft::Group;
@@ -22,7 +22,7 @@ use super::remote::RemoteSet;
 use super::replica::SetReplica;
 
 /// The number of queues whose statistics are read under one hold of the state machine's lock.
-const STATS_CHUNK_SIZE: usize = 512;
+const STATS_CHUNK_SIZE: Limit<usize> = Limit::new(512, 1);
 
 /// A set as this node uses it.
 #[derive(Clone)]
@@ -274,7 +274,7 @@ impl SetHandle {
         std::iter::from_fn(move || {
             let chunk = self.with(|replica| {
                 let queue_stats = replica.machine().stats_after(after);
-                queue_stats.take(STATS_CHUNK_SIZE).collect::<Vec<_>>()
+                queue_stats.take(STATS_CHUNK_SIZE.get()).collect::<Vec<_>>()
             })?;
             after = Some(chunk.last()?.0);
             Some(chunk)

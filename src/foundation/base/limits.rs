@@ -1,13 +1,15 @@
 //! Limits that clients or several layers depend on, and what happens when each is reached.
 
+use crate::Limit;
+
 /// Size at which a batch is closed without waiting for the proposer, so that a burst of large messages does not become one entry.
-pub const BATCH_SPLIT_BYTES: usize = 8 * 1024 * 1024;
+pub const BATCH_SPLIT_BYTES: Limit<usize> = Limit::new(8 * 1024 * 1024, 256);
 /// Maximum number of commands in one Raft entry.
-pub const ENTRY_COMMANDS_MAX: usize = 64 * 1024;
+pub const ENTRY_COMMANDS_MAX: Limit<usize> = Limit::new(64 * 1024, 4);
 /// Maximum bytes waiting in one broker set's outbox. Above it, the sockets that feed the outbox are not read.
-pub const OUTBOX_BYTES_MAX: usize = 2 * 1024 * 1024;
+pub const OUTBOX_BYTES_MAX: Limit<usize> = Limit::new(2 * 1024 * 1024, 512);
 /// The number of batches that a node may have in flight to one broker set, unless the set's commits take long.
-pub const ENTRIES_IN_FLIGHT_MAX: usize = 4;
+pub const ENTRIES_IN_FLIGHT_MAX: Limit<usize> = Limit::new(4, 1);
 /// Largest body size that a content header may declare, as in RabbitMQ. A larger one is connection error 501.
 pub const BODY_SIZE_CEILING_BYTES: u64 = 536_870_912;
 /// Default of `max_message_size`. A larger message is channel error 406.
@@ -15,17 +17,17 @@ pub const MESSAGE_SIZE_MAX_BYTES_DEFAULT: u64 = 16 * 1024 * 1024;
 /// Maximum nesting depth of AMQP tables and arrays. Deeper nesting is a decode error.
 pub const TABLE_DEPTH_MAX: usize = 32;
 /// Maximum number of decoded stream pages (about 128 KiB each) that a broker set caches. The least recently read is evicted.
-pub const STREAM_PAGES_HOT_MAX: usize = 32;
+pub const STREAM_PAGES_HOT_MAX: Limit<usize> = Limit::new(32, 1);
 /// Maximum number of deadlines that fire in one apply step. The leader proposes further ticks for the rest.
-pub const DEADLINES_PER_APPLY_MAX: usize = 512;
+pub const DEADLINES_PER_APPLY_MAX: Limit<usize> = Limit::new(512, 2);
 /// Maximum number of messages delivered but not yet written to the socket, for a consumer without a prefetch limit.
-pub const WINDOW_MESSAGES: u32 = 16 * 1024;
+pub const WINDOW_MESSAGES: Limit<u32> = Limit::new(16 * 1024, 8);
 /// Maximum number of unsettled messages per consumer. At the limit, deliveries pause until it settles some.
 pub const LEASES_PER_CONSUMER_MAX: u64 = 4_000_000;
 /// Maximum number of messages that releases 0.2 and 0.3 lease to a consumer beyond its prefetch.
 pub const LEASES_AHEAD_MAX: u32 = 128;
 /// Maximum number of a queue's messages that are reserved for one node, which hands them to the clients that become free.
-pub const POOLED_MESSAGES_MAX: u32 = 1024;
+pub const POOLED_MESSAGES_MAX: Limit<u32> = Limit::new(1024, 4);
 /// Maximum number of messages in one connectionless receive. Larger requests are capped.
 pub const RECEIVE_BATCH_MAX: u32 = 1_000;
 /// Maximum number of messages removed from the middle of a queue that its head has not yet passed. At the limit, no more can be removed.
@@ -50,7 +52,7 @@ pub const RECEIVE_LIMIT_MAX: u64 = 1_000;
 /// Maximum number of keys (about 100 bytes each) that a queue with `x-deduplication` remembers. The oldest is evicted.
 pub const DEDUPLICATION_KEYS_MAX: usize = 1_000_000;
 /// Deduplication keys that one command copies when a queue moves, about 25 bytes each.
-pub const DEDUPLICATION_KEYS_PER_COMMAND: usize = 4_096;
+pub const DEDUPLICATION_KEYS_PER_COMMAND: Limit<usize> = Limit::new(4_096, 8);
 /// Longest time, in milliseconds, that a queue withholds deliveries while a node returns the messages of its lease pool.
 pub const RECALL_WAIT_MS: u64 = 2_000;
 /// Time, in milliseconds, for which each node may have its own lease pool after gets on two nodes have overlapped.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use leveret_base::ConsumerId;
+use leveret_base::{ConsumerId, Limit};
 use leveret_client::ChannelAnswer;
 use leveret_core::Publication;
 
@@ -13,7 +13,7 @@ use super::error::EndpointError;
 use super::{Delivery, PublishOutcome};
 
 /// Above this many bytes of deliveries, further ones wait at the broker.
-const BUFFERED_BYTES_MAX: usize = 1 << 20;
+const BUFFERED_BYTES_MAX: Limit<usize> = Limit::new(1 << 20, 256);
 /// The limit while a request is in progress, because its answer may be behind deliveries.
 const BUFFERED_BYTES_MAX_WITH_REQUEST: usize = 64 << 20;
 
@@ -117,7 +117,7 @@ impl Inbox {
         let limit = if self.requests > 0 {
             BUFFERED_BYTES_MAX_WITH_REQUEST
         } else {
-            BUFFERED_BYTES_MAX
+            BUFFERED_BYTES_MAX.get()
         };
         self.is_calling || self.buffered_bytes < limit
     }

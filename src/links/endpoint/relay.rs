@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use leveret_amqp::oversized::{OMITTED_HEADERS, fits_frame};
+use leveret_base::Limit;
 use leveret_client::ChannelAnswer;
 use leveret_core::Publication;
 
@@ -24,7 +25,7 @@ use super::inbox::Confirms;
 use super::{BlockedProbe, Delivery, Endpoint, EndpointError, Outgoing, PublishOutcome, Settle};
 
 /// The maximum number of messages that are published together.
-const BATCH: usize = 256;
+const BATCH: Limit<usize> = Limit::new(256, 1);
 const REFUSED_PAUSE_MIN: Duration = Duration::from_millis(500);
 const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(16);
 
@@ -227,7 +228,7 @@ impl Relay {
             let batch_max = if self.is_unbatched() {
                 usize::from(self.in_flight.is_empty())
             } else {
-                BATCH
+                BATCH.get()
             };
             if pause.is_none() && !self.to.has_unsent() && batch_max > 0 {
                 if self.has_refused() {

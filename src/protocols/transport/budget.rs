@@ -4,8 +4,10 @@
 //! therefore counts its work, and stops when the budget is used up. The loop then yields, and renews the budget once the client has read
 //! enough of its output.
 
+use leveret_base::Limit;
+
 /// The work of one turn, counted in bytes that are expanded or converted.
-const TURN_BYTES: usize = 1024 * 1024;
+const TURN_BYTES: Limit<usize> = Limit::new(1024 * 1024, 2048);
 /// The work that a frame or another step counts, whatever its size.
 const STEP_BYTES: usize = 1024;
 
@@ -24,7 +26,7 @@ impl WorkBudget {
 
     /// Begins a turn in which no step is allowed.
     pub(crate) fn withhold(&mut self) {
-        (self.spent_bytes, self.has_deferred_work) = (TURN_BYTES, false);
+        (self.spent_bytes, self.has_deferred_work) = (TURN_BYTES.get(), false);
     }
 
     /// Counts work that the size of the input does not bound.
@@ -37,7 +39,7 @@ impl WorkBudget {
     #[must_use]
     #[inline]
     pub fn is_used_up(&self) -> bool {
-        self.spent_bytes >= TURN_BYTES
+        self.spent_bytes >= TURN_BYTES.get()
     }
 
     /// Counts a step, or returns `false` if it must wait. The loop then polls the session again in its next turn.

@@ -4,9 +4,10 @@ use bytes::BytesMut;
 
 use crate::LargeBodies;
 use crate::websocket::{BINARY, TEXT, put_frame_header};
+use leveret_base::Limit;
 
 /// Deliveries wait while this much output is unsent.
-const ROOM_BYTES: usize = 256 * 1024;
+const ROOM_BYTES: Limit<usize> = Limit::new(256 * 1024, 256);
 
 /// The bytes that wait to be sent to a client.
 #[derive(Debug, Default)]
@@ -45,7 +46,7 @@ impl SessionOutput {
     #[must_use]
     #[inline]
     pub fn has_room(&self) -> bool {
-        self.unsent_bytes() < ROOM_BYTES
+        self.unsent_bytes() < ROOM_BYTES.get()
     }
 
     /// Returns the size of the output. While a part of it is in a file, it counts as too large for any further delivery.
@@ -54,7 +55,7 @@ impl SessionOutput {
     pub fn unsent_bytes(&self) -> usize {
         match self.bytes_in_file {
             0 => self.bytes.len() + self.large_bodies.bytes(),
-            in_file => in_file + ROOM_BYTES,
+            in_file => in_file + ROOM_BYTES.get(),
         }
     }
 

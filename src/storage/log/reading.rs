@@ -16,6 +16,7 @@ use super::record::{HEADER_SIZE, Record, RecordHeader, RecordKind};
 use super::segment::{RecordLocation, Segment, segment_path};
 use super::segment_file::{DAMAGED, GONE};
 use super::wal::Log;
+use leveret_base::Limit;
 
 /// Size of the first disk read for a single record.
 const INITIAL_READ_BYTES: usize = 4096;
@@ -330,7 +331,7 @@ impl Log {
 
     /// Returns the segment that holds the first index in `from..end`, and its record offsets from that index on.
     fn next_offsets(&self, from: u64, end: u64) -> Result<Option<(Segment, Vec<u32>)>, LogError> {
-        const OFFSETS_MAX: usize = 1 << 16;
+        const OFFSETS_MAX: Limit<usize> = Limit::new(1 << 16, 2);
         let mut segments = self.shared().segments.lock();
         let at = segments
             .sealed
@@ -351,8 +352,8 @@ impl Log {
             return Ok(None);
         }
         let skip = (start - segment.first) as usize;
-        let remaining = usize::try_from(end - start).unwrap_or(OFFSETS_MAX);
-        let offsets = all.iter().skip(skip).take(remaining.min(OFFSETS_MAX));
+        let remaining = usize::try_from(end - start).unwrap_or(OFFSETS_MAX.get());
+        let offsets = all.iter().skip(skip).take(remaining.min(OFFSETS_MAX.get()));
         let offsets = offsets.copied().collect();
         Ok(Some((segment, offsets)))
     }

@@ -11,9 +11,10 @@ use super::LogError;
 use super::disk::{Disk, DiskFile, OpenMode, or_poison, read_exact, write_atomically};
 use super::record::{RecordHeader, RecordKind, WriteFrame};
 use super::segment_file::{DAMAGED, GONE, IndexHeader};
+use leveret_base::Limit;
 
 /// Maximum number of sealed segments whose offsets are cached.
-const CACHED_OFFSETS_MAX: usize = 8;
+const CACHED_OFFSETS_MAX: Limit<usize> = Limit::new(8, 1);
 
 /// A summary of one segment, for log maintenance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -206,7 +207,7 @@ impl Segments {
     pub(super) fn cache_offsets(&mut self, number: u64, offsets: Arc<Vec<u32>>) {
         self.cached_offsets.retain(|(one, _)| *one != number);
         self.cached_offsets.push((number, offsets));
-        if self.cached_offsets.len() > CACHED_OFFSETS_MAX {
+        if self.cached_offsets.len() > CACHED_OFFSETS_MAX.get() {
             self.cached_offsets.remove(0);
         }
     }

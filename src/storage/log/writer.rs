@@ -20,9 +20,10 @@ use super::segment::{Segment, segment_path};
 use super::segment_file::{RECORDS_START, SegmentHeader};
 use super::spare::SpareSegments;
 use super::wal::{LogShared, WriteCallback};
+use leveret_base::Limit;
 
 /// Size at which a group is committed without taking more jobs.
-const GROUP_BYTES: usize = 4 * 1024 * 1024;
+const GROUP_BYTES: Limit<usize> = Limit::new(4 * 1024 * 1024, 1);
 
 /// Bytes written between checks of whether a spare segment is worth creating.
 const SPARE_CHECK_BYTES: u64 = 1024 * 1024;
@@ -153,7 +154,7 @@ impl LogWriter {
             if let Err(error) = self.write_job(one, &result, callbacks) {
                 result = Err(error);
             }
-            job = if weight < GROUP_BYTES && !closing {
+            job = if weight < GROUP_BYTES.get() && !closing {
                 jobs.try_recv().ok()
             } else {
                 None

@@ -9,11 +9,11 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use leveret_amqp::RawProperties;
-use leveret_base::ChannelId;
+use leveret_base::{ChannelId, Limit};
 use leveret_client::{Body, PublishRequest};
 
 /// Beyond this size, the whole connection waits.
-const BYTES_MAX: usize = 1 << 20;
+const BYTES_MAX: Limit<usize> = Limit::new(1 << 20, 1);
 
 #[derive(Default)]
 pub(super) struct UnroutedPublishes {
@@ -46,7 +46,7 @@ impl UnroutedPublishes {
             .map(|bytes| size_of::<Bytes>() + bytes.len())
             .sum();
         let bytes = self.bytes + size_of::<PublishRequest>() + size + publish.body.size;
-        if bytes > BYTES_MAX {
+        if bytes > BYTES_MAX.get() {
             return false;
         }
         let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);

@@ -2,7 +2,7 @@
 
 use futures_util::StreamExt;
 
-use leveret_base::{BrokerError, ErrorCode, QueueId};
+use leveret_base::{BrokerError, ErrorCode, Limit, QueueId};
 use leveret_client::{self as client, ChannelAnswer};
 use leveret_cluster::SetUnavailable;
 use leveret_queue::set::Command;
@@ -13,7 +13,7 @@ use leveret_topology::{
 use crate::node::caller::Caller;
 
 /// The maximum number of concurrent deletes when one change removes many queues.
-const CONCURRENT_DELETES_MAX: usize = 512;
+const CONCURRENT_DELETES_MAX: Limit<usize> = Limit::new(512, 1);
 
 impl Caller {
     pub(crate) async fn declare_exchange(
@@ -165,7 +165,7 @@ impl Caller {
         let deletes = futures_util::stream::iter(parts);
         let mut deletes = deletes
             .map(|(set, queue)| self.drop_contents(set, queue))
-            .buffered(CONCURRENT_DELETES_MAX);
+            .buffered(CONCURRENT_DELETES_MAX.get());
         while let Some(done) = deletes.next().await {
             done?;
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, RawProperties};
-use leveret_base::{BrokerError, ErrorCode, Feature, Position, SetId};
+use leveret_base::{BrokerError, ErrorCode, Feature, Limit, Position, SetId};
 use leveret_cluster::SetHandle;
 use leveret_queue::batch;
 use leveret_queue::batch::Message;
@@ -28,7 +28,7 @@ use crate::rules::stream::check_not_stream;
 pub const MOVED_COUNT: &str = "x-moved-count";
 
 /// The number of messages leased at a time, and held in memory while they are republished.
-const BATCH_SIZE: usize = 64;
+const BATCH_SIZE: Limit<usize> = Limit::new(64, 1);
 
 /// The location of a message, as reported in [`crate::PeekedMessage`].
 pub type MessageLocation = (SetId, Position);
@@ -111,7 +111,7 @@ impl DirectClient {
         for set in record.sets() {
             let indices = (0..locations.len()).filter(|at| locations[*at].0 == set);
             let indices: Vec<usize> = indices.collect();
-            for chunk in indices.chunks(BATCH_SIZE) {
+            for chunk in indices.chunks(BATCH_SIZE.get()) {
                 let positions = chunk.iter().map(|at| locations[*at].1).collect();
                 let _use = self.0.node.topology().use_queue(record.id).await;
                 let done = self.apply_to_batch(record, set, positions, action).await?;

@@ -101,7 +101,7 @@ impl Broker {
         if !accepts.unwrap_or(is_shared && prefetch.is_some()) {
             return;
         }
-        let size = wanted.clamp(SIZE_MIN, POOLED_MESSAGES_MAX);
+        let size = wanted.clamp(SIZE_MIN, POOLED_MESSAGES_MAX.get());
         let mut pools = self.pools.pools.lock();
         if pools.contains_key(&(set, queue)) {
             return;
@@ -208,7 +208,7 @@ impl PoolState {
             return None;
         }
         let wanted = ((work.div_duration_f32(CHECK_INTERVAL) * claims as f32) as u32)
-            .clamp(SIZE_MIN, POOLED_MESSAGES_MAX);
+            .clamp(SIZE_MIN, POOLED_MESSAGES_MAX.get());
         // The clients of an empty pool could have claimed more.
         let changes = wanted > self.size + self.size / 4
             || (wanted < self.size * 2 / 3 && supply > 0 && claims > 0);
@@ -454,7 +454,7 @@ mod test {
     async fn size_follows_the_claims() {
         assert_eq!(
             sizes([90, 400, 300, 20, 5000]),
-            [100, 400, 400, 200, POOLED_MESSAGES_MAX]
+            [100, 400, 400, 200, POOLED_MESSAGES_MAX.get()]
         );
         assert_eq!(sizes([100; 50]).len(), 50);
     }

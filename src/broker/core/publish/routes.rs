@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use leveret_amqp::RawProperties;
 use leveret_amqp::native::mqtt_topic;
-use leveret_base::{BrokerError, HashMap, QueueId, SetId};
+use leveret_base::{BrokerError, HashMap, Limit, QueueId, SetId};
 use leveret_queue::batch::PublishOptions;
 use leveret_topology::route::{QueueTarget, RouteInput};
 use leveret_topology::{
@@ -23,7 +23,7 @@ use crate::publish::message_keys::KeyUsage;
 use crate::publish::queue_limits::QueueLimits;
 
 /// The maximum number of cached routes per connection. The cache is cleared when it is full.
-const ROUTES_MAX: usize = 4096;
+const ROUTES_MAX: Limit<usize> = Limit::new(4096, 1);
 
 /// A target queue that has several active partitions.
 #[derive(Debug)]
@@ -406,7 +406,7 @@ impl RouteCache {
         }
         if route.is_cacheable {
             self.published.add(queues(), topology);
-            if self.cached.len() >= ROUTES_MAX {
+            if self.cached.len() >= ROUTES_MAX.get() {
                 self.cached.clear();
             }
             let key = Bytes::copy_from_slice(publish.routing_key);

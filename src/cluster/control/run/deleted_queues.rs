@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::run::sets::Cluster;
-use leveret_base::{QueueId, SetId};
+use leveret_base::{Limit, QueueId, SetId};
 use leveret_replication::set_handle::SetHandle;
 use leveret_topology::TopologyCommand;
 
@@ -14,7 +14,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A set that does not respond within this time is checked again later, so that it does not hold up the others.
 const SET_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most queues in one command.
-pub(super) const QUEUES_PER_COMMAND_MAX: usize = 4096;
+pub(super) const QUEUES_PER_COMMAND_MAX: Limit<usize> = Limit::new(4096, 1);
 
 /// Runs until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {
@@ -26,7 +26,7 @@ pub async fn run(cluster: Arc<Cluster>) {
                 continue;
             }
             let finished = finished_queues(&cluster, set, handle).await;
-            for queues in finished.chunks(QUEUES_PER_COMMAND_MAX) {
+            for queues in finished.chunks(QUEUES_PER_COMMAND_MAX.get()) {
                 let queues = queues.to_vec();
                 let forget = TopologyCommand::ForgetDeletedQueues { set, queues };
                 drop(cluster.submit_topology_command(&forget).await);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use leveret_base::{Feature, NodeId};
+use leveret_base::{Feature, Limit, NodeId};
 use leveret_topology::{
     MembersCommand, NodeRecord, NodeState, ParameterKey, Runners, Topology, TopologyCommand,
 };
@@ -26,7 +26,7 @@ const CHECK_IN_VALIDITY: Duration = Duration::from_secs(7);
 const REASSIGN_AFTER: Duration = Duration::from_secs(10);
 
 /// Limits the size of one command.
-const ASSIGNMENTS_PER_COMMAND_MAX: usize = 256;
+const ASSIGNMENTS_PER_COMMAND_MAX: Limit<usize> = Limit::new(256, 1);
 
 /// Whether a node can run work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ fn assign(
     };
     let unassigned = current.iter().filter(|(_, node)| !node.is_some_and(stays));
     let assigned = unassigned
-        .take(ASSIGNMENTS_PER_COMMAND_MAX)
+        .take(ASSIGNMENTS_PER_COMMAND_MAX.get())
         .filter_map(|(key, _)| {
             let (node, count) = counts.iter_mut().min_by_key(|(_, count)| **count)?;
             *count += 1;

@@ -331,7 +331,7 @@ impl<'a> Shipment<'a> {
         };
         let mut next = first;
         while let Some(from) = next_live(next) {
-            let batch = shared.log.read_surviving(from, last + 1, PART_BYTES);
+            let batch = shared.log.read_surviving(from, last + 1, PART_BYTES.get());
             if let Err(LogError::Damaged { first, .. }) = batch {
                 shared.note_damage(first);
             }

@@ -15,8 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
-use leveret_base::Timestamp;
 use leveret_base::limits::{ENTRIES_IN_FLIGHT_MAX, OUTBOX_BYTES_MAX};
+use leveret_base::{Limit, Timestamp};
 use leveret_queue::set::Command;
 use leveret_runtime::inline::{has_queued_tasks, yield_to_others};
 
@@ -28,10 +28,10 @@ const WORTHWHILE_BYTES: usize = 64 * 1024;
 /// Commands that arrive this long after the last batch was sent do not wait for it.
 const SLOW_COMMIT: Duration = Duration::from_millis(1);
 /// The limits of the batches in flight, if there are more than [`ENTRIES_IN_FLIGHT_MAX`].
-const WINDOW_BYTES: usize = 16 << 20;
-const WINDOW_BATCHES: usize = 64;
+const WINDOW_BYTES: Limit<usize> = Limit::new(16 << 20, 1);
+const WINDOW_BATCHES: Limit<usize> = Limit::new(64, 5);
 /// Such a further batch must be this large, or follow the last one after this time.
-const FURTHER_BATCH_BYTES: usize = OUTBOX_BYTES_MAX / 2;
+const FURTHER_BATCH_BYTES: usize = OUTBOX_BYTES_MAX.usual() / 2;
 const FURTHER_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) const DEFERRAL_MAX: Duration = Duration::from_millis(10);
 /// The proposer stops yielding to other tasks after this many rounds or this long.
@@ -97,7 +97,7 @@ impl<R> Batches<R> {
     }
 
     fn has_window(&self) -> bool {
-        if self.sent.len() < ENTRIES_IN_FLIGHT_MAX {
+        if self.sent.len() < ENTRIES_IN_FLIGHT_MAX.get() {
             return true;
         }
         let mut ages = self
@@ -110,13 +110,13 @@ impl<R> Batches<R> {
         self.timing.commit_time >= FURTHER_BATCH_INTERVAL
             && oldest < self.timing.commit_time * 2
             && (self.pending_bytes() >= FURTHER_BATCH_BYTES || newest >= FURTHER_BATCH_INTERVAL)
-            && self.sent.len() < WINDOW_BATCHES
+            && self.sent.len() < WINDOW_BATCHES.get()
             && self
                 .sent
                 .iter()
                 .map(|batch| batch.payload.len())
                 .sum::<usize>()
-                < WINDOW_BYTES
+                < WINDOW_BYTES.get()
     }
 
     /// With many publishers, the first commands after a batch would each get an entry and use up the entries in flight. So a further batch

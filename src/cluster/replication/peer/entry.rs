@@ -15,10 +15,10 @@ use super::events::RunBodies;
 use super::hub::HostedSet;
 use crate::set_handle::ReadError;
 use leveret_base::coding::Reader;
-use leveret_base::{Position, PositionRun};
+use leveret_base::{Limit, Position, PositionRun};
 
 /// The most runs in one request.
-const RUNS_MAX: usize = 1024;
+const RUNS_MAX: Limit<usize> = Limit::new(1024, 1);
 
 /// The messages that a node wants.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl EntryRequest {
     #[must_use]
     pub fn runs(runs: &[PositionRun], owner: Option<u64>) -> Self {
         Self::Runs {
-            runs: runs[..runs.len().min(RUNS_MAX)].to_vec(),
+            runs: runs[..runs.len().min(RUNS_MAX.get())].to_vec(),
             owner: owner.unwrap_or(0),
         }
     }
@@ -70,7 +70,7 @@ impl EntryRequest {
         let mut runs = vec![get_run(&mut reader)?];
         // Release 0.4.0 names no owner for a broker set.
         let owner = reader.u64().unwrap_or(0);
-        while !reader.is_empty() && runs.len() < RUNS_MAX {
+        while !reader.is_empty() && runs.len() < RUNS_MAX.get() {
             runs.push(get_run(&mut reader)?);
         }
         Some(Self::Runs { runs, owner })

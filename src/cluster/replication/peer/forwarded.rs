@@ -10,9 +10,10 @@ use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
 use super::frame::Messages;
+use leveret_base::Limit;
 
 /// When this many batches are queued, the pipes are not read. Each peer also limits the bytes that it has in flight.
-const QUEUED_BATCHES_MAX: usize = 256;
+const QUEUED_BATCHES_MAX: Limit<usize> = Limit::new(256, 1);
 /// A peer learns of a new leader before that has committed its first entry.
 const TENURE_WAIT: Duration = Duration::from_millis(250);
 
@@ -58,7 +59,7 @@ impl ForwardedBatches {
 
     /// Accepts pipes until the receiver is dropped.
     pub(crate) fn open(&self) -> mpsc::Receiver<Vec<u8>> {
-        let (input, batches) = mpsc::channel(QUEUED_BATCHES_MAX);
+        let (input, batches) = mpsc::channel(QUEUED_BATCHES_MAX.get());
         self.input.send_replace(Some(input));
         batches
     }

@@ -15,13 +15,13 @@ use crate::remote::held_bodies::HELD_BYTES_MAX;
 use crate::ring::{EVENT_BYTES, PipeEvent};
 use crate::set_handle::SetHandle;
 use leveret_base::coding::Stored;
-use leveret_base::{ClusterLevel, Feature, NodeId, PositionRun};
+use leveret_base::{ClusterLevel, Feature, Limit, NodeId, PositionRun};
 use leveret_queue::batch;
 use leveret_queue::set::Reply;
 use leveret_raft::{Group, Leadership, PeerFrame};
 
 /// The most runs that one read from the disk is asked for.
-const READ_RUNS_MAX: usize = 4096;
+const READ_RUNS_MAX: Limit<usize> = Limit::new(4096, 1);
 
 const CLOSED: &str = "the replica here has stopped or lags";
 
@@ -40,7 +40,7 @@ impl MessageLimits {
             (64 * 1024, 8 << 20)
         } else if level.has(Feature::FetchingRuns) {
             // The watcher may need a request for each run.
-            (256, HELD_BYTES_MAX)
+            (256, HELD_BYTES_MAX.get())
         } else {
             // The watcher may be unable to fetch messages.
             (256, usize::MAX)
@@ -232,7 +232,7 @@ impl Watch {
                 None if self.handle.is_tiered(*run) => Ok(vec![Bytes::new()]),
                 None => {
                     self.handle
-                        .load_many(&rest[..rest.len().min(READ_RUNS_MAX)])
+                        .load_many(&rest[..rest.len().min(READ_RUNS_MAX.get())])
                         .await
                 }
             };

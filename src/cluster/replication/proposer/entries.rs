@@ -12,12 +12,12 @@ use tokio::time::Instant;
 
 use super::pacing::{ExpectedMessages, PacedCommit, SetTurns};
 use crate::outbox::{BatchSize, DEFERRAL_MAX};
-use leveret_base::Timestamp;
+use leveret_base::{Limit, Timestamp};
 use leveret_queue::batch::{is_deferrable, merge, message_count, restamp};
 
 /// Batches of this size do not wait, because their entry costs little compared to its contents.
 const WORTHWHILE_BYTES: usize = 256 * 1024;
-const MERGED_BYTES_MAX: u32 = 2 * WORTHWHILE_BYTES as u32;
+const MERGED_BYTES_MAX: Limit<u32> = Limit::new(2 * WORTHWHILE_BYTES as u32, 512);
 /// No batch waits longer, although a commit may be slow because the replicas are far apart.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(10);
 const SHARED_FOR: Duration = Duration::from_millis(50);
@@ -102,7 +102,7 @@ impl WaitingBatches {
             let all = batches.iter().map(Vec::as_slice).chain(own.as_deref());
             let mut entry = if may_merge
                 && !batches.is_empty()
-                && let Some((merged, count)) = merge(all, MERGED_BYTES_MAX)
+                && let Some((merged, count)) = merge(all, MERGED_BYTES_MAX.get())
             {
                 own.take_if(|_| count > batches.len());
                 batches.drain(..count.min(batches.len()));

@@ -16,12 +16,12 @@ use super::entries::WaitingBatches;
 use super::pacing::{PacedCommit, SetTurns};
 use crate::outbox::Outbox;
 use crate::peer::ForwardedBatches;
-use leveret_base::Timestamp;
+use leveret_base::{Limit, Timestamp};
 use leveret_queue::batch::message_count;
 use leveret_raft::{Group, ProposalReceipt};
 
 /// With this many entries in flight, further batches stay in their pipes. Raft accepts more, so a proposal is not refused for that.
-const IN_FLIGHT_MAX: usize = 256;
+const IN_FLIGHT_MAX: Limit<usize> = Limit::new(256, 2);
 
 /// The batches and the entries of one tenure. Dropping it ends the pipes of other nodes.
 pub(super) struct TenureProposals<'a> {
@@ -45,7 +45,7 @@ impl<'a> TenureProposals<'a> {
     }
 
     fn is_saturated(&self) -> bool {
-        self.in_flight.len() >= IN_FLIGHT_MAX
+        self.in_flight.len() >= IN_FLIGHT_MAX.get()
     }
 
     pub fn deadline(&self, now: Instant) -> Option<Instant> {
@@ -74,7 +74,7 @@ impl<'a> TenureProposals<'a> {
                 .try_for_each(|entry| self.submit(group, entry, now))?;
         }
         while !self.is_saturated() {
-            for _ in 0..IN_FLIGHT_MAX {
+            for _ in 0..IN_FLIGHT_MAX.get() {
                 let Some(batch) = (!self.waiting.is_full())
                     .then(|| self.incoming.try_recv().ok())
                     .flatten()

@@ -2,13 +2,15 @@
 //!
 //! Credit limits only their number. Beyond the limit here, a delivery keeps its position, and the connection fetches its messages later.
 
+use leveret_base::Limit;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
 /// A whole window of messages of up to 2 KB fits.
-pub(crate) const HELD_BYTES_MAX: usize = 32 << 20;
+pub(crate) const HELD_BYTES_MAX: Limit<usize> = Limit::new(32 << 20, 1);
 
 /// The size of the payloads that one connection holds.
 #[derive(Debug, Default)]
@@ -30,7 +32,7 @@ impl Drop for CountedPayload {
 
 impl HeldBodies {
     pub fn has_room(&self) -> bool {
-        self.0.load(Ordering::Relaxed) < HELD_BYTES_MAX
+        self.0.load(Ordering::Relaxed) < HELD_BYTES_MAX.get()
     }
 
     /// Returns a copy that counts until it is dropped. A slice would keep the messages of other connections in memory.

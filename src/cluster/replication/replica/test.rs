@@ -92,7 +92,7 @@ impl TestSet {
                     read_only: false,
                     exclusive: false,
                     priority: 0,
-                    credit: Credit::Window(limits::WINDOW_MESSAGES),
+                    credit: Credit::Window(limits::WINDOW_MESSAGES.get()),
                     visibility: Some(leveret_base::Millis(60_000)),
                     timeout_action: None,
                     start: StreamStart::Next,

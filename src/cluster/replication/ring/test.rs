@@ -127,7 +127,7 @@ fn events_are_kept_until_they_are_acknowledged_and_then_free_their_memory() {
         (count_after(&ring, 14), count_after(&ring, 15)),
         (None, Some(0))
     );
-    assert!(ring.nodes.lock()[&PIPE.node].events.capacity() <= 4 * UNACKNOWLEDGED_MAX);
+    assert!(ring.nodes.lock()[&PIPE.node].events.capacity() <= 4 * UNACKNOWLEDGED_MAX.get());
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn trickle_of_events_does_not_accumulate() {
             ring.acknowledge(PIPE, index);
         }
     }
-    assert!(ring.nodes.lock()[&PIPE.node].events.len() <= UNACKNOWLEDGED_MAX);
+    assert!(ring.nodes.lock()[&PIPE.node].events.len() <= UNACKNOWLEDGED_MAX.get());
 }
 
 #[test]

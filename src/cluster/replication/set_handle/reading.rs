@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use leveret_base::{Position, PositionRun, QueueId};
+use leveret_base::{Limit, Position, PositionRun, QueueId};
 use leveret_log::LogError;
 use leveret_queue::batch;
 
@@ -15,11 +15,11 @@ use crate::message_reader::MessageReader;
 use crate::tier::ObjectReader;
 
 /// The most runs that one read from an object returns.
-const TIERED_RUNS_MAX: usize = 512;
+const TIERED_RUNS_MAX: Limit<usize> = Limit::new(512, 1);
 /// A read for another node ends once it has this many bytes, or has taken this long. It reads from the disk in steps of this many runs.
-const PEER_READ_BYTES: usize = 1 << 20;
+const PEER_READ_BYTES: Limit<usize> = Limit::new(1 << 20, 1);
 const PEER_READ_DURATION: Duration = Duration::from_millis(50);
-const PEER_READ_STEP_RUNS: usize = 64;
+const PEER_READ_STEP_RUNS: Limit<usize> = Limit::new(64, 1);
 
 /// An error reading a message's bytes.
 #[derive(Debug, thiserror::Error)]
@@ -114,11 +114,11 @@ impl SetHandle {
         let runs = &runs[..runs.iter().take_while(is_applied).count()];
         let (mut parts, mut bytes, began) = (Vec::new(), 0, Instant::now());
         while let rest @ [run, ..] = &runs[parts.len()..]
-            && bytes < PEER_READ_BYTES
+            && bytes < PEER_READ_BYTES.get()
             && (parts.is_empty() || began.elapsed() < PEER_READ_DURATION)
         {
             let payloads = match self
-                .read_applied(&rest[..rest.len().min(PEER_READ_STEP_RUNS)])
+                .read_applied(&rest[..rest.len().min(PEER_READ_STEP_RUNS.get())])
                 .await
             {
                 Ok(payloads) => payloads,
@@ -135,7 +135,7 @@ impl SetHandle {
                     .unwrap_or(payload);
                 bytes += part.len();
                 parts.push(part);
-                if bytes >= PEER_READ_BYTES {
+                if bytes >= PEER_READ_BYTES.get() {
                     break;
                 }
             }
@@ -296,7 +296,7 @@ impl SetHandle {
 
     /// Reads the first of `runs` from its object, with some of the next ones, if this node leads the set.
     async fn read_tiered(&self, runs: &[PositionRun]) -> Result<Vec<Bytes>, ReadError> {
-        let runs = &runs[..runs.len().min(TIERED_RUNS_MAX)];
+        let runs = &runs[..runs.len().min(TIERED_RUNS_MAX.get())];
         let located = self
             .with(|replica| replica.machine().tier().locate(runs))
             .into_iter()

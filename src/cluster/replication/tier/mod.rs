@@ -85,7 +85,7 @@ impl NodeTier {
             cache: Mutex::new(cache::ObjectCache::new(memory / 4)),
             portion_bytes: AtomicU64::new(0),
             portion_bytes_max: AtomicU64::new(memory / 4 * 3),
-            reads: tokio::sync::Semaphore::new(read::READS_MAX),
+            reads: tokio::sync::Semaphore::new(read::READS_MAX.get()),
             supervisor,
         }
     }

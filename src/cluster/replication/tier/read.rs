@@ -15,24 +15,24 @@ use tokio::time::{Instant, timeout_at};
 use super::cache::ObjectPart;
 use super::{SetTier, TierError};
 use crate::message_reader::MessageReader;
-use leveret_base::{Position, PositionRun};
+use leveret_base::{Limit, Position, PositionRun};
 use leveret_log::{BlockFileInfo, BlockIndex, StoredRun};
 use leveret_queue::batch;
 use leveret_queue::set::tier::{ObjectPlace, ObjectRuns, TierHome, TierObject, TieredRun};
 
 /// The number of objects that a node reads at a time, and of the requests for each.
-pub(super) const READS_MAX: usize = 16;
-const REQUESTS_PER_READ_MAX: usize = 8;
+pub(super) const READS_MAX: Limit<usize> = Limit::new(16, 1);
+const REQUESTS_PER_READ_MAX: Limit<usize> = Limit::new(8, 1);
 /// A longer range is split into parallel requests.
-const BLOCKS_PER_REQUEST_MAX: usize = 128;
+const BLOCKS_PER_REQUEST_MAX: Limit<usize> = Limit::new(128, 1);
 /// A read on demand returns about this much, and fetches up to this many further blocks of its queue.
 const DEMAND_BYTES: u64 = 256 * 1024;
-const BLOCKS_AHEAD_MAX: usize = 96;
+const BLOCKS_AHEAD_MAX: Limit<usize> = Limit::new(96, 1);
 /// Its callers wait for this long after its start. It then goes on without them, so that their retries find the blocks.
 const DEMAND_TIMEOUT: Duration = Duration::from_secs(2);
 /// While an earlier read is overdue, they wait only long enough for the cache.
 const CACHE_TIMEOUT: Duration = Duration::from_millis(100);
-const PENDING_MAX: usize = 256;
+const PENDING_MAX: Limit<usize> = Limit::new(256, 1);
 
 type ReadResult = Result<Vec<StoredRun>, TierError>;
 type Blocks = BTreeMap<u32, Arc<[StoredRun]>>;
@@ -254,11 +254,12 @@ impl ObjectReader {
             return Ok(found);
         };
         if reads_ahead {
-            let end = index.range(last).end + (BLOCKS_AHEAD_MAX * leveret_log::BLOCK_BYTES) as u64;
+            let end =
+                index.range(last).end + (BLOCKS_AHEAD_MAX.get() * leveret_log::BLOCK_BYTES) as u64;
             missing.extend(
                 index
                     .following(last)
-                    .take(BLOCKS_AHEAD_MAX)
+                    .take(BLOCKS_AHEAD_MAX.get())
                     .take_while(|block| index.range(*block).end <= end),
             );
         }
@@ -268,11 +269,11 @@ impl ObjectReader {
         );
         let ranges = missing
             .chunk_by(|one, next| one + 1 == *next)
-            .flat_map(|adjacent| adjacent.chunks(BLOCKS_PER_REQUEST_MAX));
+            .flat_map(|adjacent| adjacent.chunks(BLOCKS_PER_REQUEST_MAX.get()));
         let requests: Vec<_> = ranges
             .map(|numbers| self.fetch_blocks(read, index, numbers))
             .collect();
-        let mut responses = stream::iter(requests).buffer_unordered(REQUESTS_PER_READ_MAX);
+        let mut responses = stream::iter(requests).buffer_unordered(REQUESTS_PER_READ_MAX.get());
         while let Some(blocks) = responses.next().await {
             found.extend(blocks?);
         }
@@ -336,7 +337,7 @@ impl ObjectReader {
         let (sender, receiver) = oneshot::channel();
         let (deadline, result) = {
             let mut pending = self.tier.pending.lock();
-            if pending.len() >= PENDING_MAX {
+            if pending.len() >= PENDING_MAX.get() {
                 return Err(TierError::failed(
                     "too many reads are waiting for the bucket",
                 ));

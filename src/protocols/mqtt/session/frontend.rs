@@ -17,7 +17,7 @@ use crate::subscription::SessionQueue;
 
 impl Frontend for MqttSession {
     fn has_room(&mut self) -> bool {
-        self.io.output.has_room() && self.gated.len() < UNANSWERED_MAX
+        self.io.output.has_room() && self.gated.len() < UNANSWERED_MAX.get()
     }
 
     fn answer_channel(&mut self, channel: ChannelId, answer: ChannelAnswer) {

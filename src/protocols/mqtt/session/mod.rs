@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Millis};
+use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Limit, Millis};
 use leveret_client::{ChannelRequest, Settlement};
 use leveret_core::mqtt::MqttDisconnect;
 use leveret_transport::{
@@ -46,9 +46,9 @@ const MAIN: ChannelId = ChannelId(0);
 /// The channel on which acknowledgements at QoS 2 are committed.
 const COMMITS: ChannelId = ChannelId(1);
 /// No more packets are parsed while this many steps, bytes of messages or unanswered publishes are waiting.
-const STEPS_MAX: usize = 256;
+const STEPS_MAX: Limit<usize> = Limit::new(256, 2);
 const STEP_BYTES_MAX: usize = 1024 * 1024;
-const UNANSWERED_MAX: usize = 4096;
+const UNANSWERED_MAX: Limit<usize> = Limit::new(4096, 1);
 
 /// The reason that [`leveret_client::Frontend::shut_down`] gets when another connection has taken the session.
 pub(crate) const TAKEN_OVER: &str = "another connection has taken the session over";
@@ -354,13 +354,13 @@ impl MqttSession {
     }
 
     fn may_parse(&self) -> bool {
-        let has_room = self.steps.waiting().len() < STEPS_MAX
+        let has_room = self.steps.waiting().len() < STEPS_MAX.get()
             && self.step_bytes < STEP_BYTES_MAX
-            && self.gated.len() < UNANSWERED_MAX;
+            && self.gated.len() < UNANSWERED_MAX.get();
         let is_ending = matches!(self.steps.waiting().back(), Some(MqttStep::Disconnect(..)));
         (self.is_accepted || self.version.is_none())
             && has_room
-            && self.inbound.unanswered() < UNANSWERED_MAX
+            && self.inbound.unanswered() < UNANSWERED_MAX.get()
             && !is_ending
     }
 

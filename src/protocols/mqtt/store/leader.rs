@@ -9,7 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use leveret_base::{Clock, QueueId, SetId, SystemClock};
+use leveret_base::{Clock, Limit, QueueId, SetId, SystemClock};
 use leveret_core::LeaseStatus;
 use leveret_core::mqtt::{MqttAction, MqttDuty, MqttDutyId, MqttDutyKind, MqttShard};
 
@@ -17,7 +17,7 @@ use super::{CHECK_INTERVAL, with_store_timeout};
 use crate::MqttServer;
 
 /// The most duties of one kind that run at a time in one shard.
-const RUNNING_MAX: usize = 256;
+const RUNNING_MAX: Limit<usize> = Limit::new(256, 1);
 const PAUSE_AFTER_ACTION: Duration = Duration::from_millis(20);
 const RESUME_INTERVAL: Duration = Duration::from_secs(1);
 /// A watch ends after this time, because its shard may have moved or been deleted.
@@ -39,7 +39,7 @@ struct RunningDuties {
 
 impl RunningDuties {
     fn start_next(&mut self, shard: &MqttShard, kind: MqttDutyKind) -> Vec<(MqttDutyId, MqttDuty)> {
-        let room = RUNNING_MAX - self.ids.len();
+        let room = RUNNING_MAX.get() - self.ids.len();
         let candidates = shard
             .duties(kind, self.last_started.clone())
             .chain(shard.duties(kind, None));

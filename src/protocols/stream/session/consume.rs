@@ -7,7 +7,7 @@ use bytes::{BufMut, BytesMut};
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp10_codec::message::MessageEncoder;
-use leveret_base::{ConsumerId, Timestamp};
+use leveret_base::{ConsumerId, Limit, Timestamp};
 use leveret_client::{
     ChannelRequest, ConsumeRequest, Lease, OutgoingMessage, SettleOutcome, Settlement,
     StreamRunOrigin,
@@ -22,7 +22,7 @@ use crate::codec::{StreamRequest, TextMap, code, key, put_frame};
 use crate::tasks::{GroupMember, StreamTask};
 
 /// The most bytes of a chunk's entries, unless the client's frames are smaller or a single message is larger.
-const CHUNK_BYTES_MAX: usize = 256 * 1024;
+const CHUNK_BYTES_MAX: Limit<usize> = Limit::new(256 * 1024, 256);
 /// The bytes of a Deliver frame before its entries.
 const DELIVER_OVERHEAD: usize = 65;
 
@@ -298,8 +298,9 @@ impl StreamSession {
 
     /// Adds a message to a subscription that has credit. If it does not fit the open chunk, that is sent first.
     pub(super) fn on_delivery(&mut self, lease: Lease, message: OutgoingMessage<'_>) -> Option<()> {
-        let bytes_max =
-            CHUNK_BYTES_MAX.min((self.frame_bytes_max as usize).saturating_sub(DELIVER_OVERHEAD));
+        let bytes_max = CHUNK_BYTES_MAX
+            .get()
+            .min((self.frame_bytes_max as usize).saturating_sub(DELIVER_OVERHEAD));
         let (id, subscription) = self
             .subscriptions
             .iter_mut()

@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes};
 
 use leveret_amqp::is_plain;
 use leveret_amqp10_codec::message::{MessageConverter, MessageSource};
+use leveret_base::Limit;
 use leveret_client::SourceSequence;
 use leveret_core::{AppendToRun, Publication, TrackingAction, stream_publisher_source};
 use leveret_topology::{Permission, QueueRecord};
@@ -19,7 +20,7 @@ use crate::tasks::StreamTask;
 use crate::{EntryReader, EntryStep, PublishedRecord};
 
 /// The socket is not read while this many messages are unconfirmed.
-const UNCONFIRMED_MAX: usize = 50_000;
+const UNCONFIRMED_MAX: Limit<usize> = Limit::new(50_000, 1);
 /// The same for their bytes. A small frame can hold many compressed batches, and each is expanded only when there is room.
 const UNCONFIRMED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A connection is closed when expanding its invalid batches has taken this much work. Nothing else would slow such a client down.
@@ -99,7 +100,7 @@ impl UnconfirmedRecords {
     }
 
     fn has_room(&self) -> bool {
-        self.len() < UNCONFIRMED_MAX && self.bytes < UNCONFIRMED_BYTES_MAX
+        self.len() < UNCONFIRMED_MAX.get() && self.bytes < UNCONFIRMED_BYTES_MAX
     }
 
     /// Adds a record of the publisher with this ID and serial number.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use leveret_base::{ConsumerId, SetId};
+use leveret_base::{ConsumerId, Limit, SetId};
 use leveret_client::CreditReport;
 use leveret_queue::set::{Command, Delivery, Reply};
 
@@ -17,7 +17,7 @@ use crate::consume::leases::HeldLeases;
 use crate::work::{ClientIo, ConsumerResult, CreditReply, Posted};
 
 /// The size of one announcement. It also takes the rest of the last run.
-pub(super) const ANNOUNCED_BYTES_MAX: u64 = 2 * 1024 * 1024;
+pub(super) const ANNOUNCED_BYTES_MAX: Limit<u64> = Limit::new(2 * 1024 * 1024, 1);
 
 /// A message counts with this many bytes besides its body, so that an announcement of empty messages has a limit too.
 const ANNOUNCED_OVERHEAD_BYTES: u64 = 256;
@@ -37,7 +37,7 @@ pub(super) struct AnnouncementRoom {
 impl AnnouncementRoom {
     /// Returns whether the announcement takes this run too.
     pub fn take(&mut self, run: &Delivery) -> bool {
-        let has_room = self.used_bytes < ANNOUNCED_BYTES_MAX;
+        let has_room = self.used_bytes < ANNOUNCED_BYTES_MAX.get();
         self.used_bytes += u64::from(run.count) * (u64::from(run.size) + ANNOUNCED_OVERHEAD_BYTES);
         has_room
     }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use leveret_base::{ConsumerId, Feature};
+use leveret_base::{ConsumerId, Feature, Limit};
 use leveret_client::{CreditReport, Settlement};
 use leveret_cluster::{PendingReply, SetHandle};
 use leveret_queue::set::{Command, Delivery, StreamStart, StreamView};
@@ -40,11 +40,11 @@ pub(super) use settings::ConsumerSettings;
 
 /// A delivery from this node's local set keeps its entry only while the list is this short, and the entry this small. A stalled client
 /// would otherwise keep the set from freeing it.
-const HOLDING_RUNS_MAX: usize = 64;
-const HELD_ENTRY_BYTES_MAX: usize = 64 * 1024;
+const HOLDING_RUNS_MAX: Limit<usize> = Limit::new(64, 1);
+const HELD_ENTRY_BYTES_MAX: Limit<usize> = Limit::new(64 * 1024, 1);
 
 /// A backlog with a limit keeps at least this many bytes, so that a burst of small messages reaches a client that is only a little slower.
-const KEPT_BYTES_MIN: usize = 8 * 1024 * 1024;
+const KEPT_BYTES_MIN: Limit<usize> = Limit::new(8 * 1024 * 1024, 1);
 /// The estimated size of a message, apart from its body.
 const MESSAGE_OVERHEAD_BYTES: usize = 100;
 
@@ -222,7 +222,7 @@ impl LocalConsumer {
         let (count, set) = (self.unsent.len(), self.leases.set());
         let entry = entry.filter(|entry| {
             count == 0
-                || (count < HOLDING_RUNS_MAX && entry.len() <= HELD_ENTRY_BYTES_MAX)
+                || (count < HOLDING_RUNS_MAX.get() && entry.len() <= HELD_ENTRY_BYTES_MAX.get())
                 || set.local_node() != Some(io.node.cluster.pipe().node)
         });
         let place = self.unsent.push(delivery, entry);
@@ -244,7 +244,7 @@ impl LocalConsumer {
     pub fn drop_excess(&mut self, io: &mut ClientIo, limit: u32) {
         let (mut messages, mut bytes) = (0, 0);
         let kept = self.unsent.all().rev().take_while(|run| {
-            let is_kept = messages < limit || bytes < KEPT_BYTES_MIN;
+            let is_kept = messages < limit || bytes < KEPT_BYTES_MIN.get();
             messages += run.count;
             bytes += run.count as usize * (run.size as usize + MESSAGE_OVERHEAD_BYTES);
             is_kept

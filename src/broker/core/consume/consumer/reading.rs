@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::task::AbortOnDropHandle;
 
-use leveret_base::{Feature, PositionRun};
+use leveret_base::{Feature, Limit, PositionRun};
 use leveret_queue::set::Delivery;
 
 use super::LocalConsumer;
@@ -15,9 +15,9 @@ use crate::node::limits::memory::STALLED_AFTER;
 use crate::work::{ClientIo, FinishedRead, LoadedRuns, MessageRead, Posted};
 
 /// The number of runs that one read may include.
-const READ_RUNS_MAX: usize = 256;
+const READ_RUNS_MAX: Limit<usize> = Limit::new(256, 1);
 /// The runs of the last read and of the next one are among this many at the front of the list.
-const LOOKAHEAD_MAX: usize = 2 * READ_RUNS_MAX;
+const LOOKAHEAD_MAX: usize = 2 * READ_RUNS_MAX.usual();
 
 /// The state of a consumer's reads. Only a consumer that has had one keeps it.
 #[derive(Debug, Default)]
@@ -174,10 +174,10 @@ impl LocalConsumer {
         let runs = [first].into_iter().chain(later.map(|run| run.run()));
         let read = MessageRead {
             set,
-            runs: runs.take(READ_RUNS_MAX).collect(),
+            runs: runs.take(READ_RUNS_MAX.get()).collect(),
             message_bytes,
             // Each announcement costs a commit.
-            wanted_bytes: usize::from(self.must_announce(io)) * ANNOUNCED_BYTES_MAX as usize,
+            wanted_bytes: usize::from(self.must_announce(io)) * ANNOUNCED_BYTES_MAX.get() as usize,
             turns: (!is_alone).then(|| io.work.read_turns()),
         };
         let (node, results) = (Arc::clone(&io.node), io.tasks.sender());

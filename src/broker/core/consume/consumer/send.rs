@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use leveret_amqp::RawProperties;
-use leveret_base::Position;
+use leveret_base::{Limit, Position};
 use leveret_client::{Lease, OutgoingMessage, SettleOutcome, StreamRunOrigin};
 use leveret_queue::batch;
 use leveret_queue::batch::MessageView;
@@ -23,7 +23,7 @@ use crate::rules::stream::matches_stream_filter;
 use crate::work::{ClientIo, Work};
 
 /// The most bytes of unwanted messages that fill a gap, which cost less than a round trip. Each message counts 64 more.
-const FILLED_GAP_BYTES_MAX: usize = 16 * 1024;
+const FILLED_GAP_BYTES_MAX: Limit<usize> = Limit::new(16 * 1024, 1);
 
 /// The result of an attempt to send.
 #[derive(Default)]
@@ -249,7 +249,7 @@ impl LocalConsumer {
         let mut room = io
             .frontend
             .fills_filter_gaps()
-            .then_some(FILLED_GAP_BYTES_MAX)?;
+            .then_some(FILLED_GAP_BYTES_MAX.get())?;
         for at in 0..delivery.count {
             let message = batch::view(payload, delivery.first.slot() + at).ok()?;
             if self.selects(io, &message, false) {

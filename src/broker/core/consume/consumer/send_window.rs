@@ -1,9 +1,10 @@
 //! The credit of a consumer without a prefetch: a window that is renewed as messages are sent.
 
+use leveret_base::Limit;
 use leveret_base::limits::WINDOW_MESSAGES;
 
 /// The number of bytes sent to a no-ack consumer after which they are reported to its broker set.
-const SENT_BYTES_MAX: usize = 1024 * 1024;
+const SENT_BYTES_MAX: Limit<usize> = Limit::new(1024 * 1024, 1);
 
 /// The messages that were sent since the window was last renewed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,7 +20,8 @@ impl SendWindow {
     pub fn record(&mut self, count: u32, bytes: usize, no_ack: bool) -> bool {
         self.sent += count;
         self.sent_bytes += bytes;
-        self.sent >= WINDOW_MESSAGES / 4 || (no_ack && self.sent_bytes >= SENT_BYTES_MAX)
+        self.sent >= WINDOW_MESSAGES.get() / 4
+            || (no_ack && self.sent_bytes >= SENT_BYTES_MAX.get())
     }
 
     pub fn is_used(&self) -> bool {
@@ -40,9 +42,9 @@ mod test {
     fn size_renews_only_the_window_of_a_no_ack_consumer() {
         for no_ack in [false, true] {
             let mut window = SendWindow::default();
-            assert_eq!(window.record(1, SENT_BYTES_MAX, no_ack), no_ack);
-            assert!(window.record(WINDOW_MESSAGES / 4 - 1, 0, no_ack));
-            assert_eq!(window.renew(), WINDOW_MESSAGES / 4);
+            assert_eq!(window.record(1, SENT_BYTES_MAX.get(), no_ack), no_ack);
+            assert!(window.record(WINDOW_MESSAGES.get() / 4 - 1, 0, no_ack));
+            assert_eq!(window.renew(), WINDOW_MESSAGES.get() / 4);
             assert!(!window.is_used() && !window.record(1, 1, no_ack));
         }
     }

@@ -51,7 +51,7 @@ impl FlowKind {
     fn initial_credit(self) -> Credit {
         match self {
             Self::Prefetch(prefetch) => Credit::Prefetch(prefetch),
-            Self::Window => Credit::Window(WINDOW_MESSAGES),
+            Self::Window => Credit::Window(WINDOW_MESSAGES.get()),
             Self::Link | Self::Cursor => Credit::Window(0),
         }
     }

@@ -10,7 +10,7 @@ use leveret_base::limits::OUTBOX_BYTES_MAX;
 use leveret_base::{HashMap, SetId};
 
 /// Bytes of messages that may wait for stalled broker sets on one node. Further publishers are refused.
-const STALLED_BYTES_MAX: usize = OUTBOX_BYTES_MAX;
+const STALLED_BYTES_MAX: usize = OUTBOX_BYTES_MAX.usual();
 
 /// A set with a full outbox counts as stalled when it has applied none of this node's commands for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(2);

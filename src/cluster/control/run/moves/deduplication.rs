@@ -16,7 +16,7 @@ pub(super) type KeyCursors = BTreeMap<SetId, KeyCursor>;
 
 /// One pass ends after twice a full window, in case publishers are faster than the copy.
 const EXPORTS_MAX: usize =
-    2 * limits::DEDUPLICATION_KEYS_MAX / limits::DEDUPLICATION_KEYS_PER_COMMAND;
+    2 * limits::DEDUPLICATION_KEYS_MAX / limits::DEDUPLICATION_KEYS_PER_COMMAND.usual();
 
 /// Returns each active set with the targets that may get its messages. One that stays loses groups only to added partitions.
 fn successors(queue: &QueueSnapshot, targets: &[SetId]) -> Vec<(SetId, Vec<SetId>)> {

@@ -20,12 +20,12 @@ use super::place::with_active;
 use crate::run::moves::Mover;
 use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::rules::{MoveError, QueueRules, STEP_TIMEOUT};
-use leveret_base::{Feature, NodeId, QueueId, SetId};
+use leveret_base::{Feature, Limit, NodeId, QueueId, SetId};
 use leveret_topology::{FailoverMode, QueueRecord, SchedulingCommand, Topology, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of queues of one batch that fail over at a time. Their commands share log entries.
-const CONCURRENT_MAX: usize = 512;
+const CONCURRENT_MAX: Limit<usize> = Limit::new(512, 1);
 
 /// Handles the sets without a quorum while this node is the controller, until the node stops.
 pub(super) async fn run(mover: &Mover) {
@@ -229,7 +229,7 @@ impl Mover {
             async move { (queue, self.fail_over(queue, healthy, turn).await) }
         });
         let results: Vec<_> = futures_util::stream::iter(attempts)
-            .buffer_unordered(CONCURRENT_MAX)
+            .buffer_unordered(CONCURRENT_MAX.get())
             .collect()
             .await;
         let mut moved: BTreeMap<SetId, Vec<QueueId>> = BTreeMap::new();

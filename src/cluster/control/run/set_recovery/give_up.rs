@@ -41,7 +41,7 @@ pub(super) async fn give_up(cluster: &Cluster, set: SetId) -> Result<usize, Stri
         .topology()
         .read(|topology| topology.deleted_queues().in_set(set).collect());
     for queues in deleted
-        .chunks(QUEUES_PER_COMMAND_MAX)
+        .chunks(QUEUES_PER_COMMAND_MAX.get())
         .map(<[QueueId]>::to_vec)
     {
         submit(

@@ -21,7 +21,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use leveret_base::{ClusterLevel, Feature, QueueId, SetId};
+use leveret_base::{ClusterLevel, Feature, Limit, QueueId, SetId};
 use leveret_queue::set::{Command, IfMissing, QueueConfig};
 use leveret_topology::{NodeRecord, QueueRecord};
 
@@ -36,7 +36,7 @@ use leveret_replication::set_handle::SetHandle;
 /// The interval at which leadership is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(1_000);
 /// The number of queues compared under one hold of the state machine's lock.
-const CHUNK_SIZE: usize = 256;
+const CHUNK_SIZE: Limit<usize> = Limit::new(256, 1);
 /// A node reports the sets that follow the policies after at most this time, which leaves time for its response.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The longest time for which a leader waits for its node's copy of the topology.
@@ -259,7 +259,7 @@ async fn synchronise(
 }
 
 async fn configure(cluster: &Cluster, set: SetId, handle: &SetHandle, queues: &[QueueId]) {
-    for chunk in queues.chunks(CHUNK_SIZE) {
+    for chunk in queues.chunks(CHUNK_SIZE.get()) {
         for command in configurations(cluster, set, chunk) {
             let pushed = handle.push(&command);
             // If this node is declared lost, the next leader configures the queue from newer policies.
@@ -292,7 +292,7 @@ async fn find_differences(
         }
     });
     let mut differing = Vec::new();
-    for chunk in wanted.chunks(CHUNK_SIZE) {
+    for chunk in wanted.chunks(CHUNK_SIZE.get()) {
         handle.with(|replica| {
             let differs = |(queue, config): &&(QueueId, QueueConfig)| {
                 let known = replica.machine().queue_config(*queue);

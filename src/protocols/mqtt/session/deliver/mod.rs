@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use bytes::BufMut;
 
-use leveret_base::{Clock, WallClock};
+use leveret_base::{Clock, Limit, WallClock};
 use leveret_client::{
     ChannelRequest, Lease, OutgoingMessage, SettleOutcome, Settlement, SourceSequence,
 };
@@ -33,7 +33,7 @@ use crate::subscription::{MqttSubscription, SessionQueue};
 /// The header in which the core passes a message's identity. It replaces any header of that name, and no client sees it.
 pub(super) const SEQUENCE_HEADER: &str = "x-mqtt-position";
 /// The most messages and bytes that wait for a SUBACK. Beyond them, they are sent first, which the standard allows.
-const EARLY_MESSAGES_MAX: usize = 2048;
+const EARLY_MESSAGES_MAX: Limit<usize> = Limit::new(2048, 1);
 const EARLY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Output that may have to wait until the flows are stored.
@@ -284,7 +284,7 @@ impl MqttSession {
     fn hold_until_suback(&mut self, subscription: u64, bytes: usize) {
         if let Some(held) = &mut self.outbound.early_bytes {
             *held += bytes;
-            if *held > EARLY_BYTES_MAX || self.gated.len() > EARLY_MESSAGES_MAX {
+            if *held > EARLY_BYTES_MAX || self.gated.len() > EARLY_MESSAGES_MAX.get() {
                 self.release_early_messages();
             }
         } else if subscription > self.filters.acknowledged_number {

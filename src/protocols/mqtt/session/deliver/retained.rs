@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use leveret_base::{Clock, Timestamp, WallClock};
+use leveret_base::{Clock, Limit, Timestamp, WallClock};
 use leveret_client::SourceSequence;
 use leveret_core::mqtt::MqttMessage;
 use leveret_transport::SessionRequest;
@@ -23,7 +23,7 @@ use crate::topic::literal_prefix;
 /// The most topics that are remembered to keep an outdated retained message from following a live one.
 const NEWER_TOPICS_MAX: usize = 10_000;
 const SCANS_MAX: usize = 20_000;
-const SCANS_PER_READ_MAX: usize = 64;
+const SCANS_PER_READ_MAX: Limit<usize> = Limit::new(64, 1);
 /// The source in the identity of a retained message. No queue has it.
 const RETAINED_SOURCE: u128 = u128::MAX;
 
@@ -204,7 +204,7 @@ impl OutboundState {
             }
             // A filter that has needed a second page will probably fill this one too.
             let count = if scan.next.as_deref() == Some(literal_prefix(&scan.filter)) {
-                SCANS_PER_READ_MAX
+                SCANS_PER_READ_MAX.get()
             } else {
                 1
             };

@@ -14,10 +14,10 @@ use super::groups::MessageGroups;
 use super::level::PriorityLevel;
 use crate::set::index::{AT_ONCE, PageContext, Piece, SortedRuns};
 use crate::set::model::{OldRule, QueueConfig};
-use leveret_base::{Position, Timestamp, limits};
+use leveret_base::{Limit, Position, Timestamp, limits};
 
 /// The number of runs that leave a ready index for each one that cannot bypass it.
-const MOVED_RUNS_MAX: usize = 256;
+const MOVED_RUNS_MAX: Limit<usize> = Limit::new(256, 1);
 
 fn earliest<const N: usize>(pieces: [Option<Piece>; N]) -> Option<Piece> {
     pieces
@@ -144,7 +144,7 @@ impl PriorityLevel {
             .extend((0..piece.run.count).map(|slot| piece.run.first.plus(slot)));
         self.trim(store);
         // The tombstones go when the runs before them have left.
-        for _ in 0..MOVED_RUNS_MAX * piece.run.count as usize {
+        for _ in 0..MOVED_RUNS_MAX.get() * piece.run.count as usize {
             let Some(head) = self.undelivered_head(piece.level, store) else {
                 return;
             };

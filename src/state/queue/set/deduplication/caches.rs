@@ -54,7 +54,7 @@ impl ExchangeCaches {
         let Some(cache) = self.by_id.get_mut(&key.cache.id) else {
             return false;
         };
-        expire(cache, EXPIRED_KEYS_MAX, now, store);
+        expire(cache, EXPIRED_KEYS_MAX.get(), now, store);
         let Some(entry) = cache.find(key.name, store) else {
             return false;
         };
@@ -80,7 +80,7 @@ impl ExchangeCaches {
             false => (
                 now.plus(Millis(limits::TTL_MS_MAX)),
                 expiry,
-                EXPIRED_KEYS_MAX as u64,
+                EXPIRED_KEYS_MAX.get() as u64,
             ),
         };
 

@@ -18,6 +18,7 @@ pub(crate) use self::sources::Arrival;
 pub(crate) use self::window::{DeduplicationWindow, PublishOutcome};
 #[cfg(doc)]
 use crate::set::model::PublishIdentity;
+use leveret_base::Limit;
 
 /// The most expired keys that one publish drops, so that the first after a long pause does not hold up the broker set.
-pub(crate) const EXPIRED_KEYS_MAX: usize = 64;
+pub(crate) const EXPIRED_KEYS_MAX: Limit<usize> = Limit::new(64, 1);

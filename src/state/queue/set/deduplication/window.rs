@@ -177,7 +177,7 @@ impl DeduplicationWindow {
         let (mut by_age, mut keys) = (self.ages.iter_from(from), Vec::new());
         for key in by_age
             .by_ref()
-            .take(limits::DEDUPLICATION_KEYS_PER_COMMAND)
+            .take(limits::DEDUPLICATION_KEYS_PER_COMMAND.get())
             .filter_map(|(_, name)| self.keys.find(name))
         {
             (

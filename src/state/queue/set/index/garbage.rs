@@ -4,10 +4,10 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::{Deadlines, LiveMap, PageContext, PageRef, Run, StreamIndex, Timer};
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Millis, Timestamp};
+use leveret_base::{Limit, Millis, Timestamp};
 
 /// The most purged pages that one entry releases.
-const PAGES_PER_ENTRY_MAX: usize = 4;
+const PAGES_PER_ENTRY_MAX: Limit<usize> = Limit::new(4, 1);
 
 /// The number and the body size of the messages that a broker set retains for rewinding, including those in its garbage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -91,7 +91,7 @@ impl Garbage {
             }
             store.discard(page.id);
         }
-        for page in self.pages.iter().take(2 * PAGES_PER_ENTRY_MAX) {
+        for page in self.pages.iter().take(2 * PAGES_PER_ENTRY_MAX.get()) {
             store.pages.prefetch(page.id);
         }
     }
@@ -105,7 +105,7 @@ impl Garbage {
         store: &mut PageContext,
     ) -> bool {
         self.armed = None;
-        self.release_pages(PAGES_PER_ENTRY_MAX, live, store);
+        self.release_pages(PAGES_PER_ENTRY_MAX.get(), live, store);
         while let Some(retained) = self.histories.last_mut() {
             while *budget > 0
                 && let Some(span) = retained.front(store)
@@ -153,7 +153,7 @@ mod test {
         let mut access = PageAccess::new(Box::new(MemoryPages::default()));
         let (mut garbage, mut live, store) =
             (Garbage::default(), LiveMap::default(), access.get_mut());
-        for index in 1..=PAGES_PER_ENTRY_MAX as u64 + 1 {
+        for index in 1..=PAGES_PER_ENTRY_MAX.get() as u64 + 1 {
             let run = Run {
                 first: Position::new(index, 0),
                 count: 3,

@@ -11,9 +11,10 @@ use parking_lot::Mutex;
 use super::pages::{PageError, PageRef, Pages, Run, decode_page, encode_page};
 use super::sorted::{DuePiece, get_details};
 use super::stream::PageCache;
+use leveret_base::Limit;
 use leveret_base::coding::{CodecError, Reader};
 
-const CACHED_SORTED_PAGES_MAX: usize = 8;
+const CACHED_SORTED_PAGES_MAX: Limit<usize> = Limit::new(8, 1);
 
 /// The page storage, the next free page ID, and a cache of decoded stream pages.
 pub(crate) struct PageContext {
@@ -60,7 +61,7 @@ impl PageContext {
             })
             .into();
         if !runs.is_empty() {
-            self.sorted.truncate(CACHED_SORTED_PAGES_MAX - 1);
+            self.sorted.truncate(CACHED_SORTED_PAGES_MAX.get() - 1);
             self.sorted.push_front((id, Arc::clone(&runs)));
         }
         runs

@@ -117,7 +117,7 @@ fn read_cached(page: &StreamPage, store: &mut PageContext) -> Arc<[OffsetRun]> {
         }
     }
     let spans: Arc<[OffsetRun]> = read_page(page, store).into();
-    if store.hot.len() >= limits::STREAM_PAGES_HOT_MAX {
+    if store.hot.len() >= limits::STREAM_PAGES_HOT_MAX.get() {
         store.hot.pop_front();
     }
     store.hot.push_back((page.id, Arc::clone(&spans)));

@@ -11,11 +11,11 @@ use super::SetMachine;
 use crate::set::model::LateReason;
 use crate::set::model::{IfMissing, OldRule, QueueConfig, Reply};
 use crate::set::queue::Abandonment;
-use leveret_base::QueueId;
 use leveret_base::coding::{CodecError, Reader, Stored};
+use leveret_base::{Limit, QueueId};
 
 /// The most queues that are remembered one by one.
-const QUEUES_MAX: usize = 65_536;
+const QUEUES_MAX: Limit<usize> = Limit::new(65_536, 2);
 
 /// The IDs of the queues that were deleted last.
 #[derive(Default)]
@@ -35,7 +35,7 @@ impl RecentDeletions {
         if self.ids.insert(id) {
             self.oldest_first.push_back(id);
         }
-        if self.ids.len() > QUEUES_MAX
+        if self.ids.len() > QUEUES_MAX.get()
             && let Some(oldest) = self.oldest_first.pop_front()
         {
             self.ids.remove(&oldest);

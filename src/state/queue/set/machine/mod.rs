@@ -225,7 +225,7 @@ impl SetMachine {
     }
 
     fn fire_due_timers(&mut self, effects: &mut Effects) {
-        let mut budget = limits::DEADLINES_PER_APPLY_MAX;
+        let mut budget = limits::DEADLINES_PER_APPLY_MAX.get();
         while budget > 0
             && let Some((at, timer)) = self.context.deadlines.take_due(self.context.now)
         {

@@ -63,7 +63,10 @@ impl SetMachine {
         let Some(queue) = self.queues.get(&id) else {
             return Reply::NoQueue;
         };
-        let (max, now) = (limits::DEDUPLICATION_KEYS_PER_COMMAND, self.context.now);
+        let (max, now) = (
+            limits::DEDUPLICATION_KEYS_PER_COMMAND.get(),
+            self.context.now,
+        );
         let window = queue.header().deduplication();
         Reply::Window(window.map_or_else(Vec::new, |window| window.export(after, max, now)))
     }

@@ -6,11 +6,11 @@ use super::SetMachine;
 use crate::set::index::{PageContext, PageError};
 use crate::set::model::{Reply, StreamStart, TrackingAction};
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{ConsumerId, Millis, Position, QueueId, Timestamp, fields};
+use leveret_base::{ConsumerId, Limit, Millis, Position, QueueId, Timestamp, fields};
 
 /// The bounds of one read. A run is never split.
-const RUNS_MAX: usize = 256;
-const MESSAGES_MAX: u64 = 32 * 1024;
+const RUNS_MAX: Limit<usize> = Limit::new(256, 1);
+const MESSAGES_MAX: Limit<u64> = Limit::new(32 * 1024, 1);
 
 /// The place from which a stream is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,8 +133,8 @@ impl SetMachine {
             };
             let start = stream.skip_removed(start);
             view.next = start;
-            while view.runs.len() < RUNS_MAX
-                && view.next - start < MESSAGES_MAX
+            while view.runs.len() < RUNS_MAX.get()
+                && view.next - start < MESSAGES_MAX.get()
                 && !queue.config().pause.is_paused()
             {
                 let Some(span) = stream.find(view.next, store) else {

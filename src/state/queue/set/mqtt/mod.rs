@@ -18,12 +18,12 @@ pub use crate::set::model::{
     MqttAction, MqttConnect, MqttDisconnect, MqttDutyId, MqttDutyKind, MqttMessage, MqttRetain,
     MqttSessionRecord, MqttWill, OwnerNode, RetainedLimits, RetainedWriter,
 };
-use leveret_base::{SessionId, Timestamp, fields};
+use leveret_base::{Limit, SessionId, Timestamp, fields};
 
 /// The most deadlines of sessions, and of retained messages, that one command handles.
-pub(crate) const DEADLINES_MAX: usize = 512;
+pub(crate) const DEADLINES_MAX: Limit<usize> = Limit::new(512, 1);
 /// The most topics that one query examines, because it holds up the broker set.
-const EXAMINED_TOPICS_MAX: usize = 2048;
+const EXAMINED_TOPICS_MAX: Limit<usize> = Limit::new(2048, 1);
 
 /// The state of one shard.
 #[derive(Default)]
@@ -179,7 +179,7 @@ impl MqttShard {
             .sessions_from
             .iter()
             .flat_map(|first| self.sessions.starting_at(first).take(limit));
-        let mut budget = EXAMINED_TOPICS_MAX;
+        let mut budget = EXAMINED_TOPICS_MAX.get();
         MqttView {
             owners: query
                 .owners_on

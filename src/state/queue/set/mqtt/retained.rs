@@ -191,7 +191,7 @@ impl RetainedIndex {
 
     pub fn expire(&mut self, now: Timestamp, live: &mut LiveMap) {
         let due = self.expiries.iter().take_while(|(at, _)| *at <= now);
-        for (_, topic) in due.take(DEADLINES_MAX).collect::<Vec<_>>() {
+        for (_, topic) in due.take(DEADLINES_MAX.get()).collect::<Vec<_>>() {
             self.remove(topic, live);
         }
     }

@@ -225,7 +225,7 @@ impl ShardSessions {
 
     pub fn expire(&mut self, now: Timestamp) {
         let due = self.deadlines.iter().take_while(|(at, _)| *at <= now);
-        for (_, client_id) in due.take(DEADLINES_MAX).cloned().collect::<Vec<_>>() {
+        for (_, client_id) in due.take(DEADLINES_MAX.get()).cloned().collect::<Vec<_>>() {
             self.change(&client_id, now, |_| {});
         }
     }

@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::run::moves::Mover;
 use crate::run::rules::{MoveError, STEP_TIMEOUT};
-use leveret_base::{NodeId, PositionRun, QueueId, SetId, Timestamp};
+use leveret_base::{Limit, NodeId, PositionRun, QueueId, SetId, Timestamp};
 use leveret_queue::batch::TransferEntry;
 use leveret_queue::set::{ClockShift, CopyProgress, TransferPlan};
 use leveret_replication::peer::control::{
@@ -17,7 +17,7 @@ use leveret_replication::set_handle::SetHandle;
 use leveret_topology::QueueTransfer;
 
 /// A step takes the messages of no further entry once it has this size.
-const STEP_BYTES: usize = 1 << 20;
+const STEP_BYTES: Limit<usize> = Limit::new(1 << 20, 1);
 const USE_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Reads the messages of a plan. Returns `None` if one is unreadable, or has left its queue and the disk meanwhile.
@@ -25,7 +25,7 @@ async fn read_step(handle: &SetHandle, plan: &mut TransferPlan) -> Option<Bytes>
     let runs: Vec<PositionRun> = plan.runs().collect();
     let (mut entry, mut payloads) = (TransferEntry::default(), Vec::new().into_iter());
     for (at, run) in runs.iter().enumerate() {
-        if entry.size() >= STEP_BYTES && runs[at - 1].first.index() != run.first.index() {
+        if entry.size() >= STEP_BYTES.get() && runs[at - 1].first.index() != run.first.index() {
             plan.end_before(run.first.index());
             break;
         }

@@ -11,7 +11,8 @@ const TOO_MANY_UNUSED: &str = "a broker set has more unused objects in the bucke
 impl TierLeader {
     pub(super) async fn delete_released(&self) -> Result<(), TierError> {
         let released = self.read(|machine| {
-            let released = Vec::from_iter(machine.tier().deletable().take(IDS_PER_ACTION_MAX));
+            let released =
+                Vec::from_iter(machine.tier().deletable().take(IDS_PER_ACTION_MAX.get()));
             debug_assert!(
                 released
                     .iter()

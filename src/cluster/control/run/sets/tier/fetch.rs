@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::CHECK_INTERVAL;
 use super::leader::{TierJob, TierLeader};
 use super::window::{PORTION_BYTES_MAX, ServedQueue};
-use leveret_base::{Feature, Position, QueueId};
+use leveret_base::{Feature, Limit, Position, QueueId};
 use leveret_log::StoredRun;
 use leveret_queue::set::tier::{ObjectRuns, TierAction};
 use leveret_replication::tier::{Portion, TierError};
@@ -20,8 +20,8 @@ use leveret_replication::tier::{Portion, TierError};
 const INDEXES_AHEAD_FROM_BYTES: u64 = PORTION_BYTES_MAX / 2;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The number of queues for which a leader fetches at a time, and of objects for each.
-const QUEUES_MAX: usize = 16;
-const OBJECTS_MAX: usize = 8;
+const QUEUES_MAX: Limit<usize> = Limit::new(16, 1);
+const OBJECTS_MAX: Limit<usize> = Limit::new(8, 1);
 
 impl TierLeader {
     pub(super) async fn fetch_portions(&self) {
@@ -47,7 +47,7 @@ impl TierLeader {
                 self.read(|machine| machine.level().has(Feature::WideFetchWindows)) == Ok(true);
             for id in requests
                 .into_iter()
-                .take(QUEUES_MAX - busy.len())
+                .take(QUEUES_MAX.get() - busy.len())
                 .take_while(|_| tier.node.free_bytes() > 0)
             {
                 let (queue, free) = (served.entry(id).or_default(), tier.node.free_bytes());
@@ -131,7 +131,7 @@ impl TierLeader {
     async fn fetch_later_indexes(&self, queue: QueueId, bytes: u64) -> ! {
         if bytes >= INDEXES_AHEAD_FROM_BYTES {
             let reads = self.locate_next(queue, 2 * bytes).await.unwrap_or_default();
-            let reads = reads.iter().take(OBJECTS_MAX);
+            let reads = reads.iter().take(OBJECTS_MAX.get());
             join_all(reads.map(|read| self.reader.index(read))).await;
         }
         std::future::pending().await
@@ -146,7 +146,7 @@ impl TierLeader {
             let share = 2 * bytes * read.runs.len() as u64 / total;
             self.reader.read(read, share, false)
         }));
-        let (mut results, mut runs) = (stream::iter(reads).buffered(OBJECTS_MAX), Vec::new());
+        let (mut results, mut runs) = (stream::iter(reads).buffered(OBJECTS_MAX.get()), Vec::new());
         while let Some(result) = results.next().await {
             match result {
                 Ok(more) => runs.extend(more),

@@ -33,7 +33,7 @@ use crate::run::options::ClusterOptions;
 use crate::run::sets::Cluster;
 use leader::TierLeader;
 use leveret_api_types::tier::NodeTierStatus;
-use leveret_base::SetId;
+use leveret_base::{Limit, SetId};
 use leveret_bucket::Bucket;
 use leveret_queue::set::tier::{ObjectId, TierAction, TierHome, TierState};
 use leveret_replication::peer::BucketAccess;
@@ -48,7 +48,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval of the requests that only check the bucket.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of whole objects that a node holds in memory for writing.
-const WRITES_MAX: usize = 2;
+const WRITES_MAX: Limit<usize> = Limit::new(2, 1);
 
 /// A node's side of tiered storage.
 pub struct TierService {
@@ -75,7 +75,7 @@ impl TierService {
             problem: Mutex::default(),
             access: Mutex::default(),
             needed_location: Mutex::new(location::needed_location(options)),
-            writes: Semaphore::new(WRITES_MAX),
+            writes: Semaphore::new(WRITES_MAX.get()),
             next_write: Mutex::new(Instant::now()),
         }
     }

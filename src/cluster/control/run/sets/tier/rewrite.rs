@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::CHECK_INTERVAL;
 use super::leader::{TierJob, TierLeader};
+use leveret_base::Limit;
 use leveret_log::BlockFileBuilder;
 use leveret_queue::set::tier::{ObjectId, ObjectPlace, TierAction};
 use leveret_replication::tier::{TierError, on_blocking_thread};
@@ -17,7 +18,7 @@ use leveret_replication::tier::{TierError, on_blocking_thread};
 const MERGED_BYTES: u64 = 12 << 20;
 /// A term's first pass comes after a round divided by this, because terms may be shorter than rounds.
 const FIRST_PASS_SHARE: u32 = 60;
-pub(super) const IDS_PER_ACTION_MAX: usize = 1000;
+pub(super) const IDS_PER_ACTION_MAX: Limit<usize> = Limit::new(1000, 2);
 
 /// The live count of each object that has lost messages, and whether it has been found dense enough with that count.
 type ObjectCounts = BTreeMap<ObjectId, (u64, bool)>;
@@ -78,7 +79,7 @@ impl TierLeader {
         }
         let mut deleted: Vec<_> = self.read(|machine| machine.tier().unclaimed().collect())?;
         deleted.retain(|id| !listed.contains_key(id));
-        for some in deleted.chunks(IDS_PER_ACTION_MAX) {
+        for some in deleted.chunks(IDS_PER_ACTION_MAX.get()) {
             self.commit(TierAction::Forget(some.to_vec())).await?;
         }
         self.check_unused_limit()?;
@@ -89,7 +90,7 @@ impl TierLeader {
                 .collect()
         })?;
         for some in orphans
-            .chunks(IDS_PER_ACTION_MAX)
+            .chunks(IDS_PER_ACTION_MAX.get())
             .filter(|_| self.may_write.load(Relaxed))
             .collect::<Vec<_>>()
         {
@@ -124,7 +125,7 @@ impl TierLeader {
                 },
             }
             if replacement.messages.memory() >= MERGED_BYTES
-                || replacement.old.len() >= IDS_PER_ACTION_MAX
+                || replacement.old.len() >= IDS_PER_ACTION_MAX.get()
             {
                 self.replace(std::mem::take(&mut replacement), index)
                     .await?;

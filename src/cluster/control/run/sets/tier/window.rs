@@ -9,13 +9,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::CHECK_INTERVAL;
-use leveret_base::Position;
+use leveret_base::{Limit, Position};
 use leveret_queue::set::tier::FetchWindows;
 use leveret_replication::tier::Portion;
 
 const PORTION_BYTES_MIN: u64 = 256 << 10;
 pub(super) const PORTION_BYTES_MAX: u64 = 24 << 20;
-const PORTIONS_MAX: usize = 1024;
+const PORTIONS_MAX: Limit<usize> = Limit::new(1024, 2);
 /// A portion takes at most the free memory divided by this and by the number of the queue's portions together.
 const MEMORY_SHARE: u64 = 6;
 /// A queue that asks again within the first time gets a larger portion, and after the second a smaller one.
@@ -90,7 +90,7 @@ impl ServedQueue {
         self.portions
             .retain(|held| !(held.was_read || held.is_idle(free, now)));
         self.portions.truncate(match is_wide {
-            true => PORTIONS_MAX - 1,
+            true => PORTIONS_MAX.get() - 1,
             false => FetchWindows::PORTIONS_AT_LEVEL_7,
         });
         self.portions

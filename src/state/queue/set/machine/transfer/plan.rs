@@ -5,12 +5,12 @@ use crate::set::index::{NEVER, PageContext, PageError, PageRef, RUNS_MAX, Run, S
 use crate::set::machine::SetMachine;
 use crate::set::machine::live_positions::merge;
 use crate::set::queue::Queue;
-use leveret_base::{LiveRun, Position, PositionRun, QueueId, SetId};
+use leveret_base::{Limit, LiveRun, Position, PositionRun, QueueId, SetId};
 
 /// The most index pages that one step copies.
-const PAGES_MAX: usize = 8;
+const PAGES_MAX: Limit<usize> = Limit::new(8, 1);
 /// A step ends before this many further pages begin, which bounds the pages that its search reads.
-const SEARCHED_PAGES_MAX: usize = 2;
+const SEARCHED_PAGES_MAX: Limit<usize> = Limit::new(2, 1);
 
 /// The next step of a transfer, before its messages have been read.
 #[derive(Debug)]
@@ -113,7 +113,7 @@ impl SetMachine {
             .collect();
         starts.sort_unstable();
         let mut last = starts
-            .get(SEARCHED_PAGES_MAX)
+            .get(SEARCHED_PAGES_MAX.get())
             .map_or(self.index, |start| start - 1);
         let mut live = self
             .context
@@ -170,7 +170,7 @@ impl SetMachine {
             .iter()
             .map(|page| page.index_max)
             .take_while(|end| *end <= last)
-            .take(PAGES_MAX)
+            .take(PAGES_MAX.get())
             .collect();
         let is_last = last == self.index && page_ends.len() == pages.len();
         let read = |store: &mut PageContext| -> Result<Vec<_>, PageError> {

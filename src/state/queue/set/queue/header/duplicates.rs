@@ -112,7 +112,7 @@ impl QueueHeader {
         let max = if context.rules.include(OldRule::StepsAreUnlimited) {
             usize::MAX
         } else {
-            EXPIRED_KEYS_MAX
+            EXPIRED_KEYS_MAX.get()
         };
         seen_keys.expire(key.name, max, span, context.now);
         if seen_keys.is_duplicate(key) {

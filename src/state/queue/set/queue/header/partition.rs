@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 
 use leveret_base::coding::{CodecError, Reader, Stored};
-use leveret_base::{Position, fields};
+use leveret_base::{Limit, Position, fields};
 
-const HOLDS_MAX: usize = 1024;
+const HOLDS_MAX: Limit<usize> = Limit::new(1024, 2);
 /// The start of a hold that does not exist.
 pub(crate) const NO_HOLD: Position = Position(u64::MAX);
 
@@ -146,7 +146,7 @@ impl Partition {
                 ..PartHolds::default()
             })
         });
-        if holds.starts.len() >= HOLDS_MAX {
+        if holds.starts.len() >= HOLDS_MAX.get() {
             return false;
         }
         holds.starts.extend(first);

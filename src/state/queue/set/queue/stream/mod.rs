@@ -152,7 +152,7 @@ impl StreamQueue {
                 self.deliver_to(id, context, effects);
             }
         }
-        let mut budget = limits::DEADLINES_PER_APPLY_MAX;
+        let mut budget = limits::DEADLINES_PER_APPLY_MAX.get();
         self.enforce_size_limit(&mut budget, context);
         self.arm_age_timer(budget == 0, context);
     }

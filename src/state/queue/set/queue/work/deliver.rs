@@ -128,7 +128,7 @@ impl WorkQueue {
         context: &mut QueueContext,
         effects: &mut Effects,
     ) -> Option<u8> {
-        let mut budget = limits::DEADLINES_PER_APPLY_MAX;
+        let mut budget = limits::DEADLINES_PER_APPLY_MAX.get();
         loop {
             let (level, head) = self.released_head(context)?;
             let has_expired = head.run.expires_at <= context.now;

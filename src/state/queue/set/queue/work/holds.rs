@@ -4,10 +4,10 @@ use super::WorkQueue;
 use crate::set::index::Piece;
 use crate::set::queue::context::QueueContext;
 use crate::set::queue::header::partition::NO_HOLD;
-use leveret_base::Position;
+use leveret_base::{Limit, Position};
 
 /// The most groups that a survey lists.
-const LEAVING_GROUPS_MAX: usize = 131_072;
+const LEAVING_GROUPS_MAX: Limit<usize> = Limit::new(131_072, 1);
 
 impl WorkQueue {
     /// Tells the backlog for which groups the partition waits, after that has changed.
@@ -96,6 +96,6 @@ impl WorkQueue {
                 .map(|piece| piece.run.group),
         );
         groups.retain(|group| *group > 0 && is_leaving(*group));
-        (groups.len() <= LEAVING_GROUPS_MAX).then(|| groups.into_iter().collect())
+        (groups.len() <= LEAVING_GROUPS_MAX.get()).then(|| groups.into_iter().collect())
     }
 }

@@ -55,7 +55,7 @@ impl WorkQueue {
                 .min(self.allowance(context)),
             options.bytes,
         );
-        let mut budget = limits::DEADLINES_PER_APPLY_MAX;
+        let mut budget = limits::DEADLINES_PER_APPLY_MAX.get();
         // This also runs after the last message, so that expired messages behind it do not count as ready.
         while let Some(level) = self.next_priority(context, effects) {
             let Some(head) = self.backlog.head(level, &mut context.backlog()) else {

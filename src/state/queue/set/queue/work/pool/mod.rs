@@ -70,7 +70,7 @@ impl WorkQueue {
         match self.pools.all.iter_mut().find(|pool| pool.id == id) {
             None => return,
             Some(_) if size == 0 => self.close_pools(|pool| pool.id == id, false, context, effects),
-            Some(pool) => pool.size = size.min(limits::POOLED_MESSAGES_MAX),
+            Some(pool) => pool.size = size.min(limits::POOLED_MESSAGES_MAX.get()),
         }
         self.dispatch(context, effects);
     }

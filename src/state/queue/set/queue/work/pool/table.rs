@@ -73,7 +73,7 @@ impl Pool {
         next_no: u64,
         conditions: PoolConditions,
     ) -> Self {
-        let size = size.min(limits::POOLED_MESSAGES_MAX);
+        let size = size.min(limits::POOLED_MESSAGES_MAX.get());
         Self {
             id,
             pipe,
