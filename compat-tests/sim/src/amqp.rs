@@ -23,6 +23,7 @@ pub enum Field {
 
 pub const GET_EMPTY: MethodId = (60, 72);
 pub const CANCEL_OK: MethodId = (60, 31);
+pub const COMMIT_OK: MethodId = (90, 21);
 const CONSUMER_TAG: &str = "consumer";
 
 /// A method or delivery from the broker.
@@ -184,6 +185,17 @@ impl Client {
     /// tx.commit. Returns `None` if the broker has refused it, or the connection has ended.
     pub async fn commit(&mut self) -> Option<()> {
         self.call((90, 20), &[]).await
+    }
+
+    /// Sends tx.commit. Deliveries may arrive before [`COMMIT_OK`].
+    pub fn begin_commit(&self) {
+        self.send(CHANNEL, (90, 20), &[]);
+    }
+
+    /// connection.close.
+    pub async fn close(mut self) -> Option<()> {
+        self.send(ChannelId(0), (10, 50), &[0, 200, 0, 0, 0, 0, 0]);
+        self.await_reply((10, 51)).await
     }
 
     /// exchange.declare of a durable exchange.

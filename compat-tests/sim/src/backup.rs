@@ -13,6 +13,7 @@ use leveret::raft::GroupOptions;
 use tokio::time::sleep;
 
 use crate::clients::{pause, request};
+use crate::exemptions::Exemption;
 use crate::node::{self, Services};
 use crate::world::{Phase, World};
 
@@ -91,10 +92,15 @@ impl Backup {
         Ok(())
     }
 
-    /// Adds the messages that this backup must contain to the run's counts.
+    /// Adds the messages that this backup must contain, and those that it may lack and does, to the run's counts.
     pub fn count_restored(&self, world: &World) {
         world.with(|state| {
-            state.counts.restored += state.history.outstanding(self.began, self.ended).len() as u64
+            state.counts.restored += state.history.outstanding(self.began, self.ended).len() as u64;
+            let unconsumed = state.history.unconsumed(self.began, self.ended);
+            let lacking = unconsumed.filter(|(id, _)| !state.restored.contains(id));
+            lacking
+                .filter_map(|(_, excuse)| excuse)
+                .for_each(Exemption::count);
         });
     }
 

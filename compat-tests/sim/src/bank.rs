@@ -1,8 +1,8 @@
 //! A bank, whose sums must stay exact through every fault, and in every backup.
 //!
 //! A fixed number of sums move between accounts. In one transaction, a worker takes a sum, writes the transfer to the journal, and passes
-//! the sum on, sometimes through a delayed exchange. It may also reject the sum, which then returns through a retry queue. A body is the
-//! sum's number and the number of its transfers so far.
+//! the sum on, sometimes through a delayed exchange. It may also reject the sum, which then returns through a retry queue. Some
+//! transactions take sums from two accounts. A body is the sum's number and the number of its transfers so far.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::amqp::{Client, Field, GET_EMPTY, Incoming};
 use crate::clients::{RETRY_EVERY, connect, pause, request};
+use crate::exemptions::Exemption;
 use crate::node::Services;
 use crate::operator::put_policy;
 use crate::world::{Phase, World};
@@ -39,7 +40,8 @@ pub async fn set_up(world: &World) {
     let forbid_failover = |services: Services| async move {
         let mut definition = FieldTable::default();
         definition.insert("failover".into(), AMQPValue::LongString("wait".into()));
-        put_policy(&services.direct(), "bank", "^bank-".to_owned(), definition)
+        let pattern = "^(bank|pipeline)-".to_owned();
+        put_policy(&services.direct(), "bank", pattern, definition)
             .await
             .ok()
     };
@@ -132,38 +134,60 @@ fn parse(body: &[u8]) -> Option<(u64, u64)> {
 }
 
 async fn work(world: &World, account: &str) -> Option<()> {
-    let mut client = connect(world, world.any_node(), usize::MAX).await?;
+    let at = world.any_node();
+    let mut client = connect(world, at, usize::MAX).await?;
     client.enable_transactions().await?;
     while world.phase() == Phase::Load {
         pause(world, 0..100).await;
-        let Some((tag, (sum, transfers))) = get(&mut client, account).await? else {
+        let Some(first) = get(&mut client, account).await? else {
             continue;
         };
-        let (next, passed_on) = (
-            world.pick(&QUEUES[..ACCOUNTS]),
-            format!("{sum} {}", transfers + 1),
-        );
-        match world.random_in(0..4) {
-            0 => client.nack(tag, false),
-            way => {
-                // No policy applies to a holding queue, so in a larger cluster it can fail over, and then store a sum twice.
-                let is_delayed = way == 1 && world.plan.founders <= 3;
-                client.publish(("", JOURNAL), "", 0, &[], &format!("{sum} {transfers}"));
-                let delay = [("x-delay", Field::Number(50))];
-                client.publish(
-                    (if is_delayed { LATER } else { "" }, next),
-                    "",
-                    0,
-                    &delay[..usize::from(is_delayed)],
-                    &passed_on,
-                );
-                client.ack(tag);
-            }
+        let other = world.pick(&QUEUES[..ACCOUNTS]);
+        let second = match other != account && world.pick(&[false, true]) {
+            true => get(&mut client, other).await?,
+            false => None,
+        };
+        for (tag, sum) in std::iter::once(first).chain(second) {
+            pass_on(world, &client, tag, sum);
         }
         client.commit().await?;
-        world.with(|state| state.counts.transfers += 1);
+        let set_of = |name: &str| {
+            let cluster = world.cluster(at)?;
+            cluster
+                .topology()
+                .read(|topology| Some(topology.queue("/", name)?.set()))
+        };
+        let is_joint = second.is_some() && set_of(account) != set_of(other);
+        world.with(|state| {
+            state.counts.transfers += 1;
+            state.counts.joint_transfers += u64::from(is_joint);
+        });
     }
     Some(())
+}
+
+/// Adds the transfer or the rejection of a sum to the transaction.
+fn pass_on(world: &World, client: &Client, tag: u64, (sum, transfers): (u64, u64)) {
+    let way = world.random_in(0..4);
+    if way == 0 {
+        return client.nack(tag, false);
+    }
+    // No policy applies to a holding queue, so in a larger cluster it can fail over, and then store a sum twice.
+    let is_delayed =
+        way == 1 && !Exemption::SkipDelayedTransfer.applies_if(world.plan.founders > 3);
+    client.publish(("", JOURNAL), "", 0, &[], &format!("{sum} {transfers}"));
+    let delay = [("x-delay", Field::Number(50))];
+    client.publish(
+        (
+            if is_delayed { LATER } else { "" },
+            world.pick(&QUEUES[..ACCOUNTS]),
+        ),
+        "",
+        0,
+        &delay[..usize::from(is_delayed)],
+        &format!("{sum} {}", transfers + 1),
+    );
+    client.ack(tag);
 }
 
 /// Returns the next message of a queue, if it has one.

@@ -17,8 +17,8 @@ use crate::plan::Scenario;
 use crate::queues::EXPIRING_NAME;
 use crate::world::{Phase, World};
 use crate::{
-    amqp10, backup, bank, consumer, jobs, links, mqtt, operator, progress, publisher, removals,
-    routing, sqs, stream, transactions,
+    amqp10, backup, bank, consumer, jobs, links, mqtt, operator, pipeline, progress, publisher,
+    removals, routing, sqs, stream, transactions,
 };
 
 /// The pause before a client retries.
@@ -41,6 +41,9 @@ pub async fn run_all(world: World) -> turmoil::Result {
         if world.plan.scenario != Scenario::Scheduling {
             links::set_up(&world).await;
             bank::set_up(&world).await;
+            if pipeline::set_up(&world).await.is_none() {
+                world.violation("the pipeline's queues cannot be declared".to_owned());
+            }
         }
         world.enter(Phase::Load);
         tokio::spawn(backup::take(world.clone()));
@@ -65,6 +68,7 @@ pub async fn run_all(world: World) -> turmoil::Result {
         tokio::spawn(jobs::run(world.clone()));
         world.with(|state| state.has_bank = true);
         tokio::spawn(bank::run(world.clone()));
+        tokio::spawn(pipeline::run(world.clone()));
         tokio::spawn(links::run(world.clone()));
     }
     for at in 0..world.plan.max_nodes {

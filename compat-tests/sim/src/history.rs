@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use leveret::base::QueueId;
 
+use crate::exemptions::Exemption;
 use crate::plan::{DISCONNECTED_TIMEOUT, Plan};
 use crate::stall::StallWatch;
 
@@ -234,7 +235,7 @@ impl History {
         }
         let watched = self.watched.iter_mut();
         for (consumer, (_, watch)) in watched.filter(|(_, one)| one.0 == (at, id.queue)) {
-            if holds {
+            if Exemption::SkipStallWhileHeld.applies_if(holds) {
                 *watch = StallWatch::default();
             } else if watch.on_confirm(now) {
                 *watch = StallWatch::default();
@@ -249,7 +250,8 @@ impl History {
 
     pub fn consumer_starts(&mut self, consumer: u64, at: usize, queue: usize) {
         self.consumers.insert(consumer, at);
-        if self.plan.only_outage && self.plan.queues[queue].serves_all() {
+        let must_receive = self.plan.only_outage && self.plan.queues[queue].serves_all();
+        if !Exemption::SkipStallOfConsumer.applies_if(!must_receive) {
             self.watched
                 .insert(consumer, ((at, queue), StallWatch::default()));
         }
@@ -257,6 +259,7 @@ impl History {
 
     pub fn consumer_ends(&mut self, consumer: u64) {
         self.watched.remove(&consumer);
+        Exemption::OverlapWithEndedConsumer.applies_if(self.overlaps.contains_key(&consumer));
         self.held.retain(|held| held.0 != consumer);
     }
 
@@ -309,14 +312,15 @@ impl History {
 
     /// Records a delivery without acknowledgement, and checks that each copy of the message has at most one.
     pub fn auto_acked(&mut self, id: MessageId, queue: usize) -> Result<(), String> {
-        // Below feature level 7, and after a rewind, such a message may come again.
-        let is_checked = !self.plan.upgrades() && !self.plan.queues[queue].rewind;
-        let record = self.records.get_mut(&id);
-        let Some(record) = record.filter(|_| is_checked && queue == id.queue) else {
+        let Some(record) = self.records.get_mut(&id).filter(|_| queue == id.queue) else {
             return Ok(());
         };
         record.auto_acked += 1;
-        if record.auto_acked > record.attempts {
+        // Below feature level 7, and after a rewind, such a message may come again.
+        if record.auto_acked > record.attempts
+            && !Exemption::RepeatInUpgrade.applies_if(self.plan.upgrades())
+            && !Exemption::RepeatAfterRewind.applies_if(self.plan.queues[queue].rewind)
+        {
             return Err(format!(
                 "at most once: {id} came again after a delivery without acks"
             ));
@@ -341,8 +345,9 @@ impl History {
         }
         let queue = &plan.queues[id.queue];
         if delivery.queue != id.queue {
-            // A dead letter may arrive more than once and in any order.
-            return match delivery.queue == plan.dead_letter_queue() && queue.dead_letters() {
+            // Their target may be spread or fail over, so only the pipeline checks the copies and the order of dead letters.
+            let is_dead_letter = delivery.queue == plan.dead_letter_queue() && queue.dead_letters();
+            return match Exemption::SkipDeadLetter.applies_if(is_dead_letter) {
                 true => Ok(()),
                 false => Err(format!(
                     "{id} came from {}",
@@ -351,7 +356,8 @@ impl History {
             };
         }
         // A replica that starts from a snapshot of the first level does not know what was delivered before.
-        let fresh = !delivery.redelivered && (record.protected || record.deliveries == 1);
+        let fresh = !delivery.redelivered
+            && !Exemption::RepeatInUpgrade.applies_if(!record.protected && record.deliveries > 1);
         record.fresh += u32::from(fresh);
         if fresh {
             self.check_copies(id)?;
@@ -363,14 +369,15 @@ impl History {
 
     fn check_copies(&self, id: MessageId) -> Result<(), String> {
         let record = &self.records[&id];
-        let deduplicated =
-            self.plan.queues[id.queue].deduplication && !self.queue_was_missing(record);
         // `PurgeQueue` clears the deduplication IDs, so a retry after it is a new message.
-        let copies = match deduplicated {
-            true => 1 + self.sqs_purges_of(id),
-            false => usize::MAX,
+        let is_duplicate = || {
+            self.plan.queues[id.queue].deduplication
+                && record.fresh > 1
+                && !Exemption::RepeatInMissingQueue.applies_if(self.queue_was_missing(record))
+                && !Exemption::RepeatAfterPurge
+                    .applies_if(record.fresh as usize <= 1 + self.sqs_purges_of(id))
         };
-        match record.fresh > record.attempts || record.fresh as usize > copies {
+        match record.fresh > record.attempts || is_duplicate() {
             true => Err(format!(
                 "duplicate: {id} was published {} times and delivered {} times as a new message",
                 record.attempts, record.fresh
@@ -392,7 +399,10 @@ impl History {
         let skew: Duration = transfers
             .map(|(start, end)| COMPARISON_ERROR + (*end - *start) * drift / 100)
             .sum();
-        match !self.clocks_jumped && now + CLOCK_TOLERANCE + skew < due {
+        let is_early = now + CLOCK_TOLERANCE < due
+            && !Exemption::EarlyAfterTransfer.applies_if(now + CLOCK_TOLERANCE + skew >= due)
+            && !Exemption::EarlyAfterClockJump.applies_if(self.clocks_jumped);
+        match is_early {
             true => Err(format!("delay: {id} arrived {:?} early", due - now)),
             false => Ok(()),
         }
@@ -403,8 +413,10 @@ impl History {
         let (id, record) = (delivery.id, &self.records[&delivery.id]);
         let queue = &self.plan.queues[id.queue];
         // A queue that may be spread keeps its order only while it stays in one set.
-        let unordered = queue.may_lose_order() && moved;
-        if unordered || record.attempts > 1 || !record.message.delay.is_zero() {
+        if Exemption::SkipOrderOfMoved.applies_if(queue.may_lose_order() && moved)
+            || Exemption::SkipOrderOfRetried.applies_if(record.attempts > 1)
+            || Exemption::SkipOrderOfDelayed.applies_if(!record.message.delay.is_zero())
+        {
             return Ok(());
         }
         self.ordered += 1;
@@ -416,7 +428,10 @@ impl History {
         sequence.newest = sequence.newest.max(record.published);
         if let Some(abandoned) = record.abandoned {
             let later = sequence.newest.saturating_sub(abandoned);
-            return match !queue.may_lose_order() && later > DISCONNECTED_TIMEOUT {
+            Exemption::SkipOrderOfAbandonedSend.count();
+            let is_late = later > DISCONNECTED_TIMEOUT
+                && !Exemption::OrderOfLateAbandonedSend.applies_if(queue.may_lose_order());
+            return match is_late {
                 true => Err(format!(
                     "abandoned send: {id} arrived behind a message published {later:?} after its sender gave up"
                 )),
@@ -442,7 +457,9 @@ impl History {
         };
         match sequence.numbers.insert(publisher, id.number) {
             Some(before)
-                if before >= id.number && !may_overtake(before) && !was_pooled_elsewhere() =>
+                if before >= id.number
+                    && !Exemption::OrderAcrossPartition.applies_if(may_overtake(before))
+                    && !Exemption::OrderFromLeasePool.applies_if(was_pooled_elsewhere()) =>
             {
                 Err(format!(
                     "order: consumer {} received {id} after number {before}",
@@ -458,16 +475,23 @@ impl History {
         let (id, consumer) = (delivery.id, delivery.consumer);
         let queue = &self.plan.queues[id.queue];
         // Consumers of a deleted queue and of its successor may overlap.
-        if !queue.exclusive() || queue.deletes || !delivery.held {
+        if !queue.exclusive()
+            || Exemption::SkipOverlapInDeletedQueue.applies_if(queue.deletes)
+            || Exemption::SkipOverlapOfUnheld.applies_if(!delivery.held)
+        {
             return Ok(());
         }
         let group = self.records[&id].message.group;
         // A purge also ends the lease of a message that is still on its way to its consumer.
-        let locks_group = queue.groups && self.sqs_purges_of(id) == 0;
+        let is_purged = self.sqs_purges_of(id) > 0;
         for (holder, held, held_group) in self.held.iter().filter(|held| held.1.queue == id.queue) {
             let rule = if queue.single_active && *holder != consumer {
                 "single active consumer"
-            } else if locks_group && *held_group == group && self.sqs_purges_of(*held) == 0 {
+            } else if queue.groups
+                && *held_group == group
+                && !Exemption::OverlapAfterPurge
+                    .applies_if(is_purged || self.sqs_purges_of(*held) > 0)
+            {
                 "message group"
             } else {
                 continue;
@@ -496,28 +520,41 @@ impl History {
         record.queue <= self.deleted.get(&record.message.id.queue).copied()
     }
 
-    /// Messages that were confirmed before `confirmed_by`, not consumed until `consumed_by`, and not subject to a purge or a delete.
-    /// A consumer without acks loses the messages that its node was about to send when it failed, so its queue is not checked.
+    /// Messages that were confirmed before `confirmed_by`, not consumed until `consumed_by`, and may not be lost.
     pub fn outstanding(&self, confirmed_by: Duration, consumed_by: Duration) -> Vec<MessageId> {
-        let removable = |record: &MessageRecord| {
-            let mut removals = self.removals.iter();
-            removals
-                .any(|one| one.queue == record.message.id.queue && record.published <= one.until)
-        };
-        let may_be_dropped = |record: &MessageRecord| {
-            let queue = record.message.id.queue;
-            // For a backup, the restore interrupts every consumer.
-            (self.plan.queues[queue].auto_ack && consumed_by < Duration::MAX)
-                || self.interrupted.get(&queue) >= Some(&record.published)
-        };
-        let outstanding = self.records.values().filter(|record| {
-            record.protected
-                && !may_be_dropped(record)
-                && record.confirmed.is_some_and(|at| at < confirmed_by)
+        let all = self.unconsumed(confirmed_by, consumed_by);
+        all.filter_map(|(id, excuse)| excuse.is_none().then_some(id))
+            .collect()
+    }
+
+    /// Like [`Self::outstanding`], with the messages that may be lost, and the reason for that.
+    pub fn unconsumed(
+        &self,
+        confirmed_by: Duration,
+        consumed_by: Duration,
+    ) -> impl Iterator<Item = (MessageId, Option<Exemption>)> {
+        let unconsumed = self.records.values().filter(move |record| {
+            record.confirmed.is_some_and(|at| at < confirmed_by)
                 && record.consumed.is_none_or(|at| at > consumed_by)
-                && !self.queue_was_missing(record)
-                && !removable(record)
         });
-        outstanding.map(|record| record.message.id).collect()
+        let is_backup = consumed_by < Duration::MAX;
+        unconsumed.map(move |record| (record.message.id, self.excuse_for_loss(record, is_backup)))
+    }
+
+    fn excuse_for_loss(&self, record: &MessageRecord, is_backup: bool) -> Option<Exemption> {
+        let queue = record.message.id.queue;
+        let removes = |one: &Removal| one.queue == queue && record.published <= one.until;
+        // A consumer without acks loses the messages that its node was about to send when it failed. A restore interrupts every consumer.
+        let is_interrupted = (self.plan.queues[queue].auto_ack && is_backup)
+            || self.interrupted.get(&queue) >= Some(&record.published);
+        if self.queue_was_missing(record) {
+            Some(Exemption::LossInMissingQueue)
+        } else if self.removals.iter().any(removes) {
+            Some(Exemption::LossInPurge)
+        } else if is_interrupted {
+            Some(Exemption::LossWithoutAcks)
+        } else {
+            (!record.protected).then_some(Exemption::LossAtFirstLevel)
+        }
     }
 }

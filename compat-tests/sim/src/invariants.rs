@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leveret::base::{ClusterLevel, NodeId, PipeId, SetId};
+use leveret::base::{ClusterLevel, NodeId, PipeId, SetId, Timestamp};
 use leveret::cluster::Cluster;
 use leveret::model::set::SetMachine;
 use leveret::raft::StateChecksum;
 
+use crate::exemptions::Exemption;
+use crate::placement::controller;
 use crate::world::World;
 
 /// The leaders and state digests observed so far.
@@ -113,8 +115,10 @@ impl InvariantChecker {
                 unnamed.map(|node| node.id).collect()
             });
             // Below level 6 the replicated rules allow such a member.
-            for node in unnamed.into_iter().filter(|_| !world.plan.upgrades()) {
-                if self.unnamed.insert(node) {
+            for node in unnamed {
+                if self.unnamed.insert(node)
+                    && !Exemption::UnnamedMemberInUpgrade.applies_if(world.plan.upgrades())
+                {
                     let text = format!(
                         "n{} knows member {node} without a name or an address",
                         at + 1
@@ -224,6 +228,56 @@ pub fn consumed(world: &World) -> Result<(), String> {
             lost.len()
         ))
     })
+}
+
+/// Counts what [`drained`] and [`consumed`] have excused in the end.
+pub fn count_exemptions(world: &World) {
+    world.with(|state| {
+        let lost = state.history.unconsumed(Duration::MAX, Duration::MAX);
+        lost.filter_map(|(_, excuse)| excuse)
+            .for_each(Exemption::count);
+    });
+    if let Some(controller) = controller(world) {
+        controller.topology().read(|topology| {
+            for queue in topology.queue_table().draining() {
+                Exemption::UnfinishedMoveOfBank
+                    .applies_if(crate::bank::QUEUES.contains(&queue.name.as_str()));
+            }
+        });
+    }
+}
+
+/// Checks that no replica keeps anything of the transactions that have ended.
+pub fn transactions_forgotten(world: &World) -> Result<(), String> {
+    check_replicas(world, |machine| {
+        let in_doubt = Vec::from_iter(machine.transactions_in_doubt());
+        let commits = machine.recorded_commits();
+        (!in_doubt.is_empty() || !commits.is_empty())
+            .then(|| format!("has {in_doubt:?} in doubt, and the commits {commits:?}"))
+    })
+}
+
+/// Checks that no queue remembers a source of forwarded messages. One from before feature level 9 has no origin, and stays for a week.
+pub fn sources_forgotten(world: &World) -> Result<(), String> {
+    check_replicas(world, |machine| {
+        let mut sources = machine.idle_sources(Timestamp(u64::MAX), 0, usize::MAX);
+        sources.retain(|_, origins| !origins.is_empty());
+        (!sources.is_empty()).then(|| format!("remembers the sources {sources:x?}"))
+    })
+}
+
+fn check_replicas(
+    world: &World,
+    problem: impl Fn(&SetMachine) -> Option<String>,
+) -> Result<(), String> {
+    for (at, cluster) in world.serving() {
+        for (set, handle) in cluster.sets() {
+            if let Some(problem) = handle.with(|replica| problem(replica.machine())).flatten() {
+                return Err(format!("n{} set {set} {problem}", at + 1));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn check_empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String> {

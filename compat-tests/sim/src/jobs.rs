@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::amqp::{Field, Incoming};
 use crate::clients::{RETRY_EVERY, connect, pause, request};
+use crate::exemptions::Exemption;
 use crate::node::Services;
 use crate::world::{Phase, World};
 
@@ -141,10 +142,12 @@ async fn work(world: World, seen: SharedDeliveries, start: Duration) -> Option<(
                 .extend((!seen.acknowledged.contains(&body)).then(|| body.clone()));
             // The clocks of both broker sets may be a tenth fast, and a leader that restarts adopts its wall clock.
             let elapsed = (world.now() - start + world.now() / 5).as_secs() as u32 + 2;
-            let too_fast =
-                seen.count > RATE * elapsed && !world.with(|state| state.history.clocks_jumped);
+            let too_fast = seen.count > RATE * elapsed
+                && !Exemption::RateAfterClockJump
+                    .applies_if(world.with(|state| state.history.clocks_jumped));
             // A mover may have taken a requeued message, which then counts as held here but has no slot.
-            let too_many = seen.held.len() > IN_FLIGHT as usize && queue != WITH_MOVERS;
+            let too_many = seen.held.len() > IN_FLIGHT as usize
+                && !Exemption::InFlightBesideMover.applies_if(queue == WITH_MOVERS);
             if too_many || too_fast {
                 world.violation(format!(
                     "exceeded limit: {queue} has {:?} in flight, after {} deliveries in {elapsed} s",
@@ -201,6 +204,7 @@ async fn check_one_key(world: World) -> Option<()> {
             return None;
         };
         // Below feature level 8, that queue confirms a duplicate too.
+        Exemption::ConfirmedDuplicateKey.applies_if(acked && is_duplicate && queue == REFUSING);
         (acked || (is_duplicate && queue == REFUSING)).then_some(())?;
         pause(&world, 0..1000).await;
     }
@@ -219,7 +223,10 @@ async fn check_one_key(world: World) -> Option<()> {
                 .ok()
         };
         let outcome = request(&world, world.any_node(), TIMEOUT, send).await??;
-        if world.phase() == Phase::Load && expected.is_some_and(|expected| expected != outcome) {
+        // After the load, the queue is deleted.
+        if expected.is_some_and(|expected| expected != outcome)
+            && !Exemption::KeyAfterLoad.applies_if(world.phase() != Phase::Load)
+        {
             world.violation(format!(
                 "wrong key: {key} in {queue} is {outcome:?}, not {expected:?}"
             ));

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 
 use crate::amqp::Incoming;
 use crate::clients::{RETRY_EVERY, connect, pause, request};
+use crate::exemptions::Exemption;
 use crate::node::Services;
 use crate::operator::put_policy;
 use crate::world::{Phase, World};
@@ -103,6 +104,7 @@ async fn consume(world: &World, numbers: &Mutex<Numbers>) -> Option<()> {
         match number {
             Some(number) => {
                 let is_new = numbers.lock().received.insert(number);
+                Exemption::RepeatThroughLink.applies_if(!is_new);
                 world.with(|state| state.counts.linked += u64::from(is_new));
             }
             None => world.violation("a link delivered a body that was never published".to_owned()),

@@ -10,6 +10,8 @@
 //!   seed controls the process-wide RNG.
 //! - `SIM_SECONDS` is the duration of the load and the faults (20).
 //! - `SIM_TRACE=1` prints every event, and `SIM_LOG=leveret=debug` prints the nodes' logs.
+//! - `SIM_TINY` overrides the seed's choice of [`tiny`] limits: `none`, `quarter`, `all`, or a list of texts with commas. A limit is then
+//!   tiny if the `file:line` of its declaration contains one of them.
 //! - `SIM_NODES` overrides the number of nodes in the scheduling scenario.
 //! - `SIM_IDLE=1` only measures the traffic between idle nodes that have default settings, and the cost of a binding.
 //! - `SIM_WITHOUT_LEASES=1` turns topology leases off, so that the check of [`routing`] fails.
@@ -25,6 +27,7 @@ mod bucket;
 mod clients;
 mod consumer;
 mod disk;
+mod exemptions;
 mod faults;
 mod history;
 mod invariants;
@@ -34,6 +37,7 @@ mod mqtt;
 mod net;
 mod node;
 mod operator;
+mod pipeline;
 mod placement;
 mod plan;
 mod progress;
@@ -46,10 +50,12 @@ mod socket;
 mod sqs;
 mod stall;
 mod stream;
+mod tiny;
 mod transactions;
 mod world;
 
-use std::process::ExitCode;
+use std::collections::BTreeMap;
+use std::process::{ExitCode, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -85,12 +91,20 @@ fn run_seeds(first: u64, count: u64) -> ExitCode {
     let Ok(own) = std::env::current_exe() else {
         return ExitCode::FAILURE;
     };
-    let mut failed = Vec::new();
+    let (mut failed, mut exempted) = (Vec::new(), BTreeMap::<String, u64>::new());
     for seed in first..first + count {
         let ran = std::process::Command::new(&own)
             .env("SIM_SEED", seed.to_string())
-            .status();
-        if !ran.is_ok_and(|status| status.success()) {
+            .stderr(Stdio::inherit())
+            .output();
+        if let Ok(output) = &ran {
+            let line = String::from_utf8_lossy(&output.stdout);
+            print!("{line}");
+            for (name, count) in exemptions::parse(&line) {
+                *exempted.entry(name.to_owned()).or_default() += count;
+            }
+        }
+        if !ran.is_ok_and(|output| output.status.success()) {
             eprintln!(
                 "seed {seed} failed; again: SIM_SEED={seed} SIM_TRACE=1 {}",
                 own.display()
@@ -98,6 +112,7 @@ fn run_seeds(first: u64, count: u64) -> ExitCode {
             failed.push(seed);
         }
     }
+    eprintln!("all exemptions: {exempted:?}");
     eprintln!("{count} seeds from {first}, failed: {failed:?}");
     match failed.is_empty() {
         true => ExitCode::SUCCESS,
@@ -116,9 +131,11 @@ impl FormatTime for SimulatedTimer {
 }
 
 fn run_seed(seed: u64) -> ExitCode {
+    let tiny = tiny::choose(seed);
     // Exit on any panic, because tokio would continue without the panicked task.
     std::panic::set_hook(Box::new(move |panic| {
         eprintln!("seed {seed}: {panic}");
+        tiny::report(seed);
         std::process::exit(101);
     }));
     if let Ok(filter) = std::env::var("SIM_LOG") {
@@ -156,12 +173,16 @@ fn run_seed(seed: u64) -> ExitCode {
     for violation in violations.iter().take(10) {
         eprintln!("seed {seed}: {violation}");
     }
+    if !violations.is_empty() {
+        tiny::report(seed);
+    }
     println!(
-        "seed {seed} {:?} of {} trace {:016x} simulated {:.1} s in {took:.1} s {counts:?} violations {}",
+        "seed {seed} {:?} of {} tiny {tiny} trace {:016x} simulated {:.1} s in {took:.1} s {counts:?} {} violations {}",
         world.plan.scenario,
         world.plan.founders,
         world.trace(),
         now.as_secs_f64(),
+        exemptions::summary(),
         violations.len(),
     );
     match violations.is_empty() {

@@ -11,6 +11,7 @@ use bytes::{Buf, BytesMut};
 use tokio::time::sleep;
 
 use crate::clients::{RETRY_EVERY, pause};
+use crate::exemptions::Exemption;
 use crate::socket::{Protocol, Socket, TIMEOUT};
 use crate::world::{Phase, World};
 
@@ -133,7 +134,8 @@ async fn publish(
 async fn subscribe(world: &World, unreleased: &mut BTreeSet<u16>) -> Option<()> {
     let (mut client, is_present) =
         MqttClient::connect(world, world.any_node(), b's', false).await?;
-    if !is_present && world.phase() < Phase::Restoring {
+    if !is_present && !Exemption::MqttSessionInBackup.applies_if(world.phase() == Phase::Restoring)
+    {
         world.violation("the MQTT subscriber's session is lost".to_owned());
     }
     while world.phase() < Phase::Restoring
@@ -185,7 +187,8 @@ async fn report_status(
         found if stored.contains(found) => world.violation(format!(
             "the MQTT device's status {number:?} was replaced by {found:?}"
         )),
-        _ => {}
+        // The broker may store a status after its device has stopped waiting.
+        _ => Exemption::MqttUnacknowledgedStatus.count(),
     }
     Some(())
 }

@@ -205,6 +205,9 @@ impl Operator {
             self.move_anywhere(self.world.pick(&crate::jobs::QUEUES).to_owned());
         }
         self.move_anywhere(self.world.pick(&crate::bank::QUEUES).to_owned());
+        if self.world.random_in(0..2) == 0 {
+            self.move_anywhere(self.world.pick(&crate::pipeline::QUEUES).to_owned());
+        }
         let queue = self.any_queue();
         let ids = serving(&self.world).first().map(|cluster| {
             cluster

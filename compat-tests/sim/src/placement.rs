@@ -7,6 +7,7 @@ use leveret::base::{NodeId, SetId};
 use leveret::cluster::Cluster;
 use leveret::model::topology::{QuorumPlacement, SetRecord, Topology};
 
+use crate::exemptions::Exemption;
 use crate::world::World;
 
 /// The decisions and broker sets observed so far.
@@ -14,7 +15,7 @@ use crate::world::World;
 pub struct PlacementChecker {
     decisions: BTreeSet<(u64, String)>,
     sets: BTreeMap<SetId, SetRecord>,
-    wrongly_spread: BTreeSet<usize>,
+    spread: BTreeSet<usize>,
 }
 
 impl PlacementChecker {
@@ -69,7 +70,10 @@ impl PlacementChecker {
         for (index, queue) in world.plan.queues.iter().enumerate() {
             let record = topology.queue("/", &queue.name);
             let parts = record.map_or(0, |record| record.active_sets().count());
-            if !queue.spread && parts > queue.parts_allowed() && self.wrongly_spread.insert(index) {
+            if parts > queue.parts_allowed()
+                && self.spread.insert(index)
+                && !Exemption::SpreadByOperator.applies_if(queue.spread)
+            {
                 world.violation(format!("{} was spread over {parts} sets", queue.name));
             }
         }

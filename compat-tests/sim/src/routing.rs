@@ -7,6 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::amqp::Field;
 use crate::clients::{connect, pause};
+use crate::exemptions::Exemption;
 use crate::world::{Phase, World};
 
 const QUEUE: &str = "routed";
@@ -41,7 +42,10 @@ async fn check_one_binding(world: World) -> Option<()> {
         let is_routed = tokio::select! {
             biased;
             // Such a node may use a binding that no longer exists.
-            () = serves_without_quorum(&world, at), if !exists => return None,
+            () = serves_without_quorum(&world, at), if !exists => {
+                Exemption::SkipRouteWithoutQuorum.count();
+                return None;
+            }
             is_routed = publisher.is_routed("amq.direct", &key) => is_routed?,
         };
         world.with(|state| state.counts.routed += 1);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use turmoil::Sim;
 
+use crate::exemptions::Exemption;
 use crate::faults::{Faults, Recovery};
 use crate::invariants::{self, InvariantChecker};
 use crate::node::{self, LogSettings};
@@ -200,6 +201,14 @@ impl Run<'_> {
         settled.map_err(|reason| format!("not settled: {reason}"))?;
         let cleaned = self.run_until(DEADLINE, invariants::cleaned);
         cleaned.map_err(|reason| format!("disk space is not freed: {reason}"))?;
+        invariants::count_exemptions(&self.world);
+        self.run_until(DEADLINE, invariants::transactions_forgotten)?;
+        // Leaders may check their sources only once a minute, so only every third seed waits for that.
+        if self.world.seed.is_multiple_of(3) {
+            self.run_until(2 * DEADLINE, invariants::sources_forgotten)?;
+        } else if invariants::sources_forgotten(&self.world).is_err() {
+            Exemption::SkipForgettingSources.count();
+        }
         self.checker.check_states(&self.world);
         Ok(())
     }

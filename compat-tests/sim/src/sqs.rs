@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::clients::{RETRY_EVERY, pause, request, wait_for_phase};
+use crate::exemptions::Exemption;
 use crate::history::{Delivery, Message, MessageId};
 use crate::node::{self, Services};
 use crate::publisher::compose;
@@ -133,11 +134,12 @@ pub async fn receive(world: World, queue: usize) {
             let Some(id) = world.identify(body.as_bytes()) else {
                 continue;
             };
+            let is_first = message["Attributes"]["ApproximateReceiveCount"] == "1";
             world.delivered(&Delivery {
                 consumer,
                 queue,
                 id,
-                redelivered: !counts_all || message["Attributes"]["ApproximateReceiveCount"] != "1",
+                redelivered: !is_first || Exemption::SkipSqsReceiveCount.applies_if(!counts_all),
                 held: false,
             });
             world.consumed(id, world.now());

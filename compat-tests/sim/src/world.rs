@@ -18,6 +18,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
 
 use crate::backup::Backup;
+use crate::exemptions::Exemption;
 use crate::history::{Attempt, Delivery, FailoverView, History, Message, MessageId, Placement};
 use crate::node::{self, NodeRequest};
 use crate::plan::Plan;
@@ -116,6 +117,12 @@ pub struct Counts {
     pub keyed: u64,
     /// The bank's transactions.
     pub transfers: u64,
+    /// Those that took sums from two broker sets.
+    pub joint_transfers: u64,
+    /// The pipeline's results and dead letters, and the commits in which its worker stopped.
+    pub results: u64,
+    pub ordered_dead_letters: u64,
+    pub interrupted_commits: u64,
     /// Deliveries of messages with a priority.
     pub prioritised: u64,
     /// Deliveries without acknowledgement.
@@ -345,9 +352,10 @@ impl World {
             let already_exited = std::mem::replace(&mut node.exited, true);
             already_exited
                 || match exit {
-                    Exit::NotAdmitted => true,
+                    Exit::NotAdmitted => Exemption::ExitNotAdmitted.applies_if(true),
                     Exit::Removed => node.forgotten,
-                    Exit::Failed => node.disk_fault || node.disk.is_off(),
+                    Exit::Failed => Exemption::ExitAfterDiskFault
+                        .applies_if(node.disk_fault || node.disk.is_off()),
                 }
         });
         match expected {
@@ -533,7 +541,7 @@ impl World {
         self.note(&format!(
             "deliver {id} to {consumer} redelivered={redelivered}"
         ));
-        if self.phase() == Phase::Restoring {
+        if Exemption::SkipDeliveryFromBackup.applies_if(self.phase() == Phase::Restoring) {
             self.with(|state| state.restored.insert(id));
             return;
         }

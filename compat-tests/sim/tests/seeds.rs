@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Any eight consecutive seeds cover all kinds of run. Seed 17 adds an upgrade, 32 a disk that fails reads, and 15 a failover.
 const SEEDS: [u64; 14] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 17, 32, 15];
 /// Minimum totals over all seeds. A lower count means that a client or a check has stopped working.
-const MINIMUM_COUNTS: [(&str, u64); 31] = [
+const MINIMUM_COUNTS: [(&str, u64); 35] = [
     ("confirmed", 5_000),
     ("ordered", 2_000),
     ("retries", 500),
@@ -22,6 +22,10 @@ const MINIMUM_COUNTS: [(&str, u64); 31] = [
     ("stream", 300),
     ("commits", 100),
     ("transfers", 200),
+    ("joint_transfers", 5),
+    ("results", 50),
+    ("ordered_dead_letters", 50),
+    ("interrupted_commits", 3),
     ("routed", 50),
     ("limited", 20),
     ("keyed", 10),

@@ -7,6 +7,7 @@ use leveret::base::{NodeId, SetId};
 use leveret::model::topology::SetRecord;
 
 use super::{DEADLINE, Run};
+use crate::exemptions::Exemption;
 use crate::placement::{self, active_sets, controller, members};
 use crate::plan::{Event, SET_CAPACITY, WINDOW};
 use crate::queues::Queue;
@@ -63,7 +64,7 @@ impl Run<'_> {
             .flat_map(|queues| queues.windows(size))
             .collect();
         spots.retain(|spot| spot.iter().any(|at| world.plan.queues[*at].movable()));
-        if spots.is_empty() {
+        if Exemption::SkipHotSpot.applies_if(spots.is_empty()) {
             return Ok(());
         }
         let hot = world.pick(&spots);
@@ -122,7 +123,9 @@ impl Run<'_> {
     ) -> Result<(), String> {
         let world = self.world.clone();
         let waits = |index: usize| {
-            !world.plan.queues[index].fails_over() && active_sets(&world, index).iter().any(&lost)
+            let is_lost = active_sets(&world, index).iter().any(&lost);
+            Exemption::SkipQueueInLostSet
+                .applies_if(is_lost && !world.plan.queues[index].fails_over())
         };
         let waiting: Vec<bool> = (0..world.plan.queues.len()).map(waits).collect();
         self.outage(victims, |queue| !waiting[queue])
@@ -235,7 +238,10 @@ fn check_confirms(
             world.now() - publisher.confirmed.max(began),
         );
         // A queue at its length limit refuses publishes.
-        if waited > limit && queue.limit.is_none() && selects(publisher.at, publisher.queue) {
+        if waited > limit
+            && selects(publisher.at, publisher.queue)
+            && !Exemption::NoConfirmAtLengthLimit.applies_if(queue.limit.is_some())
+        {
             return Err(format!(
                 "n{} has confirmed nothing for {} in {:?} for {waited:?}",
                 publisher.at + 1,

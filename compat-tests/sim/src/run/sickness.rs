@@ -1,11 +1,12 @@
 //! Makes one node of a settled cluster half-alive, and checks that the clients of the other nodes keep making [progress](crate::progress).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leveret::base::SetId;
 
 use super::{DEADLINE, Run};
+use crate::exemptions::Exemption;
 use crate::placement;
 use crate::progress::STEPS;
 use crate::world::World;
@@ -15,6 +16,8 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 const SICKNESS_DURATION: Duration = Duration::from_secs(14);
 /// The time for which a node is down before it catches up, and for which addresses are swapped.
 const DOWN_MS: u64 = 3000;
+/// The duration of a write when all disks are slow.
+const SLOW_WRITE: Duration = Duration::from_millis(2500);
 
 #[derive(Clone, Copy, Debug)]
 enum Sickness {
@@ -32,10 +35,8 @@ enum Sickness {
 impl Run<'_> {
     pub(super) fn check_sick_node(&mut self) -> Result<(), String> {
         let world = self.world.clone();
-        if placement::voters(&world)
-            .values()
-            .any(|voters| voters.len() < 3)
-        {
+        let voters = placement::voters(&world);
+        if Exemption::SkipSickNode.applies_if(voters.values().any(|voters| voters.len() < 3)) {
             return Ok(());
         }
         let delay_ms = world.pick(&[100, 400, 1500, 3000]);
@@ -100,27 +101,41 @@ impl Run<'_> {
         self.run_until(DEADLINE, placement::settled)?;
         self.run_for(WAIT_MAX / 2)?;
         let (began, terms_before) = (world.now(), terms(&world));
-        let snapshots_before = topology_snapshots(&world);
         for at in world.present() {
-            self.faults
-                .throttle_disk(at, 2500, WAIT_MAX.as_millis() as u64);
+            self.faults.throttle_disk(
+                at,
+                SLOW_WRITE.as_millis() as u64,
+                WAIT_MAX.as_millis() as u64,
+            );
         }
+        let (mut snapshots, mut snapshot_times) = (topology_snapshots(&world), BTreeMap::new());
+        let mut excused = BTreeSet::new();
         while world.now() < began + WAIT_MAX {
             self.round()?;
-            // The simulation cannot delay the blocking sync of a snapshot. That completes a test write at once, so the disk looks fast.
-            if topology_snapshots(&world) != snapshots_before {
-                return self.await_progress(DEADLINE);
+            for (at, index) in topology_snapshots(&world) {
+                if snapshots.insert(at, index) != Some(index) {
+                    snapshot_times.insert(at, world.now());
+                }
             }
-            if let Some((at, _)) = world
-                .serving()
-                .iter()
-                .find(|(_, cluster)| cluster.is_stalled())
-            {
-                return Err(format!("n{} counts as stalled", at + 1));
+            for (at, cluster) in world.serving() {
+                // The simulation cannot delay the blocking sync of a snapshot, which completes a test write at once. A node may rightly
+                // withdraw if that has made two other disks look fast during its own write.
+                let look_fast = snapshot_times.iter().filter(|(other, time)| {
+                    **other != at && world.now() <= **time + SLOW_WRITE + Duration::from_millis(500)
+                });
+                if cluster.is_stalled()
+                    && excused.insert(at)
+                    && !Exemption::StalledDiskAfterSnapshots.applies_if(look_fast.count() >= 2)
+                {
+                    return Err(format!("n{} counts as stalled", at + 1));
+                }
             }
         }
         let has_decided = world.with(|state| state.last_decision.0 + WAIT_MAX > began);
-        if terms(&world) != terms_before && !has_decided {
+        if terms(&world) != terms_before
+            && !Exemption::TermAfterStalledDisk.applies_if(!excused.is_empty())
+            && !Exemption::TermAfterDecision.applies_if(has_decided)
+        {
             return Err(format!(
                 "the terms have changed from {terms_before:?} to {:?}",
                 terms(&world)
@@ -175,10 +190,10 @@ fn terms(world: &World) -> BTreeMap<SetId, u64> {
 }
 
 /// Returns the index of the topology's snapshot on each node.
-fn topology_snapshots(world: &World) -> Vec<Option<u64>> {
+fn topology_snapshots(world: &World) -> BTreeMap<usize, Option<u64>> {
     let serving = world.serving();
     serving
         .iter()
-        .map(|(_, cluster)| cluster.topology_group().metrics().snapshot)
+        .map(|(at, cluster)| (*at, cluster.topology_group().metrics().snapshot))
         .collect()
 }
