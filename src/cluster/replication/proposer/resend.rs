@@ -15,6 +15,11 @@ const RESEND_TIMEOUT: Duration = Duration::from_secs(3);
 const RESEND_TIMEOUT_MAX: Duration = Duration::from_secs(48);
 /// Checksums and disk writes report no progress, so the timeout is a second longer for each such amount in flight.
 const STORED_BYTES_PER_SECOND: usize = 16 << 20;
+/// The bytes in transit can be those of other pipes, so they postpone a resend at most this long, plus the time that the pipe's own bytes
+/// need at [`SLOWEST_BYTES_PER_SECOND`].
+const POSTPONEMENT_MAX: Duration = Duration::from_secs(30);
+/// The rate over two links of 2 Mbit/s, to the leader and on to the voters.
+const SLOWEST_BYTES_PER_SECOND: usize = 128 << 10;
 
 /// The resend timer of one pipe.
 pub struct ResendTimer {
@@ -59,9 +64,10 @@ impl ResendTimer {
             .replica
             .as_ref()
             .map_or(last, |replica| replica.last_since(last));
-        let storing =
-            Duration::from_secs((outbox.bytes_in_flight() / STORED_BYTES_PER_SECOND) as u64);
-        self.deadline = last + self.timeout + storing;
+        let bytes = outbox.bytes_in_flight();
+        let time_at = |bytes_per_second| Duration::from_secs((bytes / bytes_per_second) as u64);
+        let last = last.min(self.started + POSTPONEMENT_MAX + time_at(SLOWEST_BYTES_PER_SECOND));
+        self.deadline = last + self.timeout + time_at(STORED_BYTES_PER_SECOND);
         if self.deadline > now {
             return false;
         }
@@ -86,7 +92,7 @@ mod test {
     };
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_resent_while_bytes_are_in_transit() {
+    async fn bytes_in_transit_postpone_a_resend_up_to_a_limit() {
         let (outbox, replica) = (
             Outbox::<()>::new(SetId(1), PIPE),
             TransitProgress::default(),
@@ -101,7 +107,9 @@ mod test {
                 progress.record();
             }
         }
-        assert!(resend_timer.resend_if_overdue(&outbox, Instant::now() + RESEND_TIMEOUT));
+        tokio::time::advance(RESEND_TIMEOUT).await;
+        replica.record();
+        assert!(resend_timer.resend_if_overdue(&outbox, Instant::now()));
     }
 
     #[test]
