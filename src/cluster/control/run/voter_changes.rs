@@ -208,20 +208,24 @@ impl VoterChanges {
                 && heard_within(node, RECENT_CONTACT)
                 && (*node == own || self.cluster.health().may_lead(*node))
         };
-        let preferred = desired
-            .leaders
-            .iter()
-            .copied()
-            .find(|node| *node == own || can_lead(node));
-        let successor = match desired.voters.contains(&own) {
-            true => preferred.filter(|leader| *leader != own && led_for >= YIELD_AFTER),
-            false => preferred.or_else(|| desired.voters.iter().copied().find(can_lead)),
-        };
-        if let Some(successor) = successor
-            && (!desired.voters.contains(&own)
-                || stores_in_time(group, &[successor], last, STORED_WITHIN).await)
-        {
-            return group.transfer_leadership(successor).await;
+        if !desired.voters.contains(&own) {
+            let preferred = desired.leaders.iter().copied();
+            let mut others = preferred.chain(desired.voters.iter().copied());
+            if let Some(successor) = others.find(|node| *node != own && can_lead(node)) {
+                return group.transfer_leadership(successor).await;
+            }
+        } else if led_for >= YIELD_AFTER {
+            // The candidates store at the same time, so they share one deadline.
+            let deadline = Instant::now() + STORED_WITHIN;
+            for &successor in &desired.leaders {
+                if successor == own {
+                    break;
+                }
+                let left = deadline.saturating_duration_since(Instant::now());
+                if can_lead(&successor) && stores_in_time(group, &[successor], last, left).await {
+                    return group.transfer_leadership(successor).await;
+                }
+            }
         }
         let is_obsolete = |node: &&NodeId| {
             let is_member = |topology: &Topology| topology.members().node(**node).is_some();
