@@ -196,6 +196,13 @@ fn reason_not_to_start(node: &Broker, row: &Value) -> Option<&'static str> {
     runs_once.then_some("it has src-delete-after and has already run at the source")
 }
 
+/// What decides the outcome of a section's import.
+#[derive(PartialEq)]
+struct ImportAttempt {
+    topology_version: u64,
+    digests: Vec<u64>,
+}
+
 /// The rows that were copied, and those that could not be.
 pub(crate) struct DefinitionCopier {
     started_at: u64,
@@ -203,6 +210,10 @@ pub(crate) struct DefinitionCopier {
     copied: BTreeMap<&'static str, BTreeSet<u64>>,
     /// Whether an earlier job has copied the definitions. If that job ran in release 0.3.0, it has stored no digests.
     has_copied: bool,
+    /// Each section's last import of which every row was refused, and the reasons. It is not repeated, because it copies the topology.
+    refused: BTreeMap<&'static str, (ImportAttempt, Vec<String>)>,
+    /// Each stored status raises the topology's version by one, but cannot make a row valid.
+    pub statuses_stored: u64,
     pub problems: Vec<String>,
 }
 
@@ -217,6 +228,8 @@ impl DefinitionCopier {
                 || !status.clients.is_empty()
                 || status.delayed > 0
                 || status.ends_at.is_some(),
+            refused: BTreeMap::new(),
+            statuses_stored: 0,
             problems: status.problems.clone(),
         }
     }
@@ -246,10 +259,10 @@ impl DefinitionCopier {
 
     /// Imports the rows of one section that were not copied yet. Returns the digests of all that are copied then.
     async fn copy_section(
-        &self,
+        &mut self,
         node: &Arc<Broker>,
         host: &dyn MigrationHost,
-        (section, list): (&str, &[Value]),
+        (section, list): (&'static str, &[Value]),
         problems: &mut Vec<String>,
     ) -> Result<BTreeSet<u64>, String> {
         let (mut copied, mut changed) = (BTreeSet::new(), Vec::new());
@@ -281,10 +294,24 @@ impl DefinitionCopier {
         if changed.is_empty() {
             return Ok(copied);
         }
+        let attempt = ImportAttempt {
+            topology_version: node.topology().version().wrapping_sub(self.statuses_stored),
+            digests: changed.iter().map(|(digest, _)| *digest).collect(),
+        };
+        if let Some((last, reasons)) = self.refused.get(section)
+            && *last == attempt
+        {
+            problems.extend_from_slice(reasons);
+            return Ok(copied);
+        }
         let all = changed.iter().map(|(_, row)| (*row).clone()).collect();
         match host.import(section, all).await {
             Err(error) => problems.push(error),
             Ok(refused) => {
+                if refused.len() == changed.len() {
+                    let reasons = refused.values().cloned().collect();
+                    self.refused.insert(section, (attempt, reasons));
+                }
                 let imported = (0..)
                     .zip(changed)
                     .filter(|(at, _)| !refused.contains_key(at));

@@ -185,7 +185,9 @@ impl<'a> Job<'a> {
 
     async fn store_status(&mut self) -> Result<(), String> {
         self.collect_status();
-        record::store_status(self.node, &self.status).await?;
+        if record::store_status(self.node, &self.status).await? {
+            self.copier.statuses_stored += 1;
+        }
         self.queues
             .values()
             .for_each(QueueJob::confirm_stored_offset);

@@ -142,12 +142,13 @@ pub(crate) async fn store_copied_rows(
     store(node, &format!("{COPIED}{section}"), &(started_at, digests)).await
 }
 
+/// Returns whether the status has changed.
 pub(crate) async fn store_status(
     node: &Arc<Broker>,
     status: &MigrationStatus,
-) -> Result<(), String> {
+) -> Result<bool, String> {
     if self::status(node).as_ref() == Some(status) {
-        return Ok(());
+        return Ok(false);
     }
-    store(node, STATUS, status).await
+    store(node, STATUS, status).await.map(|()| true)
 }
