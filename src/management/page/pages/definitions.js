@@ -42,14 +42,19 @@ const KINDS = {
   global_parameters: { label: 'global parameter', keyFields: ['name'], fields: ['value'] },
   policies: { label: 'policy', keyFields: ['vhost', 'name'], fields: ['pattern', 'apply-to', 'definition', 'priority'] },
   queues: { label: 'queue', keyFields: ['vhost', 'name'], fields: ['type', 'durable', 'auto_delete', 'arguments'], stays: true },
+  parameters: { label: 'parameter', keyFields: ['component', 'vhost', 'name'], fields: ['value'] },
   bindings: {
     label: 'binding',
     keyFields: ['vhost', 'source', 'destination_type', 'destination', 'routing_key', 'arguments'],
     fields: [],
   },
-  // Shovels and upstreams declare what they lack, so they must not be in an earlier request than the queues and exchanges.
-  parameters: { label: 'parameter', keyFields: ['component', 'vhost', 'name'], fields: ['value'] },
 };
+/**
+ * The parameters that are sent before (-1) or after (1) all other rows of their virtual host. Limits and operator policies apply to the
+ * queues, while shovels and upstreams declare the queues and exchanges that they lack.
+ * @type {Record<string, number>}
+ */
+const COMPONENT_ORDER = { 'vhost-limits': -1, operator_policy: -1, shovel: 1, 'federation-upstream': 1, 'federation-upstream-set': 1 };
 /** The maximum number of rows per request, because brokers reject large requests. */
 const BATCH_SIZE = 10_000;
 
@@ -139,6 +144,14 @@ function compare(file, existing, vhost) {
         };
       });
   });
+}
+
+/** Returns a row's place in the order of an import. @param {Change} change */
+function rankOf({ list, row }) {
+  const lists = Object.keys(KINDS);
+  const order = list === 'parameters' && COMPONENT_ORDER[row.component];
+  if (!order) return lists.indexOf(list);
+  return order < 0 ? lists.indexOf('permissions') : lists.length;
 }
 
 /** @param {string} list @param {any} row */
@@ -251,12 +264,15 @@ function importPanel(page) {
         replaced.length > 0 && `${plural(replaced.length, 'existing definition')} will be replaced.`,
       ),
       users > 0 && h('p', h('strong', `${plural(users, 'user')} may get a different password.`)),
+      vhost !== undefined &&
+        vhost === content.original_vhost_name &&
+        h('p', 'The settings of the virtual host in the file, such as its deletion protection, are imported too.'),
       h('p', 'Nothing is deleted, and messages are not affected.'),
     ];
     if (!(await confirm({ title: 'Import definitions?', text, action: `Import ${plural(chosen.length, 'definition')}` }))) return false;
     // Send the file's metadata with each batch. The broker needs the version to interpret old password hashes.
-    const metadata = Object.fromEntries(Object.entries(content).filter(([, value]) => typeof value === 'string'));
-    const rows = Object.keys(KINDS).flatMap((listName) => chosen.filter((change) => change.list === listName));
+    const metadata = Object.fromEntries(Object.entries(content).filter(([key, value]) => typeof value === 'string' || key === 'metadata'));
+    const rows = chosen.toSorted((a, b) => rankOf(a) - rankOf(b));
     const done = await act(async () => {
       for (let at = 0; at < rows.length; at += BATCH_SIZE) {
         /** @type {Record<string, any[]>} */
