@@ -10,8 +10,8 @@ use super::error::ApiError;
 use super::exchanges::name_from_path;
 use super::request::{JsonBody, quote};
 use super::{ApiResponse, Context, HandlerResult, json as values};
-use leveret_amqp::value::{as_text, table_from_bytes, table_to_bytes};
-use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_amqp::FieldTable;
+use leveret_amqp::value::{table_from_bytes, table_to_bytes};
 use leveret_topology::{BindingRef, Destination, Topology};
 
 /// Largest body of a new binding, as in RabbitMQ.
@@ -39,7 +39,7 @@ fn properties_key(routing_key: &str, arguments: &FieldTable) -> String {
 pub fn definition(binding: &BindingRef<'_>) -> Value {
     let (mut row, arguments) = (fields(binding), binding.arguments());
     let read = row["arguments"].as_object().map(values::to_table);
-    if read.and_then(Result::ok).map(with_voids).as_ref() != Some(&arguments)
+    if read.and_then(Result::ok).as_ref() != Some(&arguments)
         && let Ok(bytes) = table_to_bytes(&arguments)
     {
         row[EXACT_ARGUMENTS] = json!(URL_SAFE_NO_PAD.encode(bytes));
@@ -53,18 +53,8 @@ pub fn imported_arguments(row: &JsonBody) -> Result<FieldTable, ApiError> {
     let exact = exact.and_then(|text| table_from_bytes(&URL_SAFE_NO_PAD.decode(text).ok()?).ok());
     match exact.filter(|exact| row.get("arguments") == Some(&values::from_table(exact))) {
         Some(exact) => Ok(exact),
-        None => row.table("arguments").map(with_voids),
+        None => row.table("arguments"),
     }
-}
-
-/// Restores void values, which match any value of their header. Exports show them as the text `undefined`.
-fn with_voids(arguments: FieldTable) -> FieldTable {
-    let mut entries = arguments.inner().clone();
-    let voids = entries
-        .values_mut()
-        .filter(|value| as_text(value) == Some("undefined"));
-    voids.for_each(|value| *value = AMQPValue::Void);
-    entries.into()
 }
 
 fn fields(binding: &BindingRef<'_>) -> Value {

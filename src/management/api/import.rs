@@ -9,7 +9,7 @@ mod rows;
 mod test;
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::http::StatusCode;
@@ -35,6 +35,8 @@ use leveret_topology::{MembersCommand, Topology, TopologyCommand};
 const CONCURRENCY: usize = 64;
 /// Longer than an upgrade takes once the last node runs the new release. An import waits this long because definitions are not sent twice.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Planning restarts the request's time limit this often. It does no I/O, so it cannot stall.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn post_definitions(context: &Context) -> HandlerResult {
     let content_type = context.request.header("content-type").unwrap_or_default();
@@ -143,8 +145,11 @@ async fn prepare(context: &Context, documents: Vec<Document>) -> Result<Plan, Ap
     synced.map_err(BrokerError::from)?;
     let (api, vhost) = (Arc::clone(&context.api), context.vhost.clone());
     let failed = |why: String| ApiError::unavailable(&format!("cannot check the import: {why}"));
+    // Waiting is no progress, so requests that queue behind a long plan time out instead of accumulating.
+    let turn = Arc::clone(&api.import_planning).lock_owned().await;
     // The work grows with the topology and the documents.
-    let planned = tokio::task::spawn_blocking(move || {
+    let mut planning = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
         let mut trial = Topology::new();
         let restored = trial.restore(&api.node.topology().read(Topology::snapshot));
         restored.map_err(|error| failed(error.to_string()))?;
@@ -152,21 +157,30 @@ async fn prepare(context: &Context, documents: Vec<Document>) -> Result<Plan, Ap
         let planner = ImportPlanner::new(trial, &api.options, event_vhost, vhost.as_deref());
         planner.plan(&documents).map(|(plan, _)| plan)
     });
-    planned.await.map_err(|error| failed(error.to_string()))?
+    loop {
+        allow_wait(PROGRESS_INTERVAL);
+        if let Ok(planned) = tokio::time::timeout(PROGRESS_INTERVAL, &mut planning).await {
+            return planned.map_err(|error| failed(error.to_string()))?;
+        }
+    }
 }
 
 /// Submits a plan's steps. The node's pipe keeps the order of a stage's commands. A queue's declaration first waits for its placement, so
-/// whatever needs the queue is in a later stage.
+/// whatever needs the queue is in a later stage. After a failure, the steps in flight finish, and no others start.
 async fn apply(context: &Context, plan: &Plan) -> Result<(), ApiError> {
     context.warn(plan.warnings.iter().cloned());
+    let failure = OnceLock::new();
     for stage in &plan.stages {
-        let steps = stream::iter(0..stage.len()).map(|at| apply_step(context, &stage[at]));
+        let positions = (0..stage.len()).take_while(|_| failure.get().is_none());
+        let steps = stream::iter(positions).map(|at| apply_step(context, &stage[at]));
         let mut steps = steps.buffered(CONCURRENCY);
         while let Some(done) = steps.next().await {
-            done?;
+            if let Err(error) = done {
+                failure.get_or_init(|| error);
+            }
         }
     }
-    Ok(())
+    failure.into_inner().map_or(Ok(()), Err)
 }
 
 /// Submits a step that has passed the trial. It fails only if the cluster is unavailable, or another client has changed the topology.
@@ -204,12 +218,19 @@ async fn submit(context: &Context, change: ImportChange) -> Result<(), ApiError>
         }
         ImportChange::Command(command) => context.change_topology(command).await,
         ImportChange::Queue {
+            vhost,
+            name,
             declare,
             update,
             is_paused,
         } => {
-            let direct = operator(&declare.vhost);
-            let queue = direct.import_queue(declare).await?;
+            let direct = operator(&vhost);
+            let existing = |topology: &Topology| topology.queue(&vhost, &name).cloned();
+            let queue = match declare {
+                Some(declare) => Some(direct.import_queue(declare).await?),
+                None => context.node().topology().read(existing),
+            };
+            let queue = queue.ok_or_else(ApiError::not_found)?;
             if let Some(update) = update {
                 direct
                     .update_queue_settings(&queue.name, update.values, update.tags)

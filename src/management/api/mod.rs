@@ -213,6 +213,8 @@ pub struct Api {
     push_stats: Arc<PushStats>,
     /// Whether the node is in maintenance mode, from `drain` until `revive`.
     drained: AtomicBool,
+    /// Held while an import is planned, because each plan needs a copy of the topology.
+    import_planning: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The state of one request.
@@ -263,6 +265,7 @@ impl Api {
             push_stats: Arc::default(),
             head_timestamps: head_timestamps::HeadTimestamps::default(),
             drained: AtomicBool::new(false),
+            import_planning: Arc::default(),
         })
     }
 

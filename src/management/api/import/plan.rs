@@ -48,7 +48,7 @@ impl Document {
 pub(super) struct Row<'a> {
     pub document: &'a Document,
     /// Its position in the list, from 0.
-    index: usize,
+    pub index: usize,
     /// Names the object in errors.
     pub subject: String,
     pub body: JsonBody,
@@ -57,9 +57,12 @@ pub(super) struct Row<'a> {
 #[derive(Clone)]
 pub(super) enum ImportChange {
     Command(TopologyCommand),
-    /// A new queue. Its settings and its pause refer to it by an ID that only the declaration reveals.
+    /// A queue's settings and pause refer to it by an ID that only the declaration reveals.
     Queue {
-        declare: DeclareQueue,
+        vhost: String,
+        name: String,
+        /// `None` if the queue exists.
+        declare: Option<DeclareQueue>,
         update: Option<UpdateQueue>,
         is_paused: bool,
     },
@@ -136,8 +139,8 @@ impl<'a> ImportPlanner<'a> {
         let vhost = self.vhost;
         let section = |key| section(documents, key, vhost);
         if let Some(vhost) = vhost {
-            let own = documents.iter().filter_map(|one| own_vhost(one, vhost));
-            self.stage(own, rows::vhost);
+            let own = documents.iter().filter_map(|one| own_vhost_row(one, vhost));
+            self.stage(own, rows::own_vhost);
         } else {
             self.stage(section("users")?, rows::user);
             self.stage(section("vhosts")?, rows::vhost);
@@ -368,15 +371,19 @@ fn section<'d>(
     Ok(rows)
 }
 
-/// Returns the vhost's own settings in the export of a single vhost, unless it is imported into a vhost with another name.
-fn own_vhost<'d>(document: &'d Document, vhost: &str) -> Option<Row<'d>> {
-    let metadata = document.body.get("metadata")?;
-    let row = [("name", json!(vhost)), ("metadata", metadata.clone())];
-    let row = row.map(|(key, value)| (key.to_owned(), value));
+/// Returns the vhost's own settings in the export of a single vhost, unless it is imported into a vhost with another name. It omits
+/// the values that an export has for a setting that was never made, because they would reset that setting.
+fn own_vhost_row<'d>(document: &'d Document, vhost: &str) -> Option<Row<'d>> {
+    let mut row = document.body.get("metadata")?.as_object()?.clone();
+    let unset = [json!(""), json!([]), json!(false), json!("undefined")];
+    row.retain(|key, value| {
+        !(unset.contains(value) || key == "default_queue_type" && *value == "classic")
+    });
+    row.insert("name".to_owned(), json!(vhost));
     (document.body.get("original_vhost_name")? == vhost).then(|| Row {
         document,
         index: 0,
         subject: format!("vhost '{vhost}'"),
-        body: JsonBody(row.into_iter().collect()),
+        body: JsonBody(row),
     })
 }

@@ -1,6 +1,6 @@
 //! Reads each kind of row in a definitions document, and adds its commands to the plan.
 //!
-//! As in RabbitMQ, existing users and policies are replaced, while existing queues and exchanges are left unchanged.
+//! As in RabbitMQ, existing users and policies are replaced, while existing queues and exchanges are not declared again.
 
 use serde_json::{Value, json};
 
@@ -12,6 +12,7 @@ use crate::api::{
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::{as_text, long_string};
 use leveret_base::SessionId;
+use leveret_queue::set::PauseState;
 use leveret_topology::{
     Bind, DeclareExchange, DeclareQueue, Destination, EVENT_EXCHANGE, Exchange, PauseQueue, Policy,
     PolicyScope, QueueRecord, SettingsCommand, TopologyCommand, TopologyReply, UpdateQueue,
@@ -72,13 +73,14 @@ fn supports(planner: &mut ImportPlanner<'_>, row: &Row<'_>, command: &TopologyCo
     is_supported
 }
 
-/// Returns whether a document has queue settings, account IDs or message groups, for which an import awaits an upgrade.
+/// Returns whether a document has queue settings, pauses, account IDs or message groups, for which an import awaits an upgrade.
 pub fn uses_queue_extensions(document: &Document) -> bool {
     let rows = |key| document.body.get(key).and_then(Value::as_array);
     let rows = [rows("queues"), rows("vhosts")].into_iter().flatten();
     rows.flatten().any(|row| {
         row["settings"].is_object()
             || row["tags"].is_object()
+            || row["paused"] == true
             || row["metadata"]["account"].is_string()
             || row["arguments"]["x-message-groups"] == true
     })
@@ -154,6 +156,31 @@ pub fn vhost(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     };
     let limits = policies::parameter_commands("vhost-limits", &name, "limits", &limits)?;
     limits.into_iter().try_for_each(|limit| planner.set(limit))
+}
+
+/// Reads the settings in the export of a single vhost. The file's objects do not depend on its account ID, so a conflict only skips that.
+pub fn own_vhost(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
+    let (name, mut body) = (name(row)?, JsonBody(row.body.0.clone()));
+    if let Some(TopologyCommand::SetAccount { account, .. }) =
+        queue_settings::account_command(&name, &body)?
+        && let Some(owner) = planner.trial.vhost_table().of_account(account)
+        && owner != name
+    {
+        planner.warn(format!(
+            "skipping the account ID of {}: it belongs to vhost '{owner}'",
+            row.subject
+        ));
+        body.0.remove("account");
+    }
+    let subject = row.subject.clone();
+    vhost(
+        planner,
+        &Row {
+            subject,
+            body,
+            ..*row
+        },
+    )
 }
 
 pub fn permissions(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
@@ -254,7 +281,15 @@ fn event_exchange(planner: &mut ImportPlanner<'_>, vhost: &str) -> RowResult {
 
 pub fn queue(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let (name, vhost) = (name(row)?, text(row, "vhost")?);
-    if planner.trial.queue(&vhost, &name).is_some() {
+    if let Some(record) = planner.trial.queue(&vhost, &name).cloned() {
+        // An interrupted import may have declared the queue without its settings. If they do not fit, it is another queue.
+        if record.exclusive.is_none()
+            && !record.belongs_to_exchange()
+            && let Err(error) = add_queue(planner, row, &record, None)
+        {
+            let (subject, reason) = (&row.subject, error.reason_text());
+            planner.warn(format!("skipping settings of {subject}: {reason}"));
+        }
         return Ok(());
     }
     let (durable, auto_delete) = (row.body.flag("durable")?, row.body.flag("auto_delete")?);
@@ -286,25 +321,28 @@ pub fn queue(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     if let TopologyReply::Queue { record, .. } =
         planner.try_command(TopologyCommand::DeclareQueue(declare.clone()))?
     {
-        let change = with_settings(planner, row, &record, declare)?;
-        planner.add_tried(change);
+        add_queue(planner, row, &record, Some(declare))?;
     }
     Ok(())
 }
 
-/// Tries the settings, the tags and the pause of a queue that the trial has just declared.
-fn with_settings(
+/// Adds a queue of the trial to the plan, with the row's settings and tags if its own were never changed, and with the row's pause if it was
+/// never paused. A repeated import therefore undoes nothing that an operator has done.
+fn add_queue(
     planner: &mut ImportPlanner<'_>,
     row: &Row<'_>,
     record: &QueueRecord,
-    declare: DeclareQueue,
-) -> Result<ImportChange, ApiError> {
+    declare: Option<DeclareQueue>,
+) -> RowResult {
     let mut try_supported = |command| match supports(planner, row, &command) {
         true => planner.try_command(command).map(|_| true),
         false => Ok(false),
     };
     let (queue, mut update) = (record.id, None);
-    if queue_settings::has_settings(&row.body) {
+    let own = &record.settings;
+    let is_unchanged =
+        own.modified == own.created && own.values.inner().is_empty() && own.tags.is_empty();
+    if is_unchanged && queue_settings::has_settings(&row.body) {
         let (values, tags) = queue_settings::parse_body(&row.body)?;
         let change = UpdateQueue {
             queue,
@@ -313,13 +351,19 @@ fn with_settings(
         };
         update = try_supported(TopologyCommand::UpdateQueue(change.clone()))?.then_some(change);
     }
-    let paused = row.body.flag("paused")?;
+    let paused = row.body.flag("paused")? && record.pause == PauseState::INITIAL;
     let pause = TopologyCommand::PauseQueue(PauseQueue { queue, paused });
-    Ok(ImportChange::Queue {
-        declare,
-        update,
-        is_paused: paused && try_supported(pause)?,
-    })
+    let is_paused = paused && try_supported(pause)?;
+    if declare.is_some() || update.is_some() || is_paused {
+        planner.add_tried(ImportChange::Queue {
+            vhost: record.vhost.to_string(),
+            name: record.name.clone(),
+            declare,
+            update,
+            is_paused,
+        });
+    }
+    Ok(())
 }
 
 pub fn binding(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
@@ -330,18 +374,10 @@ pub fn binding(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let (vhost, name) = (text(row, "vhost")?, text(row, "destination")?);
     let destination = match text(row, "destination_type")?.as_str() {
         "exchange" => Destination::Exchange(name),
-        "queue"
-            if name.starts_with(RESERVED_PREFIX)
-                && planner.trial.queue(&vhost, &name).is_none() =>
-        {
+        _ if name.starts_with(RESERVED_PREFIX) && planner.trial.queue(&vhost, &name).is_none() => {
             return skip(planner, row, "its queue is not imported");
         }
-        "queue" => Destination::Queue(name),
-        other => {
-            return Err(ApiError::bad_request(format!(
-                "destination_type must be 'queue' or 'exchange', not '{other}'"
-            )));
-        }
+        _ => Destination::Queue(name),
     };
     if source == EVENT_EXCHANGE {
         event_exchange(planner, &vhost)?;

@@ -5,6 +5,7 @@ use leveret_amqp::value::{long_string, table};
 use leveret_base::{QueueId, SessionId};
 use leveret_topology::{
     Bind, DeclareQueue, Destination, LimitKind, PauseQueue, PolicyScope, SettingsCommand,
+    UpdateQueue,
 };
 use serde_json::json;
 
@@ -31,7 +32,7 @@ fn plan_into(topology: Topology, vhost: Option<&str>, documents: &[Value]) -> (P
     let document = |value: &Value| Document::unnamed(JsonBody(value.as_object().unwrap().clone()));
     let documents: Vec<_> = documents.iter().map(document).collect();
     let options = ApiOptions::default();
-    let planner = ImportPlanner::new(topology, &options, Some("shop"), vhost);
+    let planner = ImportPlanner::new(topology, &options, vhost.or(Some("shop")), vhost);
     planner.plan(&documents).unwrap()
 }
 
@@ -197,6 +198,60 @@ fn the_export_of_a_vhost_has_its_settings_only_for_a_vhost_of_the_same_name() {
     let other = imported(vhost("other"), Some("other"), &export);
     assert!(other.queue("other", "a").is_some());
     assert!(!other.vhost_table().settings("other").unwrap().protected);
+}
+
+#[test]
+fn the_export_of_an_unconfigured_vhost_resets_no_setting() {
+    let plain = imported(empty(), None, &json!({"vhosts": [{"name": "shop"}]}));
+    let export = Value::Object(definitions::vhost_definitions(&plain, "shop"));
+    let after = imported(everything(), Some("shop"), &export);
+    assert_eq!(vhost_records(&after), vhost_records(&everything()));
+}
+
+#[test]
+fn the_export_of_a_vhost_is_imported_without_an_account_that_another_vhost_has() {
+    let export = Value::Object(definitions::vhost_definitions(&everything(), "shop"));
+    let vhosts = json!({"vhosts": [{"name": "shop"}, {"name": "other", "metadata": {"account": "123456789012"}}]});
+    let after = imported(imported(empty(), None, &vhosts), Some("shop"), &export);
+    let vhosts = after.vhost_table();
+    assert_eq!(vhosts.of_account(123_456_789_012), Some("other"));
+    assert!(vhosts.settings("shop").unwrap().protected);
+}
+
+#[test]
+fn a_repeated_import_completes_a_queue_but_undoes_no_change() {
+    let declared = json!({"vhosts": [{"name": "shop"}], "queues": [queue("a")]});
+    let row = json!({"vhost": "shop", "name": "a", "settings": {"delay": 5}, "paused": true});
+    let document = json!({"queues": [row]});
+    let mut topology = imported(imported(empty(), None, &declared), None, &document);
+    let record = topology.queue("shop", "a").unwrap().clone();
+    assert!(record.is_paused() && !record.settings.values.inner().is_empty());
+    let (queue, paused) = (record.id, false);
+    let resume = TopologyCommand::PauseQueue(PauseQueue { queue, paused });
+    run(&mut topology, resume);
+    let clear = TopologyCommand::UpdateQueue(UpdateQueue {
+        queue,
+        values: table([("delay", AMQPValue::Void)]),
+        tags: [].into(),
+    });
+    let (index, now) = (0, leveret_base::Timestamp(1));
+    topology.apply(leveret_queue::Meta { index, now }, clear);
+    let (plan, _) = plan_into(topology, None, &[document]);
+    assert!(subjects(&plan).is_empty() && plan.warnings.is_empty());
+}
+
+#[test]
+fn a_binding_keeps_the_text_undefined_and_binds_a_queue_unless_it_names_an_exchange() {
+    let mut row = binding("amq.match", "a");
+    (row["destination_type"], row["arguments"]) = (json!("q"), json!({"k": "undefined"}));
+    let document = json!({"vhosts": [{"name": "shop"}], "queues": [queue("a")], "bindings": [row]});
+    let topology = imported(empty(), None, &document);
+    let found = topology
+        .bindings()
+        .all()
+        .find(|one| one.source == "amq.match");
+    let value = found.unwrap().arguments().inner().get("k").cloned();
+    assert_eq!(value, Some(long_string("undefined")));
 }
 
 #[test]
