@@ -44,8 +44,8 @@ impl Envelope {
     }
 }
 
-/// Completes when the publishes that remain after `set` has decided a transaction are stored. Returns false if one may not be, because its
-/// queue is not durable and has been lost or deleted.
+/// Completes when the publishes that remain after `set` has decided a transaction are stored. Returns false if the transaction may be
+/// incomplete. The loss of a queue that is not durable does not undo a durable decision.
 pub(crate) async fn complete(
     node: &Broker,
     set: SetId,
@@ -53,7 +53,7 @@ pub(crate) async fn complete(
     mut publishes: Vec<TransactionPublish>,
 ) -> bool {
     if !node.has(Feature::OrderedForwarding) {
-        return send_with_numbers(node, set, numbers, publishes).await;
+        return send_with_numbers(node, set, numbers, publishes).await || !set.is_local();
     }
     let parts: Vec<_> = numbers
         .iter()
@@ -70,16 +70,17 @@ pub(crate) async fn complete(
     let forwarded = parts.iter().map(async |part| {
         let in_deciding_set = async {
             sleep(RETRY_AFTER).await;
-            await_forwarded(node, set, part).await;
+            await_forwarded(node, set, part).await
         };
         tokio::select! {
             biased;
-            true = await_forwarded(node, part.target, part) => {}
-            () = in_deciding_set => {}
+            true = await_forwarded(node, part.target, part) => true,
+            is_stored = in_deciding_set => is_stored,
         }
     });
     let sent = async { publishes.is_empty() || send(node, publishes, false).await.is_empty() };
-    tokio::join!(sent, join_all(forwarded)).0
+    let (is_sent, are_forwarded) = tokio::join!(sent, join_all(forwarded));
+    (is_sent || !set.is_local()) && !are_forwarded.contains(&false)
 }
 
 fn part_of(numbers: &CommittedNumbers, publishes: &[TransactionPublish]) -> CommittedPart {

@@ -11,12 +11,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use leveret_base::{Feature, Limit, PositionRun, QueueId, SetId};
 use leveret_cluster::{LeaseStatus, SetHandle};
-use leveret_queue::set::{Command, ForwardResult, OutgoingBatch, OutgoingList};
+use leveret_queue::set::{
+    Command, CommitConditions, CommitRefusal, ForwardResult, OutgoingBatch, OutgoingList,
+};
 
 use super::attempt::{Attempt, MessageOutcome};
 use super::routing::BatchRouter;
 use crate::node::Broker;
-use crate::node::forwarding::Obstacle;
+use crate::node::forwarding::{Obstacle, ReadKind};
 
 /// The most messages and bytes in a batch. Each message counts [`MESSAGE_BYTES`] more than its body.
 const BATCH_MESSAGES_MAX: Limit<usize> = Limit::new(1024, 2);
@@ -42,6 +44,43 @@ const SYNC_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// At feature level 8, a transaction's publishes are left to their client's node, until their list has made no progress for this long.
 const COMMITTED_GRACE: Duration = Duration::from_secs(1);
 
+/// While its target stays full, a message is routed again only after this time for each of its queues. Each of those may have a list that
+/// does the same.
+const ROUTING_PAUSE_PER_QUEUE: Duration = Duration::from_millis(10);
+
+/// A queue that has refused a message of this size.
+#[derive(Clone, Copy)]
+struct FullTarget {
+    queue: QueueId,
+    size: u32,
+    route_at: Instant,
+}
+
+impl FullTarget {
+    /// Returns whether this node's replica shows that a retry would be in vain.
+    fn still_refuses(self, node: &Broker) -> bool {
+        let mut conditions = CommitConditions::default();
+        conditions
+            .room
+            .entry(self.queue)
+            .or_default()
+            .add(self.size, None);
+        let is_full_in = |set| {
+            let checked = node
+                .cluster
+                .set(set)?
+                .with(|replica| replica.machine().check_commit(&conditions))?;
+            Some(matches!(checked, Err(CommitRefusal::Full(_))))
+        };
+        Instant::now() < self.route_at
+            && node.record_of(self.queue).is_some_and(|record| {
+                record
+                    .active_sets()
+                    .all(|set| is_full_in(set) == Some(true))
+            })
+    }
+}
+
 /// See the module's description.
 pub(super) struct ListForwarder {
     node: Arc<Broker>,
@@ -53,6 +92,8 @@ pub(super) struct ListForwarder {
     retried: BTreeMap<u64, Vec<QueueId>>,
     /// The source and the last ID of the messages that are finished, while the set may not have applied that yet.
     finished: Option<(u128, u64)>,
+    /// The queue that has refused the last batch.
+    full: Option<FullTarget>,
     /// The highest ID that has left the list.
     passed_id: u64,
     /// The version of the topology in which a retried message had no route.
@@ -84,6 +125,7 @@ impl ListForwarder {
             added,
             retried: BTreeMap::new(),
             finished: None,
+            full: None,
             passed_id: 0,
             unroutable_in: None,
             retry_after_id: 0,
@@ -120,6 +162,8 @@ impl ListForwarder {
                     .topology_lease()
                     .wait_for(LeaseStatus::allows_service)
                     .await;
+            } else if self.full.is_some_and(|full| full.still_refuses(&node)) {
+                sleep(self.lengthen_pause()).await;
             } else if self
                 .finished
                 .is_some_and(|(_, id)| id >= first + WINDOW_IDS.get())
@@ -215,8 +259,12 @@ impl ListForwarder {
             .messages
             .iter()
             .map(|letter| PositionRun::single(letter.position));
-        let is_tiered = !handle.has_on_this_node(runs);
-        let memory = node.forwarding.reserve(bytes, is_tiered).await;
+        let kind = match handle.has_on_this_node(runs) {
+            false => ReadKind::Tiered,
+            true if self.is_committed() => ReadKind::Committed,
+            true => ReadKind::DeadLetters,
+        };
+        let memory = node.forwarding.reserve(bytes, kind).await;
         let proven_id = if node.cluster.topology_group().is_up_to_date() {
             u64::MAX
         } else {
@@ -226,16 +274,20 @@ impl ListForwarder {
             node: &node,
             handle,
             list: self.list,
+            sharing: &batch.sharing,
             proven_id,
         };
-        let (routed, lists) = match router.route(&batch).await {
-            Ok((routed, _)) if routed.is_empty() => return,
+        let (routed, found) = match router.route(&batch.messages).await {
             Ok(routed) => routed,
             Err(obstacle) => {
                 drop((queue_use, memory));
                 return self.await_routing(obstacle, last_id).await;
             }
         };
+        let Some(lists) = router.target_lists(&batch, &routed) else {
+            return;
+        };
+        let queues_per_message = u32::try_from(found / routed.len()).unwrap_or(u32::MAX);
         // A report that names no source could reach the list of another partition.
         let queue_use = batch.source.is_none().then_some(queue_use);
         let attempt = Attempt {
@@ -260,6 +312,15 @@ impl ListForwarder {
             _ => self.await_reports(handle).await,
         }
         drop(queue_use);
+        let mut held_up = batch.messages.iter().zip(&outcomes);
+        self.full = held_up.find_map(|(message, outcome)| match outcome.target_obstacle()? {
+            Obstacle::Full(queue) => Some(FullTarget {
+                queue,
+                size: message.size,
+                route_at: Instant::now() + ROUTING_PAUSE_PER_QUEUE * queues_per_message,
+            }),
+            _ => None,
+        });
         if let Some(pause) = self.record(&batch, outcomes, (after, is_retry), version) {
             sleep(pause).await;
         }

@@ -68,45 +68,31 @@ pub(super) struct BatchRouter<'a> {
     pub node: &'a Arc<Broker>,
     pub handle: &'a SetHandle,
     pub list: OutgoingList,
+    /// See [`OutgoingBatch::sharing`].
+    pub sharing: &'a [TargetName],
     /// The last ID for which there is a proof.
     pub proven_id: u64,
 }
 
 impl BatchRouter<'_> {
-    /// Routes the messages up to the first that must wait, and looks up the lists of their queues. Returns no messages if the batch is
-    /// out of date.
-    ///
-    /// # Errors
-    /// The very first message must wait.
-    pub async fn route(
-        &self,
-        batch: &OutgoingBatch,
-    ) -> Result<(Vec<Routed>, TargetLists), Obstacle> {
-        let routed = self.route_all(&batch.messages).await;
+    /// Returns the lists that have messages for the queues of a routed batch, unless the batch is out of date.
+    pub fn target_lists(&self, batch: &OutgoingBatch, routed: &[Routed]) -> Option<TargetLists> {
         let queues: BTreeSet<QueueId> = routed.iter().flat_map(Routed::queues).copied().collect();
         let names: Vec<_> = self.node.topology().read(|topology| {
             let name_of = |queue| Some((queue, list_target(topology, queue)?));
             queues.into_iter().filter_map(name_of).collect()
         });
-        let lists = self
-            .handle
-            .with(|replica| replica.machine().target_lists(self.list, batch, names));
-        let Some(lists) = lists.flatten() else {
-            return Ok(Default::default());
-        };
-        let mut all = Vec::with_capacity(routed.len());
-        for (letter, routed) in batch.messages.iter().zip(routed) {
-            match self.keep_list_target(letter, routed, &lists) {
-                Routed::Wait(obstacle) if all.is_empty() => return Err(obstacle),
-                Routed::Wait(_) => break,
-                routed => all.push(routed),
-            }
-        }
-        Ok((all, lists))
+        self.handle
+            .with(|replica| replica.machine().target_lists(self.list, batch, names))?
     }
 
-    /// Routes the messages, up to and including the first that must wait.
-    async fn route_all(&self, letters: &[DeadLetter]) -> Vec<Routed> {
+    /// Routes the messages up to the first that must wait. Also returns the number of queues that it has found, whether or not the list
+    /// waits for them.
+    ///
+    /// # Errors
+    /// The very first message must wait.
+    pub async fn route(&self, letters: &[DeadLetter]) -> Result<(Vec<Routed>, usize), Obstacle> {
+        let mut found = 0;
         let runs: Vec<_> = letters
             .iter()
             .map(|letter| PositionRun::single(letter.position))
@@ -144,12 +130,14 @@ impl BatchRouter<'_> {
                 Err(error) if error.may_pass() => self.unreadable(&error),
                 Err(error) => self.damaged(&error),
             };
-            all.push(routed);
-            if matches!(all.last(), Some(Routed::Wait(_))) {
-                break;
+            found += routed.queues().len();
+            match self.keep_list_target(letter, routed) {
+                Routed::Wait(obstacle) if all.is_empty() => return Err(obstacle),
+                Routed::Wait(_) => break,
+                routed => all.push(routed),
             }
         }
-        all
+        Ok((all, found))
     }
 
     fn has_proof(&self, letter: &DeadLetter) -> bool {
@@ -233,7 +221,7 @@ impl BatchRouter<'_> {
     }
 
     /// Keeps only the targets that the list waits for, and makes a message wait if one of its queues may have ended behind a partition.
-    fn keep_list_target(&self, letter: &DeadLetter, routed: Routed, lists: &TargetLists) -> Routed {
+    fn keep_list_target(&self, letter: &DeadLetter, routed: Routed) -> Routed {
         let mut routed = match (routed, self.list.target) {
             (Routed::Queues(routed), _) => routed,
             (Routed::Reply(..), Some(_)) => {
@@ -242,13 +230,13 @@ impl BatchRouter<'_> {
             (other, _) => return other,
         };
         if let Some(target) = self.list.target {
-            let is_awaited = |queue: &QueueId| {
-                lists
-                    .waiting
-                    .get(queue)
-                    .is_some_and(|(list, _)| *list == target)
-            };
-            routed.queues.retain(is_awaited);
+            self.node.topology().read(|topology| {
+                routed.queues.retain(|queue| {
+                    list_target(topology, *queue).is_some_and(|name| {
+                        name == target || self.sharing.binary_search(&name).is_ok()
+                    })
+                })
+            });
             if routed.queues.is_empty() {
                 return self.if_proven(letter, || Routed::Unrouted);
             }

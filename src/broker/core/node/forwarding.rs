@@ -15,9 +15,18 @@ use leveret_queue::set::{OutgoingList, TransactionId};
 use crate::node::Broker;
 use crate::observe::log_limit::LogLimit;
 
-/// The most bytes of messages that have been read from the disk and not yet sent. Those from the bucket have the same limit of their own,
-/// so that they hold up no others.
+/// The most bytes of messages of one [`ReadKind`] that have been read and not yet sent.
 const READ_BYTES_MAX: Limit<u32> = Limit::new(16 << 20, 1);
+
+/// Each kind of read has memory of its own, so that it does not wait for the others.
+#[derive(Clone, Copy)]
+pub(crate) enum ReadKind {
+    DeadLetters,
+    /// The publishes of transactions, whose clients wait.
+    Committed,
+    /// Messages in the bucket.
+    Tiered,
+}
 
 /// The reason why messages cannot be forwarded now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +64,7 @@ pub struct HeldUpList {
 
 /// See the module's description.
 pub(crate) struct ForwarderState {
-    disk_reads: Semaphore,
-    bucket_reads: Semaphore,
+    reads: [Semaphore; 3],
     /// For each set that has not stored a message in time, how far it had applied this node's pipe then.
     slow_sets: Mutex<BTreeMap<SetId, u64>>,
     costly_routes: Mutex<BTreeMap<Arc<str>, Weak<tokio::sync::Mutex<()>>>>,
@@ -72,8 +80,7 @@ pub(crate) struct ForwarderState {
 impl Default for ForwarderState {
     fn default() -> Self {
         Self {
-            disk_reads: Semaphore::new(READ_BYTES_MAX.get() as usize),
-            bucket_reads: Semaphore::new(READ_BYTES_MAX.get() as usize),
+            reads: [(); 3].map(|()| Semaphore::new(READ_BYTES_MAX.get() as usize)),
             slow_sets: Mutex::default(),
             costly_routes: Mutex::default(),
             staging_locks: Mutex::default(),
@@ -89,12 +96,8 @@ impl Default for ForwarderState {
 
 impl ForwarderState {
     /// Waits until this many bytes may be read. A larger message than the limit is read alone.
-    pub async fn reserve(&self, bytes: u32, is_tiered: bool) -> Option<SemaphorePermit<'_>> {
-        let reads = if is_tiered {
-            &self.bucket_reads
-        } else {
-            &self.disk_reads
-        };
+    pub async fn reserve(&self, bytes: u32, kind: ReadKind) -> Option<SemaphorePermit<'_>> {
+        let reads = &self.reads[kind as usize];
         reads
             .acquire_many(bytes.min(READ_BYTES_MAX.get()))
             .await

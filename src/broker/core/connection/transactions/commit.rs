@@ -162,9 +162,19 @@ impl Connection {
                     publishes: Arc::clone(&after.publishes),
                     placed_in,
                 };
-                let stage = CommitStage::Deciding(after, publishes);
-                self.transactions
-                    .run_step(io, channel, stage, undecided.decide());
+                let (stage, turn) = (
+                    CommitStage::Deciding(after, publishes),
+                    undecided.try_turn(),
+                );
+                let is_brief = turn.is_some();
+                let step = self
+                    .transactions
+                    .begin_step(channel, stage, undecided.decide(turn));
+                // A suspended connection polls nothing, and must keep neither prepared leases nor other commits waiting.
+                match is_brief {
+                    true => io.tasks.wait_for(step),
+                    false => io.tasks.spawn(step),
+                }
             }
             Some((None, _)) => self.answer_commit(channel, Err(interrupted())),
             None => {
@@ -232,6 +242,8 @@ impl Connection {
                 return self.repeat_commit(channel, publishes, settlements);
             }
             (CommitStage::Deciding(after, publishes), CommitProgress::Outdated) => {
+                // The queues must be checked again in their new places.
+                self.transactions.commits.remove(&channel);
                 let settlements = after.settlements.into_iter().map(|(one, _)| one);
                 return self.repeat_commit(channel, publishes, settlements.collect());
             }
@@ -320,11 +332,12 @@ impl Connection {
                 if let Some(set) = deciding_set.filter(|_| !publishes.is_empty()) {
                     is_complete = committed::complete(&node, set, &numbers, publishes).await;
                 }
+                // The loss of a settlement that only follows a durable decision does not undo that.
+                let is_durable = deciding_set.is_some_and(|set| !set.is_local());
                 for barrier in barriers {
-                    is_complete &= barrier.reply().await.is_ok();
+                    is_complete &= barrier.reply().await.is_ok() || is_durable;
                 }
-                // The loss of a queue that is not durable, or of a settlement in a further set, does not undo a durable decision.
-                match is_complete || deciding_set.is_some_and(|set| !set.is_local()) {
+                match is_complete {
                     true => CommitProgress::Complete,
                     false => CommitProgress::Unknown,
                 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use leveret_base::{Feature, Limit, QueueId, SetId};
 use leveret_cluster::{Mailbox, SetHandle};
@@ -25,7 +25,7 @@ use crate::work::CommitProgress;
 
 /// After this many bytes, staging waits for room in the outbox, so that the node never has a second copy of a large transaction.
 const STAGED_AT_ONCE_BYTES: Limit<usize> = Limit::new(1 << 20, 1);
-/// The pause before a commit that would have overtaken an earlier one is repeated.
+/// The shortest pause before a commit that would have overtaken an earlier one is repeated.
 const REPEAT_AFTER: Duration = Duration::from_millis(50);
 
 /// A transaction on its way to its decision.
@@ -55,7 +55,7 @@ struct PreparedLeases {
 
 impl Drop for PreparedLeases {
     fn drop(&mut self) {
-        // This must precede the connection's next command, such as the end of its channel.
+        // This precedes the commit's answer, and so the client's next command.
         for handle in self
             .sets
             .iter()
@@ -107,9 +107,29 @@ impl Drop for LastStaged<'_> {
     }
 }
 
+fn staged_bytes(TransactionPublish { message, .. }: &TransactionPublish) -> usize {
+    message.body_size()
+        + message.properties.0.len()
+        + message.routing_key.len()
+        + size_of::<StagedPublish>()
+}
+
 impl Undecided {
-    /// Returns the decision. A small transaction without further sets is normally in the outbox after the first poll.
-    pub async fn decide(mut self) -> CommitProgress {
+    /// Takes the turn to stage, if the whole commit can then go to the outbox without a wait.
+    pub fn try_turn(&self) -> Option<OwnedMutexGuard<()>> {
+        let bytes: usize = self.publishes.iter().map(staged_bytes).sum();
+        let is_brief = self.further.is_empty() && bytes < STAGED_AT_ONCE_BYTES.get();
+        let lock = is_brief.then(|| {
+            self.node
+                .forwarding
+                .staging_lock(self.handle.outbox().set())
+        })?;
+        lock.try_lock_owned().ok()
+    }
+
+    /// Returns the decision. With a `turn`, the caller holds the topology's `publishing` guard during the first poll.
+    pub async fn decide(mut self, turn: Option<OwnedMutexGuard<()>>) -> CommitProgress {
+        let (began, is_brief) = (Instant::now(), turn.is_some());
         let (node, handle) = (Arc::clone(&self.node), self.handle.clone());
         let set = handle.outbox().set();
         let queues = Vec::from_iter(self.conditions.room.keys().copied());
@@ -121,18 +141,19 @@ impl Undecided {
         let mut prepared = self.begin_preparing();
         let staged = async {
             self.prepare(prepared.as_ref()).await?;
-            Ok(self.stage(&handle).await)
+            Ok(self.stage(&handle, turn).await)
         };
         let mut staging = tokio::select! {
             biased;
             staged = staged => match staged {
                 Ok(staging) => staging,
+                Err(_) if node.topology().read(|topology| self.is_outdated(topology)) => return CommitProgress::Outdated,
                 Err(why) => return CommitProgress::Refused(why),
             },
             () = &mut failed_over => return CommitProgress::Outdated,
         };
         let (count, (seq, mut reply)) = {
-            let _publishing = node.topology().publishing();
+            let _publishing = (!is_brief).then(|| node.topology().publishing());
             if node.topology().read(|topology| self.is_outdated(topology)) {
                 return CommitProgress::Outdated;
             }
@@ -173,7 +194,7 @@ impl Undecided {
                 if !matches!(why, CommitRefusal::WouldOvertake(_)) {
                     return CommitProgress::Refused(why);
                 }
-                sleep(REPEAT_AFTER).await;
+                sleep(REPEAT_AFTER + 2 * began.elapsed()).await;
                 CommitProgress::Outdated
             }
             _ => CommitProgress::Unknown,
@@ -220,12 +241,19 @@ impl Undecided {
     }
 
     /// Stages the publishes for the deciding set and for other durable ones.
-    async fn stage<'a>(&self, handle: &'a SetHandle) -> Staging<'a> {
+    async fn stage<'a>(
+        &self,
+        handle: &'a SetHandle,
+        turn: Option<OwnedMutexGuard<()>>,
+    ) -> Staging<'a> {
         let (set, mut bytes) = (handle.outbox().set(), 0);
         let mut staging = Staging {
             handle,
             count: 0,
-            _turn: self.node.forwarding.staging_lock(set).lock_owned().await,
+            _turn: match turn {
+                Some(turn) => turn,
+                None => self.node.forwarding.staging_lock(set).lock_owned().await,
+            },
         };
         for publish in self.publishes.iter() {
             let Envelope {
@@ -267,10 +295,7 @@ impl Undecided {
             let mut outbox = handle.outbox().lock_for(&self.mailbox);
             outbox.push_with_message(&Command::Stage(Box::new(staged)), &parts);
             staging.count += 1;
-            bytes += size
-                + parts.properties.len()
-                + parts.routing_key.len()
-                + size_of::<StagedPublish>();
+            bytes += staged_bytes(publish);
         }
         staging
     }
@@ -283,18 +308,21 @@ impl Undecided {
                     .queue_by_id(queue)
                     .is_some_and(|record| !record.is_active_in(set))
         };
-        let is_transferred = |queue| {
-            let record = topology.queue_by_id(queue);
-            topology.transfers().is_in_handover(queue)
-                || record.is_some_and(|record| !record.has_part_in(self.handle.outbox().set()))
+        let is_transferred = |set, settlements: &[LeaseSettlement]| {
+            settlements.iter().any(|&LeaseSettlement { queue, .. }| {
+                topology.transfers().is_in_handover(queue)
+                    || topology
+                        .queue_by_id(queue)
+                        .is_some_and(|record| !record.has_part_in(set))
+            })
         };
         let mut envelopes = self.publishes.iter().map(|publish| &publish.envelope);
         topology.parts_version() != self.placed_in
-            && (self
-                .conditions
-                .settlements
-                .iter()
-                .any(|one| is_transferred(one.queue))
+            && (is_transferred(self.handle.outbox().set(), &self.conditions.settlements)
+                || self
+                    .further
+                    .iter()
+                    .any(|(set, all)| is_transferred(*set, all))
                 || envelopes.any(|one| {
                     one.queues
                         .iter()

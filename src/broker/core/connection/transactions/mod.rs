@@ -118,6 +118,16 @@ impl Transactions {
         stage: CommitStage,
         step: impl Future<Output = CommitProgress> + Send + 'static,
     ) {
+        io.tasks.wait_for(self.begin_step(channel, stage, step));
+    }
+
+    /// Returns the work of a step, which ends early if the channel closes.
+    fn begin_step<F: Future<Output = CommitProgress> + Send + 'static>(
+        &mut self,
+        channel: ChannelId,
+        stage: CommitStage,
+        step: F,
+    ) -> impl Future<Output = Option<Posted>> + Send + use<F> {
         self.last_number += 1;
         let (number, (waiting, ended)) = (self.last_number, oneshot::channel());
         self.commits.insert(
@@ -128,13 +138,13 @@ impl Transactions {
                 _waiting: waiting,
             },
         );
-        io.tasks.wait_for(async move {
+        async move {
             tokio::select! {
                 biased;
                 _ = ended => None,
                 progress = step => Some(Posted::Commit(channel, number, progress)),
             }
-        });
+        }
     }
 
     /// Forgets a channel's transaction. If its commit has been decided, the forwarder completes it.

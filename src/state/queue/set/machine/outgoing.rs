@@ -78,7 +78,7 @@ impl SetMachine {
             lists.first_id(list.target)? <= first && lists.source_of(first) == batch.source;
         let waiting = targets
             .into_iter()
-            .filter_map(|(queue, name)| Some((queue, lists.list_for(name)?)));
+            .filter_map(|(queue, name)| Some((queue, lists.first_id_for(name)?)));
         is_current.then(|| TargetLists {
             round: self.current_round(),
             first: lists.first_id(None),

@@ -200,12 +200,17 @@ impl SetMachine {
         }
         let (read_only, has_prepared) = (consumer.read_only, !consumer.leases.prepared.is_empty());
         // Only the first unsettled message counts as failed. The client was working on it, and the others were only prefetched.
+        // A client with prepared leases had finished its work.
         let all_fail = consumer.is_get_holder()
             || self
                 .context
                 .rules
                 .include(OldRule::EveryPrefetchedMessageFails);
-        let mut to_fail = if all_fail { u32::MAX } else { 1 };
+        let mut to_fail = if all_fail {
+            u32::MAX
+        } else {
+            u32::from(!has_prepared)
+        };
         let (mut taken, outcome) = (TakenLeases::new(), Outcome::Requeue { failed: all_fail });
         // Behind earlier settlements, only the lease that fails ends now.
         if let Some(no) = self.first_beyond_settlements(id) {

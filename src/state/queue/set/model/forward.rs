@@ -31,7 +31,7 @@ impl TargetName {
 pub struct OutgoingList {
     /// The queue whose dead letters they are, or an ID from [`QueueId::committed_for`].
     pub queue: QueueId,
-    /// The queue that they wait for. Others in its broker set may [share](TargetLists::waiting) the list. Without it, they
+    /// The queue that they wait for. Others in its broker set may [share](OutgoingBatch::sharing) the list. Without it, they
     /// are for all their targets.
     pub target: Option<TargetName>,
 }
@@ -52,6 +52,8 @@ pub struct OutgoingBatch {
     pub messages: Vec<DeadLetter>,
     /// The name under which targets know their IDs. There is none below feature level 8.
     pub source: Option<u128>,
+    /// The further queues that the list waits for, in order. One publish serves all of them.
+    pub sharing: Vec<TargetName>,
 }
 
 /// The lists that have messages for the targets of one batch.
@@ -61,8 +63,8 @@ pub struct TargetLists {
     pub round: u64,
     /// The first ID in the list for all targets.
     pub first: Option<u64>,
-    /// For each queue that messages wait for: their list, which several queues may share, and its first ID.
-    pub waiting: BTreeMap<QueueId, (TargetName, u64)>,
+    /// For each queue that messages wait for, the first ID in their list.
+    pub waiting: BTreeMap<QueueId, u64>,
 }
 
 impl TargetLists {
@@ -70,7 +72,7 @@ impl TargetLists {
     #[must_use]
     pub fn floor(&self, queues: &[QueueId]) -> u64 {
         let waiting = queues.iter().filter_map(|queue| self.waiting.get(queue));
-        let firsts = waiting.map(|(_, first)| *first).chain(self.first);
+        let firsts = waiting.copied().chain(self.first);
         firsts.min().unwrap_or(0)
     }
 }

@@ -47,18 +47,13 @@ fn batch(set: &TestSet, target: Option<TargetName>, after: u64) -> OutgoingBatch
         .unwrap()
 }
 
-/// Returns the list in which messages wait for a target, and the floor of its publishes.
-fn list_and_floor(set: &TestSet, target: TargetName) -> (Option<TargetName>, u64) {
+/// Returns the floor of the publishes to a target.
+fn floor(set: &TestSet, target: TargetName) -> u64 {
     let (list, _) = set.machine.outgoing().next().unwrap();
-    let batch = batch(set, list.target, 0);
     let lists = set
         .machine
-        .target_lists(list, &batch, [(Q, target)])
-        .unwrap();
-    (
-        lists.waiting.get(&Q).map(|(list, _)| *list),
-        lists.floor(&[Q]),
-    )
+        .target_lists(list, &batch(set, list.target, 0), [(Q, target)]);
+    lists.unwrap().floor(&[Q])
 }
 
 fn ids(set: &TestSet, target: Option<TargetName>) -> Vec<u64> {
@@ -209,10 +204,7 @@ fn dead_letters_keep_their_numbers_in_the_paged_list_of_their_target() {
     assert_eq!(waiting.source, source);
 
     report(&mut set, None, (1, 1), ForwardResult::Finished);
-    assert_eq!(
-        [TARGET, SECOND].map(|target| list_and_floor(&set, target).1),
-        [2, 200]
-    );
+    assert_eq!([TARGET, SECOND].map(|target| floor(&set, target)), [2, 200]);
     report(&mut set, Some(TARGET), (2, 1), ForwardResult::Unrouted);
     report(&mut set, Some(TARGET), (3, 197), ForwardResult::Finished);
     assert_eq!(ids(&set, None), [200, 201]);
@@ -259,7 +251,8 @@ fn targets_share_a_list_until_it_is_empty() {
         (ids(&set, Some(TARGET)), ids(&set, Some(SECOND))),
         (vec![1, 2], vec![])
     );
-    assert_eq!(list_and_floor(&set, SECOND), (Some(TARGET), 1));
+    assert_eq!(batch(&set, Some(TARGET), 0).sharing, [SECOND]);
+    assert_eq!(floor(&set, SECOND), 1);
     report(&mut set, Some(TARGET), (1, 2), ForwardResult::Finished);
     report(&mut set, None, (3, 1), waits_for(&[SECOND], false));
     assert_eq!(ids(&set, Some(SECOND)), [3]);

@@ -102,3 +102,23 @@ fn the_deciding_set_refuses_a_commit_after_it_has_reported_a_rollback() {
     set.run(Command::ForgetDecision(id(2)));
     assert!(set.machine.recorded_commits().is_empty());
 }
+
+#[test]
+fn a_standby_gets_no_later_message_before_a_prepared_one_that_returns() {
+    let config = QueueConfig {
+        single_active: true,
+        ..plain()
+    };
+    let mut set = TestSet::new(config);
+    set.publish(3);
+    set.consume(1, 2);
+    assert_eq!(prepare(&mut set, 1), Reply::Done);
+    set.run(Command::CloseSession {
+        session: leveret_base::SessionId(1),
+        channel: None,
+    });
+    set.consume(2, 9);
+    assert_eq!((ready(&set), unsettled(&set)), (2, 1));
+    set.run(Command::Resolve(id(1), Resolution::RolledBack));
+    assert_eq!((ready(&set), unsettled(&set)), (0, 3));
+}

@@ -25,7 +25,10 @@ async fn read_step(handle: &SetHandle, plan: &mut TransferPlan) -> Option<Bytes>
     let runs: Vec<PositionRun> = plan.runs().collect();
     let (mut entry, mut payloads) = (TransferEntry::default(), Vec::new().into_iter());
     for (at, run) in runs.iter().enumerate() {
-        if entry.size() >= STEP_BYTES.get() && runs[at - 1].first.index() != run.first.index() {
+        if at > 0
+            && entry.size() >= STEP_BYTES.get()
+            && runs[at - 1].first.index() != run.first.index()
+        {
             plan.end_before(run.first.index());
             break;
         }

@@ -21,6 +21,8 @@ pub(crate) enum DeliveryWait {
     Recall,
     /// A large requeue is not finished.
     Requeue,
+    /// A transaction may still requeue messages of a former single active consumer.
+    Decision,
 }
 
 impl WorkQueue {
@@ -31,10 +33,25 @@ impl WorkQueue {
             Some(DeliveryWait::Stopped)
         } else if context.unfinished.requeues_to(self.header.id) {
             Some(DeliveryWait::Requeue)
+        } else if self.awaits_decision(context) {
+            Some(DeliveryWait::Decision)
         } else {
             (self.awaits_recall(context) || self.pools.withhold_all())
                 .then_some(DeliveryWait::Recall)
         }
+    }
+
+    /// Returns whether a single active consumer has ended with [prepared](crate::set::machine::prepared) leases.
+    #[inline]
+    fn awaits_decision(&self, context: &QueueContext) -> bool {
+        let holders = self.header.holders();
+        let is_in_doubt = |id| {
+            let holder = context.consumers.get(id);
+            holder.is_some_and(|one| one.session.is_none() && !one.leases.prepared.is_empty())
+        };
+        self.header.config.single_active
+            && holders.len() > self.header.subscribers.attached().len()
+            && holders.iter().any(is_in_doubt)
     }
 
     /// Returns the next consumer, the number of messages that it may get, and whether it may get them all at once.
@@ -220,7 +237,10 @@ impl WorkQueue {
             self.deliver_backlog(Recipients::Movers, context, effects);
             self.backlog.ignore_locks(false);
         }
-        if !(self.header.is_rescued || context.unfinished.requeues_to(self.header.id)) {
+        if !(self.header.is_rescued
+            || context.unfinished.requeues_to(self.header.id)
+            || self.awaits_decision(context))
+        {
             if !self.pools.is_empty() {
                 self.fill_pools(context, effects);
             }

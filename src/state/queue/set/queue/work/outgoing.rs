@@ -75,6 +75,10 @@ fn source_name(queue: QueueId, position: Position, context: &QueueContext) -> u1
     u128::from(queue.0) << 64 | u128::from(words.into_iter().fold(0, mix))
 }
 
+fn sharers_of(list: TargetName) -> std::ops::RangeInclusive<(TargetName, TargetName)> {
+    (list, TargetName { digest: 0 })..=(list, TargetName { digest: u64::MAX })
+}
+
 fn letter_of(queue: QueueId, (id, piece): DuePiece) -> DeadLetter {
     DeadLetter {
         queue,
@@ -177,10 +181,9 @@ impl OutgoingMessages {
         Some(self.list(target)?.first()?.0.0)
     }
 
-    /// Returns the list in which messages wait for a target, with its first ID.
-    pub fn list_for(&self, target: TargetName) -> Option<(TargetName, u64)> {
-        let list = *self.shared.get(&target).unwrap_or(&target);
-        Some((list, self.first_id(Some(list))?))
+    /// Returns the first ID in the list in which messages wait for a target.
+    pub fn first_id_for(&self, target: TargetName) -> Option<u64> {
+        self.first_id(Some(*self.shared.get(&target).unwrap_or(&target)))
     }
 
     fn list_mut(&mut self, target: Option<TargetName>) -> Option<&mut SortedRuns> {
@@ -229,7 +232,16 @@ impl OutgoingMessages {
             .collect();
         let source = messages.first().and_then(|first| self.source_of(first.id));
         messages.retain(|message| self.source_of(message.id) == source);
-        OutgoingBatch { messages, source }
+        let sharing = list
+            .target
+            .iter()
+            .flat_map(|list| self.sharing.range(sharers_of(*list)));
+        let sharing = sharing.map(|(_, target)| *target).collect();
+        OutgoingBatch {
+            messages,
+            source,
+            sharing,
+        }
     }
 
     /// Returns the first ID of each list that has messages, with its target.
@@ -340,8 +352,7 @@ impl OutgoingMessages {
         let piece = list.remove_due(key_of(id), context.store.get_mut())?;
         if let Some(target) = target.filter(|_| list.is_empty()) {
             self.waiting.remove(&target);
-            let all = (target, TargetName::UNKNOWN)..=(target, TargetName { digest: u64::MAX });
-            for (_, sharer) in self.sharing.extract_if(all, |_| true) {
+            for (_, sharer) in self.sharing.extract_if(sharers_of(target), |_| true) {
                 self.shared.remove(&sharer);
             }
         }

@@ -42,7 +42,7 @@ impl WorkQueue {
         match self.delivery_wait(context) {
             Some(DeliveryWait::Stopped) => return (runs, false),
             Some(DeliveryWait::Requeue) => return (runs, true),
-            Some(DeliveryWait::Recall) | None => {}
+            Some(DeliveryWait::Recall | DeliveryWait::Decision) | None => {}
         }
         let credit = context
             .consumers

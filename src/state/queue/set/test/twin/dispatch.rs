@@ -108,6 +108,7 @@ impl ReferenceModel {
         if q.config.single_active {
             return q
                 .active
+                .filter(|_| !self.awaits_decision(queue))
                 .filter(|id| Some(*id) == self.first_in_line(queue) && can_take(id));
         }
         let (mut rings, mut next) = (q.ring.clone(), None);

@@ -159,7 +159,9 @@ impl ReferenceModel {
         for lease in ended {
             touched.insert(lease.queue);
             let getter = self.consumers[&lease.consumer].getter;
-            let failed = !self.second || getter || first[&lease.consumer] == lease.no;
+            let has_prepared = self.leases.iter().any(|l| l.consumer == lease.consumer);
+            let failed =
+                !self.second || getter || (first[&lease.consumer] == lease.no && !has_prepared);
             self.requeue(lease, failed);
         }
         if self.second {

@@ -79,6 +79,13 @@ impl ReferenceModel {
             .for_each(|l| l.is_prepared = is_prepared);
     }
 
+    pub(super) fn awaits_decision(&self, queue: QueueId) -> bool {
+        let is_in_doubt = |l: &ModelLease| {
+            l.is_prepared && self.consumers[&l.consumer].config.session == SessionId(0)
+        };
+        self.queues[&queue].config.single_active && self.leases_of(queue).any(is_in_doubt)
+    }
+
     pub(super) fn resolve(&mut self, id: TransactionId, resolution: Resolution) -> Reply {
         let is_known = resolution != Resolution::Unknown;
         let Some(one) = is_known.then(|| self.prepared.remove(&id)).flatten() else {
