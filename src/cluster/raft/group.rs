@@ -262,13 +262,13 @@ impl Group {
     #[must_use]
     pub fn is_up_to_date(&self) -> bool {
         let shared = &self.inner.shared;
-        let last = shared.log.last_index();
+        let last = shared.log.highest_index();
         shared.applied_index() >= last && self.has_leader_lease()
     }
 
     /// Waits until this replica has applied every entry that was committed before the call. Returns false unless it leads the group.
     pub async fn catch_up_as_leader(&self) -> bool {
-        let last = self.has_leader_lease().then(|| self.log().last_index());
+        let last = self.has_leader_lease().then(|| self.log().highest_index());
         match last.flatten() {
             Some(last) => self.wait_applied(last).await.is_ok(),
             None => false,

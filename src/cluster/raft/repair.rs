@@ -269,7 +269,7 @@ pub(super) fn check_log_reaches_snapshot(
     log: &Log,
     snapshot: Option<u64>,
 ) -> Result<(), LoadError> {
-    let end = log.last_index().max(log.purged().map(|(index, _)| index));
+    let end = log.highest_index();
     if snapshot <= end || loss_accepted(options) {
         return Ok(());
     }

@@ -9,6 +9,7 @@
 //! - The state machine ignores duplicates, so a batch may be proposed again whenever its outcome is unknown.
 
 mod batches;
+mod contributors;
 mod reopen;
 mod reroute;
 mod timing;
@@ -303,15 +304,9 @@ impl<R> Outbox<R> {
         let seq = inner.next_seq;
         inner.next_seq += 1;
         if let Some(from) = from {
-            let last = inner
-                .contributors
-                .last()
-                .is_some_and(|last| Arc::ptr_eq(last, from));
             // The mark includes the set ID in its high bits, to distinguish batches of different broker sets.
             let id = u64::from(self.set.0) << 40 ^ inner.batch;
-            if !last && !from.test_and_mark(id) {
-                inner.contributors.push(Arc::clone(from));
-            }
+            inner.contributors.add(seq, from, id);
         }
         let pushed = Pushed {
             seq,
@@ -431,22 +426,21 @@ impl<R> Outbox<R> {
         }
     }
 
-    /// Notifies every connection in the batch that the publish `seq` was rejected.
+    /// Notifies its connection that the publish `seq` was rejected.
     pub fn report_rejected(&self, seq: u64, why: Refusal) {
-        self.notify_contributors(seq, || Event::Refused(self.set, seq, why));
+        self.notify_sender(seq, Event::Refused(self.set, seq, why));
     }
 
-    /// Notifies every connection in the batch that the publish `seq` was a duplicate.
+    /// Notifies its connection that the publish `seq` was a duplicate.
     pub fn report_duplicate(&self, seq: u64, original: OriginalPublish) {
-        self.notify_contributors(seq, || Event::Duplicate(self.set, seq, original));
+        self.notify_sender(seq, Event::Duplicate(self.set, seq, original));
     }
 
-    fn notify_contributors(&self, seq: u64, event: impl Fn() -> Event) {
+    fn notify_sender(&self, seq: u64, event: Event) {
         let inner = self.inner.lock();
-        if let Some(batch) = inner.sent.iter().find(|batch| seq <= batch.last_seq) {
-            for mailbox in &batch.contributors {
-                mailbox.push(event());
-            }
+        let batch = inner.sent.iter().find(|batch| seq <= batch.last_seq);
+        if let Some(mailbox) = batch.and_then(|batch| batch.contributors.sender_of(seq)) {
+            mailbox.push(event);
         }
     }
 
@@ -466,7 +460,7 @@ impl<R> Outbox<R> {
                     inner.latency.record(took);
                     inner.timing.record_commit(took);
                 }
-                for mailbox in batch.contributors {
+                for mailbox in batch.contributors.iter() {
                     mailbox.post(Event::Applied(self.set, batch.last_seq));
                 }
                 done += 1;

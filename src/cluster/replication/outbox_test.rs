@@ -114,19 +114,21 @@ fn unapplied_batch_is_resent_and_replied_to_once() {
 }
 
 #[test]
-fn a_refusal_reaches_every_connection_of_the_batch() {
+fn a_refusal_reaches_only_the_connection_that_published() {
     let outbox = Outbox::<()>::new(SetId(1), PIPE);
     let (one, two) = (Arc::new(Mailbox::default()), Arc::new(Mailbox::default()));
     publish(&outbox, &one, 1);
     publish(&outbox, &two, 1);
     publish(&outbox, &one, 1);
     drop(outbox.seal(Timestamp(1)));
-    outbox.report_rejected(2, Refusal::ByQueue);
-    for mailbox in [one, two] {
+    for (seq, sender, other) in [(1, &one, &two), (2, &two, &one), (3, &one, &two)] {
+        outbox.report_rejected(seq, Refusal::ByQueue);
         let mut events = Vec::new();
-        mailbox.take(&mut events);
+        other.take(&mut events);
+        assert!(events.is_empty(), "{events:?}");
+        sender.take(&mut events);
         assert!(
-            matches!(events[..], [Event::Refused(SetId(1), 2, Refusal::ByQueue)]),
+            matches!(events[..], [Event::Refused(SetId(1), refused, Refusal::ByQueue)] if refused == seq),
             "{events:?}"
         );
     }

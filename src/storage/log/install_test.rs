@@ -272,6 +272,7 @@ fn install_in_steps(log: &Log) -> Result<(), LogError> {
 
 fn assert_kept_and_added(log: &Log) {
     assert_eq!((log.purged().unwrap().0, log.last_index()), (UPTO, None));
+    assert_eq!(log.highest_index(), Some(UPTO));
     assert_eq!(log.hard_state().unwrap(), b"vote"[..]);
     let sent = sent();
     for index in 1..=UPTO {

@@ -425,10 +425,16 @@ impl Log {
         self.shared().tail.read().last()
     }
 
-    /// Index of the last record of Raft's log.
+    /// Index of the last record of Raft's log, unless it is purged.
     #[must_use]
     pub fn last_index(&self) -> Option<u64> {
         self.last().map(|(index, _)| index)
+    }
+
+    /// Like [`Self::last_index`], but a purged record counts too.
+    #[must_use]
+    pub fn highest_index(&self) -> Option<u64> {
+        self.last_index().max(self.purged().map(|(index, _)| index))
     }
 
     /// Index of the first record of Raft's log that is not purged.

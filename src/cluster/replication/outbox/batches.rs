@@ -2,16 +2,15 @@
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::contributors::Contributors;
 use super::timing::SendTiming;
 use super::withdraw::Withdrawals;
 use crate::latency::Latency;
-use crate::mailbox::Mailbox;
 use leveret_base::{PipeId, SetId, Timestamp};
 use leveret_queue::batch::{BatchBuilder, is_deferrable, mark_deferrable, restamp};
 
@@ -21,7 +20,7 @@ pub(super) struct Batches<R> {
     first_seq: u64,
     pub next_seq: u64,
     pub batch: u64,
-    pub contributors: Vec<Arc<Mailbox>>,
+    pub contributors: Contributors,
     /// Closed batches that wait to be sent. They precede `builder`.
     pub closed: VecDeque<ClosedBatch>,
     pub closed_bytes: usize,
@@ -39,7 +38,7 @@ pub(super) struct Batches<R> {
 pub(super) struct ClosedBatch {
     pub seqs: RangeInclusive<u64>,
     pub payload: BytesMut,
-    pub contributors: Vec<Arc<Mailbox>>,
+    pub contributors: Contributors,
 }
 
 #[derive(Debug)]
@@ -49,7 +48,7 @@ pub(super) struct SentBatch {
     /// The time at which it was first sent, unless its leader may hold it back.
     pub sent_at: Option<Instant>,
     pub payload: Bytes,
-    pub contributors: Vec<Arc<Mailbox>>,
+    pub contributors: Contributors,
 }
 
 impl<R> Default for Batches<R> {
@@ -59,7 +58,7 @@ impl<R> Default for Batches<R> {
             first_seq: 1,
             next_seq: 1,
             batch: 0,
-            contributors: Vec::new(),
+            contributors: Contributors::default(),
             closed: VecDeque::new(),
             closed_bytes: 0,
             sent: VecDeque::new(),
@@ -117,7 +116,7 @@ impl<R> Batches<R> {
         self.closed_bytes -= batch.payload.len();
         self.sent_bytes += batch.payload.len() as u64;
         self.timing
-            .record_batch(batch.payload.len(), batch.contributors.len());
+            .record_batch(batch.payload.len(), batch.contributors.iter().count());
         self.withdrawals
             .apply(set, batch.seqs.clone(), &mut batch.payload);
         let is_valid = restamp(&mut batch.payload, stamp);

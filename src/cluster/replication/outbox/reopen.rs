@@ -72,7 +72,7 @@ impl<R> Outbox<R> {
         } in inner.sent.iter().take_while(|batch| batch.last_seq <= seq)
         {
             last = *last_seq;
-            for mailbox in contributors {
+            for mailbox in contributors.iter() {
                 mailbox.push(if last <= answered {
                     Event::Applied(self.set, last)
                 } else {

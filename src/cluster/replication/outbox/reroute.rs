@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::batches::Batches;
+use super::contributors::Contributors;
 use super::{Outbox, Pushed};
 use crate::mailbox::{Event, Mailbox};
 use crate::set_handle::SetHandle;
@@ -192,7 +193,7 @@ impl Targets<'_> {
         &mut self,
         payload: &Bytes,
         publish: &PublishItem<'_>,
-        from: &[Arc<Mailbox>],
+        from: Option<&Arc<Mailbox>>,
     ) -> (Vec<(SetId, Pushed)>, Vec<QueueId>) {
         let mut by_set: BTreeMap<Option<SetId>, Vec<QueueId>> = BTreeMap::new();
         for queue in publish.queues() {
@@ -208,16 +209,7 @@ impl Targets<'_> {
                 continue;
             };
             copy_publish(&mut inner.builder, payload, publish, queues);
-            for mailbox in from {
-                if !inner
-                    .contributors
-                    .iter()
-                    .any(|known| Arc::ptr_eq(known, mailbox))
-                {
-                    inner.contributors.push(Arc::clone(mailbox));
-                }
-            }
-            positions.push((*set, outbox.pushed(inner, None)));
+            positions.push((*set, outbox.pushed(inner, from)));
         }
         (positions, by_set.remove(&None).unwrap_or_default())
     }
@@ -225,7 +217,7 @@ impl Targets<'_> {
 
 impl Outbox<Reply> {
     fn reroute(&self, targets: &mut Targets<'_>) -> Result<(), BatchError> {
-        let notify = |contributors: &[Arc<Mailbox>], rerouted: Vec<ReroutedPublish>| {
+        let notify = |contributors: &Contributors, rerouted: Vec<ReroutedPublish>| {
             let rerouted: Arc<[ReroutedPublish]> = rerouted.into();
             for mailbox in contributors.iter().filter(|_| !rerouted.is_empty()) {
                 mailbox.post(Event::Rerouted(self.set, Arc::clone(&rerouted)));
@@ -258,7 +250,8 @@ impl Outbox<Reply> {
                 if inner.withdrawals.is_abandoned(seq) {
                     return;
                 }
-                let (mut to, stay) = targets.append(&payload, publish, &closed.contributors);
+                let sender = closed.contributors.sender_of(seq);
+                let (mut to, stay) = targets.append(&payload, publish, sender);
                 if !to.is_empty() {
                     to.extend(
                         (!stay.is_empty()).then_some((self.set, Pushed { seq, batch: number })),

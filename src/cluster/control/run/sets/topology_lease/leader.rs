@@ -89,7 +89,7 @@ impl Cluster {
             .duration
             .checked_sub(group.last_contact().majority?)?;
         let term = self.change_grants(|grants, end| {
-            required = group.log().last_index().unwrap_or(0).max(applied);
+            required = group.log().highest_index().unwrap_or(0).max(applied);
             grants.grant(node, applied, required, end);
         })?;
         let visible_in =
