@@ -461,6 +461,12 @@ fn compare_runs(level: usize, first: Vec<QueueConfig>, steps: Vec<Step>) {
             Command::EnqueueDeduplicated(publish) => publish.0.first = Position::new(pair.index, 0),
             _ => {}
         }
+        if let Command::Create { queue, config } = &mut command
+            && pair.model.detached.contains_key(queue)
+        {
+            // A queue that a move brings back has kept its type.
+            config.stream = None;
+        }
         if let Command::OpenPool { pool, .. } | Command::ResizePool { pool, .. } = &mut command {
             pool.0 += node as u64;
         }
