@@ -40,7 +40,7 @@ use leveret::config::{
     Config, ConfigErrors, ConfigLocation, ListenerOverride, Loaded, LogLevel, Note, Sources, load,
     value,
 };
-use leveret::http::api::{check_definition_file, definition_files};
+use leveret::http::api::definition_files;
 pub use message::{get, publish};
 pub use message_keys::{KeyArgs, change_by_key};
 pub use migrate::{MigrateArgs, migrate};
@@ -472,11 +472,11 @@ fn file_errors(config: &Config, warnings: &mut String) -> Vec<String> {
         );
     }
     if let Some(path) = &config.definitions {
-        for file in definition_files(path)
+        for file in definition_files::files(path)
             .inspect_err(|error| all.push(format!("definitions in {}: {error}", path.display())))
             .unwrap_or_default()
         {
-            match check_definition_file(&file) {
+            match definition_files::check_file(&file) {
                 Ok(warning) => warnings
                     .extend(warning.map(|text| format!("{}: warning: {text}\n", file.display()))),
                 Err(error) => all.push(format!("definitions in {}: {error}", file.display())),

@@ -60,13 +60,13 @@ pub(super) async fn import_definitions(api: &Arc<Api>, path: &Path) -> Result<()
         path: path.to_owned(),
         why,
     };
-    let files =
-        api::definition_files(path).map_err(|error| import_error(path, error.to_string()))?;
+    let files = api::definition_files::files(path)
+        .map_err(|error| import_error(path, error.to_string()))?;
     let mut documents = Vec::new();
     for file in &files {
         tracing::info!(file = %file.display(), "importing definitions");
         let (document, warning) =
-            api::read_definition_file(file).map_err(|why| import_error(file, why))?;
+            api::definition_files::read_file(file).map_err(|why| import_error(file, why))?;
         if let Some(warning) = warning {
             tracing::warn!(file = %file.display(), "{warning}");
         }

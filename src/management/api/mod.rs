@@ -19,7 +19,7 @@ mod connections;
 mod context;
 mod coverage;
 mod defaults;
-mod definition_files;
+pub mod definition_files;
 mod definitions;
 mod disk_usage;
 mod doctor;
@@ -99,10 +99,6 @@ use parking_lot::Mutex;
 
 use self::auth::ApiUser;
 pub use self::defaults::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
-pub use self::definition_files::{
-    check_file as check_definition_file, files as definition_files,
-    read_file as read_definition_file,
-};
 use self::doctor::Doctor;
 pub(super) use self::doctor::certificates as certificates_served;
 use self::encoding::Encoding;

@@ -302,9 +302,14 @@ impl BatchRouter<'_> {
         );
         tracing::error!(%set, queue, %error, "failed to read a dead letter or a committed publish; it will be retried");
         self.node.stats.unreadable.inc();
-        match self.list.queue.committed_target() {
-            Some(_) => Routed::Wait(Obstacle::Unreadable),
-            None => Routed::Retry(Obstacle::Unreadable),
+        // A message that later ones pass must leave its list in the end. The target that it waits for would then never get it.
+        let has_target = self
+            .list
+            .target
+            .is_some_and(|name| name != TargetName::UNKNOWN);
+        match has_target || self.list.queue.committed_target().is_some() {
+            true => Routed::Wait(Obstacle::Unreadable),
+            false => Routed::Retry(Obstacle::Unreadable),
         }
     }
 }

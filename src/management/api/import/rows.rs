@@ -326,8 +326,8 @@ pub fn queue(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     Ok(())
 }
 
-/// Adds a queue of the trial to the plan, with the row's settings and tags if its own were never changed, and with the row's pause if it was
-/// never paused. A repeated import therefore undoes nothing that an operator has done.
+/// Adds a queue of the trial to the plan, with the row's settings and tags if its own were never changed, and with the row's pause if it
+/// was never paused. A repeated import therefore undoes nothing that an operator has done.
 fn add_queue(
     planner: &mut ImportPlanner<'_>,
     row: &Row<'_>,

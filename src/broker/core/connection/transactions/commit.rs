@@ -49,7 +49,8 @@ pub(super) struct AfterDecision {
 }
 
 impl Connection {
-    /// Begins a commit along these routes, which are at least as new as this version of the placement. The caller holds the topology's `publishing` guard.
+    /// Begins a commit along these routes, which are at least as new as this version of the placement. The caller holds the topology's
+    /// `publishing` guard.
     pub(in crate::connection) fn begin_commit(
         &mut self,
         channel: ChannelId,

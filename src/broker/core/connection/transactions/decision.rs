@@ -11,7 +11,7 @@ use leveret_base::{Feature, Limit, QueueId, SetId};
 use leveret_cluster::{Mailbox, SetHandle};
 use leveret_queue::batch::{MessageParts, PublishOptions};
 use leveret_queue::set::{
-    Command, Commit, CommitConditions, CommitRefusal, Decision, LeaseSettlement, Preparation,
+    Command, Commit, CommitConditions, CommitRefusal, CommitRequest, LeaseSettlement, Preparation,
     Reply, Resolution, StagedPublish, StagedTarget, TransactionId,
 };
 use leveret_topology::Topology;
@@ -356,7 +356,7 @@ impl Undecided {
                 })
             })
         });
-        Command::Decide(Box::new(Decision {
+        Command::Decide(Box::new(CommitRequest {
             commit,
             placements: placements.into_iter().collect(),
             prepared: prepared.map(|prepared| (prepared.id, prepared.sets.clone())),

@@ -14,7 +14,7 @@ mod window;
 
 pub(crate) use self::caches::{CACHE_WEIGHT, ExchangeCaches, SET_KEYS_MAX, expire};
 pub(crate) use self::sequences::ForwardedMessages;
-pub(crate) use self::sources::Arrival;
+pub(crate) use self::sources::ForwardVerdict;
 pub(crate) use self::window::{DeduplicationWindow, PublishOutcome};
 #[cfg(doc)]
 use crate::set::model::PublishIdentity;

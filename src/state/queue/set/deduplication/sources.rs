@@ -22,7 +22,7 @@ const OLD_IDLE_MAX: Millis = Millis(7 * 24 * 3_600_000);
 
 /// What a queue does with a forwarded message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Arrival {
+pub(crate) enum ForwardVerdict {
     New,
     Repeated,
     /// It would overtake an earlier message, or it may be a repeat from a forgotten source. The leader sends it again if it is needed.
@@ -78,20 +78,20 @@ impl KnownSources {
     }
 
     /// Judges a publish that must follow the number `after`.
-    pub(crate) fn judge(&self, publish: &ForwardedPublish, after: u64) -> Arrival {
+    pub(crate) fn judge(&self, publish: &ForwardedPublish, after: u64) -> ForwardVerdict {
         let previous = SourceSequence {
             number: after,
             ..publish.sequence
         };
         let forgotten_in = self.rounds.get(&publish.origin);
         if self.contains(publish.sequence) {
-            Arrival::Repeated
+            ForwardVerdict::Repeated
         } else if forgotten_in.is_some_and(|round| publish.round < *round)
             || (after >= publish.floor.max(1) && !self.contains(previous))
         {
-            Arrival::Refused
+            ForwardVerdict::Refused
         } else {
-            Arrival::New
+            ForwardVerdict::New
         }
     }
 

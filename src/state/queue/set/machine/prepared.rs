@@ -110,14 +110,21 @@ impl SetMachine {
         if resolution == Resolution::Unknown {
             let prepared = self.shared.prepared.entry(id);
             prepared.and_modify(|(_, is_in_doubt)| *is_in_doubt = true);
-        } else if let Some((preparation, _)) = self.shared.prepared.remove(&id) {
+        } else if let Some((preparation, was_in_doubt)) = self.shared.prepared.remove(&id) {
             for one in &preparation.settlements {
-                self.resolve_leases(one, resolution == Resolution::Committed, effects);
+                self.resolve_leases(one, resolution, was_in_doubt, effects);
             }
         }
     }
 
-    fn resolve_leases(&mut self, one: &LeaseSettlement, is_committed: bool, effects: &mut Effects) {
+    /// A rollback returns the leases to their consumer, unless it has ended, or its client has given them up with an unknown outcome.
+    fn resolve_leases(
+        &mut self,
+        one: &LeaseSettlement,
+        resolution: Resolution,
+        was_in_doubt: bool,
+        effects: &mut Effects,
+    ) {
         let Some(consumer) = self.context.consumers.get_mut(&one.consumer) else {
             return;
         };
@@ -125,9 +132,9 @@ impl SetMachine {
         consumer
             .leases
             .take_prepared(one.first, one.last, &mut taken);
-        if is_committed {
+        if resolution == Resolution::Committed {
             self.apply_outcome(one.consumer, &taken, one.outcome, effects);
-        } else if consumer.session.is_none() && !consumer.keep_leases {
+        } else if was_in_doubt || (consumer.session.is_none() && !consumer.keep_leases) {
             let requeue = Outcome::Requeue { failed: false };
             self.apply_outcome(one.consumer, &taken, requeue, effects);
         } else {

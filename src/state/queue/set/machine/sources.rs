@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::SetMachine;
-use crate::set::deduplication::Arrival;
+use crate::set::deduplication::ForwardVerdict;
 use crate::set::model::{
     Effect, Effects, Enqueue, FinishedSources, ForwardedPublish, KnownSources, PublishIdentity,
     Refusal, Source, WhenFull,
@@ -43,15 +43,15 @@ impl SetMachine {
             let arrival = match self.sources_of(queue) {
                 Some(sources) => sources.judge(publish, after),
                 None if self.has_queue(queue) => KnownSources::default().judge(publish, after),
-                None => Arrival::New,
+                None => ForwardVerdict::New,
             };
             let is_taken = match arrival {
-                Arrival::New => {
+                ForwardVerdict::New => {
                     let run = self.run_for(queue, (first, 1), sizes, &options);
                     self.take_forwarded(source, (run, options.identity), publish.when_full, effects)
                 }
-                Arrival::Repeated => true,
-                Arrival::Refused => {
+                ForwardVerdict::Repeated => true,
+                ForwardVerdict::Refused => {
                     effects.push(Effect::Refused(source, Refusal::Misrouted));
                     false
                 }

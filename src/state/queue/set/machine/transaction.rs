@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use super::{SetMachine, work_queue_mut};
 use crate::set::model::{
-    Commit, CommitConditions, CommitRefusal, CommittedNumbers, CommittedPart, DeathReason,
-    Decision, Effect, Effects, LeaseSettlement, Outcome, OutgoingList, PublishOptions, Reply,
+    Commit, CommitConditions, CommitRefusal, CommitRequest, CommittedNumbers, CommittedPart,
+    DeathReason, Effect, Effects, LeaseSettlement, Outcome, OutgoingList, PublishOptions, Reply,
     Source, StagedPublish, StagedTarget,
 };
 use leveret_base::{NodeId, PipeId, Position, QueueId, SetId, SourceSequence, Timestamp, fields};
@@ -153,7 +153,7 @@ impl SetMachine {
     pub(super) fn decide(
         &mut self,
         source: Source,
-        decision: Decision,
+        decision: CommitRequest,
         effects: &mut Effects,
     ) -> Reply {
         let is_elsewhere = |(queue, set): &&(QueueId, SetId)| {

@@ -14,7 +14,7 @@ use super::mqtt::MqttAction;
 use super::part::PartChange;
 use super::sources::{FinishedSources, ForwardedPublish};
 use super::transaction::{
-    Commit, CommitConditions, CommittedPart, Decision, Preparation, Resolution, StagedPublish,
+    Commit, CommitConditions, CommitRequest, CommittedPart, Preparation, Resolution, StagedPublish,
     TransactionId,
 };
 use super::transfer::TransferAction;
@@ -279,7 +279,8 @@ pub enum Command {
     },
     /// Reports the result of forwarding some messages. It replaces the two commands above from [`ClusterLevel::EIGHTH`] on.
     Forwarded(Box<ForwardReport>),
-    /// Counts the messages that wait to be forwarded, and the decisions that other sets may need. [`Reply::Count`]. From [`ClusterLevel::EIGHTH`] on.
+    /// Counts the messages that wait to be forwarded, and the decisions that other sets may need. [`Reply::Count`]. From
+    /// [`ClusterLevel::EIGHTH`] on.
     CountOutgoing,
     /// Keeps a publish for the next [`Command::Commit`] of this pipe. From [`ClusterLevel::EIGHTH`] on.
     Stage(Box<StagedPublish>),
@@ -299,7 +300,7 @@ pub enum Command {
     /// Lets all queues forget these sources. [`Reply::Done`].
     ForgetSources(Box<FinishedSources>),
     /// Like [`Command::Commit`], with further conditions.
-    Decide(Box<Decision>),
+    Decide(Box<CommitRequest>),
     /// Keeps leases from ending until [`Command::Resolve`]. [`Reply::Done`] or [`Reply::CommitRefused`].
     Prepare(Box<Preparation>),
     /// Passes on the decision about a prepared transaction. [`Reply::Done`].

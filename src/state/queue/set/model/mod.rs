@@ -53,7 +53,7 @@ pub use self::sources::{
 };
 pub use self::totals::{QueueCounters, QueueLoss, QueueStats, SetTotals};
 pub use self::transaction::{
-    Commit, CommitConditions, CommitRefusal, CommittedNumbers, CommittedPart, Decision,
+    Commit, CommitConditions, CommitRefusal, CommitRequest, CommittedNumbers, CommittedPart,
     LeaseSettlement, Preparation, RequiredRoom, Resolution, StagedPublish, StagedTarget,
     TransactionId,
 };

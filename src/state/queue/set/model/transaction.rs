@@ -97,7 +97,7 @@ pub struct Commit {
 
 /// A [`Commit`] from feature level 9 on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Decision {
+pub struct CommitRequest {
     /// The commit.
     pub commit: Commit,
     /// The queues whose messages must stay in order, each with the broker set that it is in.
@@ -208,7 +208,7 @@ fields!(CommittedNumbers {
     floor
 });
 variants!(CommitRefusal { 0 => LeaseEnded(queue), 1 => Full(queue), 2 => Misrouted(queue), 3 => Incomplete, 4 => WouldOvertake(queue) });
-fields!(Decision {
+fields!(CommitRequest {
     commit,
     placements,
     prepared

@@ -85,12 +85,22 @@ fn a_lease_belongs_to_one_transaction_and_returns_to_its_consumer_at_a_rollback(
 }
 
 #[test]
+fn a_rollback_after_an_unknown_outcome_requeues_the_message() {
+    let mut set = with_prepared_lease();
+    set.run(Command::Resolve(id(1), Resolution::Unknown));
+    set.run(Command::Resolve(id(1), Resolution::RolledBack));
+    // The consumer gets the message again, under a new lease.
+    let ended = Reply::CommitRefused(CommitRefusal::LeaseEnded(Q));
+    assert_eq!((prepare(&mut set, 2), unsettled(&set)), (ended, 2));
+}
+
+#[test]
 fn the_deciding_set_refuses_a_commit_after_it_has_reported_a_rollback() {
     let mut set = at_level(ClusterLevel::NINTH, plain());
     let decide = |number| {
-        Command::Decide(Box::new(Decision {
+        Command::Decide(Box::new(CommitRequest {
             prepared: Some((id(number), vec![SetId(3)])),
-            ..Decision::default()
+            ..CommitRequest::default()
         }))
     };
     let refused = Reply::CommitRefused(CommitRefusal::Incomplete);

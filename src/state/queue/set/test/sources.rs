@@ -102,7 +102,7 @@ fn a_commit_waits_for_earlier_publishes_that_follow_their_moved_queue() {
     let (mut set, moved) = (at_level(ClusterLevel::NINTH, plain()), QueueId(9));
     let commit = |set: &mut TestSet, target| {
         super::forwarding::stage(set, 0, StagedTarget::Set(target));
-        let decision = Decision {
+        let decision = CommitRequest {
             commit: Commit {
                 publishes: 1,
                 ..Commit::default()

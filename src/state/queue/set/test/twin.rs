@@ -237,7 +237,7 @@ struct ReferenceModel {
     ninth: bool,
     /// The set for which each queue has committed publishes.
     committed_to: BTreeMap<QueueId, SetId>,
-    prepared: BTreeMap<TransactionId, LeaseSettlement>,
+    prepared: BTreeMap<TransactionId, (LeaseSettlement, bool)>,
     decisions: BTreeSet<TransactionId>,
     /// The transactions that were asked for before their commit.
     asked: Vec<TransactionId>,

@@ -36,7 +36,7 @@ pub(super) fn shared_transaction_step() -> impl Strategy<Value = Command> {
     let decide =
         (commit(), placements, prop::option::of(id())).prop_map(|(commit, placements, id)| {
             let prepared = id.map(|id| (id, vec![SetId(2)]));
-            Command::Decide(Box::new(Decision {
+            Command::Decide(Box::new(CommitRequest {
                 commit,
                 placements,
                 prepared,
@@ -65,7 +65,7 @@ impl ReferenceModel {
         }
         self.set_prepared(&preparation.settlements[0], true);
         self.prepared
-            .insert(preparation.id, preparation.settlements[0]);
+            .insert(preparation.id, (preparation.settlements[0], false));
         Reply::Done
     }
 
@@ -87,8 +87,11 @@ impl ReferenceModel {
     }
 
     pub(super) fn resolve(&mut self, id: TransactionId, resolution: Resolution) -> Reply {
-        let is_known = resolution != Resolution::Unknown;
-        let Some(one) = is_known.then(|| self.prepared.remove(&id)).flatten() else {
+        if resolution == Resolution::Unknown {
+            self.prepared.entry(id).and_modify(|one| one.1 = true);
+            return Reply::Done;
+        }
+        let Some((one, was_in_doubt)) = self.prepared.remove(&id) else {
             return Reply::Done;
         };
         let Some(config) = self.consumers.get(&one.consumer).map(|c| c.config) else {
@@ -97,7 +100,7 @@ impl ReferenceModel {
         self.set_prepared(&one, false);
         if resolution == Resolution::Committed {
             self.settle(one.consumer, one.first, one.last, one.outcome);
-        } else if config.session == SessionId(0) && !config.keep_leases {
+        } else if was_in_doubt || (config.session == SessionId(0) && !config.keep_leases) {
             self.settle(
                 one.consumer,
                 one.first,
@@ -108,7 +111,7 @@ impl ReferenceModel {
         Reply::Done
     }
 
-    pub(super) fn decide(&mut self, source: Source, decision: Decision) -> Reply {
+    pub(super) fn decide(&mut self, source: Source, decision: CommitRequest) -> Reply {
         let is_refused = |(id, _): &(TransactionId, _)| {
             self.asked
                 .iter()
