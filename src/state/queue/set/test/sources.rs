@@ -59,6 +59,20 @@ fn a_message_does_not_overtake_one_that_a_full_queue_has_refused() {
 }
 
 #[test]
+fn an_empty_queue_takes_one_waiting_message_that_exceeds_its_whole_limit() {
+    let config = QueueConfig {
+        max_length_bytes: Some(9),
+        overflow: Overflow::RejectPublish,
+        ..plain()
+    };
+    let mut set = at_level(ClusterLevel::NINTH, config);
+    assert!(forward(&mut set, (1, 0), 0, WhenFull::Drop));
+    assert!(!forward(&mut set, (2, 0), 0, WhenFull::Wait));
+    assert!(forward(&mut set, (3, 2), 0, WhenFull::Wait));
+    assert_eq!(ready(&set), 1);
+}
+
+#[test]
 fn a_late_repeat_is_refused_after_its_source_was_forgotten() {
     let mut set = at_level(ClusterLevel::NINTH, plain());
     forward(&mut set, (1, 0), 10, WhenFull::Wait);

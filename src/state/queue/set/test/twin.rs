@@ -244,6 +244,8 @@ struct ReferenceModel {
     round: u64,
     /// Set while a commit stores its publishes.
     is_committing: bool,
+    /// The time of each consumer's timer. It fires even if its lease has been settled, which returns the consumer to its rotation.
+    lease_timers: BTreeMap<ConsumerId, u64>,
     required_epoch: u64,
     /// The read-only consumers that got messages in this step.
     readers: BTreeSet<ConsumerId>,
@@ -285,7 +287,9 @@ impl ReferenceModel {
             match kind {
                 0 => {
                     let due = |l: &ModelLease| l.consumer.0 == id && l.deadline <= at;
-                    let deleted = self.time_out(ConsumerId(id));
+                    self.lease_timers.remove(&ConsumerId(id));
+                    let has_expired = self.leases.iter().any(|l| !l.is_prepared && due(l));
+                    let deleted = has_expired.then(|| self.time_out(ConsumerId(id))).flatten();
                     self.end(ConsumerId(id), due, |model, lease| {
                         model.requeue(lease, false)
                     });
@@ -373,13 +377,19 @@ impl ReferenceModel {
     }
 
     /// The earliest timer event.
-    fn next_event(&self) -> Option<(u64, u8, u64)> {
-        let mut events: Vec<_> = self
-            .leases
-            .iter()
-            .filter(|l| !l.is_prepared)
-            .map(|l| (l.deadline, 0, l.consumer.0))
-            .collect();
+    fn arm_lease_timers(&mut self) {
+        self.lease_timers
+            .retain(|id, _| self.consumers.contains_key(id));
+        for lease in self.leases.iter().filter(|l| !l.is_prepared) {
+            let at = self.lease_timers.entry(lease.consumer).or_insert(u64::MAX);
+            *at = lease.deadline.min(*at);
+        }
+    }
+
+    fn next_event(&mut self) -> Option<(u64, u8, u64)> {
+        self.arm_lease_timers();
+        let timers = self.lease_timers.iter();
+        let mut events: Vec<_> = timers.map(|(id, at)| (*at, 0, id.0)).collect();
         for (id, q) in &self.queues {
             events.extend(q.contended.map(|(_, until)| (until, 5, id.0)));
             events.extend(

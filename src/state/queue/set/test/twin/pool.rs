@@ -202,7 +202,8 @@ impl ReferenceModel {
         let consumer = self
             .consumers
             .get_mut(&id)
-            .filter(|c| c.queue == queue && c.next_no <= no);
+            .filter(|c| c.queue == queue && c.next_no <= no)
+            .filter(|c| c.config.session != SessionId(0) || c.config.keep_leases);
         match (
             claimed,
             consumer.filter(|c| c.getter || !(c.config.no_ack || c.read.is_some())),

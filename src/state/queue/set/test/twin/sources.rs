@@ -152,7 +152,17 @@ impl ReferenceModel {
                     group: 0,
                     fair: false,
                 };
-                self.is_committing = publish.when_full == WhenFull::Store;
+                let is_oversized = self.queues.get(&queue).is_some_and(|q| {
+                    let limit = q.config.max_length_bytes.filter(|max| *max > 0);
+                    q.config.overflow == Overflow::RejectPublish
+                        && q.config.max_length != Some(0)
+                        && limit.is_some_and(|max| max < publish.size.into())
+                });
+                let is_empty = self.stats().iter().any(|(id, stats)| {
+                    *id == queue && (stats.ready, stats.delayed, stats.dead_letters) == (0, 0, 0)
+                });
+                self.is_committing = publish.when_full == WhenFull::Store
+                    || (publish.when_full == WhenFull::Wait && is_oversized && is_empty);
                 self.enqueue(source, run, None);
                 self.is_committing = false;
             }
