@@ -231,7 +231,7 @@ pub fn rewrite_snapshot(
     let failed = |error: LogError| RaftError::Log(error.to_string());
     let log = open_log(options)?;
     if let Some((durable, state)) = DurableSnapshot::newest(&log)?
-        && let Some(state) = change(&state, log.last_index().unwrap_or(0))
+        && let Some(state) = change(&state, log.highest_index().unwrap_or(0))
             .map_err(|error| RaftError::Snapshot(error.to_string()))?
     {
         if newest_members(&log, &durable)?.nodes().count() > 1 {

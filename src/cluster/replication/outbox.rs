@@ -403,8 +403,7 @@ impl<R> Outbox<R> {
 
     /// Returns the size of the payloads in flight.
     pub(super) fn bytes_in_flight(&self) -> usize {
-        let batches = self.inner.lock();
-        batches.sent.iter().map(|batch| batch.payload.len()).sum()
+        self.inner.lock().bytes_in_flight()
     }
 
     /// Asks the proposer to propose everything in flight again.

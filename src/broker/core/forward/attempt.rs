@@ -109,7 +109,7 @@ impl Attempt<'_> {
         memory: Option<SemaphorePermit<'_>>,
     ) -> Vec<MessageOutcome> {
         let congested = self.await_targets(&routed).await;
-        let mut sender = Sender::new(self.node, self.list.queue.committed_target().is_none());
+        let mut sender = Sender::new(self.node, !self.list.is_committed());
         let (mut outcomes, sent) = self.send_all(&mut sender, routed, &congested);
         drop(memory);
         self.await_results(&mut sender, &sent).await;
@@ -134,9 +134,7 @@ impl Attempt<'_> {
 
     /// Whether a message can move to the list of a target.
     fn may_set_aside(&self) -> bool {
-        self.batch.source.is_some()
-            && self.list.target.is_none()
-            && self.list.queue.committed_target().is_none()
+        self.batch.source.is_some() && self.list.target.is_none() && !self.list.is_committed()
     }
 
     /// Whether earlier messages wait for this queue, so that a new one must follow them.
@@ -577,7 +575,7 @@ impl Attempt<'_> {
                 (_, None) => {}
             }
         }
-        let (outbox, is_committed) = (self.handle.outbox(), queue.committed_target().is_some());
+        let (outbox, is_committed) = (self.handle.outbox(), self.list.is_committed());
         for command in &commands {
             match is_committed {
                 true => outbox.push_deferred(command),

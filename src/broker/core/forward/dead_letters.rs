@@ -10,7 +10,7 @@ use leveret_topology::QueueRecord;
 use leveret_topology::route::RouteInput;
 
 use super::dead_letter_rules::{may_cycle, receive_history, target_of, warn_of_missing_target};
-use super::routing::{BatchRouter, Routed, RoutedMessage, random_of};
+use super::routing::{BatchRouter, FoundQueues, Routed, RoutedMessage, random_of};
 use crate::node::forwarding::Obstacle;
 use crate::node::replies::ADDRESS_PREFIX;
 use crate::publish::message_keys::KeyUsage;
@@ -63,8 +63,10 @@ impl BatchRouter<'_> {
             properties,
             random: random_of(letter),
         };
-        let mut targets = self.find_queues(&record.vhost, &input).await;
-        let is_unroutable = targets.is_empty();
+        let FoundQueues {
+            mut targets,
+            is_routable,
+        } = self.find_queues(&record.vhost, &input).await;
         let (traces, groups, keys) = self.node.topology().read(|topology| {
             targets.retain(|target| {
                 let queue = topology.queue_by_id(target.queue);
@@ -93,10 +95,10 @@ impl BatchRouter<'_> {
             &group_by_set(&targets),
         );
         if targets.is_empty() {
-            return self.if_proven(letter, || {
+            return self.without_queues(letter, is_routable, || {
                 trace.iter().for_each(|trace| trace.record(self.node));
                 // A dead letter that would only cycle is dropped.
-                if !(is_unroutable && (retains || self.is_at_least_once())) {
+                if is_routable || !(retains || self.is_at_least_once()) {
                     return Routed::Discard;
                 }
                 warn_of_missing_target(&self.node.forwarding.missing_logged, record);

@@ -11,7 +11,7 @@ use leveret_queue::set::{DeadLetter, KeyRole};
 use leveret_topology::QueueRecord;
 use leveret_topology::route::RouteInput;
 
-use super::routing::{BatchRouter, Routed, RoutedMessage, random_of};
+use super::routing::{BatchRouter, FoundQueues, Routed, RoutedMessage, random_of};
 use crate::observe::protocol_counters::ProtocolLabel;
 use crate::publish::message_keys::KeyUsage;
 use crate::publish::outgoing::OwnedMessage;
@@ -50,7 +50,10 @@ impl BatchRouter<'_> {
             properties,
             random: random_of(letter),
         };
-        let mut targets = self.find_queues(&record.vhost, &input).await;
+        let FoundQueues {
+            mut targets,
+            is_routable,
+        } = self.find_queues(&record.vhost, &input).await;
         let (is_postponed, limits, mut options, keys, traces) =
             self.node.topology().read(|topology| {
                 let is_postponed = topology.parameter_table().has_publish_holds()
@@ -88,7 +91,7 @@ impl BatchRouter<'_> {
         );
         let too_large = limits.size_error(size).map(|error| error.text);
         if targets.is_empty() {
-            return self.if_proven(letter, || {
+            return self.without_queues(letter, is_routable, || {
                 trace.iter().for_each(|trace| trace.record(self.node));
                 self.node
                     .stats

@@ -3,7 +3,7 @@
 //! Nothing here needs to survive the task, because a new leader starts from the list's first message.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -11,9 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use leveret_base::{Feature, Limit, PositionRun, QueueId, SetId};
 use leveret_cluster::{LeaseStatus, SetHandle};
-use leveret_queue::set::{
-    Command, CommitConditions, CommitRefusal, ForwardResult, OutgoingBatch, OutgoingList,
-};
+use leveret_queue::set::{Command, ForwardResult, OutgoingBatch, OutgoingList};
 
 use super::attempt::{Attempt, MessageOutcome};
 use super::routing::BatchRouter;
@@ -44,43 +42,6 @@ const SYNC_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// At feature level 8, a transaction's publishes are left to their client's node, until their list has made no progress for this long.
 const COMMITTED_GRACE: Duration = Duration::from_secs(1);
 
-/// While its target stays full, a message is routed again only after this time for each of its queues. Each of those may have a list that
-/// does the same.
-const ROUTING_PAUSE_PER_QUEUE: Duration = Duration::from_millis(10);
-
-/// A queue that has refused a message of this size.
-#[derive(Clone, Copy)]
-struct FullTarget {
-    queue: QueueId,
-    size: u32,
-    route_at: Instant,
-}
-
-impl FullTarget {
-    /// Returns whether this node's replica shows that a retry would be in vain.
-    fn still_refuses(self, node: &Broker) -> bool {
-        let mut conditions = CommitConditions::default();
-        conditions
-            .room
-            .entry(self.queue)
-            .or_default()
-            .add(self.size, None);
-        let is_full_in = |set| {
-            let checked = node
-                .cluster
-                .set(set)?
-                .with(|replica| replica.machine().check_commit(&conditions))?;
-            Some(matches!(checked, Err(CommitRefusal::Full(_))))
-        };
-        Instant::now() < self.route_at
-            && node.record_of(self.queue).is_some_and(|record| {
-                record
-                    .active_sets()
-                    .all(|set| is_full_in(set) == Some(true))
-            })
-    }
-}
-
 /// See the module's description.
 pub(super) struct ListForwarder {
     node: Arc<Broker>,
@@ -92,8 +53,6 @@ pub(super) struct ListForwarder {
     retried: BTreeMap<u64, Vec<QueueId>>,
     /// The source and the last ID of the messages that are finished, while the set may not have applied that yet.
     finished: Option<(u128, u64)>,
-    /// The queue that has refused the last batch.
-    full: Option<FullTarget>,
     /// The highest ID that has left the list.
     passed_id: u64,
     /// The version of the topology in which a retried message had no route.
@@ -125,7 +84,6 @@ impl ListForwarder {
             added,
             retried: BTreeMap::new(),
             finished: None,
-            full: None,
             passed_id: 0,
             unroutable_in: None,
             retry_after_id: 0,
@@ -148,7 +106,7 @@ impl ListForwarder {
             return;
         };
         while let Some((first, last)) = led_ids(handle, self.list) {
-            if self.is_committed()
+            if self.list.is_committed()
                 && first > self.overdue_id
                 && !node.has(Feature::OrderedForwarding)
             {
@@ -162,8 +120,6 @@ impl ListForwarder {
                     .topology_lease()
                     .wait_for(LeaseStatus::allows_service)
                     .await;
-            } else if self.full.is_some_and(|full| full.still_refuses(&node)) {
-                sleep(self.lengthen_pause()).await;
             } else if self
                 .finished
                 .is_some_and(|(_, id)| id >= first + WINDOW_IDS.get())
@@ -173,10 +129,6 @@ impl ListForwarder {
                 self.forward_next(handle, last).await;
             }
         }
-    }
-
-    fn is_committed(&self) -> bool {
-        self.list.queue.committed_target().is_some()
     }
 
     /// Waits until the set has applied the results so far. If they are lost, the next batch repeats their messages.
@@ -207,9 +159,8 @@ impl ListForwarder {
             || (self.retried.len() < RETRIED_DELAYED_MAX && is_delayed())
     }
 
-    /// Forwards one batch, or waits for the reason why there is none.
-    async fn forward_next(&mut self, handle: &SetHandle, last_id: u64) {
-        let version = self.node.topology().version();
+    /// Returns the ID after which the next batch begins, and whether it is a retry. Returns `None` if the list must wait for a retry.
+    fn next_start(&mut self, version: u64) -> Option<(u64, bool)> {
         // A later message must not take a new route before the earlier ones.
         if self
             .unroutable_in
@@ -223,7 +174,16 @@ impl ListForwarder {
             None => self.finished.map_or(0, |(_, id)| id),
             Some(_) if is_retry => self.retry_after_id,
             Some((last, _)) if self.may_pass_retried() => *last,
-            Some(_) => return sleep_until(self.retry_at).await,
+            Some(_) => return None,
+        };
+        Some((after, is_retry))
+    }
+
+    /// Forwards one batch, or waits for the reason why there is none.
+    async fn forward_next(&mut self, handle: &SetHandle, last_id: u64) {
+        let version = self.node.topology().version();
+        let Some((after, is_retry)) = self.next_start(version) else {
+            return sleep_until(self.retry_at).await;
         };
         let node = Arc::clone(&self.node);
         let queue_use = node.topology().use_queue(self.list.queue).await;
@@ -241,30 +201,17 @@ impl ListForwarder {
             .is_some_and(|(source, _)| batch.source != Some(source))
         {
             drop(queue_use);
-            let is_idle = batch.messages.is_empty();
-            if is_idle && timeout(REPORT_WAIT, self.added.notified()).await.is_ok() {
-                return;
-            }
-            if led_ids(handle, self.list).is_some() {
-                self.await_reports(handle).await;
-            }
-            return;
+            return self.await_finished(handle, batch.messages.is_empty()).await;
         }
         if batch.messages.is_empty() {
             drop(queue_use);
             return self.await_messages(after, is_retry).await;
         }
         let bytes = limit_size(&mut batch);
-        let runs = batch
-            .messages
-            .iter()
-            .map(|letter| PositionRun::single(letter.position));
-        let kind = match handle.has_on_this_node(runs) {
-            false => ReadKind::Tiered,
-            true if self.is_committed() => ReadKind::Committed,
-            true => ReadKind::DeadLetters,
-        };
-        let memory = node.forwarding.reserve(bytes, kind).await;
+        let memory = node
+            .forwarding
+            .reserve(bytes, self.read_kind(handle, &batch))
+            .await;
         let proven_id = if node.cluster.topology_group().is_up_to_date() {
             u64::MAX
         } else {
@@ -276,8 +223,9 @@ impl ListForwarder {
             list: self.list,
             sharing: &batch.sharing,
             proven_id,
+            awaited: OnceLock::new(),
         };
-        let (routed, found) = match router.route(&batch.messages).await {
+        let routed = match router.route(&batch.messages).await {
             Ok(routed) => routed,
             Err(obstacle) => {
                 drop((queue_use, memory));
@@ -287,7 +235,6 @@ impl ListForwarder {
         let Some(lists) = router.target_lists(&batch, &routed) else {
             return;
         };
-        let queues_per_message = u32::try_from(found / routed.len()).unwrap_or(u32::MAX);
         // A report that names no source could reach the list of another partition.
         let queue_use = batch.source.is_none().then_some(queue_use);
         let attempt = Attempt {
@@ -300,29 +247,43 @@ impl ListForwarder {
             retried: &self.retried,
         };
         let outcomes = attempt.run(routed, memory).await;
-        let is_finished =
-            |outcome: &MessageOutcome| outcome.result == Some(ForwardResult::Finished);
-        match batch.source.zip(batch.messages[..outcomes.len()].last()) {
-            Some((source, last)) if self.retried.is_empty() && outcomes.iter().all(is_finished) => {
-                self.finished = Some((source, last.id))
-            }
-            _ if self.finished.is_none()
-                && batch.source.is_some()
-                && outcomes.iter().all(|outcome| outcome.result.is_none()) => {}
-            _ => self.await_reports(handle).await,
+        if !self.runs_ahead(&batch, &outcomes) {
+            self.await_reports(handle).await;
         }
         drop(queue_use);
-        let mut held_up = batch.messages.iter().zip(&outcomes);
-        self.full = held_up.find_map(|(message, outcome)| match outcome.target_obstacle()? {
-            Obstacle::Full(queue) => Some(FullTarget {
-                queue,
-                size: message.size,
-                route_at: Instant::now() + ROUTING_PAUSE_PER_QUEUE * queues_per_message,
-            }),
-            _ => None,
-        });
         if let Some(pause) = self.record(&batch, outcomes, (after, is_retry), version) {
             sleep(pause).await;
+        }
+    }
+
+    fn read_kind(&self, handle: &SetHandle, batch: &OutgoingBatch) -> ReadKind {
+        let positions = batch.messages.iter().map(|letter| letter.position);
+        match handle.has_on_this_node(positions.map(PositionRun::single)) {
+            false => ReadKind::Tiered,
+            true if self.list.is_committed() => ReadKind::Committed,
+            true => ReadKind::DeadLetters,
+        }
+    }
+
+    /// Notes a finished batch. Returns whether the next one can be read before the set has applied these outcomes.
+    fn runs_ahead(&mut self, batch: &OutgoingBatch, outcomes: &[MessageOutcome]) -> bool {
+        let all_are = |result| outcomes.iter().all(|outcome| outcome.result == result);
+        match batch.source.zip(batch.messages[..outcomes.len()].last()) {
+            Some((source, last))
+                if self.retried.is_empty() && all_are(Some(ForwardResult::Finished)) =>
+            {
+                self.finished = Some((source, last.id));
+                true
+            }
+            _ => self.finished.is_none() && batch.source.is_some() && all_are(None),
+        }
+    }
+
+    /// Waits when the finished messages are the last of their source. An idle list may get further ones first.
+    async fn await_finished(&mut self, handle: &SetHandle, is_idle: bool) {
+        let has_grown = is_idle && timeout(REPORT_WAIT, self.added.notified()).await.is_ok();
+        if !has_grown && led_ids(handle, self.list).is_some() {
+            self.await_reports(handle).await;
         }
     }
 
@@ -403,7 +364,7 @@ impl ListForwarder {
                 self.retry_pause = RETRY_AFTER_MIN;
             }
             let pause = self.lengthen_pause();
-            return Some(match self.is_committed() {
+            return Some(match self.list.is_committed() {
                 true => pause.min(COMMITTED_RETRY_AFTER_MAX),
                 false => pause,
             });

@@ -5,13 +5,13 @@
 //! the topology is newer than the message. Below feature level 7, every message needs that proof.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use leveret_base::{Feature, Limit, PositionRun, QueueId, SetId};
 use leveret_cluster::{ReadError, SetHandle};
 use leveret_queue::batch::{self, Message, PublishOptions};
 use leveret_queue::set::{DeadLetter, OutgoingBatch, OutgoingList, TargetLists, TargetName};
-use leveret_topology::route::{QueueTarget, RouteInput};
+use leveret_topology::route::{QueueTarget, RouteInput, WantedQueues};
 use leveret_topology::{QueueRecord, Topology};
 
 use super::dead_letter_rules::retains;
@@ -72,11 +72,29 @@ pub(super) struct BatchRouter<'a> {
     pub sharing: &'a [TargetName],
     /// The last ID for which there is a proof.
     pub proven_id: u64,
+    /// The queues that the list waits for, with their vhost. The first route finds them.
+    pub awaited: OnceLock<(Arc<str>, Arc<[QueueId]>)>,
+}
+
+/// The result of [`BatchRouter::find_queues`].
+pub(super) struct FoundQueues {
+    /// The queues that the list waits for.
+    pub targets: Vec<QueueTarget>,
+    /// Whether the message has any queue, perhaps another.
+    pub is_routable: bool,
 }
 
 impl BatchRouter<'_> {
+    fn find_awaited(&self, vhost: &str) -> Arc<[QueueId]> {
+        let names = self.sharing.iter().copied().chain(self.list.target);
+        (self.node.topology()).read(|topology| topology.router().queues_with_names(vhost, names))
+    }
+
     /// Returns the lists that have messages for the queues of a routed batch, unless the batch is out of date.
     pub fn target_lists(&self, batch: &OutgoingBatch, routed: &[Routed]) -> Option<TargetLists> {
+        if (self.awaited.get()).is_some_and(|(vhost, queues)| self.find_awaited(vhost) != *queues) {
+            return None;
+        }
         let queues: BTreeSet<QueueId> = routed.iter().flat_map(Routed::queues).copied().collect();
         let names: Vec<_> = self.node.topology().read(|topology| {
             let name_of = |queue| Some((queue, list_target(topology, queue)?));
@@ -86,13 +104,11 @@ impl BatchRouter<'_> {
             .with(|replica| replica.machine().target_lists(self.list, batch, names))?
     }
 
-    /// Routes the messages up to the first that must wait. Also returns the number of queues that it has found, whether or not the list
-    /// waits for them.
+    /// Routes the messages up to the first that must wait.
     ///
     /// # Errors
     /// The very first message must wait.
-    pub async fn route(&self, letters: &[DeadLetter]) -> Result<(Vec<Routed>, usize), Obstacle> {
-        let mut found = 0;
+    pub async fn route(&self, letters: &[DeadLetter]) -> Result<Vec<Routed>, Obstacle> {
         let runs: Vec<_> = letters
             .iter()
             .map(|letter| PositionRun::single(letter.position))
@@ -130,14 +146,13 @@ impl BatchRouter<'_> {
                 Err(error) if error.may_pass() => self.unreadable(&error),
                 Err(error) => self.damaged(&error),
             };
-            found += routed.queues().len();
-            match self.keep_list_target(letter, routed) {
+            match self.check_queues(letter, routed) {
                 Routed::Wait(obstacle) if all.is_empty() => return Err(obstacle),
                 Routed::Wait(_) => break,
                 routed => all.push(routed),
             }
         }
-        Ok((all, found))
+        Ok(all)
     }
 
     fn has_proof(&self, letter: &DeadLetter) -> bool {
@@ -160,7 +175,7 @@ impl BatchRouter<'_> {
     ) -> Routed {
         let published_at = batch::published_at(payload, letter.position.slot());
         match source {
-            _ if letter.queue.committed_target().is_some() => self.route_committed(letter, message),
+            _ if self.list.is_committed() => self.route_committed(letter, message),
             Some(record) if record.is_delayed_queue() => {
                 self.route_delayed(record, letter, message).await
             }
@@ -220,60 +235,79 @@ impl BatchRouter<'_> {
         }
     }
 
-    /// Keeps only the targets that the list waits for, and makes a message wait if one of its queues may have ended behind a partition.
-    fn keep_list_target(&self, letter: &DeadLetter, routed: Routed) -> Routed {
-        let mut routed = match (routed, self.list.target) {
-            (Routed::Queues(routed), _) => routed,
-            (Routed::Reply(..), Some(_)) => {
-                return self.if_proven(letter, || Routed::Unrouted);
-            }
-            (other, _) => return other,
+    /// Makes a message wait if one of its queues may have ended behind a partition. A waiting list sends no reply.
+    fn check_queues(&self, letter: &DeadLetter, routed: Routed) -> Routed {
+        let may_have_ended = |queues: &[QueueId]| {
+            (self.node).may_have_ended(self.node.lease_status(), queues.iter().copied())
         };
-        if let Some(target) = self.list.target {
-            self.node.topology().read(|topology| {
-                routed.queues.retain(|queue| {
-                    list_target(topology, *queue).is_some_and(|name| {
-                        name == target || self.sharing.binary_search(&name).is_ok()
-                    })
-                })
-            });
-            if routed.queues.is_empty() {
-                return self.if_proven(letter, || Routed::Unrouted);
+        match routed {
+            Routed::Queues(routed) if may_have_ended(&routed.queues) => {
+                Routed::Wait(Obstacle::Topology)
             }
-        }
-        match self
-            .node
-            .may_have_ended(self.node.lease_status(), routed.queues.iter().copied())
-        {
-            true => Routed::Wait(Obstacle::Topology),
-            false => Routed::Queues(routed),
+            Routed::Reply(..) if self.list.target.is_some() => {
+                self.if_proven(letter, || Routed::Unrouted)
+            }
+            other => other,
         }
     }
 
-    /// Finds the queues of a message. A publish that takes too many steps is refused, but this message has been accepted. One with
-    /// thousands of keys can take many seconds, so other tasks run between its slices.
+    /// Handles a message for which this list has no queue. `discard` decides, unless the message waited and now has other queues.
+    pub(super) fn without_queues(
+        &self,
+        letter: &DeadLetter,
+        is_routable: bool,
+        discard: impl FnOnce() -> Routed,
+    ) -> Routed {
+        match is_routable && self.list.target.is_some() {
+            true => self.if_proven(letter, || Routed::Unrouted),
+            false => self.if_proven(letter, discard),
+        }
+    }
+
+    /// Finds the queues of a message.
     pub(super) async fn find_queues(
         &self,
         vhost: &Arc<str>,
         input: &RouteInput<'_>,
+    ) -> FoundQueues {
+        let wanted = self.list.target.map(|_| {
+            let find = || (Arc::clone(vhost), self.find_awaited(vhost));
+            Arc::clone(&self.awaited.get_or_init(find).1)
+        });
+        let mut targets = self.route_in_slices(vhost, input, &wanted).await;
+        let is_routable = !targets.is_empty();
+        if let Some(wanted) = wanted {
+            targets.retain(|target| wanted.binary_search(&target.queue).is_ok());
+        }
+        FoundQueues {
+            targets,
+            is_routable,
+        }
+    }
+
+    /// A publish that takes too many steps is refused, but this message has been accepted. One with thousands of keys can take many
+    /// seconds, so other tasks run between its slices.
+    async fn route_in_slices(
+        &self,
+        vhost: &Arc<str>,
+        input: &RouteInput<'_>,
+        wanted: &WantedQueues,
     ) -> Vec<QueueTarget> {
-        let topology = self.node.topology();
+        let (topology, steps) = (self.node.topology(), SLICE_STEPS.get());
         if let Some(targets) =
-            topology.read(|topology| topology.router().route_within(input, SLICE_STEPS.get()))
+            topology.read(|topology| topology.router().route_within(input, wanted, steps))
         {
             return targets;
         }
         let lock = self.node.forwarding.costly_route_lock(vhost);
         let _turn = lock.lock().await;
         let mut route =
-            Box::new(topology.read(|topology| topology.router().begin_sliced_route(input.vhost)));
+            Box::new(topology.read(|topology| topology.router().begin_sliced_route(vhost, wanted)));
         loop {
             tokio::task::yield_now().await;
-            if let Some(targets) = topology.read(|topology| {
-                topology
-                    .router()
-                    .route_slice(input, &mut route, SLICE_STEPS.get())
-            }) {
+            if let Some(targets) =
+                topology.read(|topology| topology.router().route_slice(input, &mut route, steps))
+            {
                 return targets;
             }
         }
@@ -285,9 +319,9 @@ impl BatchRouter<'_> {
             return self.unreadable(error);
         }
         let set = self.handle.outbox().set();
-        let kind = match self.list.queue.committed_target() {
-            Some(_) => "publish of a transaction",
-            None => "dead letter of a deleted queue",
+        let kind = match self.list.is_committed() {
+            true => "publish of a transaction",
+            false => "dead letter of a deleted queue",
         };
         tracing::error!(%set, %error, "a damaged {kind} was dropped");
         Routed::Discard
@@ -307,7 +341,7 @@ impl BatchRouter<'_> {
             .list
             .target
             .is_some_and(|name| name != TargetName::UNKNOWN);
-        match has_target || self.list.queue.committed_target().is_some() {
+        match has_target || self.list.is_committed() {
             true => Routed::Wait(Obstacle::Unreadable),
             false => Routed::Retry(Obstacle::Unreadable),
         }

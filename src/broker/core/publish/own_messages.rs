@@ -38,7 +38,7 @@ pub(crate) fn route_copy(topology: &Topology, input: &RouteInput<'_>) -> Vec<Que
     // One key costs no more than the size of the bindings allows, so it is routed at once.
     topology
         .router()
-        .route_within(input, usize::MAX)
+        .route_within(input, &None, usize::MAX)
         .unwrap_or_default()
 }
 

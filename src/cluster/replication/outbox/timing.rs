@@ -111,12 +111,11 @@ impl<R> Batches<R> {
             && oldest < self.timing.commit_time * 2
             && (self.pending_bytes() >= FURTHER_BATCH_BYTES || newest >= FURTHER_BATCH_INTERVAL)
             && self.sent.len() < WINDOW_BATCHES.get()
-            && self
-                .sent
-                .iter()
-                .map(|batch| batch.payload.len())
-                .sum::<usize>()
-                < WINDOW_BYTES.get()
+            && self.bytes_in_flight() < WINDOW_BYTES.get()
+    }
+
+    pub(super) fn bytes_in_flight(&self) -> usize {
+        self.sent.iter().map(|batch| batch.payload.len()).sum()
     }
 
     /// With many publishers, the first commands after a batch would each get an entry and use up the entries in flight. So a further batch

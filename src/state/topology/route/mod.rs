@@ -24,7 +24,7 @@ use leveret_amqp::{FieldTable, RawProperties};
 use leveret_base::{HashMap, QueueId, SetId};
 
 pub use deduplication::cache_ttl;
-pub use router::{Router, SlicedRoute};
+pub use router::{Router, SlicedRoute, WantedQueues};
 pub use topic::KeyPattern;
 
 pub(crate) use headers::check_headers_binding;
@@ -104,6 +104,24 @@ impl Targets {
 
     fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns the wanted queues, the last queue and all exchanges.
+    fn narrowed_to(&self, wanted: &[QueueId]) -> impl Iterator<Item = &Target> {
+        let index_of = |&queue| {
+            self.0
+                .binary_search_by(|(other, _)| other.cmp(&Target::Queue(queue)))
+                .ok()
+        };
+        let queues = self
+            .0
+            .partition_point(|(target, _)| matches!(target, Target::Queue(_)));
+        let others = queues.saturating_sub(1)..self.0.len();
+        wanted
+            .iter()
+            .filter_map(index_of)
+            .chain(others)
+            .map(|at| &self.0[at].0)
     }
 }
 

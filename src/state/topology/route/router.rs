@@ -14,7 +14,7 @@ use crate::{
 use leveret_amqp::{AMQPValue, RawProperties, native};
 use leveret_amqp10_codec::filter::JmsHeaders;
 use leveret_base::{BrokerError, ClusterLevel, Feature, QueueId};
-use leveret_queue::set::ExchangeCache;
+use leveret_queue::set::{ExchangeCache, TargetName};
 
 /// The routing of one message in several slices.
 ///
@@ -43,9 +43,21 @@ struct RouteProgress {
     found: bool,
     /// If set, the traversal ends at deduplicating exchanges, and lists them here.
     caches: Option<Vec<(Arc<str>, ExchangeCache)>>,
+    wanted: WantedQueues,
 }
 
+/// The only queues that the caller of a route needs, if any. The route then takes no time for the other queues of a fanout or a key.
+/// Its result has at least one of those, if the full route has any.
+pub type WantedQueues = Option<Arc<[QueueId]>>;
+
 impl RouteProgress {
+    fn wanting(wanted: &WantedQueues) -> Self {
+        Self {
+            wanted: wanted.clone(),
+            ..Self::default()
+        }
+    }
+
     fn finish_exchange(&mut self) {
         self.done += 1;
         self.keys_done = 0;
@@ -94,8 +106,11 @@ impl<'a> Traversal<'a, '_> {
             self.progress.found |= !targets.is_empty();
             return;
         }
-        for (target, _) in &targets.0 {
-            self.add_target(target);
+        match self.progress.wanted.clone() {
+            Some(wanted) if wanted.len() < targets.0.len() => targets
+                .narrowed_to(&wanted)
+                .for_each(|target| self.add_target(target)),
+            _ => (targets.0.iter()).for_each(|(target, _)| self.add_target(target)),
         }
     }
 
@@ -228,16 +243,32 @@ impl<'t> Router<'t> {
     /// Routes a message that the broker has already accepted, if about `steps` steps suffice. Otherwise the caller must route it in
     /// slices. A missing exchange routes to no queue.
     #[must_use]
-    pub fn route_within(&self, input: &RouteInput<'_>, steps: usize) -> Option<Vec<QueueTarget>> {
-        let mut targets = Vec::new();
-        self.take_slice(
-            input,
-            None,
-            &mut targets,
-            &mut RouteProgress::default(),
-            steps,
-        )
-        .then_some(targets)
+    pub fn route_within(
+        &self,
+        input: &RouteInput<'_>,
+        wanted: &WantedQueues,
+        steps: usize,
+    ) -> Option<Vec<QueueTarget>> {
+        let (mut targets, mut progress) = (Vec::new(), RouteProgress::wanting(wanted));
+        self.take_slice(input, None, &mut targets, &mut progress, steps)
+            .then_some(targets)
+    }
+
+    /// Returns the queues of a vhost that have one of these names, in order.
+    #[must_use]
+    pub fn queues_with_names(
+        &self,
+        vhost: &str,
+        names: impl IntoIterator<Item = TargetName>,
+    ) -> Arc<[QueueId]> {
+        let vhost = self.vhosts.get(vhost);
+        let with_name = |name| {
+            vhost
+                .into_iter()
+                .flat_map(move |vhost| vhost.queues_with(name))
+        };
+        let queues: BTreeSet<_> = names.into_iter().flat_map(with_name).collect();
+        queues.into_iter().collect()
     }
 
     /// Returns the queues that a message reaches only through deduplicating exchanges, each with the cache of the first of those.
@@ -298,14 +329,14 @@ impl<'t> Router<'t> {
 
     /// Begins to route a message in slices, by the current bindings of its vhost.
     #[must_use]
-    pub fn begin_sliced_route(&self, vhost: &str) -> SlicedRoute {
+    pub fn begin_sliced_route(&self, vhost: &str, wanted: &WantedQueues) -> SlicedRoute {
         let exchanges = self
             .vhosts
             .get(vhost)
             .map(|vhost| vhost.exchanges().copy_for_routing());
         SlicedRoute {
             exchanges: exchanges.unwrap_or_default(),
-            progress: RouteProgress::default(),
+            progress: RouteProgress::wanting(wanted),
             queues: Vec::new(),
         }
     }

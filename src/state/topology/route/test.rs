@@ -123,17 +123,65 @@ fn routing_in_slices_finds_the_same_queues_as_routing_at_once() {
             properties: &RawProperties::default(),
             random: 0,
         };
-        let (mut expected, mut route) = (Vec::new(), topology.router().begin_sliced_route("/"));
+        let (mut expected, mut route) =
+            (Vec::new(), topology.router().begin_sliced_route("/", &None));
         topology.router().route(&input, &mut expected).unwrap();
         assert_eq!(expected.len(), count, "{keys:?}");
-        assert_eq!(topology.router().route_within(&input, 1), None);
+        assert_eq!(topology.router().route_within(&input, &None, 1), None);
         assert_eq!(
-            topology.router().route_within(&input, 100).as_ref(),
+            topology.router().route_within(&input, &None, 100).as_ref(),
             Some(&expected)
         );
         let sliced = (0..30).find_map(|_| topology.router().route_slice(&input, &mut route, 1));
         assert_eq!(sliced, Some(expected), "{keys:?}");
     }
+}
+
+#[test]
+fn route_for_wanted_queues_skips_the_others_but_shows_that_there_are_some() {
+    use crate::TopologyCommand::{Bind, DeclareExchange};
+    use crate::test::{binding, declare, exchange, none, open, queue, run, to_queue};
+
+    let mut topology = open();
+    for name in ["all", "inner"] {
+        run(
+            &mut topology,
+            DeclareExchange(exchange(name, "fanout", none())),
+        )
+        .unwrap();
+    }
+    let inner = crate::Destination::Exchange("inner".into());
+    run(&mut topology, Bind(binding("all", inner, "", none()))).unwrap();
+    for number in 0..100 {
+        let (name, source) = (format!("q{number}"), ["all", "inner"][number % 2]);
+        declare(&mut topology, queue(&name, none())).unwrap();
+        run(
+            &mut topology,
+            Bind(binding(source, to_queue(&name), "", none())),
+        )
+        .unwrap();
+    }
+    let input = RouteInput {
+        vhost: "/",
+        exchange: b"all",
+        keys: &[b"key"],
+        properties: &RawProperties::default(),
+        random: 0,
+    };
+    let route = |names: &[&str]| {
+        let names = names
+            .iter()
+            .map(|name| leveret_queue::set::TargetName::of(name));
+        let wanted = Some(topology.router().queues_with_names("/", names));
+        let targets = topology
+            .router()
+            .route_within(&input, &wanted, 100)
+            .unwrap();
+        let name_of = |to: &QueueTarget| topology.queue_by_id(to.queue).unwrap().name.to_string();
+        Vec::from_iter(targets.iter().map(name_of))
+    };
+    assert_eq!(route(&["q7", "q4"]), ["q4", "q7", "q98", "q99"]);
+    assert_eq!(route(&["deleted"]), ["q98", "q99"]);
 }
 
 #[test]
@@ -154,7 +202,7 @@ fn queue_that_replaces_its_binding_between_slices_is_found() {
         properties: &RawProperties::default(),
         random: 0,
     };
-    let mut route = topology.router().begin_sliced_route("/");
+    let mut route = topology.router().begin_sliced_route("/", &None);
     assert_eq!(topology.router().route_slice(&input, &mut route, 1), None);
     run(&mut topology, Bind(bound("rebound", "*.b.c"))).unwrap();
     run(&mut topology, Unbind(bound("rebound", "a.b.c"))).unwrap();
@@ -178,7 +226,7 @@ fn new_bindings_do_not_prolong_a_route_that_finds_nothing() {
         properties: &RawProperties::default(),
         random: 0,
     };
-    let mut route = topology.router().begin_sliced_route("/");
+    let mut route = topology.router().begin_sliced_route("/", &None);
     let routed = (0..10).find_map(|round| {
         run(&mut topology, bind(&format!("new.{round}"))).unwrap();
         topology.router().route_slice(&input, &mut route, 1)

@@ -12,13 +12,15 @@ pub(crate) mod table;
 #[cfg(test)]
 mod test;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::graph::ExchangeGraph;
 use crate::policy::{Policies, PolicyMatcher, PolicySubject};
 use crate::route::{QueueTarget, Target};
 use crate::{Policy, PolicyScope, QueueRecord, QueueTable, Removed, precondition, validate_policy};
-use leveret_base::{BrokerError, ClusterLevel, HashMap};
+use leveret_base::{BrokerError, ClusterLevel, HashMap, QueueId};
+use leveret_queue::set::TargetName;
 
 /// The settings of a vhost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,6 +53,8 @@ pub(crate) struct Vhost {
     exchanges: ExchangeGraph,
     /// Queues by name: the default exchange. Lookup only.
     names: HashMap<Box<[u8]>, QueueTarget>,
+    /// The same queues, by the digest under which forwarded messages wait for them.
+    digests: BTreeSet<(TargetName, QueueId)>,
 }
 
 impl Vhost {
@@ -62,6 +66,7 @@ impl Vhost {
             policies: Policies::default(),
             exchanges: ExchangeGraph::default(),
             names: HashMap::default(),
+            digests: BTreeSet::new(),
         }
     }
 
@@ -89,6 +94,11 @@ impl Vhost {
         self.names.get(name).copied()
     }
 
+    pub fn queues_with(&self, name: TargetName) -> impl Iterator<Item = QueueId> {
+        let all = (name, QueueId(0))..=(name, QueueId(u64::MAX));
+        self.digests.range(all).map(|(_, queue)| *queue)
+    }
+
     pub fn queue_count(&self) -> u64 {
         self.names.len() as u64
     }
@@ -100,11 +110,15 @@ impl Vhost {
             set: record.set(),
         };
         self.names.insert(record.name.as_bytes().into(), target);
+        self.digests
+            .insert((TargetName::of(&record.name), record.id));
     }
 
     /// Removes a queue's name and bindings, and the auto-delete exchanges that are left without any.
     pub fn remove_queue(&mut self, record: &QueueRecord, removed: &mut Removed) {
         self.names.remove(record.name.as_bytes());
+        self.digests
+            .remove(&(TargetName::of(&record.name), record.id));
         self.exchanges
             .unbind_destination(&Target::Queue(record.id), &mut removed.exchanges);
     }

@@ -85,14 +85,25 @@ impl Leases {
     }
 
     /// Takes the leases that [`Self::prepare`] has set aside for the same numbers.
-    pub fn take_prepared(&mut self, first: u64, last: u64, out: &mut TakenLeases) {
+    pub fn take_prepared(&mut self, first: u64, last: u64) -> TakenLeases {
+        let mut taken = TakenLeases::new();
         while let Some((no, _)) = self
             .prepared
             .at_or_after(first)
             .filter(|(no, _)| *no <= last)
         {
-            out.extend(self.prepared.remove(no));
+            taken.extend(self.prepared.remove(no));
         }
+        taken
+    }
+
+    /// Undoes [`Self::prepare`], and returns the earliest deadline of those leases.
+    pub fn unprepare(&mut self, first: u64, last: u64) -> Option<Timestamp> {
+        let taken = self.take_prepared(first, last);
+        taken
+            .iter()
+            .for_each(|&(no, lease)| self.push_extended(no, lease));
+        taken.iter().map(|(_, lease)| lease.deadline).min()
     }
 
     /// The earliest deadline.

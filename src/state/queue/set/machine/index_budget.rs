@@ -115,10 +115,12 @@ impl IndexBudget {
             QueueIndex::Returned(_, None)
             | QueueIndex::Skipped(_, None)
             | QueueIndex::Delayed(None)
+            | QueueIndex::Unstored(None)
             | QueueIndex::Outgoing(_, None) => (24, self.new_page_runs_min),
             QueueIndex::Returned(_, Some(_))
             | QueueIndex::Skipped(_, Some(_))
             | QueueIndex::Delayed(Some(_))
+            | QueueIndex::Unstored(Some(_))
             | QueueIndex::Outgoing(_, Some(_)) => (24, self.added_runs_min),
             QueueIndex::Keys | QueueIndex::GroupBuckets | QueueIndex::ExchangeCache(_) => {
                 (32, self.new_page_runs_min)

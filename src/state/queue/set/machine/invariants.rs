@@ -130,7 +130,7 @@ impl SetMachine {
                     && super::work_queue(&self.queues, *id).is_none(),
                 "queue {id}"
             );
-            live += letters.count();
+            live += letters.all_runs().map(SortedRuns::messages).sum::<u64>();
         }
         live += self.staged.messages().count() as u64;
         let purged = self.context.garbage.purged_pages();
@@ -216,6 +216,12 @@ impl SetMachine {
                 "queue {id}"
             );
         }
+        // A rewind may have restored a message that is also a pending dead letter.
+        live += queue
+            .dead_letters()
+            .all_runs()
+            .map(SortedRuns::messages)
+            .sum::<u64>();
         if !queue.backlog().has_discarded_history()
             && queue
                 .backlog()
@@ -228,10 +234,7 @@ impl SetMachine {
             let letters = lists.flat_map(|(_, runs)| self.pieces(runs));
             let distinct: BTreeSet<_> = letters.map(|piece| piece.run.first).collect();
             distinct.iter().for_each(|first| add(*first, 1));
-            live += queue.dead_letters().count() - distinct.len() as u64;
-        } else {
-            // A rewind may have restored a message that is also a pending dead letter.
-            live += queue.dead_letters().count();
+            live -= distinct.len() as u64;
         }
         let readers_may_wait = queue.config().pause.is_paused();
         assert!(

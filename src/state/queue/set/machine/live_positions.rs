@@ -139,8 +139,8 @@ impl LiveSearch<'_> {
 
     fn add_outgoing(&mut self, lane: u64, messages: &OutgoingMessages) {
         messages
-            .lists()
-            .for_each(|(_, runs)| self.add_sorted(lane, runs));
+            .all_runs()
+            .for_each(|runs| self.add_sorted(lane, runs));
     }
 
     fn add_consumer(&mut self, consumer: &Consumer) {

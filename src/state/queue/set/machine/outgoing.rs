@@ -7,7 +7,7 @@ use crate::set::model::{
     DeadLetter, Effect, Effects, ForwardReport, OldRule, OutgoingBatch, OutgoingList, TargetLists,
     TargetName, UnfinishedSources,
 };
-use crate::set::queue::{OutgoingMessages, QueueContext};
+use crate::set::queue::{ListSection, OutgoingMessages, QueueContext};
 use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{QueueId, Timestamp};
 
@@ -170,40 +170,29 @@ impl SetMachine {
         }
     }
 
-    /// Encodes the sources, and the messages that wait for one target.
-    pub(super) fn put_sources(&self, out: &mut Vec<u8>) {
-        let named = self.all_lists().filter(|(_, lists)| lists.has_sources());
-        named.clone().count().put(out);
-        for (queue, lists) in named {
+    /// Encodes one section of the lists that have it.
+    pub(super) fn put_lists(&self, section: ListSection, out: &mut Vec<u8>) {
+        let all = self
+            .all_lists()
+            .filter(|(_, lists)| lists.has_section(section));
+        all.clone().count().put(out);
+        for (queue, lists) in all {
             queue.put(out);
-            lists.put_sources(out);
+            lists.put_section(section, out);
         }
     }
 
-    pub(super) fn get_sources(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        for _ in 0..from.varint()? {
-            let found = self.lists_mut(QueueId::get(from)?);
-            found.ok_or(CodecError::Inconsistent)?.0.get_sources(from)?;
-        }
-        Ok(())
-    }
-
-    /// Encodes the expiry times and the pages of all dead letters.
-    pub(super) fn put_dead_letter_details(&self, out: &mut Vec<u8>) {
-        self.all_outgoing().count().put(out);
-        for (queue, lists) in self.all_outgoing() {
-            queue.put(out);
-            lists.put_details(out);
-        }
-    }
-
-    pub(super) fn get_dead_letter_details(
+    pub(super) fn get_lists(
         &mut self,
+        section: ListSection,
         from: &mut Reader<'_>,
     ) -> Result<(), CodecError> {
         for _ in 0..from.varint()? {
             let found = self.lists_mut(QueueId::get(from)?);
-            found.ok_or(CodecError::Inconsistent)?.0.get_details(from)?;
+            found
+                .ok_or(CodecError::Inconsistent)?
+                .0
+                .get_section(section, from)?;
         }
         Ok(())
     }
@@ -240,7 +229,7 @@ impl SetMachine {
             let grown = lists.apply(report, context).into_iter();
             effects.extend(grown.map(|target| Effect::Outgoing(OutgoingList { queue, target })));
         });
-        if queue.committed_target().is_some() {
+        if report.list.is_committed() {
             self.forget_finished_commits();
         }
     }

@@ -11,7 +11,6 @@
 use std::collections::BTreeMap;
 
 use super::SetMachine;
-use crate::set::consumers::TakenLeases;
 use crate::set::index::Timer;
 use crate::set::model::{
     CommitConditions, CommitRefusal, Effects, LeaseSettlement, Outcome, Preparation, Reply,
@@ -19,11 +18,22 @@ use crate::set::model::{
 };
 use leveret_base::{NodeId, QueueId, SetId, fields};
 
+struct PreparedTransaction {
+    preparation: Preparation,
+    /// Whether its node does not know the decision.
+    is_in_doubt: bool,
+}
+
+fields!(PreparedTransaction {
+    preparation,
+    is_in_doubt
+});
+
 /// The state of the transactions that acknowledge messages in several broker sets.
 #[derive(Default)]
 pub(super) struct SharedTransactions {
-    /// Those that another set decides. The flag is set if their node does not know the decision.
-    prepared: BTreeMap<TransactionId, (Preparation, bool)>,
+    /// Those that another set decides.
+    prepared: BTreeMap<TransactionId, PreparedTransaction>,
     /// Those that this set has committed, each with the sets that may not know that yet.
     committed: BTreeMap<TransactionId, Vec<SetId>>,
     /// For each node, the last transaction that was asked for before its commit. The earlier ones have waited even longer, so they are
@@ -73,7 +83,7 @@ impl SharedTransactions {
 
     pub fn has_leases_of(&self, queue: QueueId) -> bool {
         let all = self.prepared.values();
-        all.flat_map(|(preparation, _)| &preparation.settlements)
+        all.flat_map(|prepared| &prepared.preparation.settlements)
             .any(|one| one.queue == queue)
     }
 }
@@ -95,9 +105,13 @@ impl SetMachine {
                 consumer.leases.prepare(one.first, one.last);
             }
         }
+        let prepared = PreparedTransaction {
+            preparation,
+            is_in_doubt: false,
+        };
         self.shared
             .prepared
-            .insert(preparation.id, (preparation, false));
+            .insert(prepared.preparation.id, prepared);
         Reply::Done
     }
 
@@ -109,10 +123,10 @@ impl SetMachine {
     ) {
         if resolution == Resolution::Unknown {
             let prepared = self.shared.prepared.entry(id);
-            prepared.and_modify(|(_, is_in_doubt)| *is_in_doubt = true);
-        } else if let Some((preparation, was_in_doubt)) = self.shared.prepared.remove(&id) {
-            for one in &preparation.settlements {
-                self.resolve_leases(one, resolution, was_in_doubt, effects);
+            prepared.and_modify(|prepared| prepared.is_in_doubt = true);
+        } else if let Some(prepared) = self.shared.prepared.remove(&id) {
+            for one in &prepared.preparation.settlements {
+                self.resolve_leases(one, resolution, prepared.is_in_doubt, effects);
             }
         }
     }
@@ -128,39 +142,28 @@ impl SetMachine {
         let Some(consumer) = self.context.consumers.get_mut(&one.consumer) else {
             return;
         };
-        let mut taken = TakenLeases::new();
-        consumer
-            .leases
-            .take_prepared(one.first, one.last, &mut taken);
-        if resolution == Resolution::Committed {
-            self.apply_outcome(one.consumer, &taken, one.outcome, effects);
+        let outcome = if resolution == Resolution::Committed {
+            one.outcome
         } else if was_in_doubt || (consumer.session.is_none() && !consumer.keep_leases) {
-            let requeue = Outcome::Requeue { failed: false };
-            self.apply_outcome(one.consumer, &taken, requeue, effects);
+            Outcome::Requeue { failed: false }
         } else {
-            for (no, lease) in taken {
-                consumer.leases.push_extended(no, lease);
+            if let Some(deadline) = consumer.leases.unprepare(one.first, one.last) {
                 let timer = Timer::Leases(one.consumer);
-                self.context
-                    .deadlines
-                    .arm(&mut consumer.armed, lease.deadline, timer);
+                (self.context.deadlines).arm(&mut consumer.armed, deadline, timer);
             }
-        }
+            return;
+        };
+        let taken = consumer.leases.take_prepared(one.first, one.last);
+        self.apply_outcome(one.consumer, &taken, outcome, effects);
     }
 
     /// Lets the deletion or the purge of a queue end its prepared leases too.
     pub(super) fn unprepare(&mut self, queue: QueueId) {
         let all = self.shared.prepared.values();
-        let settlements = all.flat_map(|(preparation, _)| &preparation.settlements);
+        let settlements = all.flat_map(|prepared| &prepared.preparation.settlements);
         for one in settlements.filter(|one| one.queue == queue) {
             if let Some(consumer) = self.context.consumers.get_mut(&one.consumer) {
-                let mut taken = TakenLeases::new();
-                consumer
-                    .leases
-                    .take_prepared(one.first, one.last, &mut taken);
-                for (no, lease) in taken {
-                    consumer.leases.push_extended(no, lease);
-                }
+                consumer.leases.unprepare(one.first, one.last);
             }
         }
     }
@@ -173,8 +176,8 @@ impl SetMachine {
         };
         let prepared = self.shared.prepared.values();
         prepared
-            .filter(move |(one, is_in_doubt)| *is_in_doubt || one.settlements.iter().any(has_ended))
-            .map(|(one, _)| (one.id, one.deciding_set))
+            .filter(move |one| one.is_in_doubt || one.preparation.settlements.iter().any(has_ended))
+            .map(|one| (one.preparation.id, one.preparation.deciding_set))
     }
 
     /// Returns the committed transactions whose further sets may not know the decision yet, each with those sets.

@@ -37,7 +37,7 @@ use crate::set::consumers::InFlightRuns;
 use crate::set::deduplication::ForwardedMessages;
 use crate::set::index::{IndexBudget, LiveMap, Pages, Relocation, StreamIndex, Timer};
 use crate::set::model::Rules;
-use crate::set::queue::{Queue, QueueSection};
+use crate::set::queue::{ListSection, Queue, QueueSection};
 use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{ClusterLevel, ConsumerId, QueueId};
 
@@ -389,7 +389,7 @@ impl SetMachine {
         announced.collect::<Vec<_>>().put(out);
         self.deleted.put(out);
         self.detached.put(out);
-        self.put_dead_letter_details(out);
+        self.put_lists(ListSection::Details, out);
         self.put_queues(QueueSection::PoolTerms, out);
         self.put_queues(QueueSection::SortedPages, out);
         self.context.garbage.purged_pages().put(out);
@@ -416,7 +416,7 @@ impl SetMachine {
         }
         self.deleted = Stored::get(from)?;
         self.detached = Stored::get(from)?;
-        self.get_dead_letter_details(from)?;
+        self.get_lists(ListSection::Details, from)?;
         self.get_queues(QueueSection::PoolTerms, from)?;
         self.get_queues(QueueSection::SortedPages, from)?;
         self.context.garbage.add_pages(Vec::get(from)?);
@@ -439,7 +439,7 @@ impl SetMachine {
     fn put_eighth(&self, out: &mut Vec<u8>) {
         self.put_queues(QueueSection::Movers, out);
         self.put_queues(QueueSection::Sources, out);
-        self.put_sources(out);
+        self.put_lists(ListSection::Sources, out);
         self.staged.put(out);
         self.context.tier.ownership.put(out);
     }
@@ -447,7 +447,7 @@ impl SetMachine {
     fn get_eighth(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.get_queues(QueueSection::Movers, from)?;
         self.get_queues(QueueSection::Sources, from)?;
-        self.get_sources(from)?;
+        self.get_lists(ListSection::Sources, from)?;
         self.staged = Stored::get(from)?;
         self.context.tier.ownership = Stored::get(from)?;
         Ok(())
@@ -455,6 +455,7 @@ impl SetMachine {
 
     fn put_ninth(&self, out: &mut Vec<u8>) {
         self.put_queues(QueueSection::SourceOrigins, out);
+        self.put_lists(ListSection::Unstored, out);
         self.round.put(out);
         self.committed_to.put(out);
         self.shared.put(out);
@@ -470,6 +471,7 @@ impl SetMachine {
 
     fn get_ninth(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.get_queues(QueueSection::SourceOrigins, from)?;
+        self.get_lists(ListSection::Unstored, from)?;
         (self.round, self.committed_to, self.shared) = Stored::get(from)?;
         for _ in 0..from.varint()? {
             let consumer = self.context.consumers.get_mut(&ConsumerId::get(from)?);

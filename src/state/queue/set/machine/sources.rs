@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::SetMachine;
+use super::{SetMachine, work_queue};
 use crate::set::deduplication::ForwardVerdict;
 use crate::set::model::{
-    Effect, Effects, Enqueue, FinishedSources, ForwardedPublish, KnownSources, Overflow,
-    PublishIdentity, QueueStats, Refusal, Source, WhenFull,
+    Effect, Effects, Enqueue, FinishedSources, ForwardedPublish, KnownSources, PublishIdentity,
+    Refusal, Source, WhenFull,
 };
 use leveret_base::{Position, QueueId, SetId, SourceSequence, Timestamp};
 
@@ -48,8 +48,13 @@ impl SetMachine {
             let is_taken = match arrival {
                 ForwardVerdict::New => {
                     let run = self.run_for(queue, (first, 1), sizes, &options);
+                    let target = work_queue(&self.queues, queue);
                     let when_full = match publish.when_full {
-                        WhenFull::Wait if self.takes_oversized(queue, run.size) => WhenFull::Store,
+                        WhenFull::Wait
+                            if target.is_some_and(|one| one.takes_oversized(run.size)) =>
+                        {
+                            WhenFull::Store
+                        }
                         other => other,
                     };
                     self.take_forwarded(source, (run, options.identity), when_full, effects)
@@ -74,18 +79,6 @@ impl SetMachine {
                 }
             }
         }
-    }
-
-    /// Returns whether a queue is empty, and a message of this size exceeds its whole limit. Waiting would hold up the source for ever.
-    fn takes_oversized(&self, queue: QueueId, size: u32) -> bool {
-        let never_fits = self.queue_config(queue).is_some_and(|config| {
-            let limit = config.max_length_bytes.unwrap_or(0);
-            config.overflow == Overflow::RejectPublish
-                && config.max_length != Some(0)
-                && (1..u64::from(size)).contains(&limit)
-        });
-        let is_empty = |stats: QueueStats| stats.ready + stats.delayed + stats.dead_letters == 0;
-        never_fits && self.queue_stats(queue).is_some_and(is_empty)
     }
 
     /// Passes a forwarded message to its queue. Returns false if its source must send it again.

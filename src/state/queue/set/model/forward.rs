@@ -43,6 +43,12 @@ impl OutgoingList {
         let target = None;
         Self { queue, target }
     }
+
+    /// Returns whether its messages are the publishes of committed transactions.
+    #[must_use]
+    pub fn is_committed(self) -> bool {
+        self.queue.committed_target().is_some()
+    }
 }
 
 /// The next messages of a list.

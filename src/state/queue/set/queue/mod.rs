@@ -24,7 +24,7 @@ use std::sync::Arc;
 pub(crate) use self::context::QueueContext;
 pub use self::context::turn_signal;
 use self::delays::Delays;
-pub(crate) use self::work::outgoing::{OutgoingMessages, reason_of};
+pub(crate) use self::work::outgoing::{ListSection, OutgoingMessages, reason_of};
 
 use self::header::QueueHeader;
 pub(crate) use self::header::expiry::Abandonment;

@@ -17,4 +17,6 @@ pub(crate) enum QueueIndex {
     Stream,
     /// A list of dead letters, by its target.
     Outgoing(Option<TargetName>, Option<DueKey>),
+    /// The dead letters that wait for several targets, and that none has stored.
+    Unstored(Option<DueKey>),
 }

@@ -1,5 +1,7 @@
 //! The numbers of outgoing messages, the lists of their targets, and transactions.
 
+use std::collections::BTreeSet;
+
 use super::moves::finish_transfer;
 use super::paged::TinyPages;
 use super::script::{Q, TestSet, plain};
@@ -216,18 +218,61 @@ fn dead_letters_keep_their_numbers_in_the_paged_list_of_their_target() {
 
 #[test]
 fn a_dead_letter_is_routed_again_only_if_none_of_its_targets_has_stored_it() {
-    let mut set = at_level_8(expiring());
-    set.publish(3);
-    report(&mut set, None, (1, 1), waits_for(&[TARGET], true));
-    report(&mut set, None, (2, 2), waits_for(&[TARGET, SECOND], false));
-    report(&mut set, Some(SECOND), (2, 1), ForwardResult::Finished);
-    report(&mut set, Some(TARGET), (1, 3), ForwardResult::Unrouted);
-    assert_eq!(
-        (ids(&set, None), ids(&set, Some(SECOND))),
-        (vec![], vec![3])
+    let (old, new) = (ClusterLevel::EIGHTH, ClusterLevel::NINTH);
+    for (waits_at, level) in [(old, old), (old, new), (new, new)] {
+        let mut set = at_level(waits_at, expiring());
+        set.publish(3);
+        report(&mut set, None, (1, 1), waits_for(&[TARGET], true));
+        report(&mut set, None, (2, 2), waits_for(&[TARGET, SECOND], false));
+        set.run(Command::EnableLevel { level });
+        report(&mut set, Some(SECOND), (2, 1), ForwardResult::Finished);
+        report(&mut set, Some(TARGET), (1, 3), ForwardResult::Unrouted);
+        assert_eq!(
+            (ids(&set, None), ids(&set, Some(SECOND))),
+            (vec![], vec![3])
+        );
+        report(&mut set, Some(SECOND), (3, 1), ForwardResult::Unrouted);
+        assert_eq!(ids(&set, None), [4]);
+        assert_eq!(set.machine.live().total(), 1);
+    }
+}
+
+#[test]
+fn a_deleted_target_leaves_the_pages_of_the_other_lists_alone() {
+    let pages = TinyPages::default();
+    let mut set = TestSet::with_pages(expiring(), Box::new(pages.clone()));
+    set.run(Command::EnableLevel {
+        level: ClusterLevel::NINTH,
+    });
+    set.publish(200);
+    let targets: Vec<_> = (1..=5).map(|digest| TargetName { digest }).collect();
+    report(&mut set, None, (1, 200), waits_for(&targets, false));
+    (0..100).for_each(|_| drop(set.tick(1)));
+    set.machine = SetMachine::restore(&set.machine.snapshot(), Box::new(pages)).unwrap();
+
+    let before: BTreeSet<u64> = set.machine.page_ids().collect();
+    report(
+        &mut set,
+        Some(targets[0]),
+        (1, 200),
+        ForwardResult::Unrouted,
     );
-    report(&mut set, Some(SECOND), (3, 1), ForwardResult::Unrouted);
-    assert_eq!(ids(&set, None), [4]);
+    let kept = set.machine.page_ids().filter(|id| before.contains(id));
+    // Its own pages and those of the counts are two sixths.
+    assert!(before.len() >= 6 && kept.count() * 2 > before.len());
+
+    report(
+        &mut set,
+        Some(targets[1]),
+        (1, 150),
+        ForwardResult::Finished,
+    );
+    for target in &targets[1..] {
+        assert!(ids(&set, None).is_empty());
+        report(&mut set, Some(*target), (1, 200), ForwardResult::Unrouted);
+    }
+    assert_eq!(ids(&set, None), Vec::from_iter(201..=250));
+    assert_eq!(set.machine.live().total(), 50);
 }
 
 #[test]

@@ -70,6 +70,8 @@ pub(crate) enum OldRule {
     DeadLettersMayRepeat,
     /// A queue forgets the numbers of forwarded messages at a limit, and so may store one twice.
     SourcesAreForgottenAtLimits,
+    /// A message that waits for several targets has the number of its lists in each of them.
+    EachListCountsTheOthers,
 }
 
 impl OldRule {
@@ -104,7 +106,9 @@ impl OldRule {
             | Self::FullCacheDropsFirstToExpire
             | Self::LongDurationsAreShifted
             | Self::DeadLettersMayRepeat => ClusterLevel::EIGHTH,
-            Self::SourcesAreForgottenAtLimits => ClusterLevel::NINTH,
+            Self::SourcesAreForgottenAtLimits | Self::EachListCountsTheOthers => {
+                ClusterLevel::NINTH
+            }
         }
     }
 }

@@ -190,6 +190,16 @@ impl WorkQueue {
                 && fits(count.saturating_sub(leaving()).max(1)))
     }
 
+    /// Returns whether the queue is empty, and a forwarded message of this size exceeds its whole limit. Waiting for room would hold up
+    /// the source for ever.
+    pub fn takes_oversized(&self, size: u32) -> bool {
+        let config = &self.header.config;
+        config.overflow == Overflow::RejectPublish
+            && config.max_length != Some(0)
+            && (1..u64::from(size)).contains(&config.max_length_bytes.unwrap_or(0))
+            && self.ready() + self.delayed.count() + self.dead_letters.count() == 0
+    }
+
     /// Number of messages of `size` bytes that fit within the length limits.
     pub fn remaining_capacity(&self, size: u32) -> u64 {
         let (length, bytes) = self.occupied();

@@ -60,7 +60,9 @@ impl WorkQueue {
                 .retained
                 .page_out(store),
 
-            QueueIndex::Outgoing(..) => self.dead_letters.page_out(index, store),
+            QueueIndex::Outgoing(..) | QueueIndex::Unstored(_) => {
+                self.dead_letters.page_out(index, store)
+            }
             QueueIndex::Delayed(_) | QueueIndex::ExchangeCache(_) | QueueIndex::Stream => {
                 return None;
             }

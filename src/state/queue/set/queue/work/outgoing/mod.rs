@@ -6,9 +6,12 @@
 //!
 //! From feature level 7 on, dead letters outlive their queue: deleting it moves them to `SetMachine::detached`.
 
+mod sections;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 
+pub(crate) use self::sections::ListSection;
 use crate::set::index::{DuePiece, LostPages, PageContext, PageRef, Piece, Run, SortedRuns};
 use crate::set::model::{
     DeadLetter, DeathReason, ForwardReport, ForwardResult, OldRule, OutgoingBatch, OutgoingList,
@@ -16,7 +19,6 @@ use crate::set::model::{
 };
 use crate::set::queue::context::QueueContext;
 use crate::set::queue::queue_index::QueueIndex;
-use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{Position, QueueId, Timestamp};
 
 /// The most acceptances that one queue remembers. Beyond this, a new leader sends a dead letter to all its targets again.
@@ -24,14 +26,19 @@ const ACCEPTANCES_MAX: usize = 65_536;
 
 /// The `acquired` of a waiting message that a queue had stored before it began to wait.
 const STORED_ELSEWHERE: u32 = 0;
+/// The `acquired` of a waiting message whose number of lists is in [`OutgoingMessages::unstored`], unless a queue has stored it.
+const COUNTED_ONCE: u32 = u32::MAX;
 
 /// The lists with one ID. Each message in a list holds a reference to its log entry in the [`LiveMap`](crate::set::LiveMap).
 pub(crate) struct OutgoingMessages {
     /// A run of one message for each. Its due time is the ID, its level the reason, and its expiry [`DeadLetter::expired_at`].
     runs: SortedRuns,
     /// The messages that wait for one target, in the same form. No list is empty. A message's `acquired` is the number of its lists
-    /// that it has not left as unrouted, or [`STORED_ELSEWHERE`].
+    /// that it has not left as unrouted, [`STORED_ELSEWHERE`] or [`COUNTED_ONCE`].
     waiting: BTreeMap<TargetName, SortedRuns>,
+    /// From feature level 9 on: the messages that began to wait in several lists, and that no queue has stored. Each has its remaining
+    /// lists in `acquired`. It holds a further reference, because every message in a page does.
+    unstored: SortedRuns,
     /// The targets that share the list of another, until that is empty.
     shared: BTreeMap<TargetName, TargetName>,
     /// The same pairs, each with the list first.
@@ -51,6 +58,7 @@ impl Default for OutgoingMessages {
         Self {
             runs: SortedRuns::default(),
             waiting: BTreeMap::new(),
+            unstored: SortedRuns::default(),
             shared: BTreeMap::new(),
             sharing: BTreeSet::new(),
             count: 0,
@@ -119,33 +127,6 @@ pub(crate) fn reason_of(piece: &Piece) -> DeathReason {
     .unwrap_or(DeathReason::Rejected)
 }
 
-/// This is all that a snapshot has below feature level 7.
-impl Stored for OutgoingMessages {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.runs.front().len().put(out);
-        for (id, piece) in self.runs.front().iter() {
-            (id.0, (piece.run.first, reason_of(&piece), piece.run.size)).put(out);
-        }
-        (self.bytes, self.next_id).put(out);
-    }
-
-    fn get(from: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let (mut runs, count) = (Vec::new(), from.varint()?);
-        for _ in 0..count {
-            let (id, (position, reason, size)) = Stored::get(from)?;
-            runs.push((key_of(id), piece_of(position, reason, size, Timestamp(0))));
-        }
-        let (bytes, next_id) = Stored::get(from)?;
-        Ok(Self {
-            runs: SortedRuns::of(runs),
-            count,
-            bytes,
-            next_id,
-            ..Self::default()
-        })
-    }
-}
-
 impl OutgoingMessages {
     pub fn count(&self) -> u64 {
         self.count
@@ -167,6 +148,11 @@ impl OutgoingMessages {
             .iter()
             .map(|(target, runs)| (Some(*target), runs));
         iter::once((None, &self.runs)).chain(waiting)
+    }
+
+    /// Returns all runs that hold references.
+    pub fn all_runs(&self) -> impl Iterator<Item = &SortedRuns> {
+        self.lists().map(|(_, runs)| runs).chain([&self.unstored])
     }
 
     pub fn list(&self, target: Option<TargetName>) -> Option<&SortedRuns> {
@@ -194,7 +180,7 @@ impl OutgoingMessages {
     }
 
     pub fn pages(&self) -> impl Iterator<Item = &PageRef> {
-        self.lists().flat_map(|(_, runs)| runs.pages())
+        self.all_runs().flat_map(SortedRuns::pages)
     }
 
     /// Passes each region to `each`, with the number of its runs that are in memory.
@@ -203,6 +189,8 @@ impl OutgoingMessages {
             list.memory_use()
                 .for_each(|(region, runs)| each(QueueIndex::Outgoing(target, region), runs));
         }
+        (self.unstored.memory_use())
+            .for_each(|(region, runs)| each(QueueIndex::Unstored(region), runs));
     }
 
     /// Moves a region to pages, if the index is one of these lists.
@@ -211,6 +199,8 @@ impl OutgoingMessages {
             && let Some(list) = self.list_mut(target)
         {
             list.page_out(region, store);
+        } else if let QueueIndex::Unstored(region) = index {
+            self.unstored.page_out(region, store);
         }
     }
 
@@ -317,8 +307,7 @@ impl OutgoingMessages {
 
     /// Drops all messages. Those in pages are left to the [garbage](crate::set::index::Garbage).
     pub fn clear(&mut self, context: &mut QueueContext) {
-        self.lists()
-            .for_each(|(_, runs)| context.release_runs(runs));
+        self.all_runs().for_each(|runs| context.release_runs(runs));
         *self = Self {
             next_id: self.next_id,
             sources: std::mem::take(&mut self.sources),
@@ -334,6 +323,10 @@ impl OutgoingMessages {
             (self.count, self.bytes) = (self.count - count, self.bytes - bytes);
         }
         self.waiting.retain(|_, list| !list.is_empty());
+        self.unstored.give_up_pages(lost, store);
+        if self.waiting.is_empty() {
+            self.unstored = SortedRuns::default();
+        }
         self.shared
             .retain(|_, owner| self.waiting.contains_key(owner));
         self.index_shared();
@@ -386,7 +379,7 @@ impl OutgoingMessages {
             if self.source_of(id) != Some(report.source) {
                 continue;
             }
-            let Some(mut piece) = self.remove(target, id, context) else {
+            let Some(piece) = self.remove(target, id, context) else {
                 continue;
             };
             match &report.result {
@@ -394,36 +387,85 @@ impl OutgoingMessages {
                     targets,
                     is_stored_elsewhere,
                 } => {
-                    let targets = self.choose_lists(targets);
-                    piece.acquired = if *is_stored_elsewhere {
-                        STORED_ELSEWHERE
-                    } else {
-                        targets.len() as u32
-                    };
-                    for target in targets {
-                        context.live.add(piece.run.first, 1);
-                        self.insert(Some(target), (key_of(id), piece), context);
-                        grown.insert(Some(target));
+                    let lists = self.choose_lists(targets);
+                    self.begin_waiting((key_of(id), piece), &lists, *is_stored_elsewhere, context);
+                    grown.extend(lists.into_iter().map(Some));
+                }
+                ForwardResult::Unrouted => {
+                    if self.subtract_list(id, piece.acquired, context) {
+                        let (run, reason) = (piece.run, reason_of(&piece));
+                        context.live.add(run.first, 1);
+                        self.push(
+                            queue,
+                            (run.first, run.size),
+                            (reason, run.expires_at),
+                            context,
+                        );
+                        grown.insert(None);
                     }
                 }
-                ForwardResult::Unrouted if piece.acquired == 1 => {
-                    let (run, reason) = (piece.run, reason_of(&piece));
-                    context.live.add(run.first, 1);
-                    self.push(
-                        queue,
-                        (run.first, run.size),
-                        (reason, run.expires_at),
-                        context,
-                    );
-                    grown.insert(None);
+                ForwardResult::Finished if piece.acquired == COUNTED_ONCE => {
+                    self.take_unstored(id, context);
                 }
-                ForwardResult::Unrouted if piece.acquired > 1 => {
-                    self.subtract_target(id, context.store.get_mut())
-                }
-                ForwardResult::Unrouted | ForwardResult::Finished => {}
+                ForwardResult::Finished => {}
             }
         }
+        if self.waiting.is_empty() {
+            // Only a rescue leaves any behind.
+            context.release_runs(&std::mem::take(&mut self.unstored));
+        }
         grown
+    }
+
+    fn begin_waiting(
+        &mut self,
+        (id, mut piece): DuePiece,
+        lists: &BTreeSet<TargetName>,
+        is_stored_elsewhere: bool,
+        context: &mut QueueContext,
+    ) {
+        piece.acquired = lists.len() as u32;
+        if is_stored_elsewhere {
+            piece.acquired = STORED_ELSEWHERE;
+        } else if lists.len() > 1 && !context.rules.include(OldRule::EachListCountsTheOthers) {
+            self.put_unstored((id, piece), context);
+            piece.acquired = COUNTED_ONCE;
+        }
+        for list in lists {
+            context.live.add(piece.run.first, 1);
+            self.insert(Some(*list), (id, piece), context);
+        }
+    }
+
+    fn put_unstored(&mut self, (id, piece): DuePiece, context: &mut QueueContext) {
+        context.live.add(piece.run.first, 1);
+        self.unstored.insert(id, piece, context.store.get_mut());
+    }
+
+    fn take_unstored(&mut self, id: u64, context: &mut QueueContext) -> Option<Piece> {
+        let piece = self
+            .unstored
+            .remove_due(key_of(id), context.store.get_mut())?;
+        context.release_entries(&piece);
+        Some(piece)
+    }
+
+    /// Notes that a message with this `acquired` has left a list as unrouted. Returns whether it has now lost all its targets.
+    fn subtract_list(&mut self, id: u64, acquired: u32, context: &mut QueueContext) -> bool {
+        match acquired {
+            STORED_ELSEWHERE => {}
+            1 => return true,
+            COUNTED_ONCE => match self.take_unstored(id, context) {
+                Some(Piece { acquired: 1, .. }) => return true,
+                Some(mut piece) => {
+                    piece.acquired -= 1;
+                    self.put_unstored((key_of(id), piece), context);
+                }
+                None => {}
+            },
+            _ => self.subtract_in_every_list(id, context.store.get_mut()),
+        }
+        false
     }
 
     /// Returns the lists for a message that waits for these targets. A target that has a list keeps it, so its messages stay in order.
@@ -444,8 +486,8 @@ impl OutgoingMessages {
         lists
     }
 
-    /// Notes in the remaining lists of a message that it has left one as unrouted.
-    fn subtract_target(&mut self, id: u64, store: &mut PageContext) {
+    /// For a message that began to wait under [`OldRule::EachListCountsTheOthers`].
+    fn subtract_in_every_list(&mut self, id: u64, store: &mut PageContext) {
         for list in self.waiting.values_mut() {
             if let Some(mut piece) = list.remove_due(key_of(id), store) {
                 piece.acquired = piece.acquired.saturating_sub(1);
@@ -473,48 +515,6 @@ impl OutgoingMessages {
             .range((id, QueueId(0))..=(id, QueueId(u64::MAX)))
             .map(|(_, target)| *target)
             .collect()
-    }
-
-    /// Encodes the expiry times, the acceptances and the pages, which snapshots have from feature level 7 on.
-    pub(crate) fn put_details(&self, out: &mut Vec<u8>) {
-        self.runs
-            .front()
-            .iter()
-            .for_each(|(_, piece)| piece.run.expires_at.put(out));
-        self.count.put(out);
-        self.accepted.put(out);
-        self.runs.put_later(out);
-    }
-
-    pub(crate) fn get_details(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        let times = self.runs.front().iter().map(|_| Timestamp::get(from));
-        let times: Vec<Timestamp> = times.collect::<Result<_, _>>()?;
-        self.set_expiry_times(times);
-        self.count = Stored::get(from)?;
-        self.accepted = Stored::get(from)?;
-        self.runs.get_later(from)
-    }
-
-    /// Whether it has state of feature level 8.
-    pub(crate) fn has_sources(&self) -> bool {
-        !self.sources.is_empty()
-    }
-
-    /// Encodes the sources and the lists of single targets, which snapshots have from feature level 8 on.
-    pub(crate) fn put_sources(&self, out: &mut Vec<u8>) {
-        self.sources.put(out);
-        self.waiting.put(out);
-        self.shared.put(out);
-        self.waiting.values().for_each(|list| list.put_later(out));
-    }
-
-    pub(crate) fn get_sources(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        (self.sources, self.waiting) = Stored::get(from)?;
-        self.shared = Stored::get(from)?;
-        self.index_shared();
-        self.waiting
-            .values_mut()
-            .try_for_each(|list| list.get_later(from))
     }
 
     /// Replaces the expiry times of dead letters that have not been paged.
