@@ -6,13 +6,13 @@
 //!
 //! For more flips: `COMPAT_DAMAGE_FLIPS=1000 cargo test --release -p compat-tests --test suites damage::`.
 
+mod dead_letters;
+
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use crate::common::site::{LINK_TIMEOUT, Site};
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, connect, persistent, publish_confirmed};
 use compat_tests::{
     Broker, Settings, StartupFailure, TempDir, env_number, eventually, skip_on_external_broker,
@@ -20,7 +20,6 @@ use compat_tests::{
 use futures_util::StreamExt;
 use lapin::options::{BasicConsumeOptions, BasicPublishOptions};
 use lapin::types::FieldTable;
-use serde_json::json;
 
 const QUEUE: &str = "damaged";
 /// Published after the start on a corrupt directory. All surviving messages are delivered before it.
@@ -504,50 +503,4 @@ fn a_flipped_bit_in_any_file_never_becomes_a_wrong_message() {
             }
         }
     });
-}
-
-#[test]
-fn a_damaged_dead_letter_is_retried_until_its_queue_is_deleted() {
-    if skip_on_external_broker("damaging the data directory") {
-        return;
-    }
-    let broker = Broker::start();
-    run(async {
-        fill(&broker, FEW, 1).await;
-        // These messages displace the first ones from the log's cache.
-        let connection = connect(broker.url()).await;
-        let channel = channel_with_queue(&connection, "padding", FieldTable::default()).await;
-        let padding = vec![0; 1 << 20];
-        for _ in 0..100 {
-            assert!(
-                publish_confirmed(&channel, "padding", &padding)
-                    .await
-                    .unwrap()
-            );
-        }
-    });
-    let (dir, first) = (broker.data_dir().join("data/sets/1"), body(0));
-    let mut segments = files(&dir)
-        .into_iter()
-        .filter(|path| path.extension().is_some_and(|one| one == "seg"));
-    let oldest = dir.join(segments.next().unwrap());
-    let bytes = std::fs::read(&oldest).unwrap();
-    let at = bytes
-        .windows(first.len())
-        .position(|part| part == first)
-        .unwrap();
-    let file = std::fs::File::options().write(true).open(oldest).unwrap();
-    file.write_all_at(b"x", at as u64).unwrap();
-    let site = Site::of(&broker);
-    let definition = json!({"max-length": FEW - 1, "dead-letter-exchange": "amq.fanout"});
-    site.write(
-        "PUT",
-        "policies/%2f/limit",
-        &json!({"pattern": QUEUE, "definition": definition}),
-    );
-    let wait_for_log =
-        |text| eventually(LINK_TIMEOUT, || broker.log().contains(text).then_some(()));
-    wait_for_log("failed to read a dead letter");
-    site.write("DELETE", &format!("queues/%2f/{QUEUE}"), &json!({}));
-    wait_for_log("a damaged dead letter of a deleted queue was dropped");
 }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use leveret_base::{Feature, Limit, PositionRun, QueueId, SetId};
 use leveret_cluster::{LeaseStatus, SetHandle};
-use leveret_queue::set::{Command, ForwardResult, OutgoingBatch, OutgoingList};
+use leveret_queue::set::{Command, DeadLetter, ForwardResult, OutgoingBatch, OutgoingList};
 
 use super::attempt::{Attempt, MessageOutcome};
 use super::routing::BatchRouter;
@@ -53,6 +53,8 @@ pub(super) struct ListForwarder {
     retried: BTreeMap<u64, Vec<QueueId>>,
     /// The source and the last ID of the messages that are finished, while the set may not have applied that yet.
     finished: Option<(u128, u64)>,
+    /// The message that the list's target refused in the last attempt, because it was full.
+    refused_id: Option<u64>,
     /// The highest ID that has left the list.
     passed_id: u64,
     /// The version of the topology in which a retried message had no route.
@@ -84,6 +86,7 @@ impl ListForwarder {
             added,
             retried: BTreeMap::new(),
             finished: None,
+            refused_id: None,
             passed_id: 0,
             unroutable_in: None,
             retry_after_id: 0,
@@ -232,6 +235,10 @@ impl ListForwarder {
                 return self.await_routing(obstacle, last_id).await;
             }
         };
+        if self.is_still_refused(&batch.messages[0], routed[0].queues()) {
+            drop((queue_use, memory, routed));
+            return sleep(self.lengthen_pause()).await;
+        }
         let Some(lists) = router.target_lists(&batch, &routed) else {
             return;
         };
@@ -254,6 +261,22 @@ impl ListForwarder {
         if let Some(pause) = self.record(&batch, outcomes, (after, is_retry), version) {
             sleep(pause).await;
         }
+    }
+
+    /// Returns whether this node's replicas show that a retry would only write the message to its target's log in vain.
+    fn is_still_refused(&self, letter: &DeadLetter, queues: &[QueueId]) -> bool {
+        let (&[queue], true) = (queues, self.refused_id == Some(letter.id)) else {
+            return false;
+        };
+        let is_full_in = |set| {
+            let handle = self.node.cluster.set(set)?;
+            handle.with(|replica| replica.machine().is_full_for(queue, letter.size))
+        };
+        (self.node.record_of(queue)).is_some_and(|record| {
+            record
+                .active_sets()
+                .all(|set| is_full_in(set) == Some(true))
+        })
     }
 
     fn read_kind(&self, handle: &SetHandle, batch: &OutgoingBatch) -> ReadKind {
@@ -330,6 +353,8 @@ impl ListForwarder {
         let held_at = outcomes.iter().position(is_held);
         // The next batch begins with that message again.
         let held_by = held_at.and_then(|at| left_by(&outcomes.split_off(at)[0]));
+        let is_full = matches!(held_by, Some(Obstacle::Full(_))) && self.list.target.is_some();
+        self.refused_id = held_at.filter(|_| is_full).map(|at| batch.messages[at].id);
         let (tried, was_retrying) = (outcomes.len(), !self.retried.is_empty());
         let last = batch.messages[..tried]
             .last()

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use leveret_base::{ChannelId, Feature, QueueId, SetId};
 use leveret_cluster::{Mailbox, Pushed, SetHandle};
 use leveret_queue::batch::{MessageParts, PublishOptions};
-use leveret_queue::set::{Command, ForwardedPublish, Reply};
+use leveret_queue::set::{Command, ForwardedPublish, PublishIdentity, Reply};
 use leveret_topology::Topology;
 use leveret_topology::route::QueueTarget;
 
@@ -19,7 +19,7 @@ use crate::publish::publish_options::partition_selector;
 use crate::publish::publisher::{ConfirmTicket, Publisher};
 
 /// Returns the partition of each queue that a message goes to now, and leaves out deleted queues. A repeat must reach the partition that
-/// knows its number, so the choice is the `preferred` set if it can be, and otherwise depends only on the message.
+/// knows its number, so the choice is the `preferred` set if it can be, and otherwise depends only on the message and that queue.
 pub(super) fn place(
     node: &Broker,
     topology: &Topology,
@@ -38,10 +38,18 @@ pub(super) fn place(
             None => others.extend(topology.queue_table().target(queue)),
         }
     }
-    let selector = partition_selector(&options.identity).unwrap_or(number);
-    choose_partitions(node, topology, &mut others, (selector, options));
-    others.append(&mut placed);
-    others
+    // A message has a key if any of its queues deduplicates, and a repeat may go to fewer queues.
+    let (mut keyed, mut plain): (Vec<_>, Vec<_>) = (others.into_iter())
+        .partition(|target| topology.queue_table().any_deduplicates(&[*target]));
+    for (targets, key) in [(&mut keyed, options.identity.key), (&mut plain, None)] {
+        let identity = PublishIdentity {
+            key,
+            ..options.identity
+        };
+        let selector = partition_selector(&identity).unwrap_or(number);
+        choose_partitions(node, topology, targets, (selector, options));
+    }
+    [keyed, plain, placed].concat()
 }
 
 struct SentPublish {

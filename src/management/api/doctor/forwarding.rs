@@ -68,7 +68,7 @@ fn finding(topology: &Topology, held_up: &HeldUpList) -> Finding {
         ),
         Obstacle::Unreadable => (
             "they cannot be read from the disk or the bucket".to_owned(),
-            "Look for the cause in this node's log. If a dead letter has no intact copy left, deleting this queue gives it up",
+            "Look for the cause in this node's log. A dead letter without any intact copy is given up only with its queue",
         ),
         Obstacle::Topology => (
             "this node does not reach the topology's quorum".to_owned(),

@@ -33,6 +33,8 @@ pub struct SlicedRoute {
 struct RouteProgress {
     /// The exchanges reached so far, in order, excluding the first.
     exchanges: Vec<Arc<str>>,
+    /// The same exchanges. A fanout can have thousands.
+    reached: BTreeSet<Arc<str>>,
     /// The number of exchanges that are done, including the first.
     done: usize,
     /// The number of keys or selectors that are done at the current exchange.
@@ -133,7 +135,7 @@ impl<'a> Traversal<'a, '_> {
         self.progress.found = true;
         match target {
             Target::Queue(id) => self.out.extend(self.queues.target(*id)),
-            Target::Exchange(name) => self.visit(name),
+            Target::Exchange(name) => self.visit(Arc::clone(name)),
         }
     }
 
@@ -153,9 +155,9 @@ impl<'a> Traversal<'a, '_> {
         Some(first)
     }
 
-    fn visit(&mut self, name: &str) {
-        if !self.progress.exchanges.iter().any(|known| **known == *name) {
-            self.progress.exchanges.push(name.into());
+    fn visit(&mut self, name: Arc<str>) {
+        if self.progress.reached.insert(Arc::clone(&name)) {
+            self.progress.exchanges.push(name);
         }
     }
 }
@@ -543,7 +545,7 @@ impl<'t> Router<'t> {
                 .as_deref()
                 .filter(|_| !walk.progress.found);
             if let Some(alternate) = alternate {
-                walk.visit(alternate);
+                walk.visit(alternate.into());
             }
             walk.progress.finish_exchange();
         }

@@ -6,7 +6,7 @@ use super::{SetMachine, work_queue};
 use crate::set::deduplication::ForwardVerdict;
 use crate::set::model::{
     Effect, Effects, Enqueue, FinishedSources, ForwardedPublish, KnownSources, PublishIdentity,
-    Refusal, Source, WhenFull,
+    Refusal, RequiredRoom, Source, WhenFull,
 };
 use leveret_base::{Position, QueueId, SetId, SourceSequence, Timestamp};
 
@@ -79,6 +79,16 @@ impl SetMachine {
                 }
             }
         }
+    }
+
+    /// Returns whether a queue has no room for a forwarded message of this size.
+    #[must_use]
+    pub fn is_full_for(&self, queue: QueueId, size: u32) -> bool {
+        let mut room = RequiredRoom::default();
+        room.add(size, None);
+        work_queue(&self.queues, queue).is_some_and(|queue| {
+            !queue.has_room_for(&room, &self.context) && !queue.takes_oversized(size)
+        })
     }
 
     /// Passes a forwarded message to its queue. Returns false if its source must send it again.

@@ -77,10 +77,10 @@ impl WorkQueue {
         is_damaged: bool,
         context: &mut QueueContext,
     ) -> QueueLoss {
+        self.header.is_rescued |= (self.dead_letters.pages()).any(|page| lost.contains(&page.id));
         let mut messages = self
             .dead_letters
             .give_up_pages(lost, context.store.get_mut());
-        self.header.is_rescued |= messages > 0;
         let (ready, retained) = (self.backlog.len(), self.backlog.retained_count());
         if is_damaged {
             if let Some(buckets) = self.backlog.buckets_mut()

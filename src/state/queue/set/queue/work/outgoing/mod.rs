@@ -103,6 +103,11 @@ fn key_of(id: u64) -> Timestamp {
     Timestamp(id)
 }
 
+fn has_id(runs: &SortedRuns, id: u64, store: &mut PageContext) -> bool {
+    let next = runs.starting_at(key_of(id), 1, store);
+    next.first().is_some_and(|(found, _)| found.0 == id)
+}
+
 fn piece_of(first: Position, reason: DeathReason, size: u32, expires_at: Timestamp) -> Piece {
     let run = Run {
         first,
@@ -443,9 +448,10 @@ impl OutgoingMessages {
     }
 
     fn take_unstored(&mut self, id: u64, context: &mut QueueContext) -> Option<Piece> {
-        let piece = self
-            .unstored
-            .remove_due(key_of(id), context.store.get_mut())?;
+        // Removing a message that is not there would load the page of others.
+        let store = context.store.get_mut();
+        let is_there = has_id(&self.unstored, id, store);
+        let piece = is_there.then(|| self.unstored.remove_due(key_of(id), store))??;
         context.release_entries(&piece);
         Some(piece)
     }
@@ -502,10 +508,7 @@ impl OutgoingMessages {
 
     /// Notes that a target has stored a pending dead letter.
     pub fn accept(&mut self, id: u64, target: QueueId, store: &mut PageContext) {
-        let next = self.runs.starting_at(key_of(id), 1, store);
-        if next.first().is_some_and(|(pending, _)| pending.0 == id)
-            && self.accepted.len() < ACCEPTANCES_MAX
-        {
+        if has_id(&self.runs, id, store) && self.accepted.len() < ACCEPTANCES_MAX {
             self.accepted.insert((id, target));
         }
     }
