@@ -136,3 +136,40 @@ async fn a_dead_letter_survives_the_deletion_of_its_queue_and_a_crash() {
     })
     .await;
 }
+
+#[test]
+fn the_dead_letters_of_a_deleted_queue_do_not_wait_for_a_full_target() {
+    if skip_on_external_broker("reading the metrics") {
+        return;
+    }
+    let broker = Broker::start();
+    let site = Site::of(&broker);
+    let full = json!({"x-max-length": 0, "x-overflow": "reject-publish"});
+    let source = json!({
+        "x-queue-type": "quorum",
+        "x-message-ttl": 0,
+        "x-overflow": "reject-publish",
+        "x-dead-letter-strategy": "at-least-once",
+        "x-dead-letter-exchange": "",
+        "x-dead-letter-routing-key": "dead",
+    });
+    for (name, arguments) in [("dead", full), ("jobs", source)] {
+        let queue = json!({"durable": true, "arguments": arguments});
+        site.write("PUT", &format!("queues/%2f/{name}"), &queue);
+    }
+    let message = json!({"routing_key": "jobs", "payload": "job", "payload_encoding": "string", "properties": {}});
+    site.write("POST", "exchanges/%2f/amq.default/publish", &message);
+    eventually(RESPONSE_TIMEOUT, || {
+        let (_, report) = site.request("GET", "leveret/doctor?threshold=0", "");
+        report.contains("waiting to be forwarded").then_some(())
+    });
+    assert_eq!(site.request("DELETE", "queues/%2f/jobs", "").0, 204);
+    eventually(RESPONSE_TIMEOUT, || {
+        let metrics = broker.metrics();
+        let outgoing = metrics
+            .lines()
+            .filter(|line| line.starts_with("leveret_set_messages_outgoing"));
+        let are_empty = outgoing.map(|line| line.ends_with(" 0"));
+        are_empty.reduce(|all, one| all && one)?.then_some(())
+    });
+}

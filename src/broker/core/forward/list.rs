@@ -14,7 +14,7 @@ use leveret_cluster::{LeaseStatus, SetHandle};
 use leveret_queue::set::{Command, DeadLetter, ForwardResult, OutgoingBatch, OutgoingList};
 
 use super::attempt::{Attempt, MessageOutcome};
-use super::routing::BatchRouter;
+use super::routing::{BatchRouter, Routed};
 use crate::node::Broker;
 use crate::node::forwarding::{Obstacle, ReadKind};
 
@@ -64,6 +64,7 @@ pub(super) struct ListForwarder {
     retry_at: Instant,
     retry_pause: Duration,
     /// The size of the next batch. It shrinks while a target takes few messages, because even a refused one is written to its log.
+    /// A waiting list begins with one, because its target has held messages up.
     batch_max: usize,
     /// This node's copy of the topology is newer than the messages up to this ID.
     proven_id: u64,
@@ -92,7 +93,7 @@ impl ListForwarder {
             retry_after_id: 0,
             retry_at: Instant::now(),
             retry_pause: RETRY_AFTER_MIN,
-            batch_max: BATCH_MESSAGES_MAX.get(),
+            batch_max: list.target.map_or(BATCH_MESSAGES_MAX.get(), |_| 1),
             proven_id: 0,
             overdue_id: 0,
         }
@@ -235,7 +236,7 @@ impl ListForwarder {
                 return self.await_routing(obstacle, last_id).await;
             }
         };
-        if self.is_still_refused(&batch.messages[0], routed[0].queues()) {
+        if self.is_still_refused(&batch.messages[0], &routed[0]) {
             drop((queue_use, memory, routed));
             return sleep(self.lengthen_pause()).await;
         }
@@ -264,8 +265,12 @@ impl ListForwarder {
     }
 
     /// Returns whether this node's replicas show that a retry would only write the message to its target's log in vain.
-    fn is_still_refused(&self, letter: &DeadLetter, queues: &[QueueId]) -> bool {
-        let (&[queue], true) = (queues, self.refused_id == Some(letter.id)) else {
+    fn is_still_refused(&self, letter: &DeadLetter, routed: &Routed) -> bool {
+        let must_wait = matches!(routed, Routed::Queues(message) if message.retains);
+        let (&[queue], true) = (
+            routed.queues(),
+            must_wait && self.refused_id == Some(letter.id),
+        ) else {
             return false;
         };
         let is_full_in = |set| {
