@@ -29,6 +29,7 @@ pub enum Exemption {
     OrderOfLateAbandonedSend,
     OrderOfMovedDeadLetters,
     OrderOfMovedEvents,
+    OrderOfUnreadable,
     SkipOrderOfAbandonedSend,
     SkipOrderOfDelayed,
     SkipOrderOfMoved,
@@ -61,6 +62,7 @@ pub enum Exemption {
     NoConfirmAtLengthLimit,
     StalledDiskAfterSnapshots,
     TermAfterDecision,
+    TermAfterSerialWrites,
     TermAfterStalledDisk,
 
     ExitAfterDiskFault,

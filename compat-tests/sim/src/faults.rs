@@ -284,7 +284,11 @@ impl Faults {
 
     fn fail_reads(&mut self, at: usize, duration_ms: u64) {
         if !self.down[at] {
-            self.world.with(|state| state.counts.read_faults += 1);
+            self.world.with(|state| {
+                state.counts.read_faults += 1;
+                let end = state.now + Duration::from_millis(duration_ms);
+                state.reads_fail_until = state.reads_fail_until.max(end);
+            });
             self.faulty_disk(at).fail_reads();
             self.schedule(duration_ms, Recovery::Disk(at));
         }

@@ -54,7 +54,7 @@ impl Step {
         &mut self,
         body: Bytes,
         redelivered: bool,
-        moved: Exemption,
+        (moved, reads_fail_until): (Exemption, Duration),
     ) -> Result<(), &'static str> {
         let event = event_of(&body);
         if let Some(first) = self.arrived.insert(event, body.clone()) {
@@ -62,11 +62,13 @@ impl Step {
         }
         let (rank, taken_at) = *self.taken.get(&event).ok_or("without a source")?;
         self.order.push((rank, self.moved_at));
-        // The order holds only among the messages that one broker set has decided or dead-lettered.
-        match self.order.iter().find(|(other, _)| *other > rank) {
-            Some((_, moved_at)) if !moved.applies_if(*moved_at >= taken_at) => Err("out of order"),
-            _ => Ok(()),
-        }
+        let Some(&(_, moved_at)) = self.order.iter().find(|(other, _)| *other > rank) else {
+            return Ok(());
+        };
+        // The order holds only among the messages that one broker set has decided or dead-lettered, and that a replica can read.
+        let is_excused = moved.applies_if(moved_at >= taken_at)
+            || Exemption::OrderOfUnreadable.applies_if(reads_fail_until >= taken_at);
+        is_excused.then_some(()).ok_or("out of order")
     }
 }
 
@@ -258,13 +260,22 @@ impl Pipeline {
         }
         world.note(&format!("{name} delivers {body:?}"));
         self.watch_moves();
+        let reads_fail_until = world.with(|state| state.reads_fail_until);
         let mut steps = self.steps.lock();
         if let Some(next) = steps.get_mut(queue) {
             next.take(event, world.now());
         }
         let checked = match name {
-            LEDGER => steps[0].arrive(body, redelivered, Exemption::OrderOfMovedEvents),
-            TARGET => steps[1].arrive(body, redelivered, Exemption::OrderOfMovedDeadLetters),
+            LEDGER => steps[0].arrive(
+                body,
+                redelivered,
+                (Exemption::OrderOfMovedEvents, reads_fail_until),
+            ),
+            TARGET => steps[1].arrive(
+                body,
+                redelivered,
+                (Exemption::OrderOfMovedDeadLetters, reads_fail_until),
+            ),
             _ => Ok(()),
         };
         if let Err(how) = checked {

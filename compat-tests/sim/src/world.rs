@@ -211,6 +211,8 @@ pub struct State {
     pub hot: BTreeMap<usize, u64>,
     /// The time and the text of the controller's last decision or change to a broker set.
     pub last_decision: (Duration, String),
+    /// The end of the last fault in which a disk fails reads.
+    pub reads_fail_until: Duration,
     rng: StdRng,
     digest: u64,
     pub now: Duration,
@@ -286,6 +288,7 @@ impl World {
             progress: BTreeMap::new(),
             hot: BTreeMap::new(),
             last_decision: Default::default(),
+            reads_fail_until: Duration::ZERO,
             rng,
             digest: 0,
             now: Duration::ZERO,
