@@ -198,6 +198,12 @@ impl Mailbox {
         }
     }
 
+    /// Lets the connection read again although this pipe is full, because none of its publishes waits there any more.
+    pub(super) fn forget_full_pipe(self: &Arc<Self>, set: SetId) {
+        self.full.lock().retain(|other| *other != set);
+        self.wake_by_ref();
+    }
+
     /// Returns the first result of `if_full` for the pipes that the connection filled, and forgets those that have room again.
     pub fn find_full_pipe<T>(&self, if_full: impl Fn(SetId) -> Option<T>) -> Option<T> {
         let mut full = self.full.lock();

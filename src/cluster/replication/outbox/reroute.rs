@@ -2,8 +2,10 @@
 //!
 //! A publish that was never sent is appended to the outbox of the queue's new partition. One that was sent may or may not be applied
 //! when the set returns. Sending it elsewhere could duplicate it, so its publisher gets a nack.
+//!
+//! The publishes for queues that do not fail over may keep the outbox full. Only their own connections go on waiting for room.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -158,11 +160,7 @@ fn copy_publish(
 
 impl Batches<Reply> {
     /// Closes the open batch, and returns the queues of the publishes in the batches that reach `from_seq`.
-    fn queues_from(
-        &mut self,
-        outbox: &Outbox<Reply>,
-        from_seq: u64,
-    ) -> std::collections::BTreeSet<QueueId> {
+    fn queues_from(&mut self, outbox: &Outbox<Reply>, from_seq: u64) -> BTreeSet<QueueId> {
         if self.builder.commands() > 0 {
             self.close(outbox.pipe);
         }
@@ -174,7 +172,7 @@ impl Batches<Reply> {
             .closed
             .iter()
             .map(|batch| (*batch.seqs.end(), &batch.payload[..]));
-        let mut queues = std::collections::BTreeSet::new();
+        let mut queues = BTreeSet::new();
         for (_, payload) in sent
             .chain(closed)
             .filter(|(last_seq, _)| *last_seq >= from_seq)
@@ -224,6 +222,7 @@ impl Outbox<Reply> {
             }
         };
         let inner = &mut *self.inner.lock();
+        let (mut rerouted_senders, mut waiting_senders) = (Vec::new(), BTreeSet::new());
         for sent in &inner.sent {
             let mut unknown = Vec::new();
             for_each_publish(&sent.payload, |seq, publish| {
@@ -231,6 +230,7 @@ impl Outbox<Reply> {
                     .queues()
                     .any(|queue| targets.sets.contains_key(&queue))
                 {
+                    rerouted_senders.extend(sent.contributors.sender_of(seq).cloned());
                     unknown.push(ReroutedPublish {
                         seq,
                         to: Vec::new(),
@@ -252,7 +252,11 @@ impl Outbox<Reply> {
                 }
                 let sender = closed.contributors.sender_of(seq);
                 let (mut to, stay) = targets.append(&payload, publish, sender);
+                if !stay.is_empty() {
+                    waiting_senders.extend(sender.map(Arc::as_ptr));
+                }
                 if !to.is_empty() {
+                    rerouted_senders.extend(sender.cloned());
                     to.extend(
                         (!stay.is_empty()).then_some((self.set, Pushed { seq, batch: number })),
                     );
@@ -280,6 +284,12 @@ impl Outbox<Reply> {
         self.waiting_bytes
             .store(inner.pending_bytes(), std::sync::atomic::Ordering::Relaxed);
         self.room.notify_waiters();
+        rerouted_senders.dedup_by_key(|sender| Arc::as_ptr(sender));
+        for sender in rerouted_senders {
+            if !waiting_senders.contains(&Arc::as_ptr(&sender)) {
+                sender.forget_full_pipe(self.set);
+            }
+        }
         Ok(())
     }
 }
@@ -301,19 +311,53 @@ mod test {
         found
     }
 
+    fn message<'a>(body: &'a [&'a str]) -> MessageParts<'a, &'a str> {
+        MessageParts {
+            flags: MessageFlags::default(),
+            exchange: b"",
+            routing_key: b"key",
+            bcc_keys: &[],
+            properties: &[0, 0],
+            body,
+        }
+    }
+
+    #[test]
+    fn only_a_connection_whose_publishes_stay_goes_on_waiting_for_a_full_outbox() {
+        let [old, new] = [1, 2].map(|set| Outbox::<Reply>::new(SetId(set), PipeId::default()));
+        old.set_congested(true);
+        let [sent, moves, mixed, stays] = [(); 4].map(|()| Arc::new(Mailbox::default()));
+        let publish = |from, queue| {
+            old.publish(
+                from,
+                &[QueueId(queue)],
+                PublishOptions::default(),
+                &message(&["body"]),
+            );
+        };
+        publish(&sent, 1);
+        old.seal(Timestamp(0)).unwrap();
+        for (from, queue) in [(&moves, 1), (&mixed, 2), (&mixed, 1), (&stays, 2)] {
+            publish(from, queue);
+        }
+        let waits =
+            || [&sent, &moves, &mixed, &stays].map(|one| one.find_full_pipe(Some).is_some());
+        assert_eq!(waits(), [true; 4]);
+        let mut targets = Targets {
+            sets: [(QueueId(1), SetId(2))].into_iter().collect(),
+            outboxes: [(SetId(2), (&new, new.inner.lock()))].into(),
+        };
+        old.reroute(&mut targets).unwrap();
+        assert_eq!(waits(), [false, false, true, true]);
+    }
+
     #[test]
     fn only_publishes_that_were_never_sent_go_to_the_new_partition() {
         let [old, new] = [1, 2].map(|set| Outbox::new(SetId(set), PipeId::default()));
         let mailbox = Arc::new(Mailbox::default());
         let publish = |queues: &[u64], body: &'static str| {
-            let parts = MessageParts {
-                flags: MessageFlags::default(),
-                exchange: b"",
-                routing_key: b"key",
-                bcc_keys: &[],
-                properties: &[0, 0],
-                body: &[body],
-            };
+            let body = [body];
+            let parts = message(&body);
             let queues: Vec<QueueId> = queues.iter().copied().map(QueueId).collect();
             old.publish(&mailbox, &queues, PublishOptions::default(), &parts)
                 .seq
