@@ -315,11 +315,13 @@ impl SetMachine {
 
     /// Whether any ready message can be delivered.
     fn has_deliverable(&self, queue: &WorkQueue) -> bool {
-        // A search for an unlocked group may be unfinished. The timer of an adopted queue may have become due while the queue was frozen.
-        let soon = self.context.now.plus(Millis(1));
-        let continues = self.queues[&queue.header().id()]
-            .deadlines()
-            .any(|(at, timer)| timer == Timer::Limits(queue.header().id()) && at <= soon);
+        // A search for an unlocked group, or the expiry of the first messages, may be unfinished. The timer of an adopted queue may have
+        // become due while the queue was frozen.
+        let (id, now) = (queue.header().id(), self.context.now);
+        let continues = self.queues[&id].deadlines().any(|(at, timer)| {
+            (timer == Timer::Limits(id) && at <= now.plus(Millis(1)))
+                || (timer == Timer::MessageExpiry(id) && at <= now)
+        });
         if continues || queue.allowance(&self.context) == 0 {
             return false;
         }
