@@ -99,13 +99,8 @@ async fn dead_letters_have_arrived_when_the_deletion_of_their_queue_is_confirmed
     assert!(has_timed_out || depth(broker.url(), "remains").await == COUNT);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_letter_survives_the_deletion_of_its_queue_and_a_crash() {
-    if skip_on_external_broker("restarting the broker") {
-        return;
-    }
-    let mut broker = Broker::start();
-    let site = Site::of(&broker);
+/// Declares the queue `jobs`, and makes it dead-letter one message to the queue `dead` at least once.
+fn dead_letter_one_job(site: &Site) {
     let arguments = json!({
         "x-queue-type": "quorum",
         "x-message-ttl": 0,
@@ -121,6 +116,16 @@ async fn a_dead_letter_survives_the_deletion_of_its_queue_and_a_crash() {
     );
     let message = json!({"routing_key": "jobs", "payload": "job", "payload_encoding": "string", "properties": {}});
     site.write("POST", "exchanges/%2f/amq.default/publish", &message);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_letter_survives_the_deletion_of_its_queue_and_a_crash() {
+    if skip_on_external_broker("restarting the broker") {
+        return;
+    }
+    let mut broker = Broker::start();
+    let site = Site::of(&broker);
+    dead_letter_one_job(&site);
     eventually(RESPONSE_TIMEOUT, || {
         broker
             .log()
@@ -145,20 +150,12 @@ fn the_dead_letters_of_a_deleted_queue_do_not_wait_for_a_full_target() {
     let broker = Broker::start();
     let site = Site::of(&broker);
     let full = json!({"x-max-length": 0, "x-overflow": "reject-publish"});
-    let source = json!({
-        "x-queue-type": "quorum",
-        "x-message-ttl": 0,
-        "x-overflow": "reject-publish",
-        "x-dead-letter-strategy": "at-least-once",
-        "x-dead-letter-exchange": "",
-        "x-dead-letter-routing-key": "dead",
-    });
-    for (name, arguments) in [("dead", full), ("jobs", source)] {
-        let queue = json!({"durable": true, "arguments": arguments});
-        site.write("PUT", &format!("queues/%2f/{name}"), &queue);
-    }
-    let message = json!({"routing_key": "jobs", "payload": "job", "payload_encoding": "string", "properties": {}});
-    site.write("POST", "exchanges/%2f/amq.default/publish", &message);
+    site.write(
+        "PUT",
+        "queues/%2f/dead",
+        &json!({"durable": true, "arguments": full}),
+    );
+    dead_letter_one_job(&site);
     eventually(RESPONSE_TIMEOUT, || {
         let (_, report) = site.request("GET", "leveret/doctor?threshold=0", "");
         report.contains("waiting to be forwarded").then_some(())
