@@ -44,6 +44,7 @@ impl DiskScheduler {
                 }
                 continue;
             }
+            turns.begin_group();
             sleep(self.delay()).await;
             while self.stalled() {
                 sleep(Duration::from_millis(20)).await;

@@ -62,7 +62,6 @@ pub enum Exemption {
     NoConfirmAtLengthLimit,
     StalledDiskAfterSnapshots,
     TermAfterDecision,
-    TermAfterSerialWrites,
     TermAfterStalledDisk,
 
     ExitAfterDiskFault,

@@ -287,7 +287,11 @@ impl Faults {
             self.world.with(|state| {
                 state.counts.read_faults += 1;
                 let end = state.now + Duration::from_millis(duration_ms);
-                state.reads_fail_until = state.reads_fail_until.max(end);
+                if state.one_disk_fails_until > state.now {
+                    let overlap_end = state.one_disk_fails_until.min(end);
+                    state.reads_fail_until = state.reads_fail_until.max(overlap_end);
+                }
+                state.one_disk_fails_until = state.one_disk_fails_until.max(end);
             });
             self.faulty_disk(at).fail_reads();
             self.schedule(duration_ms, Recovery::Disk(at));

@@ -45,11 +45,6 @@ fn is_tiny(location: &Location<'_>) -> bool {
     READ.lock().entry(address).or_insert_with(decide).is_some()
 }
 
-/// Returns whether the run has read a tiny limit in this file.
-pub fn has_any_in(file: &str) -> bool {
-    (READ.lock().values().flatten()).any(|place| place.contains(file))
-}
-
 /// Prints the tiny limits that a failed run has read, as a value for `SIM_TINY`.
 pub fn report(seed: u64) {
     let places: BTreeSet<String> = READ.lock().values().flatten().cloned().collect();

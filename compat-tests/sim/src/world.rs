@@ -212,6 +212,8 @@ pub struct State {
     /// The time and the text of the controller's last decision or change to a broker set.
     pub last_decision: (Duration, String),
     /// The end of the last fault in which a disk fails reads.
+    pub one_disk_fails_until: Duration,
+    /// The end of the last time in which two disks do.
     pub reads_fail_until: Duration,
     rng: StdRng,
     digest: u64,
@@ -288,6 +290,7 @@ impl World {
             progress: BTreeMap::new(),
             hot: BTreeMap::new(),
             last_decision: Default::default(),
+            one_disk_fails_until: Duration::ZERO,
             reads_fail_until: Duration::ZERO,
             rng,
             digest: 0,

@@ -112,7 +112,6 @@ impl PeerReplicas {
             true => EntryRequest::runs(runs, owner),
             false => EntryRequest::Whole(position.index()),
         };
-        let mut failure = ReadError::NoResponse;
         let mut members = self.by_distance(set);
         members.sort_by_key(|(distance, node)| {
             (
@@ -120,8 +119,8 @@ impl PeerReplicas {
                 Some(*node) != leader,
             )
         });
-        let mut is_tiered = false;
-        for (_, node) in members {
+        let (mut is_tiered, mut lacking) = (false, Vec::new());
+        for &(_, node) in &members {
             let progress = TransitProgress::default();
             let call = self.links.entry(node, set, &request, &progress);
             let Some(response) = progress.timeout(RESPONSE_TIMEOUT, call).await else {
@@ -131,7 +130,7 @@ impl PeerReplicas {
             match response.map(|payloads| intact_prefix(payloads, runs)) {
                 Ok(payloads) if !payloads.is_empty() => return Ok(payloads),
                 Ok(_) => {
-                    failure = ReadError::NoReplica;
+                    lacking.push(node);
                     tracing::warn!(%set, %node, ?position, "the peer's copy of the message is also corrupt")
                 }
                 Err(error) => {
@@ -146,18 +145,26 @@ impl PeerReplicas {
                             is_tiered = true;
                             continue;
                         }
-                        Some(_) => failure = ReadError::NoReplica,
+                        Some(_) => lacking.push(node),
                         None => {}
                     }
                     tracing::warn!(%set, %node, ?position, %error, "failed to fetch an entry from a peer")
                 }
             }
         }
-        Err(if is_tiered {
-            ReadError::Tiered
-        } else {
-            failure
+        Err(match is_tiered {
+            true => ReadError::Tiered,
+            false => failure(&lacking, members.len(), leader),
         })
+    }
+}
+
+/// Returns the error after `asked` members have failed, of which `lacking` have answered. A follower may lack a message only because it is
+/// behind.
+fn failure(lacking: &[NodeId], asked: usize, leader: Option<NodeId>) -> ReadError {
+    match leader.is_some_and(|leader| lacking.contains(&leader)) || lacking.len() == asked.max(1) {
+        true => ReadError::NoReplica,
+        false => ReadError::NoResponse,
     }
 }
 
@@ -168,4 +175,23 @@ fn intact_prefix(payloads: Vec<Bytes>, runs: &[PositionRun]) -> Vec<Bytes> {
         .zip(runs)
         .take_while(|(payload, run)| batch::view(payload, run.first.slot()).is_ok());
     intact.map(|(payload, _)| payload).collect()
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn a_message_is_unreadable_only_if_the_leader_or_every_member_says_so() {
+        let is_certain = |lacking: &[NodeId], asked, leader: Option<u64>| {
+            matches!(
+                failure(lacking, asked, leader.map(NodeId)),
+                ReadError::NoReplica
+            )
+        };
+        let two = [NodeId(1), NodeId(2)];
+        assert!(is_certain(&two, 2, None) && is_certain(&two, 3, Some(2)));
+        assert!(!is_certain(&two, 3, None) && !is_certain(&two, 3, Some(3)));
+        assert!(!is_certain(&[], 0, None));
+    }
 }

@@ -5,6 +5,7 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, TryRecvError};
 
 use parking_lot::Mutex;
@@ -67,6 +68,15 @@ impl HostedWriter {
         };
         *held = (!is_closed).then_some(running);
         step
+    }
+
+    /// Lets the queued jobs count as being written from now on, because a simulated disk waits before it writes.
+    pub fn begin_group(&self) {
+        if let Some((writer, _)) = self.0.lock().as_deref()
+            && writer.shared.counters.queued_bytes.load(Relaxed) > 0
+        {
+            writer.begin_group();
+        }
     }
 
     /// Commits all queued jobs.

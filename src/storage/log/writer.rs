@@ -136,6 +136,11 @@ impl LogWriter {
         }
     }
 
+    /// Marks the writer as busy, and returns the time since which it is.
+    pub(super) fn begin_group(&self) -> Instant {
+        *(self.shared.counters.busy_since.lock()).get_or_insert_with(Instant::now)
+    }
+
     /// Writes `first` and the jobs queued after it, commits once, and calls their callbacks. Returns whether the log is now closed.
     pub(super) fn commit_group(
         &mut self,
@@ -143,8 +148,7 @@ impl LogWriter {
         jobs: &Receiver<WriterJob>,
         callbacks: &mut Vec<WriteCallback>,
     ) -> bool {
-        let started = Instant::now();
-        *self.shared.counters.busy_since.lock() = Some(started);
+        let started = self.begin_group();
         let (mut weight, mut closing) = (0, false);
         let mut result = self.poison_check();
         let mut job = Some(first);

@@ -132,13 +132,9 @@ impl Run<'_> {
             }
         }
         let has_decided = world.with(|state| state.last_decision.0 + WAIT_MAX > began);
-        // A simulated write waits before it starts, so a leader does not see that its disk is slow. It then rightly resigns if an entry
-        // needs several writes, as it does when the commit index is stored for each.
-        let writes_serially = crate::tiny::has_any_in("raft/store.rs");
         if terms(&world) != terms_before
             && !Exemption::TermAfterStalledDisk.applies_if(!excused.is_empty())
             && !Exemption::TermAfterDecision.applies_if(has_decided)
-            && !Exemption::TermAfterSerialWrites.applies_if(writes_serially)
         {
             return Err(format!(
                 "the terms have changed from {terms_before:?} to {:?}",

@@ -30,10 +30,10 @@ pub enum ReadError {
     /// This node does not have the entry, for example because its local set has dropped the message.
     #[error("the message is gone")]
     Gone,
-    /// No other member of the set returned the entry.
+    /// The leader, or every other member of the set, has answered that it cannot provide the entry.
     #[error("no replica could provide the message")]
     NoReplica,
-    /// No node with the entry could be reached.
+    /// A node that may have the entry could not be reached.
     #[error("no node that holds the message has responded")]
     NoResponse,
     /// The message is tiered, and has not been fetched.
@@ -245,18 +245,16 @@ impl SetHandle {
             group.report_damage(index);
         }
         // A committed message has the same bytes on every replica.
-        match peers
-            .messages(outbox.set(), &[run], None, [None; 2])
-            .await
-            .ok()
-        {
-            Some(payloads) => {
+        match peers.messages(outbox.set(), &[run], None, [None; 2]).await {
+            Ok(payloads) => {
                 tracing::warn!(set = %outbox.set(), index, %error, "an entry was read from another replica");
                 Ok(payloads)
             }
             // Another replica may have an intact copy, although none has provided it now.
-            None if is_damaged && peers.has_others(outbox.set()) => Err(ReadError::NoReplica),
-            None => local_result,
+            Err(failure) if (is_damaged || error.may_pass()) && peers.has_others(outbox.set()) => {
+                Err(failure)
+            }
+            Err(_) => local_result,
         }
     }
 

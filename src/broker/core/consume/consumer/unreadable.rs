@@ -12,8 +12,8 @@ use crate::work::{ClientIo, ConsumerResult, Posted};
 
 /// The time after which messages that could not be read are requeued.
 const UNREADABLE_LEASE: Duration = Duration::from_secs(60);
-/// The shortest lease of a message that waits for the bucket. It outlasts an attempt to read it.
-const TIERED_LEASE_MIN: Millis = Millis(15_000);
+/// The shortest lease of a message that waits for the bucket or for another node. It outlasts an attempt to read it.
+const WAITING_LEASE_MIN: Millis = Millis(15_000);
 
 impl LocalConsumer {
     /// Handles the first unsent delivery, whose messages could not be read.
@@ -38,7 +38,8 @@ impl LocalConsumer {
             self.unsent.pop();
             return self.pass_over(io, &delivery);
         }
-        if matches!(error, ReadError::Tiered) {
+        // The message may be intact, so no later one may pass it.
+        if matches!(error, ReadError::Tiered | ReadError::NoResponse) {
             if self.stage == ConsumerStage::Cancelled {
                 self.unsent.pop();
                 return self.requeue(io, &delivery);
@@ -77,7 +78,7 @@ impl LocalConsumer {
             .config
             .visibility
             .unwrap_or(io.node.queue_config(&record).visibility)
-            .max(TIERED_LEASE_MIN);
+            .max(WAITING_LEASE_MIN);
         let (first, last) = (
             delivery.first_no,
             delivery.last_no().max(self.first_unseen(&io.work) - 1),
