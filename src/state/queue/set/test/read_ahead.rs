@@ -1,5 +1,6 @@
 //! Tests of read-ahead: messages leased beyond a prefetch.
 
+use super::forwarding::at_level;
 use super::script::{Q, TestSet, delivered, plain};
 use crate::set::model::LateReason;
 use crate::set::*;
@@ -127,5 +128,25 @@ fn no_read_ahead_where_a_higher_priority_may_arrive() {
         set.run(Command::ReadAhead { consumer, count: 1 });
         let all = numbers(&set.publish(5));
         assert_eq!(all.iter().filter(|one| one.3).count(), ahead);
+    }
+}
+
+#[test]
+fn delivery_continues_after_more_expired_messages_than_one_step_drops() {
+    for expired in (1..10).map(|steps| steps * 500) {
+        let config = QueueConfig {
+            keys: Some(KeyMode::KeepFirst),
+            message_ttl: Some(Millis(50)),
+            ..plain()
+        };
+        let (mut set, consumer) = (at_level(ClusterLevel::NINTH, config), ConsumerId(1));
+        set.consume(1, 1);
+        set.run(Command::ReadAhead { consumer, count: 3 });
+        set.publish_singly(1 + expired);
+        set.tick(30);
+        set.publish(1);
+        set.now += 30;
+        let effects = [set.settle(1, 1, 1, Outcome::Ack), set.tick(1), set.tick(1)].concat();
+        assert_eq!(numbers(&effects), [(1, 2, 1, false)], "{expired}");
     }
 }

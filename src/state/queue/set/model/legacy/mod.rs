@@ -72,6 +72,8 @@ pub(crate) enum OldRule {
     SourcesAreForgottenAtLimits,
     /// A message that waits for several targets has the number of its lists in each of them.
     EachListCountsTheOthers,
+    /// A delivery that many expired messages have interrupted may wait for the queue's next event.
+    DeliveryMayStopAfterExpiry,
 }
 
 impl OldRule {
@@ -106,9 +108,9 @@ impl OldRule {
             | Self::FullCacheDropsFirstToExpire
             | Self::LongDurationsAreShifted
             | Self::DeadLettersMayRepeat => ClusterLevel::EIGHTH,
-            Self::SourcesAreForgottenAtLimits | Self::EachListCountsTheOthers => {
-                ClusterLevel::NINTH
-            }
+            Self::SourcesAreForgottenAtLimits
+            | Self::EachListCountsTheOthers
+            | Self::DeliveryMayStopAfterExpiry => ClusterLevel::NINTH,
         }
     }
 }

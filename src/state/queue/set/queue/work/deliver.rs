@@ -160,7 +160,15 @@ impl WorkQueue {
                     ),
                 }
             }
-            budget = budget.checked_sub(1)?;
+            if budget == 0 {
+                // A later search of this step may drop the rest without delivering anything.
+                if !context.rules.include(OldRule::DeliveryMayStopAfterExpiry) {
+                    self.header
+                        .arm(QueueTimer::MessageExpiry, context.now, context);
+                }
+                return None;
+            }
+            budget -= 1;
             let piece = self.backlog.take(level, u64::MAX, &mut context.backlog())?;
             if has_expired {
                 self.dead_letter(piece, DeathReason::Expired, context, effects);
