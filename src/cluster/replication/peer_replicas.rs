@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use leveret_base::{ClusterLevel, Feature, NodeId, PositionRun, SetId};
+use leveret_log::LogError;
 use leveret_queue::batch;
 use leveret_raft::TransitProgress;
 
@@ -119,7 +120,7 @@ impl PeerReplicas {
                 Some(*node) != leader,
             )
         });
-        let (mut is_tiered, mut lacking) = (false, Vec::new());
+        let (mut is_tiered, mut is_deleted, mut answers) = (false, false, 0);
         for &(_, node) in &members {
             let progress = TransitProgress::default();
             let call = self.links.entry(node, set, &request, &progress);
@@ -130,7 +131,7 @@ impl PeerReplicas {
             match response.map(|payloads| intact_prefix(payloads, runs)) {
                 Ok(payloads) if !payloads.is_empty() => return Ok(payloads),
                 Ok(_) => {
-                    lacking.push(node);
+                    answers += 1;
                     tracing::warn!(%set, %node, ?position, "the peer's copy of the message is also corrupt")
                 }
                 Err(error) => {
@@ -145,27 +146,34 @@ impl PeerReplicas {
                             is_tiered = true;
                             continue;
                         }
-                        Some(_) => lacking.push(node),
+                        Some(reason) => {
+                            answers += 1;
+                            // A follower may lack a message only because it is behind.
+                            is_deleted |=
+                                Some(node) == leader && is_absence(reason, position.index());
+                        }
                         None => {}
                     }
                     tracing::warn!(%set, %node, ?position, %error, "failed to fetch an entry from a peer")
                 }
             }
         }
-        Err(match is_tiered {
-            true => ReadError::Tiered,
-            false => failure(&lacking, members.len(), leader),
+        Err(match is_deleted || answers == members.len().max(1) {
+            _ if is_tiered => ReadError::Tiered,
+            true => ReadError::NoReplica,
+            false => ReadError::NoResponse,
         })
     }
 }
 
-/// Returns the error after `asked` members have failed, of which `lacking` have answered. A follower may lack a message only because it is
-/// behind.
-fn failure(lacking: &[NodeId], asked: usize, leader: Option<NodeId>) -> ReadError {
-    match leader.is_some_and(|leader| lacking.contains(&leader)) || lacking.len() == asked.max(1) {
-        true => ReadError::NoReplica,
-        false => ReadError::NoResponse,
-    }
+/// Returns whether a peer's reason says that it does not have an entry, and not that it has failed to read it.
+fn is_absence(reason: &str, index: u64) -> bool {
+    let absences = [
+        ReadError::Gone,
+        LogError::Gone { index }.into(),
+        LogError::Missing { index }.into(),
+    ];
+    absences.iter().any(|error| error.to_string() == reason)
 }
 
 /// Returns the payloads before the first one that lacks an intact copy of its run's first message.
@@ -182,16 +190,10 @@ mod test {
     use super::*;
 
     #[test]
-    fn a_message_is_unreadable_only_if_the_leader_or_every_member_says_so() {
-        let is_certain = |lacking: &[NodeId], asked, leader: Option<u64>| {
-            matches!(
-                failure(lacking, asked, leader.map(NodeId)),
-                ReadError::NoReplica
-            )
-        };
-        let two = [NodeId(1), NodeId(2)];
-        assert!(is_certain(&two, 2, None) && is_certain(&two, 3, Some(2)));
-        assert!(!is_certain(&two, 3, None) && !is_certain(&two, 3, Some(3)));
-        assert!(!is_certain(&[], 0, None));
+    fn a_failed_read_does_not_prove_that_a_message_is_gone() {
+        assert!(
+            is_absence("log record 7 has been deleted", 7) && is_absence("the message is gone", 7)
+        );
+        assert!(!is_absence(&ReadError::Stopping.to_string(), 7));
     }
 }

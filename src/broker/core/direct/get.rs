@@ -91,7 +91,7 @@ impl Caller {
         record: &QueueRecord,
         no_ack: bool,
     ) -> Result<ChannelAnswer, BrokerError> {
-        if matches!(payload, Err(ReadError::Tiered)) {
+        if payload.as_ref().is_err_and(ReadError::must_wait) {
             return_unread(handle, delivery, no_ack);
             return Ok(self.get_empty(record));
         }

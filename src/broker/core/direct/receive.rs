@@ -424,7 +424,7 @@ impl DirectClient {
     }
 
     /// Reads the messages of a run. An unreadable message stays leased, and is redelivered until it reaches the queue's delivery limit.
-    /// Returns `None` if the bucket is unavailable.
+    /// Returns `None` if the bucket or a replica does not respond.
     async fn read_run(
         &self,
         record: &QueueRecord,
@@ -445,7 +445,7 @@ impl DirectClient {
             .await
         {
             Ok(payload) => payload,
-            Err(leveret_cluster::ReadError::Tiered) => return None,
+            Err(error) if error.must_wait() => return None,
             Err(error) => {
                 unreadable(delivery.first, &error);
                 return Some(Vec::new());

@@ -30,7 +30,7 @@ pub enum ReadError {
     /// This node does not have the entry, for example because its local set has dropped the message.
     #[error("the message is gone")]
     Gone,
-    /// The leader, or every other member of the set, has answered that it cannot provide the entry.
+    /// Every other member of the set has failed to read the entry, or the leader no longer has it.
     #[error("no replica could provide the message")]
     NoReplica,
     /// A node that may have the entry could not be reached.
@@ -48,6 +48,12 @@ pub enum ReadError {
 }
 
 impl ReadError {
+    /// Returns whether only the bucket or a peer has failed to respond. No later message may then pass this one.
+    #[must_use]
+    pub const fn must_wait(&self) -> bool {
+        matches!(self, Self::Tiered | Self::NoResponse)
+    }
+
     /// Returns whether the message may be intact, so that a later read may succeed.
     #[must_use]
     pub fn may_pass(&self) -> bool {

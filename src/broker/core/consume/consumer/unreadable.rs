@@ -38,8 +38,7 @@ impl LocalConsumer {
             self.unsent.pop();
             return self.pass_over(io, &delivery);
         }
-        // The message may be intact, so no later one may pass it.
-        if matches!(error, ReadError::Tiered | ReadError::NoResponse) {
+        if error.must_wait() {
             if self.stage == ConsumerStage::Cancelled {
                 self.unsent.pop();
                 return self.requeue(io, &delivery);

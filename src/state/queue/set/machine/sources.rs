@@ -81,13 +81,15 @@ impl SetMachine {
         }
     }
 
-    /// Returns whether a queue has no room for a forwarded message of this size.
+    /// Returns whether a forwarded message of this size must wait for room in a queue.
     #[must_use]
     pub fn is_full_for(&self, queue: QueueId, size: u32) -> bool {
         let mut room = RequiredRoom::default();
         room.add(size, None);
         work_queue(&self.queues, queue).is_some_and(|queue| {
-            !queue.has_room_for(&room, &self.context) && !queue.takes_oversized(size)
+            !queue.has_room_for(&room, &self.context)
+                && !queue.takes_oversized(size)
+                && !queue.config().dead_letters_refused()
         })
     }
 

@@ -59,6 +59,18 @@ fn a_message_does_not_overtake_one_that_a_full_queue_has_refused() {
 }
 
 #[test]
+fn no_message_waits_for_a_queue_that_dead_letters_what_it_refuses() {
+    for (overflow, must_wait) in [
+        (Overflow::RejectPublish, true),
+        (Overflow::RejectPublishDlx, false),
+    ] {
+        let mut set = at_level(ClusterLevel::NINTH, limited(1, overflow));
+        assert!(!forward(&mut set, (1, 0), 0, WhenFull::Wait));
+        assert_eq!(set.machine.is_full_for(Q, 10), must_wait);
+    }
+}
+
+#[test]
 fn an_empty_queue_takes_one_waiting_message_that_exceeds_its_whole_limit() {
     let config = QueueConfig {
         max_length_bytes: Some(9),
