@@ -146,9 +146,10 @@ impl PeerReplicas {
                             is_tiered = true;
                             continue;
                         }
+                        Some(reason) if reason == ReadError::Behind.to_string() => continue,
                         Some(reason) => {
                             answers += 1;
-                            // A follower may lack a message only because it is behind.
+                            // A follower of an earlier release also says so if it is behind.
                             is_deleted |=
                                 Some(node) == leader && is_absence(reason, position.index());
                         }

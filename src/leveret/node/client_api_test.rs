@@ -471,3 +471,16 @@ async fn a_publish_without_a_connection_reaches_direct_reply_to_and_the_firehose
     client.0.close().await;
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_does_not_call_a_message_gone_that_it_has_yet_to_apply() {
+    let node = TestNode::start(&[]).await;
+    let handle = node.node().cluster.set(leveret_base::SetId(1)).unwrap();
+    let later = leveret_base::PositionRun::single(leveret_base::Position::new(1 << 30, 0));
+    let read = handle.load_from_this_node(&[later]).await;
+    assert!(
+        matches!(read, Err(leveret_cluster::ReadError::Behind)),
+        "{read:?}"
+    );
+    node.stop().await;
+}

@@ -30,6 +30,9 @@ pub enum ReadError {
     /// This node does not have the entry, for example because its local set has dropped the message.
     #[error("the message is gone")]
     Gone,
+    /// This replica has not applied the entry yet, for example because it has just restarted.
+    #[error("the replica is behind")]
+    Behind,
     /// Every other member of the set has failed to read the entry, or the leader no longer has it.
     #[error("no replica could provide the message")]
     NoReplica,
@@ -60,6 +63,7 @@ impl ReadError {
         matches!(
             self,
             Self::Log(LogError::Io { .. })
+                | Self::Behind
                 | Self::NoReplica
                 | Self::NoResponse
                 | Self::Tiered
@@ -118,6 +122,9 @@ impl SetHandle {
         let applied = self.with(|replica| replica.machine().applied_index());
         let is_applied = |run: &&PositionRun| Some(run.first.index()) <= applied;
         let runs = &runs[..runs.iter().take_while(is_applied).count()];
+        if runs.is_empty() && !matches!(self, Self::Local { .. }) {
+            return Err(ReadError::Behind);
+        }
         let (mut parts, mut bytes, began) = (Vec::new(), 0, Instant::now());
         while let rest @ [run, ..] = &runs[parts.len()..]
             && bytes < PEER_READ_BYTES.get()
