@@ -142,7 +142,7 @@ def turn_on_tls(hosts):
     """docs/security/tls.md, "Between nodes" and "HTTP listeners" """
     for host in hosts:
         certificates.issue(host, 1)
-    for mode in ["accept", "connect", None]:
+    for mode in ["accept", None]:
 
         def change(host, mode=mode):
             files = certificates.settings(host, "leveret.cluster.tls") | certificates.settings(host, "management.ssl")

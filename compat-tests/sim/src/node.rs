@@ -361,8 +361,10 @@ async fn enter_cluster(
     });
     let (own, security) = (
         Arc::new(OwnIdentity::default()),
-        PeerSecurity::new("sim", None),
+        PeerSecurity::new("sim", Default::default()),
     );
+    // The simulated network needs no TLS, whose random numbers no seed controls.
+    security.allow_plaintext();
     let hub = Arc::new(PeerHub::default());
     let links = PeerLinks::new(Arc::clone(&own), security.clone());
     if let Some(membership) = &member {

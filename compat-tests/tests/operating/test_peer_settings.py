@@ -55,8 +55,8 @@ def test_doctor_names_the_cause_of_a_mismatch_and_reports_an_unfinished_change(t
     tls = {f"leveret.cluster.tls.{key}": tmp_path / name for key, name in TLS_FILES.items()}
     with cluster(tmp_path, 3) as (first, _, third):
         restart(third, tls)
-        await_finding(first, "it requires TLS between nodes")
-        wait_for(lambda: "the peer does not use TLS" in third.log(), "the cause in the log")
+        await_finding(first, "only one of the two nodes has the keys leveret.cluster.tls")
+        wait_for(lambda: "the peer uses another kind of TLS" in third.log(), "the cause in the log")
         restart(third, {"leveret.cluster.secret": "another"})
         await_finding(first, "the two nodes have different secrets")
         status, output = first.cli("upgrade", "await_online_quorum_plus_one", "-t", "10")
@@ -64,7 +64,7 @@ def test_doctor_names_the_cause_of_a_mismatch_and_reports_an_unfinished_change(t
         restart(third, tls | {"leveret.cluster.tls.mode": "accept", "leveret.cluster.accepted_secret": "another"})
         assert first.cli("upgrade", "await_online_quorum_plus_one", "-t", "100")[0] == 0
         await_finding(first, "a change of the cluster's secret is unfinished")
-        await_finding(first, "the change to TLS between nodes is unfinished")
+        await_finding(first, "the change of TLS between nodes is unfinished")
 
 
 def test_join_cluster_may_be_repeated_and_reset_keeps_the_quorum(tmp_path):

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leveret_net::tls::{InterNodeTlsMode, TlsClient, TlsClientOptions, TlsError};
+use leveret_net::tls::{TlsClient, TlsClientOptions, TlsError};
 
 use crate::ldap::LdapQuery;
 
@@ -151,8 +151,8 @@ impl AuthSettings {
 pub struct PeerSettings {
     /// `accepted_secret`, or empty.
     pub accepted_secret: String,
-    /// `tls.mode`
-    pub tls_mode: InterNodeTlsMode,
+    /// `tls.mode = accept`
+    pub has_optional_certificates: bool,
     /// `feature_level = hold`, which keeps the cluster open to nodes of the previous release.
     pub holds_feature_level: bool,
     /// The listener of a node that has a secret, but neither configured peers nor a configured listener.

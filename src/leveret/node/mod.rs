@@ -459,6 +459,7 @@ async fn persist_feature_level(
     loop {
         changed.borrow_and_update();
         let level = cluster.topology().read(|topology| topology.level());
+        cluster.peer_security().note_level(level);
         if level > identity.level
             && let Err(error) = identity.raise(level)
         {

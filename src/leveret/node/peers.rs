@@ -18,13 +18,16 @@ use leveret_net::tls::{InterNodeTls, TlsError};
 /// [`NodeError::PeerTls`], [`NodeError::Tls`].
 pub fn peer_security(config: &Config) -> Result<PeerSecurity, NodeError> {
     let (cluster, admission) = (config.cluster_with_default_listener(), &config.auth.peers);
-    let tls = match cluster.tls {
-        [Some(authorities), Some(certificate), Some(key)] => {
-            Some(InterNodeTls::watch([authorities, certificate, key]))
+    let from_secret = || InterNodeTls::from_secret(&cluster.secret, &admission.accepted_secret);
+    let tls = match cluster.tls.clone() {
+        [Some(authorities), Some(certificate), Some(key)] => match admission.has_optional_certificates {
+            true => from_secret(),
+            false => Ok(InterNodeTls::default()),
         }
-        _ => None,
+        .and_then(|tls| tls.with_certificates([authorities, certificate, key])),
+        _ => from_secret(),
     };
-    let tls = tls.transpose().map_err(|error| match error {
+    let tls = tls.map_err(|error| match error {
         TlsError::Read { path, error } => NodeError::PeerTls { path, error },
         error => NodeError::Tls {
             what: "leveret.cluster.tls",
@@ -32,7 +35,7 @@ pub fn peer_security(config: &Config) -> Result<PeerSecurity, NodeError> {
         },
     })?;
     Ok(
-        PeerSecurity::new(&cluster.secret, tls.map(|tls| (tls, admission.tls_mode)))
+        PeerSecurity::new(&cluster.secret, tls)
             .with_accepted_secret(&admission.accepted_secret)
             .with_previous_secret(&cluster.former_secret),
     )
@@ -53,6 +56,10 @@ pub(super) fn open(
             leveret_cluster::has_noted_peers(&config.data_dir, &membership.formation)
         });
     let mut security = peer_security(config)?;
+    security.note_level(identity.level);
+    if membership.is_some() {
+        security.allow_plaintext();
+    }
     if is_alone {
         security = security.encrypting_with(&config.cluster.secret);
         if config

@@ -25,10 +25,10 @@ use tokio_util::sync::CancellationToken;
 use crate::run::health::NodeView;
 use crate::run::options::ClusterOptions;
 use leveret_base::{NodeId, PipeId};
-use leveret_net::tls::PEER_WITHOUT_TLS;
+use leveret_net::tls::{OTHER_KIND_OF_TLS, PEER_WITHOUT_TLS};
 use leveret_replication::peer::control::PeerResponse;
 use leveret_replication::peer::{BucketAccess, NodeCondition, NodeIdentity};
-use leveret_replication::peer::{PeerHub, PeerLinks, TLS_REQUIRED};
+use leveret_replication::peer::{PeerHub, PeerLinks};
 use leveret_replication::topology_replica::SharedTopology;
 use leveret_runtime::Supervisor;
 use leveret_topology::{NodeRecord, Topology};
@@ -50,14 +50,13 @@ const ADVICE: &[(&str, &str)] = &[
          the other's with leveret.cluster.accepted_secret, and restart the one that was wrong",
     ),
     (
-        TLS_REQUIRED,
-        "it requires TLS between nodes, which this node does not use. Give both nodes the keys leveret.cluster.tls.*. While some nodes \
-         lack them, the others need leveret.cluster.tls.mode = accept",
+        OTHER_KIND_OF_TLS,
+        "only one of the two nodes has the keys leveret.cluster.tls.*. While some nodes lack them, the others need \
+         leveret.cluster.tls.mode = accept",
     ),
     (
         PEER_WITHOUT_TLS,
-        "it does not use TLS between nodes, as this node does. Give both nodes the keys leveret.cluster.tls.*. While some nodes lack \
-         them, the others need leveret.cluster.tls.mode = accept",
+        "it runs a release before 0.6.0, or is another program. A new node of this release can join only through an upgraded member",
     ),
     (
         "certificate",

@@ -31,12 +31,11 @@ use super::executor::InlineExecutor;
 use super::fencing::{Fences, Standing};
 use super::frame::{self, Messages};
 use super::relay::{self, RelayRoute};
-use super::tcp::TcpConnector;
-use super::tls_io::TlsConnector;
+use super::tls_io::PeerConnector;
 use super::{AUTH, CLUSTER, INCARNATION, NODE, NOT_TO, PeerSecurity, SET, TO, TO_INCARNATION};
 use crate::vault::Vault;
 use leveret_base::{HashMap, NodeId, PipeId, SetId};
-use leveret_net::tls::{InterNodeTlsMode, describe_error};
+use leveret_net::tls::{describe_error, mismatch_of_nodes};
 use leveret_raft::{BoxStream, NodeHeartbeats, Peer, PeerFrame, TransitProgress, TransportError};
 
 /// The flow-control window of a stream. Several batches of the largest size fit.
@@ -48,7 +47,6 @@ pub(super) const CONNECTION_WINDOW: u32 = 1 << 30;
 pub(super) const HTTP_FRAME_BYTES: u32 = 256 << 10;
 /// The error text of a call to a host that runs, but on which no process listens.
 pub const CONNECTION_REFUSED: &str = "connection refused";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -121,7 +119,7 @@ type Channels = HashMap<(Option<NodeId>, String, (ChannelKind, usize)), Channel>
 
 struct Inner {
     own: Arc<OwnIdentity>,
-    security: PeerSecurity,
+    security: Arc<PeerSecurity>,
     channels: Mutex<Channels>,
     ranks: RwLock<HashMap<SetId, usize>>,
     /// Node addresses from the topology. The addresses in a Raft membership may be older.
@@ -150,7 +148,8 @@ fn status_error(status: &tonic::Status) -> TransportError {
 /// Converts an error including its causes, because the outermost one has no detail.
 fn error_with_causes(error: &(dyn std::error::Error + 'static)) -> TransportError {
     let causes = std::iter::successors(Some(error), |error| error.source());
-    let mut causes: Vec<String> = causes.map(describe_error).collect();
+    let describe = |cause| mismatch_of_nodes(cause).map_or_else(|| describe_error(cause), str::to_owned);
+    let mut causes: Vec<String> = causes.map(describe).collect();
     causes.dedup();
     TransportError(causes.join(": "))
 }
@@ -189,7 +188,7 @@ impl PeerLinks {
     pub fn new(own: Arc<OwnIdentity>, security: PeerSecurity) -> Self {
         Self(Arc::new(Inner {
             own,
-            security,
+            security: Arc::new(security),
             channels: Mutex::default(),
             ranks: RwLock::default(),
             addresses: RwLock::default(),
@@ -204,7 +203,7 @@ impl PeerLinks {
     /// Returns a pool with the same secret and certificates but no identity, for the first contact with another cluster.
     #[must_use]
     pub fn without_identity(&self) -> Self {
-        Self::new(Arc::default(), self.0.security.clone())
+        Self::new(Arc::default(), self.security().clone())
     }
 
     /// Returns a message authentication code for `bytes` that only members of this cluster can compute.
@@ -350,14 +349,10 @@ impl PeerLinks {
             .keep_alive_timeout(PING_TIMEOUT)
             // Every pair of nodes has an urgent connection, and neighbour probes use it whenever a node may be unreachable.
             .keep_alive_while_idle(kind != ChannelKind::Urgent);
-        let channel = match self.0.security.tls_from(InterNodeTlsMode::Connect) {
-            Some(tls) => endpoint
-                .connect_with_connector_lazy(TlsConnector::new(tls.clone(), CONNECT_TIMEOUT)),
+        let channel = match () {
             #[cfg(feature = "sim")]
-            None if leveret_base::is_simulated() => {
-                super::wire::connect(&endpoint.connect_timeout(CONNECT_TIMEOUT))
-            }
-            None => endpoint.connect_with_connector_lazy(TcpConnector::new(CONNECT_TIMEOUT)),
+            () if leveret_base::is_simulated() => super::wire::connect(&endpoint.connect_timeout(super::tcp::CONNECT_TIMEOUT)),
+            () => endpoint.connect_with_connector_lazy(PeerConnector(Arc::clone(&self.0.security))),
         };
         channels.insert(key, channel.clone());
         Ok(channel)
@@ -443,6 +438,9 @@ impl PeerLinks {
         let ready = std::future::poll_fn(|cx| channel.poll_ready(cx));
         ready.await.map_err(failed)?;
         let response = channel.call(request).await.map_err(failed)?;
+        if response.headers().contains_key(super::MIXED) {
+            self.0.security.allow_plaintext();
+        }
         // An address or a DNS record may be outdated. Open streams keep their connection.
         if frame::check_grpc_status(response.headers())
             .is_err_and(|status| super::is_from_wrong_node(&status))

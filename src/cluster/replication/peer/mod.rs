@@ -1,4 +1,4 @@
-//! Inter-node RPC: gRPC over HTTP/2 with tonic and hyper, on one listener, with a shared secret and optional mutual TLS.
+//! Inter-node RPC: gRPC over HTTP/2 with tonic and hyper, on one listener, under mutual TLS.
 //!
 //! | Method | Request | Response |
 //! | --- | --- | --- |
@@ -47,7 +47,7 @@ pub use hub::{HostedSet, PeerHub};
 pub use identity::{BucketAccess, Membership, NodeCondition, NodeIdentity, StartupStage};
 pub use links::{Addressee, CONNECTION_REFUSED, OwnIdentity, PeerLinks};
 pub use relay::RelayRoute;
-pub use security::{PeerSecurity, PeerTls, TLS_REQUIRED};
+pub use security::{PeerSecurity, PeerTls};
 pub use service::NODE_STARTING;
 pub use service::{serve, serve_incoming};
 
@@ -96,5 +96,7 @@ const INCARNATION: HeaderName = HeaderName::from_static("x-leveret-incarnation")
 const TO_INCARNATION: HeaderName = HeaderName::from_static("x-leveret-to-incarnation");
 /// Present if the caller understands [progress reports](frame::with_reports). Releases before 0.6.0 neither ask for them nor send them.
 const REPORTS: HeaderName = HeaderName::from_static("x-leveret-reports");
+/// Present in a response if the cluster may have members that need [connections without TLS](security).
+const MIXED: HeaderName = HeaderName::from_static("x-leveret-mixed");
 const SET: HeaderName = HeaderName::from_static("x-leveret-set");
 const AUTH: HeaderName = HeaderName::from_static("x-leveret-auth");

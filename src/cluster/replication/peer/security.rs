@@ -1,18 +1,24 @@
 //! The credentials with which nodes authenticate each other: the shared secret, and optionally certificates.
 //!
-//! Both can change while the nodes restart in turn. Each node first accepts the new form, then uses it, and finally refuses the old one.
+//! Both can change while the nodes restart in turn. Each node first accepts the new form, and finally refuses the old one.
+//!
+//! Releases before 0.6.0 have no TLS without certificates. A node does without it only on proof that it is in such a cluster: its data
+//! directory says so, or a peer that has passed the handshake does. That ends for good with [`Feature::EncryptedPeers`].
 
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use data_encoding::HEXLOWER;
 use http::HeaderValue;
 use ring::{digest, hmac};
 
 use crate::vault::Vault;
-use leveret_net::tls::{InterNodeTls, InterNodeTlsMode, Watched};
+use leveret_base::{ClusterLevel, Feature};
+use leveret_net::tls::InterNodeTls;
 
-/// The error text with which a node rejects a request without TLS.
-pub const TLS_REQUIRED: &str = "the peer requires TLS between nodes";
+/// The states of [`PeerSecurity::plaintext`] after the first, 0, in which the node knows nothing of its cluster.
+const PLAINTEXT_ALLOWED: u8 = 1;
+const PLAINTEXT_ENDED: u8 = 2;
 
 /// PEM certificates for inter-node TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +34,7 @@ pub struct PeerTls {
 /// The keys that are derived from one shared secret.
 #[derive(Clone, Debug)]
 struct SecretKeys {
-    /// A hash of the secret, sent with every request.
+    /// A hash of the secret, sent with every request, so that a certificate alone admits nobody.
     token: HeaderValue,
     /// The cached signing key of the first cluster ID that was used.
     sealing: OnceLock<(u64, hmac::Key)>,
@@ -81,18 +87,21 @@ pub struct PeerSecurity {
     own: SecretKeys,
     /// A second secret, which this node accepts but does not use.
     accepted: Option<SecretKeys>,
-    tls: Option<(Watched<InterNodeTls>, InterNodeTlsMode)>,
+    pub(super) tls: InterNodeTls,
+    /// It only rises, and clones share it.
+    plaintext: Arc<AtomicU8>,
     pub(super) vault: Vault,
 }
 
 impl PeerSecurity {
-    /// Derives the credentials from the shared secret. Without TLS, anyone who can read the network traffic can learn the token.
+    /// Derives the credentials from the shared secret.
     #[must_use]
-    pub fn new(secret: &str, tls: Option<(Watched<InterNodeTls>, InterNodeTlsMode)>) -> Self {
+    pub fn new(secret: &str, tls: InterNodeTls) -> Self {
         Self {
             own: SecretKeys::new(secret),
             accepted: None,
             tls,
+            plaintext: Arc::default(),
             vault: Vault::new(secret),
         }
     }
@@ -124,18 +133,26 @@ impl PeerSecurity {
         self.accepted.is_some()
     }
 
-    /// Returns how far the node uses TLS, or `None` if it has no certificates.
+    /// Returns whether the node has certificates, but still admits peers without one.
     #[must_use]
-    pub fn tls_mode(&self) -> Option<InterNodeTlsMode> {
-        self.tls.as_ref().map(|(_, mode)| *mode)
+    pub const fn has_optional_certificates(&self) -> bool {
+        matches!(self.tls.kinds(), (true, true))
     }
 
-    /// Returns the certificates, if the node is in `mode` or in a later one.
-    pub(super) fn tls_from(&self, mode: InterNodeTlsMode) -> Option<&Watched<InterNodeTls>> {
-        self.tls
-            .as_ref()
-            .filter(|(_, own)| *own >= mode)
-            .map(|(tls, _)| tls)
+    /// Notes that the cluster may have members of a release before 0.6.0.
+    pub fn allow_plaintext(&self) {
+        self.plaintext.fetch_max(PLAINTEXT_ALLOWED, Ordering::Relaxed);
+    }
+
+    /// Refuses connections without TLS from now on, if this level proves that no member needs them.
+    pub fn note_level(&self, level: ClusterLevel) {
+        if level.has(Feature::EncryptedPeers) {
+            self.plaintext.store(PLAINTEXT_ENDED, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn allows_plaintext(&self) -> bool {
+        self.plaintext.load(Ordering::Relaxed) == PLAINTEXT_ALLOWED && !matches!(self.tls.kinds(), (true, false))
     }
 
     pub(super) fn token(&self) -> HeaderValue {
@@ -184,7 +201,7 @@ mod test {
     fn nodes_in_neighbouring_steps_of_a_change_of_the_secret_accept_each_other() {
         let steps = [("old", ""), ("old", "new"), ("new", "old"), ("new", "")];
         let steps = steps
-            .map(|(own, accepted)| PeerSecurity::new(own, None).with_accepted_secret(accepted));
+            .map(|(own, accepted)| PeerSecurity::new(own, InterNodeTls::default()).with_accepted_secret(accepted));
         for pair in steps.windows(2) {
             assert_eq!(
                 [accepts(&pair[0], &pair[1]), accepts(&pair[1], &pair[0])],
@@ -196,12 +213,12 @@ mod test {
 
     #[test]
     fn former_or_empty_secret_admits_no_node() {
-        let reader = PeerSecurity::new("new", None)
+        let reader = PeerSecurity::new("new", InterNodeTls::default())
             .with_accepted_secret("")
             .with_previous_secret("old");
         for secret in ["old", ""] {
             assert_eq!(
-                accepts(&reader, &PeerSecurity::new(secret, None)),
+                accepts(&reader, &PeerSecurity::new(secret, InterNodeTls::default())),
                 [false, false, true]
             );
         }

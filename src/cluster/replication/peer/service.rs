@@ -51,7 +51,7 @@ use crate::local_set::LocalSet;
 use crate::set_handle::SetHandle;
 use leveret_base::coding::Stored;
 use leveret_base::{NodeId, SetId};
-use leveret_net::tls::{CertificateRefused, InterNodeTlsMode};
+use leveret_net::tls::{CertificateRefused, WRONG_SECRET, mismatch_of_nodes};
 use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame, TransitProgress, TransportError};
 use leveret_runtime::Supervisor;
 
@@ -62,6 +62,8 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 const PENDING_RESET_STREAMS_MAX: usize = 10_000;
 /// The error text of a node that is still starting and does not handle control requests yet.
 pub const NODE_STARTING: &str = "the node starts";
+/// The error text with which a node rejects a request without TLS.
+const TLS_REQUIRED: &str = "the peer requires TLS between nodes";
 /// The minimum time between two log lines about peers that are rejected for the same reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after a failure to accept a connection, for example because the process has no file descriptor left.
@@ -167,8 +169,9 @@ where
     // Peers keep their streams open indefinitely, so shutdown closes their connections instead of waiting for them.
     let io = StoppableIo::new(io, supervisor, closed);
     InlineExecutor.execute(async move {
-        match tls_io::accept(io, service.security.tls_from(InterNodeTlsMode::Accept)).await {
+        match tls_io::accept(io, &service.security.tls).await {
             Ok(io) => serve_connection(service, from, io).await,
+            Err(error) if mismatch_of_nodes(&error) == Some(WRONG_SECRET) => service.log_wrong_secret(from),
             Err(error)
                 if CertificateRefused::find(&error).is_some()
                     && service.refused_certificate_log.should_log() =>
@@ -184,12 +187,20 @@ async fn serve_connection<IO>(service: Arc<PeerService>, from: RemoteAddress, io
 where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    // Such a peer gets responses, so that it can name the cause. Its connection closes, because it never authenticates.
-    let lacks_tls = matches!(io, AcceptedIo::Left(_))
-        && service.security.tls_mode() == Some(InterNodeTlsMode::Require);
-    let handle = move |request| match lacks_tls {
-        true => Box::pin(async { Ok(Status::unauthenticated(super::TLS_REQUIRED).into_http()) }),
-        false => respond(Arc::clone(&service), from, request),
+    let lacks_tls = matches!(io, AcceptedIo::Left(_));
+    let handle = move |request| {
+        let is_mixed = service.security.allows_plaintext();
+        let responding = (is_mixed || !lacks_tls).then(|| respond(Arc::clone(&service), from, request));
+        async move {
+            // Such a peer gets responses, so that it can name the cause. Its connection closes, because it never authenticates.
+            let Some(responding) = responding else {
+                return Ok(Status::unauthenticated(TLS_REQUIRED).into_http());
+            };
+            responding.await.map(|mut response| {
+                response.headers_mut().extend(is_mixed.then_some((super::MIXED, 1.into())));
+                response
+            })
+        }
     };
     let connection = http2::Builder::new(InlineExecutor)
         .timer(TokioTimer::new())
@@ -275,17 +286,19 @@ fn reporting(
 }
 
 impl PeerService {
+    fn log_wrong_secret(&self, from: RemoteAddress) {
+        if self.wrong_secret_log.should_log() {
+            tracing::warn!(
+                %from,
+                "a peer without the shared secret was refused: if it belongs to this cluster, give it the same leveret.cluster.secret"
+            );
+        }
+    }
+
     fn admit(&self, headers: &HeaderMap, from: &RemoteAddress) -> Result<(), Status> {
         if !self.security.is_valid_token(headers.get(AUTH)) {
-            if self.wrong_secret_log.should_log() {
-                tracing::warn!(
-                    %from,
-                    "a peer without the shared secret was refused: if it belongs to this cluster, give it the same leveret.cluster.secret"
-                );
-            }
-            return Err(Status::unauthenticated(
-                "the shared secret is not this cluster's",
-            ));
+            self.log_wrong_secret(*from);
+            return Err(Status::unauthenticated(WRONG_SECRET));
         }
         if let Some(address) = from.0 {
             self.unauthenticated.authenticated(address);

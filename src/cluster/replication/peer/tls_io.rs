@@ -13,69 +13,79 @@ use tokio::net::TcpStream;
 use tokio_util::either::Either;
 use tower_service::Service;
 
-use super::tcp::TcpConnector;
-use leveret_net::tls::{self, ClientStream, InterNodeTls, ServerStream, Watched};
+use super::PeerSecurity;
+use super::links::HTTP_FRAME_BYTES;
+use super::tcp;
+use leveret_net::tls::{self, ClientStream, InterNodeTls, OTHER_KIND_OF_TLS, PEER_WITHOUT_TLS, ServerStream, WRONG_SECRET};
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// As long as a ping takes to find a dead connection.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The first byte of a TLS connection.
 const HANDSHAKE_RECORD: u8 = 22;
 /// Without a buffer of this size, rustls would read the socket 4 KiB at a time.
 const READ_BYTES: usize = 128 * 1024;
+/// With this much room, an HTTP/2 frame needs only one write.
+const WRITE_BYTES: Option<usize> = Some(HTTP_FRAME_BYTES as usize + 4096);
 
-/// Opens TLS connections to other nodes.
-pub(super) struct TlsConnector {
-    tcp: TcpConnector,
-    tls: Watched<InterNodeTls>,
-}
+type ConnectError = Box<dyn std::error::Error + Send + Sync>;
+type OpenedIo = Either<TcpStream, Box<ClientStream<BufReader<TcpStream>>>>;
 
-impl TlsConnector {
-    /// `connect_timeout` limits the TCP connection attempt. The TLS handshake has its own limit.
-    pub(super) fn new(tls: Watched<InterNodeTls>, connect_timeout: Duration) -> Self {
-        let tcp = TcpConnector::new(connect_timeout);
-        Self { tcp, tls }
-    }
-}
+/// Opens connections to other nodes.
+pub(super) struct PeerConnector(pub Arc<PeerSecurity>);
 
-impl Service<Uri> for TlsConnector {
-    type Response = TokioIo<ClientStream<BufReader<TcpStream>>>;
-    type Error = Box<dyn std::error::Error + Send + Sync>;
+impl Service<Uri> for PeerConnector {
+    type Response = TokioIo<OpenedIo>;
+    type Error = ConnectError;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.tcp.poll_ready(context)
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, to: Uri) -> Self::Future {
-        let (connecting, config) = (
-            self.tcp.call(to.clone()),
-            Arc::clone(&self.tls.current().client),
-        );
-        Box::pin(async move {
-            let stream = BufReader::with_capacity(READ_BYTES, connecting.await?.into_inner());
-            let handshake = tls::connect(config, to.host().unwrap_or_default(), stream);
-            let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
-            Ok(TokioIo::new(stream.map_err(|_| "TLS handshake timeout")??))
-        })
+        let security = Arc::clone(&self.0);
+        Box::pin(async move { connect(&security, to).await.map(TokioIo::new) })
+    }
+}
+
+/// Tries each kind of connection that this node allows, for as long as the peer says that it lacks that kind.
+async fn connect(security: &PeerSecurity, to: Uri) -> Result<OpenedIo, ConnectError> {
+    let mut failure = WRONG_SECRET;
+    for config in security.tls.clients() {
+        let stream = BufReader::with_capacity(READ_BYTES, tcp::connect(to.clone()).await?);
+        let handshake = tls::connect(config, to.host().unwrap_or_default(), stream);
+        let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
+        failure = match result.map_err(|_| "TLS handshake timeout")? {
+            Ok(mut stream) => {
+                stream.get_mut().1.set_buffer_limit(WRITE_BYTES);
+                return Ok(Either::Right(Box::new(stream)));
+            }
+            Err(error) if error.to_string() == PEER_WITHOUT_TLS => PEER_WITHOUT_TLS,
+            Err(error) if tls::mismatch_of_nodes(&error) == Some(OTHER_KIND_OF_TLS) => OTHER_KIND_OF_TLS,
+            Err(error) => return Err(error.into()),
+        };
+    }
+    match security.allows_plaintext() {
+        true => Ok(Either::Left(tcp::connect(to).await?)),
+        false => Err(failure.into()),
     }
 }
 
 /// A connection from another node, without or with TLS.
 pub(super) type AcceptedIo<IO> = Either<BufReader<IO>, Box<ServerStream<BufReader<BufReader<IO>>>>>;
 
-/// Performs the handshake if this node has certificates and the peer begins one. [`super::unauthenticated`] limits the number and the
+/// Performs the handshake if the peer begins one. [`super::unauthenticated`] limits the number and the
 /// duration of handshakes.
 pub(super) async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(
     io: IO,
-    tls: Option<&Watched<InterNodeTls>>,
+    tls: &InterNodeTls,
 ) -> io::Result<AcceptedIo<IO>> {
     // All later reads are larger, and so bypass this buffer.
     let mut io = BufReader::with_capacity(1, io);
-    match tls {
-        Some(tls) if io.fill_buf().await? == [HANDSHAKE_RECORD] => {
-            let io = BufReader::with_capacity(READ_BYTES, io);
-            let stream = tls::accept(Arc::clone(&tls.current().server), io).await?;
-            Ok(Either::Right(Box::new(stream)))
-        }
-        _ => Ok(Either::Left(io)),
+    if io.fill_buf().await? != [HANDSHAKE_RECORD] {
+        return Ok(Either::Left(io));
     }
+    let mut stream = tls.accept(BufReader::with_capacity(READ_BYTES, io)).await?;
+    stream.get_mut().1.set_buffer_limit(WRITE_BYTES);
+    Ok(Either::Right(Box::new(stream)))
 }

@@ -1,58 +1,103 @@
-//! Mutual TLS between nodes. Each node uses one certificate, both as a server and as a client.
+//! Mutual TLS between nodes, with the key of their [shared secret](super::secret) or with the operator's certificates.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::server::Acceptor;
+use rustls::{AlertDescription, ClientConfig, Error, RootCertStore, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::LazyConfigAcceptor;
 
-use super::{TlsError, TlsOptions, Watched, client, files, verify};
+use super::{ServerStream, TlsError, TlsOptions, Watched, checked, client, files, secret, verify};
 
-/// The ALPN name of HTTP/2, which gRPC requires.
+/// The ALPN name of HTTP/2, by which a client asks for certificates.
 const HTTP2: &[u8] = b"h2";
+/// The error text of a handshake between nodes with different secrets.
+pub const WRONG_SECRET: &str = "the shared secret is not this cluster's";
+/// The error text of a handshake between a node with certificates and one without.
+pub const OTHER_KIND_OF_TLS: &str = "the peer uses another kind of TLS between nodes";
 
-/// How far a node with certificates uses TLS between nodes. Nodes in neighbouring modes understand each other.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum InterNodeTlsMode {
-    /// It accepts connections with and without TLS, and opens them without.
-    Accept,
-    /// It accepts both, and opens them with TLS.
-    Connect,
-    /// It uses TLS only.
-    #[default]
-    Require,
-}
-
-impl InterNodeTlsMode {
-    /// All modes, in the order in which a cluster passes through them.
-    pub const ALL: [Self; 3] = [Self::Accept, Self::Connect, Self::Require];
-
-    /// Returns the value of `leveret.cluster.tls.mode`.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Accept => "accept",
-            Self::Connect => "connect",
-            Self::Require => "require",
-        }
-    }
-}
-
-/// The TLS configurations for connections from and to other nodes.
-#[derive(Debug)]
+/// The kinds of TLS that a node uses with other nodes.
+#[derive(Clone, Debug, Default)]
 pub struct InterNodeTls {
-    /// For connections from other nodes.
-    pub server: Arc<ServerConfig>,
-    /// For connections to other nodes.
-    pub client: Arc<ClientConfig>,
+    certificates: Option<Watched<TlsPair>>,
+    secret: Option<Arc<TlsPair>>,
 }
 
 impl InterNodeTls {
-    /// Reads the CA certificates, the node's certificate and its key, and starts to watch the files.
+    /// Uses the key of `secret`, unless that is empty. It also accepts the key of `accepted`, unless that is empty.
     ///
     /// # Errors
     /// [`TlsError`].
-    pub fn watch(paths: [PathBuf; 3]) -> Result<Watched<Self>, TlsError> {
-        Watched::files(&paths.clone(), move || Self::read(&paths))
+    pub fn from_secret(secret: &str, accepted: &str) -> Result<Self, TlsError> {
+        let accepted = Some(accepted).filter(|accepted| !accepted.is_empty());
+        let pair = (!secret.is_empty()).then(|| secret::configurations(secret, accepted));
+        Ok(Self { certificates: None, secret: pair.transpose()?.map(Arc::new) })
+    }
+
+    /// Prefers the CA certificates, the node's certificate and its key in these files, and starts to watch them.
+    ///
+    /// # Errors
+    /// [`TlsError`].
+    pub fn with_certificates(mut self, paths: [PathBuf; 3]) -> Result<Self, TlsError> {
+        self.certificates = Some(Watched::files(&paths.clone(), move || TlsPair::read(&paths))?);
+        Ok(self)
+    }
+
+    /// Returns whether the node has certificates, and whether it admits a peer without one.
+    #[must_use]
+    pub const fn kinds(&self) -> (bool, bool) {
+        (self.certificates.is_some(), self.secret.is_some())
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = Arc<TlsPair>> {
+        (self.certificates.iter().map(Watched::current)).chain(self.secret.clone())
+    }
+
+    /// Returns the configurations to try for a connection to another node, the preferred one first.
+    #[must_use]
+    pub fn clients(&self) -> Vec<Arc<ClientConfig>> {
+        self.pairs().map(|pair| Arc::clone(&pair.client)).collect()
+    }
+
+    /// Performs the server's side of a handshake, of the kind that the client asks for if this node has it. The caller sets the deadline.
+    ///
+    /// # Errors
+    /// The handshake failed.
+    pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(&self, io: IO) -> io::Result<ServerStream<IO>> {
+        let start = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
+        let wants_secret = (start.client_hello().alpn()).is_some_and(|mut names| names.any(|name| name == secret::PROTOCOL));
+        let pair = self.secret.clone().filter(|_| wants_secret).or_else(|| self.pairs().next());
+        let config = Arc::clone(&pair.ok_or_else(|| io::Error::other(WRONG_SECRET))?.server);
+        checked(start.into_stream(config)).await
+    }
+}
+
+/// Returns [`WRONG_SECRET`] or [`OTHER_KIND_OF_TLS`] if one of them is the cause of an error between nodes.
+#[must_use]
+pub fn mismatch_of_nodes(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
+    // The texts are compared, because the HTTP/2 library keeps only the text of an I/O error.
+    let text = error.to_string();
+    let is_alert = |alert| text == Error::AlertReceived(alert).to_string();
+    if text == WRONG_SECRET || is_alert(AlertDescription::AccessDenied) {
+        return Some(WRONG_SECRET);
+    }
+    let refusals = [AlertDescription::NoApplicationProtocol, AlertDescription::HandshakeFailure];
+    refusals.into_iter().any(is_alert).then_some(OTHER_KIND_OF_TLS)
+}
+
+/// The configurations of one kind, for connections from and to other nodes.
+#[derive(Debug)]
+pub(super) struct TlsPair {
+    server: Arc<ServerConfig>,
+    client: Arc<ClientConfig>,
+}
+
+impl TlsPair {
+    pub(super) fn new(mut server: ServerConfig, mut client: ClientConfig, protocol: &[u8]) -> Self {
+        (server.alpn_protocols, client.alpn_protocols) = (vec![protocol.to_vec()], vec![protocol.to_vec()]);
+        Self { server: Arc::new(server), client: Arc::new(client) }
     }
 
     fn read([authorities, certificate, key]: &[PathBuf; 3]) -> Result<Self, TlsError> {
@@ -66,25 +111,20 @@ impl InterNodeTls {
 
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(authorities.iter().cloned());
-        let mut client = client::config(
+        let client = client::config(
             verify::ServerVerifier::new(Some(roots)),
             Some(Arc::clone(&identity)),
         )?;
-        client.alpn_protocols = vec![HTTP2.to_vec()];
 
         let options = TlsOptions {
             require: true,
             ..TlsOptions::default()
         };
         let verifier = verify::verifier(&options, authorities, Arc::clone(&provider))?;
-        let mut server = ServerConfig::builder_with_provider(provider)
+        let server = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(identity);
-        server.alpn_protocols = vec![HTTP2.to_vec()];
-        Ok(Self {
-            server: Arc::new(server),
-            client: Arc::new(client),
-        })
+        Ok(Self::new(server, client, HTTP2))
     }
 }

@@ -6,7 +6,8 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 
 use super::name::{CertificateInfo, format_timestamp};
-use super::{files, verify};
+use super::secret::UNKNOWN_KEY;
+use super::{WRONG_SECRET, files, verify};
 
 /// The maximum number of characters of a subject or issuer in a message. An unauthenticated peer chooses these names.
 const NAME_CHARS_MAX: usize = 200;
@@ -72,6 +73,10 @@ fn readable_error(error: &io::Error, presented: Option<&CertificateDer<'_>>) -> 
         return Some(io::Error::new(error.kind(), text));
     }
     let refused = match error.get_ref()?.downcast_ref()? {
+        // Only the verifier of raw keys records no certificate.
+        Error::InvalidCertificate(cause) if *cause == UNKNOWN_KEY && presented.is_none() => {
+            return Some(io::Error::new(error.kind(), WRONG_SECRET));
+        }
         Error::InvalidCertificate(cause) => CertificateRefused::new(cause, presented),
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             return Some(io::Error::new(error.kind(), PEER_WITHOUT_TLS));

@@ -1,7 +1,6 @@
 //! The keys for the shared secret and for TLS between nodes.
 
 use crate::config::keys::{ConfigKey, set, text};
-use leveret_net::tls::InterNodeTlsMode;
 
 pub(in crate::config) static KEYS: &[ConfigKey] = &[
     set(
@@ -29,7 +28,7 @@ pub(in crate::config) static KEYS: &[ConfigKey] = &[
         "leveret.cluster.tls.cacertfile",
         "file",
         "",
-        "CA certificate for inter-node TLS; set all three TLS keys or none",
+        "CA certificate of the nodes' own certificates, which replace TLS by the shared secret; set all three files or none",
         |d, _, v| {
             d.cluster.config.tls[0] = Some(v.into());
             Ok(None)
@@ -57,14 +56,15 @@ pub(in crate::config) static KEYS: &[ConfigKey] = &[
     ),
     set(
         "leveret.cluster.tls.mode",
-        "accept, connect or require",
+        "accept or require",
         "require",
-        "while TLS is being turned on: `accept` also accepts it, and `connect` uses it but still accepts connections without it",
+        "`accept` also admits nodes without a certificate, while certificates are being introduced or removed",
         |d, _, v| {
-            let mode = InterNodeTlsMode::ALL
-                .into_iter()
-                .find(|mode| mode.name() == v);
-            d.config.auth.peers.tls_mode = mode.ok_or("accept, connect or require")?;
+            d.config.auth.peers.has_optional_certificates = match v {
+                "accept" => true,
+                "require" => false,
+                _ => return Err("accept or require".into()),
+            };
             d.cluster.has_tls_mode = true;
             Ok(None)
         },

@@ -1,8 +1,8 @@
-//! Findings about unusable TLS files, and about an unfinished change of the cluster's secret or of TLS between nodes.
+//! Findings about unusable TLS files, and about an unfinished change of the cluster's secret or of the nodes' certificates.
 
 use super::findings::{Finding, FindingKind, Severity};
 use super::{Api, FINDINGS_PER_KIND_MAX};
-use leveret_net::tls::{InterNodeTlsMode, file_problems};
+use leveret_net::tls::file_problems;
 
 /// Returns the findings about this node.
 pub fn findings(api: &Api) -> Vec<Finding> {
@@ -40,14 +40,10 @@ pub fn findings(api: &Api) -> Vec<Finding> {
         };
         found.push(finding(FindingKind::Setting, problem, action));
     }
-    let next_step = security.tls_mode().and_then(|mode| match mode {
-        InterNodeTlsMode::Accept => Some((mode.name(), "with leveret.cluster.tls.mode = connect")),
-        InterNodeTlsMode::Connect => Some((mode.name(), "without leveret.cluster.tls.mode")),
-        InterNodeTlsMode::Require => None,
-    });
-    found.extend(next_step.map(|(mode, next)| {
-        let problem = format!("the change to TLS between nodes is unfinished: in the mode `{mode}`, it accepts connections without TLS");
-        finding(FindingKind::Setting, problem, &format!("Once every node has reached this mode, restart each in turn {next}"))
-    }));
+    if security.has_optional_certificates() {
+        let problem = "the change of TLS between nodes is unfinished: the node admits peers without a certificate";
+        let action = "Once every node has its certificate, remove leveret.cluster.tls.mode from each in turn";
+        found.push(finding(FindingKind::Setting, problem.to_owned(), action));
+    }
     found
 }
