@@ -259,6 +259,8 @@ features! {
         OrderedForwarding = "Forwarding in order",
         /// The sets that do not decide a transaction prepare its acknowledgements.
         PreparedSettlements = "atomic acknowledgements in several broker sets",
+        /// A failed message is not dropped at a default delivery limit or at a full dead-letter queue. A queue counts what it discards.
+        FailedMessagesStay = "no loss of failed messages by default",
         /// Every member uses TLS between nodes, so a node refuses connections without it.
         EncryptedPeers = "no connections between nodes without TLS",
     }

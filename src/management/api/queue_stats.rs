@@ -108,15 +108,7 @@ impl QueueSummary {
             .into_iter()
             .chain(stats.limit_filled_at)
             .min();
-        let all = &mut self.flow;
-        all.published += flow.published;
-        all.delivered += flow.delivered;
-        all.delivered_auto += flow.delivered_auto;
-        all.got += flow.got;
-        all.got_auto += flow.got_auto;
-        all.redelivered += flow.redelivered;
-        all.acked += flow.acked;
-        all.duplicates += flow.duplicates;
+        self.flow.add(flow);
     }
 
     fn add_rates(&mut self, more: &[f32]) {
@@ -367,6 +359,7 @@ pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Valu
                 flow.redelivered,
                 flow.acked,
                 flow.duplicates,
+                flow.discarded,
             ],
             api.samples.rates(&object),
             [capacity.available, capacity.active],
@@ -437,6 +430,7 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
         redelivered: number(1, 5)?,
         acked: number(1, 6)?,
         duplicates: number(1, 7).unwrap_or(0),
+        discarded: std::array::from_fn(|at| row[1][8][at].as_u64().unwrap_or(0)),
         ..QueueCounters::default()
     };
     let rates = row.get(2)?.as_array()?.iter();

@@ -479,6 +479,7 @@ fn add_details(context: &Context, row: &mut Value, record: &QueueRecord, summary
         row[name] = json!(value);
     }
     row["disk_bytes"] = json!(summary.disk);
+    row["messages_discarded"] = summary.flow.discards().collect();
     row["reductions_details"] = json!({"rate": 0.0});
     let owner = record
         .exclusive

@@ -231,15 +231,8 @@ fn add_part(row: &mut QueueMetricsRow, is_leader: bool, stats: &QueueStats, flow
     row.stats.ready_bytes += stats.ready_bytes;
     row.stats.unsettled_bytes += stats.unsettled_bytes;
     row.stats.retained += stats.retained;
-    row.flow.duplicates += flow.duplicates;
     row.stats.consumers = row.stats.consumers.max(stats.consumers);
-    row.flow.published += flow.published;
-    row.flow.delivered += flow.delivered;
-    row.flow.delivered_auto += flow.delivered_auto;
-    row.flow.got += flow.got;
-    row.flow.got_auto += flow.got_auto;
-    row.flow.redelivered += flow.redelivered;
-    row.flow.acked += flow.acked;
+    row.flow.add(flow);
 }
 
 fn total_messages(row: &QueueMetricsRow) -> u64 {
@@ -461,6 +454,15 @@ pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: 
         }
         "queue_age_metrics" => text.families(Some("leveret_"), MESSAGE_AGE, led_rows),
         "queue_delay_metrics" => text.families(Some("leveret_"), DELAYED, led_rows),
+        "queue_delivery_metrics" => {
+            let help = "Messages that reached neither a consumer nor another queue";
+            text.raw_family("leveret_queue_messages_discarded_total", FamilyKind::Counter, help);
+            for (labels, row) in led_rows {
+                for (reason, count) in row.flow.discards() {
+                    text.sample(&format!("{labels},reason=\"{reason}\""), count);
+                }
+            }
+        }
         "queue_disk_metrics" => text.families(Some("leveret_"), DISK, led_rows),
         "queue_retention_metrics" => {
             let kept =

@@ -17,7 +17,7 @@ use leveret_base::{Feature, Limit, QueueId, SetId, SourceSequence};
 use leveret_cluster::SetHandle;
 use leveret_queue::batch::PublishOptions;
 use leveret_queue::set::{
-    Command, DeadLetter, ForwardReport, ForwardResult, ForwardedPublish, Forwarding, OutgoingBatch,
+    Command, DeadLetter, DiscardReason, ForwardReport, ForwardResult, ForwardedPublish, Forwarding, OutgoingBatch,
     OutgoingList, TargetLists, TargetName, WhenFull,
 };
 use leveret_topology::route::QueueTarget;
@@ -55,6 +55,8 @@ pub(super) struct MessageOutcome {
     pub stored_by: Vec<QueueId>,
     /// The queues that still need it.
     pending: Vec<QueueId>,
+    /// The reason why it has been given up, at least for one of its queues.
+    discarded: Option<DiscardReason>,
 }
 
 impl MessageOutcome {
@@ -115,7 +117,11 @@ impl Attempt<'_> {
         self.await_results(&mut sender, &sent).await;
         for publish in sent {
             let outcome = &mut outcomes[publish.message];
-            match self.obstacle_after(sender.result(publish.index), &publish) {
+            let result = sender.result(publish.index);
+            if matches!(result, PublishResult::Refused(_)) && publish.when_full == WhenFull::Drop {
+                outcome.discarded = Some(DiscardReason::TargetFull);
+            }
+            match self.obstacle_after(result, &publish) {
                 Some(obstacle) => publish
                     .queues
                     .iter()
@@ -196,7 +202,7 @@ impl Attempt<'_> {
                 ..MessageOutcome::default()
             };
             match routed {
-                Routed::Discard => {}
+                Routed::Discard(reason) => outcome.discarded = Some(reason),
                 Routed::Retry(obstacle) | Routed::Wait(obstacle) => {
                     outcome.obstacle = Some(obstacle)
                 }
@@ -510,7 +516,8 @@ impl Attempt<'_> {
         let is_left_behind =
             letter.id <= self.left_behind_id && outcome.target_obstacle().is_none();
         if outcome.obstacle.is_none() {
-            outcome.result.get_or_insert(ForwardResult::Finished);
+            let discarded = outcome.discarded.filter(|_| self.node.has(Feature::FailedMessagesStay));
+            outcome.result.get_or_insert(discarded.map_or(ForwardResult::Finished, ForwardResult::Discarded));
         } else if is_left_behind && self.batch.source.is_some() {
             outcome.result = match self.list.target {
                 None => Some(ForwardResult::Waits {

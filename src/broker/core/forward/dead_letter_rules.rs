@@ -5,11 +5,12 @@
 use tokio::time::Instant;
 
 use leveret_amqp::value::as_int;
-use leveret_base::{QueueId, Timestamp};
+use leveret_base::{Feature, QueueId, Timestamp};
 use leveret_cluster::SetHandle;
 use leveret_queue::set::DeathReason;
 use leveret_topology::{DeadLetterTarget, QueueRecord};
 
+use crate::node::Broker;
 use crate::observe::log_limit::LogLimit;
 use crate::rules::death::ReceiveHistory;
 
@@ -20,6 +21,11 @@ fn has_dead_letter_queue(record: &QueueRecord) -> bool {
 /// Returns whether a queue keeps each dead letter until its target has accepted it.
 pub(super) fn retains(record: &QueueRecord) -> bool {
     record.retains_dead_letters() || has_dead_letter_queue(record)
+}
+
+/// Returns whether a dead letter waits for room in a full target. Whoever has set a TTL or a length limit has agreed to lose messages.
+pub(super) fn waits_for_room(node: &Broker, record: &QueueRecord, reason: DeathReason) -> bool {
+    matches!(reason, DeathReason::Rejected | DeathReason::DeliveryLimit) && !record.is_at_most_once() && node.has(Feature::FailedMessagesStay)
 }
 
 /// Returns whether a queue has `at-least-once` in its broker set, which may have a newer policy than this node's copy of the topology.

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use leveret_amqp::RawProperties;
 use leveret_base::{Clock, Timestamp, WallClock};
 use leveret_queue::batch::{Message, PublishOptions};
-use leveret_queue::set::{DeadLetter, KeyRole};
+use leveret_queue::set::{DeadLetter, DiscardReason, KeyRole};
 use leveret_topology::QueueRecord;
 use leveret_topology::route::RouteInput;
 
-use super::dead_letter_rules::{may_cycle, receive_history, target_of, warn_of_missing_target};
+use super::dead_letter_rules::{may_cycle, receive_history, retains, target_of, waits_for_room, warn_of_missing_target};
 use super::routing::{BatchRouter, FoundQueues, Routed, RoutedMessage, random_of};
 use crate::node::forwarding::Obstacle;
 use crate::node::replies::ADDRESS_PREFIX;
@@ -22,16 +22,17 @@ use crate::rules::death::{DeadLetterProperties, Death, routing_keys};
 use crate::rules::headers::with_annotations;
 
 impl BatchRouter<'_> {
-    /// Routes a dead letter of the queue `record`. With `retains`, the queue keeps it until a target has stored it.
+    /// Routes a dead letter of the queue `record`. It waits for no target if that queue is deleted.
     pub(super) async fn route_dead_letter(
         &self,
-        (record, retains): (&QueueRecord, bool),
+        (record, is_deleted): (&QueueRecord, bool),
         letter: &DeadLetter,
         (mut message, published_at): (Message, Option<Timestamp>),
     ) -> Routed {
         let (reason, position) = (letter.reason, letter.position);
+        let retains = !is_deleted && retains(record);
         let Some(target) = target_of(record, reason) else {
-            return self.if_proven(letter, || Routed::Discard);
+            return self.if_proven(letter, || Routed::Discard(reason.into()));
         };
         let annotations = self.handle.annotations(letter.queue, position, 1);
         message.properties = with_annotations(message.properties, annotations.get(&position));
@@ -97,9 +98,11 @@ impl BatchRouter<'_> {
         if targets.is_empty() {
             return self.without_queues(letter, is_routable, || {
                 trace.iter().for_each(|trace| trace.record(self.node));
-                // A dead letter that would only cycle is dropped.
-                if is_routable || !(retains || self.is_at_least_once()) {
-                    return Routed::Discard;
+                if is_routable {
+                    return Routed::Discard(DiscardReason::Cycle);
+                }
+                if !(retains || self.is_at_least_once()) {
+                    return Routed::Discard(DiscardReason::NoRoute);
                 }
                 warn_of_missing_target(&self.node.forwarding.missing_logged, record);
                 Routed::Retry(Obstacle::NoRoute)
@@ -120,7 +123,7 @@ impl BatchRouter<'_> {
             preferred_set: None,
             options,
             keys,
-            retains,
+            retains: retains || (!is_deleted && waits_for_room(self.node, record, reason)),
             is_postponed: false,
             trace,
         }))

@@ -103,7 +103,7 @@ impl BatchRouter<'_> {
                         .as_deref()
                         .unwrap_or("the exchange routes it to no queue"),
                 );
-                Routed::Discard
+                Routed::Discard(leveret_queue::set::DiscardReason::NoRoute)
             });
         }
         let queues = targets.iter().map(|target| target.queue).collect();

@@ -295,15 +295,16 @@ impl ListForwarder {
 
     /// Notes a finished batch. Returns whether the next one can be read before the set has applied these outcomes.
     fn runs_ahead(&mut self, batch: &OutgoingBatch, outcomes: &[MessageOutcome]) -> bool {
-        let all_are = |result| outcomes.iter().all(|outcome| outcome.result == result);
+        let results = || outcomes.iter().map(|outcome| &outcome.result);
+        let is_finished = |result: &Option<_>| matches!(result, Some(ForwardResult::Finished | ForwardResult::Discarded(_)));
         match batch.source.zip(batch.messages[..outcomes.len()].last()) {
             Some((source, last))
-                if self.retried.is_empty() && all_are(Some(ForwardResult::Finished)) =>
+                if self.retried.is_empty() && results().all(is_finished) =>
             {
                 self.finished = Some((source, last.id));
                 true
             }
-            _ => self.finished.is_none() && batch.source.is_some() && all_are(None),
+            _ => self.finished.is_none() && batch.source.is_some() && results().all(Option::is_none),
         }
     }
 

@@ -10,11 +10,10 @@ use std::sync::{Arc, OnceLock};
 use leveret_base::{Feature, Limit, PositionRun, QueueId, SetId};
 use leveret_cluster::{ReadError, SetHandle};
 use leveret_queue::batch::{self, Message, PublishOptions};
-use leveret_queue::set::{DeadLetter, OutgoingBatch, OutgoingList, TargetLists, TargetName};
+use leveret_queue::set::{DeadLetter, DiscardReason, OutgoingBatch, OutgoingList, TargetLists, TargetName};
 use leveret_topology::route::{QueueTarget, RouteInput, WantedQueues};
 use leveret_topology::{QueueRecord, Topology};
 
-use super::dead_letter_rules::retains;
 use crate::node::Broker;
 use crate::node::forwarding::Obstacle;
 use crate::publish::message_keys::KeyUsage;
@@ -42,7 +41,7 @@ pub(super) struct RoutedMessage {
 /// The result of reading and routing a message.
 pub(super) enum Routed {
     /// It has no queue, or no copy of it exists any more.
-    Discard,
+    Discard(DiscardReason),
     /// It is retried, while later messages go ahead.
     Retry(Obstacle),
     /// It waits, with the later messages of its list.
@@ -141,7 +140,7 @@ impl BatchRouter<'_> {
                     }
                     Err(error) => self.damaged(&error),
                 },
-                Err(ReadError::Gone | ReadError::Discarded) => Routed::Discard,
+                Err(ReadError::Gone | ReadError::Discarded) => Routed::Discard(DiscardReason::Lost),
                 Err(ReadError::Tiered) => Routed::Wait(Obstacle::Unreadable),
                 Err(error) if error.may_pass() => self.unreadable(&error),
                 Err(error) => self.damaged(&error),
@@ -180,7 +179,7 @@ impl BatchRouter<'_> {
                 self.route_delayed(record, letter, message).await
             }
             Some(record) => {
-                self.route_dead_letter((record, retains(record)), letter, (message, published_at))
+                self.route_dead_letter((record, false), letter, (message, published_at))
                     .await
             }
             None => {
@@ -194,10 +193,10 @@ impl BatchRouter<'_> {
                 match deleted {
                     // Nobody could purge the dead letters of a deleted queue, so they do not wait for a missing or full target.
                     Some(record) => {
-                        self.route_dead_letter((&record, false), letter, (message, published_at))
+                        self.route_dead_letter((&record, true), letter, (message, published_at))
                             .await
                     }
-                    None => self.if_proven(letter, || Routed::Discard),
+                    None => self.if_proven(letter, || Routed::Discard(DiscardReason::NoRoute)),
                 }
             }
         }
@@ -324,7 +323,7 @@ impl BatchRouter<'_> {
             false => "dead letter of a deleted queue",
         };
         tracing::error!(%set, %error, "a damaged {kind} was dropped");
-        Routed::Discard
+        Routed::Discard(DiscardReason::Lost)
     }
 
     fn unreadable(&self, error: &dyn std::fmt::Display) -> Routed {

@@ -1,7 +1,7 @@
 //! Sends messages as e-mail through the configured SMTP server.
 //!
 //! An `email` subscription gets the text and an unsubscribe link. An `email-json` subscription gets the same JSON as an HTTP endpoint. A
-//! message is given up only if the server refuses that message or its recipient. Each message uses its own connection.
+//! message is given up only if the server refuses its recipient. Each message uses its own connection.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,13 +9,11 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use lettre::message::Mailbox;
 use lettre::message::header::{ContentType, MIME_VERSION_1_0};
-use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
+use lettre::{Address, Message};
 use sha2::{Digest as _, Sha256};
 
 use super::drain::DeliveryResult;
-use leveret_net::tls::describe_error;
-
-type Transport = AsyncSmtpTransport<Tokio1Executor>;
+use super::smtp::SmtpServer;
 
 /// The timeout for the whole SMTP exchange. It must be shorter than the message's lease.
 const TIMEOUT: Duration = Duration::from_secs(25);
@@ -63,12 +61,12 @@ pub fn is_sender(text: &str) -> bool {
 /// Returns whether the text is an SMTP server URL.
 #[must_use]
 pub fn is_smtp_url(text: &str) -> bool {
-    Transport::from_url(text).is_ok()
+    SmtpServer::from_url(text).is_some()
 }
 
 /// Sends e-mail through one SMTP server.
 pub struct Mailer {
-    transport: Transport,
+    server: SmtpServer,
     from: Mailbox,
 }
 
@@ -86,9 +84,8 @@ pub struct Email<'a> {
 impl Mailer {
     /// Returns `None` if no server is configured.
     pub fn new(options: &MailOptions) -> Option<Self> {
-        let transport = Transport::from_url(&options.server).ok()?;
         Some(Self {
-            transport: transport.timeout(Some(TIMEOUT)).build(),
+            server: SmtpServer::from_url(&options.server)?,
             from: options.from.parse().ok()?,
         })
     }
@@ -117,7 +114,7 @@ impl Mailer {
             Ok(message) => message,
             Err(why) => return DeliveryResult::PermanentFailure(why),
         };
-        let result = tokio::time::timeout(TIMEOUT, self.transmit(message)).await;
+        let result = tokio::time::timeout(TIMEOUT, self.server.send(&message)).await;
         result.unwrap_or_else(|_| {
             DeliveryResult::Failed(format!(
                 "the mail server did not finish within {} s",
@@ -125,28 +122,6 @@ impl Mailer {
             ))
         })
     }
-
-    async fn transmit(&self, message: Message) -> DeliveryResult {
-        let Err(error) = self.transport.send(message).await else {
-            return DeliveryResult::Delivered;
-        };
-        let reason = format!("the mail server: {}", describe_error(&error));
-        let code = error.status().map(u16::from);
-        let permanent = code.is_some_and(|code| may_concern_message(code, &reason));
-        // The same codes can refuse the greeting or the login. A connection without a message shows whether they did.
-        match permanent && self.transport.test_connection().await.unwrap_or(false) {
-            true => DeliveryResult::PermanentFailure(reason),
-            false => DeliveryResult::Failed(reason),
-        }
-    }
-}
-
-/// Returns whether an SMTP reply can be a permanent refusal of a message or its recipient. Refusals of the broker's login (RFC 4954), of
-/// its sender address, or of its permission to relay (RFC 3463) end when the operator corrects the configuration.
-fn may_concern_message(code: u16, text: &str) -> bool {
-    let concerns_broker =
-        |word: &str| word.starts_with("5.7.") || matches!(word, "5.1.7" | "5.1.8");
-    matches!(code, 501 | 550..=556) && !text.split_whitespace().any(concerns_broker)
 }
 
 /// Shortens a user's text to one header line.
@@ -167,21 +142,6 @@ fn message_id(id: &str) -> String {
 #[cfg(test)]
 mod test {
     use super::*;
-
-    #[test]
-    fn only_a_refusal_of_the_message_is_permanent() {
-        for (code, text, permanent) in [
-            (550, "5.1.1 no such user", true),
-            (552, "too large", true),
-            (535, "credentials invalid", false),
-            (530, "authentication required", false),
-            (554, "5.7.1 relay access denied", false),
-            (553, "5.1.8 sender domain not found", false),
-            (451, "try later", false),
-        ] {
-            assert_eq!(may_concern_message(code, text), permanent, "{code} {text}");
-        }
-    }
 
     #[test]
     fn headers_are_valid_whatever_the_publisher_sent() {

@@ -24,6 +24,7 @@ mod plan;
 mod retry;
 mod sign;
 mod sms;
+mod smtp;
 mod stats;
 mod subscription_worker;
 mod trust;

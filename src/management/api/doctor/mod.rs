@@ -11,6 +11,7 @@ mod access_keys;
 mod catching_up;
 mod credentials;
 mod divergence;
+mod discards;
 mod expiries;
 mod filled_limits;
 mod findings;
@@ -256,6 +257,7 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
             .filled_limits
             .findings(cluster, threshold, WallClock.now()),
         forwarding::findings(&api.node, threshold),
+        api.doctor.trends.discards.findings(cluster),
         links::link_findings(api),
         links::configuration_findings(api),
         links::backend_findings(api),

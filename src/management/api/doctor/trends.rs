@@ -12,6 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::discards::RecentDiscards;
 use super::expiries::LeaseExpiries;
 use super::filled_limits::FilledLimits;
 use leveret_base::{HashMap, QueueId, SessionId, SetId, Timestamp};
@@ -130,6 +131,7 @@ struct TrendState {
 pub struct Trends {
     state: Mutex<TrendState>,
     pub(super) expiries: LeaseExpiries,
+    pub(super) discards: RecentDiscards,
     pub(super) filled_limits: FilledLimits,
 }
 
@@ -192,6 +194,7 @@ impl Trends {
         state.channels.retain(|_, quiet| quiet.last_seen == now);
         state.oldest = oldest;
         self.expiries.finish_scan(now);
+        self.discards.finish_scan(now);
         self.filled_limits.finish_scan(now);
     }
 
@@ -286,6 +289,9 @@ impl TrendScan<'_> {
             .iter()
             .map(|(queue, stats, _)| (*queue, length(stats)));
         self.trends.record_queues(set, lengths, self.now);
+        for (queue, _, counters) in batch {
+            self.trends.discards.record((set, *queue), counters, is_leader, self.now);
+        }
         if is_leader {
             for (queue, stats, counters) in batch {
                 self.trends

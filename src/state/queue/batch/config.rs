@@ -24,7 +24,7 @@ pub(super) struct ConfigFormat;
 struct BaseFields;
 
 fields!(BaseFields for QueueConfig {
-    dead_letters + single_active + count_every_return + auto_delete + at_least_once + active_by_priority as Bits,
+    dead_letters + single_active + count_every_return + auto_delete + at_least_once + active_by_priority + backs_off as Bits,
     overflow,
     message_ttl as PlusOne,
     expires as PlusOne,

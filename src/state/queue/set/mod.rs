@@ -42,7 +42,7 @@ pub use model::{
     Gaps, IfMissing, KeyChange, KeyCursor, KeyMode, KeyRole, KnownSources, LateReason,
     LeaseSettlement, MessageKey, NodeFailure, OriginalPublish, Outcome, OutgoingBatch,
     OutgoingList, Overflow, PartChange, PartStatus, PartSurvey, PauseState, Preparation,
-    PublishIdentity, PublishOptions, QueueConfig, QueueCounters, QueueLoss, QueueStats,
+    PublishIdentity, PublishOptions, QueueConfig, DiscardReason, QueueCounters, QueueLoss, QueueStats,
     ReachedLimit, ReceiptClaim, ReceiveOptions, ReceivedRun, Refusal, Reply, RequiredRoom,
     Resolution, RetainConfig, Rewind, Rewound, SendState, SetTotals, Source, SourceProgress,
     StagedPublish, StagedTarget, StreamRules, StreamStart, TargetLists, TargetName, TimedOut,

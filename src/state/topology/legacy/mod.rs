@@ -58,6 +58,7 @@ pub(crate) fn limit_to_level(
     if !level.has(Feature::RefusalOfDuplicates) {
         config.keys = config.keys.map(KeyMode::without_refusals);
     }
+    config.backs_off &= level.has(Feature::FailedMessagesStay);
     config.groups &= level.has(Feature::MessageGroups);
     config.fair &= level.has(Feature::FairQueuing);
 }

@@ -374,6 +374,7 @@ impl QueueRecord {
             levels.map(|max| u8::try_from(max.max(1)).unwrap_or(u8::MAX))
         };
         let (visibility, timeout_action) = self.lease_timeout(defaults);
+        let chosen_limit = self.chosen_delivery_limit();
         QueueConfig {
             message_ttl: ttl
                 .into_iter()
@@ -390,7 +391,10 @@ impl QueueRecord {
             default_priority: if quorum { 4 } else { 0 },
             single_active: self.has_single_active(),
             active_by_priority: quorum,
-            delivery_limit: self.delivery_limit(defaults),
+            delivery_limit: match chosen_limit {
+                Some(limit) => (limit >= 0).then(|| u32::try_from(limit).unwrap_or(u32::MAX)),
+                None => defaults.quorum_delivery_limit,
+            }.filter(|_| quorum),
             receive_limit: self.receive_limit(),
             count_every_return: quorum && defaults.count_every_return,
             visibility,
@@ -405,6 +409,7 @@ impl QueueRecord {
             pause: self.pause,
             limits: self.delivery_limits(),
             keys: self.key_mode(),
+            backs_off: quorum && chosen_limit.is_none() && self.dead_letter.is_none(),
         }
     }
 
@@ -424,21 +429,11 @@ impl QueueRecord {
         })
     }
 
-    fn delivery_limit(&self, defaults: &QueueDefaults) -> Option<u32> {
-        if self.kind != QueueKind::Quorum {
-            return None;
-        }
+    /// Returns the delivery limit of the arguments and the policies. A negative one means none.
+    fn chosen_delivery_limit(&self) -> Option<i64> {
         let declared = lookup(&self.arguments, "x-delivery-limit").and_then(integer);
         let policy = self.policy("delivery-limit").and_then(integer);
-        let limit = match (declared, policy) {
-            (Some(a), Some(b)) => Some(stricter_limit(a, b)),
-            (a, b) => a.or(b),
-        };
-        match limit {
-            Some(limit) if limit < 0 => None,
-            Some(limit) => Some(u32::try_from(limit).unwrap_or(u32::MAX)),
-            None => defaults.quorum_delivery_limit,
-        }
+        declared.into_iter().chain(policy).reduce(stricter_limit)
     }
 
     fn receive_limit(&self) -> Option<u32> {
@@ -464,9 +459,18 @@ impl QueueRecord {
         if self.kind != QueueKind::Quorum || self.dead_letter.is_none() {
             return false;
         }
+        self.dead_letter_strategy() == Some(b"at-least-once") && self.overflow() == Overflow::RejectPublish
+    }
+
+    /// Returns whether a rejected or failed message may be dropped if its dead-letter queue is full.
+    #[must_use]
+    pub fn is_at_most_once(&self) -> bool {
+        self.dead_letter_strategy() == Some(b"at-most-once")
+    }
+
+    fn dead_letter_strategy(&self) -> Option<&[u8]> {
         let declared = self.text_argument("x-dead-letter-strategy");
-        let strategy = declared.or_else(|| self.policy("dead-letter-strategy").and_then(text));
-        strategy == Some(b"at-least-once") && self.overflow() == Overflow::RejectPublish
+        declared.or_else(|| self.policy("dead-letter-strategy").and_then(text))
     }
 
     fn overflow(&self) -> Overflow {

@@ -4,7 +4,7 @@ use super::SetMachine;
 use super::work_queue_mut;
 use crate::set::index::PageError;
 use crate::set::model::{
-    DeadLetter, Effect, Effects, ForwardReport, OldRule, OutgoingBatch, OutgoingList, TargetLists,
+    DeadLetter, Effect, Effects, ForwardReport, ForwardResult, OldRule, OutgoingBatch, OutgoingList, TargetLists,
     TargetName, UnfinishedSources,
 };
 use crate::set::queue::{ListSection, OutgoingMessages, QueueContext};
@@ -224,11 +224,15 @@ impl SetMachine {
     }
 
     pub(super) fn apply_forward_report(&mut self, report: &ForwardReport, effects: &mut Effects) {
-        let queue = report.list.queue;
+        let (queue, before) = (report.list.queue, self.outgoing_count(report.list));
         self.change_outgoing(queue, |lists, context| {
             let grown = lists.apply(report, context).into_iter();
             effects.extend(grown.map(|target| Effect::Outgoing(OutgoingList { queue, target })));
         });
+        let removed = before.saturating_sub(self.outgoing_count(report.list));
+        if let (ForwardResult::Discarded(reason), Some(queue)) = (&report.result, self.queues.get_mut(&queue)) {
+            queue.header_mut().count_discarded(*reason, removed);
+        }
         if report.list.is_committed() {
             self.forget_finished_commits();
         }

@@ -455,6 +455,7 @@ impl SetMachine {
 
     fn put_ninth(&self, out: &mut Vec<u8>) {
         self.put_queues(QueueSection::SourceOrigins, out);
+        self.put_queues(QueueSection::BacksOff, out);
         self.put_lists(ListSection::Unstored, out);
         self.round.put(out);
         self.committed_to.put(out);
@@ -471,6 +472,7 @@ impl SetMachine {
 
     fn get_ninth(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
         self.get_queues(QueueSection::SourceOrigins, from)?;
+        self.get_queues(QueueSection::BacksOff, from)?;
         self.get_lists(ListSection::Unstored, from)?;
         (self.round, self.committed_to, self.shared) = Stored::get(from)?;
         for _ in 0..from.varint()? {

@@ -8,6 +8,7 @@ use super::delivery_limits::DeliveryLimits;
 use super::effect::Reply;
 use super::keys::KeyMode;
 use super::pause::PauseState;
+use crate::set::index::Piece;
 #[cfg(doc)]
 use leveret_base::ClusterLevel;
 use leveret_base::{Millis, SessionId, Timestamp, fields, limits, variants};
@@ -69,6 +70,8 @@ pub struct QueueConfig {
     pub limits: DeliveryLimits,
     /// `x-message-keys` (from [`ClusterLevel::SEVENTH`] on). Only later messages have their keys.
     pub keys: Option<KeyMode>,
+    /// A message beyond the delivery limit stays, and is retried ever later (from [`ClusterLevel::NINTH`] on).
+    pub backs_off: bool,
 }
 
 /// How long a queue retains messages, counted from when they became visible.
@@ -193,6 +196,13 @@ impl QueueConfig {
         self.overflow == Overflow::RejectPublishDlx && self.dead_letters
     }
 
+    /// Returns by how many returns a message exceeds the delivery limit, after a return that counts.
+    pub(crate) fn returns_beyond_limit(&self, piece: &Piece, failed: bool) -> u32 {
+        let counted = if self.count_every_return { piece.acquired } else { piece.failed };
+        let limit = self.delivery_limit.filter(|_| failed || self.count_every_return);
+        limit.map_or(0, |limit| counted.saturating_sub(limit))
+    }
+
     /// Whether a message of this priority may be pooled, given that one with a higher priority may arrive meanwhile. In quorum queues
     /// that is so rare that only priorities below the default are excluded.
     pub(crate) fn allows_reserving(&self, level: u8) -> bool {
@@ -284,7 +294,8 @@ fields!(QueueConfig {
     pause,
     fair,
     limits,
-    keys });
+    keys,
+    backs_off });
 
 fields!(DelayedRetry {
     failed,

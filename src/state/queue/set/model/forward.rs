@@ -114,6 +114,8 @@ pub enum ForwardResult {
     /// It is no longer routed to the target that it waited for. If no other queue has stored it or can still do so, it is forwarded
     /// again under a new ID.
     Unrouted,
+    /// Like `Finished`, but its queue counts it as discarded (from feature level 9 on).
+    Discarded(super::DiscardReason),
 }
 
 /// The part of a publish's identity that only the broker's own forwarding has (from feature level 8 on). Level 9 replaces it with
@@ -135,7 +137,7 @@ fields!(ForwardReport {
     count,
     result
 });
-variants!(ForwardResult { 0 => Finished, 1 => Waits { targets, is_stored_elsewhere }, 2 => Unrouted });
+variants!(ForwardResult { 0 => Finished, 1 => Waits { targets, is_stored_elsewhere }, 2 => Unrouted, 3 => Discarded(reason) });
 fields!(Forwarding {
     floor,
     is_committed

@@ -51,7 +51,7 @@ pub use self::sources::{
     FinishedSources, ForwardedPublish, KnownSources, SourceProgress, UnfinishedSources, WhenFull,
     queue_of_source,
 };
-pub use self::totals::{QueueCounters, QueueLoss, QueueStats, SetTotals};
+pub use self::totals::{DiscardReason, QueueCounters, QueueLoss, QueueStats, SetTotals};
 pub use self::transaction::{
     Commit, CommitConditions, CommitRefusal, CommitRequest, CommittedNumbers, CommittedPart,
     LeaseSettlement, Preparation, RequiredRoom, Resolution, StagedPublish, StagedTarget,

@@ -1,6 +1,8 @@
 //! Statistics for metrics. The sums over all queues are maintained incrementally, so reading them is O(1).
 
+use super::DeathReason;
 use super::delivery_limits::ReachedLimit;
+use leveret_base::variants;
 
 /// Gauges summed over the queues of a broker set, and cumulative counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -143,7 +145,69 @@ pub struct QueueCounters {
     pub duplicates: u64,
     /// Leases that timed out.
     pub leases_expired: u64,
+    /// Messages that reached neither a consumer nor another queue, by [`DiscardReason`].
+    pub discarded: [u64; DiscardReason::NAMES.len()],
 }
+
+impl QueueCounters {
+    /// Adds the counters of another partition.
+    pub fn add(&mut self, other: &Self) {
+        self.published += other.published;
+        self.delivered += other.delivered;
+        self.delivered_auto += other.delivered_auto;
+        self.got += other.got;
+        self.got_auto += other.got_auto;
+        self.redelivered += other.redelivered;
+        self.acked += other.acked;
+        self.duplicates += other.duplicates;
+        self.leases_expired += other.leases_expired;
+        (self.discarded.iter_mut().zip(other.discarded)).for_each(|(sum, count)| *sum += count);
+    }
+
+    /// Returns the name and the count of each reason for which messages were discarded.
+    pub fn discards(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        (DiscardReason::NAMES.into_iter().zip(self.discarded)).filter(|(_, count)| *count > 0)
+    }
+}
+
+/// The reason why the broker has discarded a message. The first four are those of a queue without a dead-letter exchange.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiscardReason {
+    /// A consumer rejected it.
+    Rejected,
+    /// Its TTL ended.
+    Expired,
+    /// Its queue was too long.
+    MaxLen,
+    /// It exceeded the delivery limit.
+    DeliveryLimit,
+    /// The dead-letter exchange or the delayed exchange routed it to no queue.
+    NoRoute,
+    /// Its dead-letter queue was full.
+    TargetFull,
+    /// It would have returned to a queue in which it had died.
+    Cycle,
+    /// No copy of it was left.
+    Lost,
+}
+
+impl DiscardReason {
+    /// The names in metrics and in the API.
+    pub const NAMES: [&str; 8] = ["rejected", "expired", "maxlen", "delivery_limit", "no_route", "target_full", "cycle", "lost"];
+}
+
+impl From<DeathReason> for DiscardReason {
+    fn from(reason: DeathReason) -> Self {
+        match reason {
+            DeathReason::Rejected => Self::Rejected,
+            DeathReason::Expired => Self::Expired,
+            DeathReason::MaxLen => Self::MaxLen,
+            DeathReason::DeliveryLimit => Self::DeliveryLimit,
+        }
+    }
+}
+
+variants!(DiscardReason { 0 => Rejected, 1 => Expired, 2 => MaxLen, 3 => DeliveryLimit, 4 => NoRoute, 5 => TargetFull, 6 => Cycle, 7 => Lost });
 
 /// The messages of one queue that were given up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

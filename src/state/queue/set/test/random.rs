@@ -136,6 +136,7 @@ fn config_without_limits() -> impl Strategy<Value = QueueConfig> {
             groups: s.2 == 1,
             limits: DeliveryLimits::default(),
             keys: None,
+            backs_off: false,
             fair,
             delayed_retry: t.3.then_some(DelayedRetry {
                 failed: true,

@@ -24,7 +24,7 @@ use super::message_count::MessageCount;
 use crate::set::deduplication::{DeduplicationWindow, ExchangeCaches};
 use crate::set::index::{LostPages, Piece};
 use crate::set::model::{
-    Enqueue, KnownSources, OldRule, QueueConfig, QueueCounters, QueueStats, Rules,
+    DiscardReason, Enqueue, KnownSources, OldRule, QueueConfig, QueueCounters, QueueStats, Rules,
 };
 use leveret_base::{ConsumerId, QueueId, Timestamp};
 
@@ -92,6 +92,10 @@ impl QueueHeader {
 
     pub fn counters(&self) -> QueueCounters {
         self.counters
+    }
+
+    pub fn count_discarded(&mut self, reason: DiscardReason, count: u64) {
+        self.counters.discarded[reason as usize] += count;
     }
 
     pub fn subscribers(&self) -> &Subscribers {

@@ -41,6 +41,7 @@ pub(crate) enum QueueSection {
     Sources,
     /// The broker sets of those sources.
     SourceOrigins,
+    BacksOff,
     Rescued,
 }
 
@@ -61,6 +62,7 @@ impl QueueHeader {
             QueueSection::Moved => self.transfer_history.is_some() || self.part.has_holds(),
             QueueSection::Abandoned => self.abandonment.is_some(),
             QueueSection::Overhead => self.overhead != RecentOverhead::default(),
+            QueueSection::BacksOff => config.backs_off,
             QueueSection::Rescued => self.is_rescued,
             QueueSection::ExchangeCaches => self.exchange_caches.is_some(),
             QueueSection::Sources | QueueSection::SourceOrigins => self.sources.is_some(),
@@ -115,6 +117,7 @@ impl QueueHeader {
             }
             QueueSection::Received => self.config_mut().receive_limit = Stored::get(from)?,
             QueueSection::Groups => self.config_mut().groups = true,
+            QueueSection::BacksOff => self.config_mut().backs_off = true,
             QueueSection::Originals => self
                 .deduplication
                 .get_or_insert_default()

@@ -7,6 +7,10 @@ use crate::set::queue::context::QueueContext;
 use crate::set::queue::header::holders::{Recipient, push_delivery};
 use leveret_base::{ConsumerId, Millis, Timestamp};
 
+/// The delay of a message that stays beyond its delivery limit. It doubles with each further return.
+const BACKOFF_MIN: Millis = Millis(1000);
+const BACKOFF_MAX: Millis = Millis(3_600_000);
+
 impl WorkQueue {
     /// Leases a run that has left the index, and sends it to the consumer.
     pub(super) fn deliver(
@@ -95,6 +99,7 @@ impl WorkQueue {
             DeathReason::DeliveryLimit => &mut context.totals.died_delivery_limit,
         } += count;
         if !self.header.config.dead_letters {
+            self.header.count_discarded(reason.into(), count);
             context.live.remove(piece.run.first, count);
             return;
         }
@@ -146,15 +151,8 @@ impl WorkQueue {
         }
         (piece.acquired, piece.is_uncounted) = (piece.counted_returns().saturating_add(1), false);
         piece.failed = piece.failed.saturating_add(u32::from(failed));
-        let counted = if self.header.config.count_every_return {
-            piece.acquired
-        } else {
-            piece.failed
-        };
-        let limit = self.header.config.delivery_limit;
-        if (failed || self.header.config.count_every_return)
-            && limit.is_some_and(|limit| counted > limit)
-        {
+        let config = &self.header.config;
+        if !config.backs_off && config.returns_beyond_limit(&piece, failed) > 0 {
             self.dead_letter(piece, DeathReason::DeliveryLimit, context, effects);
             return;
         }
@@ -187,28 +185,16 @@ impl WorkQueue {
             );
             return;
         }
-        let retry = self
-            .header
-            .config
-            .delayed_retry
-            .filter(|r| if failed { r.failed } else { r.returned });
-        if let Some(retry) = retry {
-            let span = retry
-                .min
-                .0
-                .saturating_mul(u64::from(piece.failed.max(1)))
-                .min(retry.max.0);
-            if span > 0 {
-                self.delay(
-                    Piece {
-                        is_postponed: false,
-                        ..piece
-                    },
-                    context.now.plus(Millis(span)),
-                    context,
-                );
-                return;
-            }
+        let config = &self.header.config;
+        let retry = (config.delayed_retry).filter(|r| if failed { r.failed } else { r.returned });
+        let configured = retry.map_or(0, |retry| retry.min.0.saturating_mul(u64::from(piece.failed.max(1))).min(retry.max.0));
+        let backoff = match config.returns_beyond_limit(&piece, failed) {
+            0 => 0,
+            beyond => BACKOFF_MIN.0.saturating_mul(2_u64.saturating_pow(beyond - 1)).min(BACKOFF_MAX.0),
+        };
+        if let span @ 1.. = configured.max(backoff) {
+            let piece = Piece { is_postponed: false, ..piece };
+            return self.delay(piece, context.now.plus(Millis(span)), context);
         }
         if is_purged {
             self.discard(&piece, context);

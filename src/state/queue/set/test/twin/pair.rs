@@ -187,7 +187,7 @@ impl Pair {
                     self.targets.entry((letter.queue, letter.id)).or_default()
                 });
                 let copies = match (&report.result, report.list.target) {
-                    (ForwardResult::Finished, _) => 0,
+                    (ForwardResult::Finished | ForwardResult::Discarded(_), _) => 0,
                     (
                         ForwardResult::Waits {
                             targets: all,

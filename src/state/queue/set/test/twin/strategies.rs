@@ -6,7 +6,7 @@ use super::super::random::{command, config, config_with_limits, outcome};
 use super::*;
 use crate::set::IfMissing::{Create, CreateUnlessDeleted, OnlyReport};
 use crate::set::KeyRole::{Delayed, Forwarded, Published, Returning};
-use crate::set::{ForwardReport, ForwardResult, OutgoingList, TargetName};
+use crate::set::{DiscardReason, ForwardReport, ForwardResult, OutgoingList, TargetName};
 
 fn rewind() -> impl Strategy<Value = Rewind> {
     prop_oneof![
@@ -69,9 +69,10 @@ pub(super) fn extra() -> impl Strategy<Value = Command> {
         3 => super::prepared::shared_transaction_step(),
         3 => super::sources::forwarding_step(),
         1 => Just(Command::CountOutgoing),
-        2 => ((1..4u64).prop_map(QueueId), 0..9u64, 0..3u8).prop_map(|(queue, first, kind)| {
+        2 => ((1..4u64).prop_map(QueueId), 0..9u64, 0..4u8).prop_map(|(queue, first, kind)| {
             let waits = ForwardResult::Waits { targets: ["a", "b"].map(TargetName::of).map(|target| (target, target)).into(), is_stored_elsewhere: first % 3 == 0 };
-            let result = [ForwardResult::Finished, waits, ForwardResult::Unrouted][usize::from(kind)].clone();
+            let discarded = ForwardResult::Discarded(DiscardReason::NoRoute);
+            let result = [ForwardResult::Finished, waits, ForwardResult::Unrouted, discarded][usize::from(kind)].clone();
             Command::Forwarded(Box::new(ForwardReport { list: OutgoingList::of(queue), source: 0, first, count: 1, result }))
         }),
         1 => (0..99u64).prop_map(|index| Command::AcknowledgeResults { index }),

@@ -409,10 +409,10 @@ impl OutgoingMessages {
                         grown.insert(None);
                     }
                 }
-                ForwardResult::Finished if piece.acquired == COUNTED_ONCE => {
+                ForwardResult::Finished | ForwardResult::Discarded(_) if piece.acquired == COUNTED_ONCE => {
                     self.take_unstored(id, context);
                 }
-                ForwardResult::Finished => {}
+                ForwardResult::Finished | ForwardResult::Discarded(_) => {}
             }
         }
         if self.waiting.is_empty() {
