@@ -157,12 +157,12 @@ def test_keys_from_an_untrusted_server_are_not_used(start, authority):
         assert service.requests == []
 
 
-def test_issuer_is_checked_on_request(start, provider, authority, tmp_path):
+def test_issuer_is_checked_by_default(start, provider, authority, tmp_path):
     (tmp_path / "key").write_bytes(public_pem("rsa"))
-    settings = {"auth_oauth2.issuer": provider.url, "auth_oauth2.https.cacertfile": authority.file, "leveret.auth.verify_issuer": "true"}
+    settings = {"auth_oauth2.issuer": provider.url, "auth_oauth2.https.cacertfile": authority.file}
     node = start(OAUTH | settings | {"auth_oauth2.signing_keys.rsa": tmp_path / "key"})
     assert node.accepts("", provider.token())
-    assert [node.accepts("", token(iss=issuer)) for issuer in [provider.url, f"{provider.url}/other", None]] == [True, False, False]
+    assert [node.accepts("", token(iss=issuer)) for issuer in [f"{provider.url}/", f"{provider.url}/other", None]] == [True, False, False]
 
 
 def test_discovery_document_cannot_replace_the_configured_issuer(start, service):

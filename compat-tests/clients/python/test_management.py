@@ -588,7 +588,7 @@ def test_definitions_of_an_older_broker_are_taken(name):
                       "routing_key": "k", "arguments": {}}]}
     done("POST", "definitions", 204, body=document)
     row = get(f"queues/{name}/q")
-    assert row["type"] == "quorum" and row["effective_policy_definition"] == {"max-length": 4}
+    assert row["type"] == "quorum" and row["effective_policy_definition"]["max-length"] == 4
     assert get(f"global-parameters/x-{name}")["value"] == {"a": [1]}
     broken = call("POST", "definitions", body={"queues": [{"name": "q", "vhost": "nowhere"}]})
     assert broken.status == 400 and "queue 'q'" in broken.json["reason"]

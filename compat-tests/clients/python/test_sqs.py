@@ -129,7 +129,7 @@ def test_a_queue_that_is_made_again_is_the_same_or_refused(aws, name):
     arn = attributes(aws, dead, "QueueArn")["QueueArn"]
     given = {
         "VisibilityTimeout": "5", "DelaySeconds": "1", "MessageRetentionPeriod": "1209600", "MaximumMessageSize": "1024",
-        "ReceiveMessageWaitTimeSeconds": "2", "KmsMasterKeyId": "k", "Policy": "{}",
+        "ReceiveMessageWaitTimeSeconds": "2", "KmsDataKeyReusePeriodSeconds": "300", "Policy": "{}",
         "RedrivePolicy": json.dumps({"deadLetterTargetArn": arn, "maxReceiveCount": "3"}),
         "RedriveAllowPolicy": json.dumps({"redrivePermission": "denyAll"}),
     }

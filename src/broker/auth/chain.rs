@@ -142,13 +142,6 @@ impl Authentication {
         self.health.iter().map(|health| health.status()).collect()
     }
 
-    /// Returns whether `internal_loopback` restricts all internal users to localhost.
-    #[must_use]
-    pub fn has_only_local_internal_users(&self) -> bool {
-        self.settings.uses(BackendKind::InternalLoopback)
-            && !self.settings.uses(BackendKind::Internal)
-    }
-
     /// Returns the web UI's OAuth 2 login, if it is enabled.
     #[must_use]
     pub fn browser_login(&self) -> Option<&BrowserLogin> {
@@ -319,6 +312,11 @@ fn principal(user: AcceptedUser) -> Principal {
 struct ChainAuthenticator(Arc<Authentication>);
 
 impl Authenticator for ChainAuthenticator {
+    fn has_only_local_internal_users(&self) -> bool {
+        let settings = &self.0.settings;
+        settings.uses(BackendKind::InternalLoopback) && !settings.uses(BackendKind::Internal)
+    }
+
     fn authenticate<'a>(
         &'a self,
         broker: &'a Broker,

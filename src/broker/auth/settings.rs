@@ -400,8 +400,10 @@ pub struct OAuthSettings {
     pub accepts_any_audience: bool,
     /// `require_exp = false`
     pub accepts_no_expiry: bool,
-    /// `leveret.auth.verify_issuer`
+    /// `leveret.auth.verify_issuer = true`, which requires that every provider has an issuer.
     pub verifies_issuer: bool,
+    /// `leveret.auth.verify_issuer = false`
+    pub accepts_any_issuer: bool,
     /// `scope_pattern_syntax = regex`
     pub regex_scopes: bool,
     /// `management.oauth_enabled`

@@ -46,6 +46,12 @@ impl Vault {
         vault
     }
 
+    /// Creates a vault for data that clients hold. Without a secret, only this process can open it.
+    pub fn for_clients(secret: &str) -> Self {
+        let random = format!("{:x}", rand::random::<u128>());
+        Self { keys: derive_key(if secret.is_empty() { &random } else { secret }).into_iter().collect() }
+    }
+
     /// Adds a previous cluster secret for decryption.
     pub fn add_previous_secret(&mut self, previous: &str) {
         self.keys.extend(derive_key(previous));

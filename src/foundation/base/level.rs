@@ -261,6 +261,8 @@ features! {
         PreparedSettlements = "atomic acknowledgements in several broker sets",
         /// A failed message is not dropped at a default delivery limit or at a full dead-letter queue. A queue counts what it discards.
         FailedMessagesStay = "no loss of failed messages by default",
+        /// A pattern has the syntax and the meaning of PCRE, and a policy can have RabbitMQ's keys for mirroring.
+        RabbitMqPolicies = "RabbitMQ's patterns; mirroring of non-durable queues",
         /// Every member uses TLS between nodes, so a node refuses connections without it.
         EncryptedPeers = "no connections between nodes without TLS",
     }

@@ -306,6 +306,8 @@ pub(super) struct ClusterDraft {
     /// `listener = none`
     has_no_listener: bool,
     has_tls_mode: bool,
+    /// `distribution.listener.interface`
+    pub(super) interface: Option<IpAddr>,
 }
 
 /// Offset of the inter-node port from the AMQP port, as in RabbitMQ.
@@ -409,7 +411,7 @@ impl ClusterDraft {
             return Ok((config, None));
         }
         let secret = secret.ok_or(SECRET_EXPECTED)?;
-        let listener = config.listener.unwrap_or(SocketAddr::new(any, port));
+        let mut listener = config.listener.unwrap_or(SocketAddr::new(any, port));
         let address = match &config.address {
             Some(address) => Ok(address.clone()),
             None if listener.ip().is_unspecified() => {
@@ -417,6 +419,12 @@ impl ClusterDraft {
             }
             None => Ok(listener.to_string()),
         };
+        // As in RabbitMQ, the interface does not change the name by which the peers know the node.
+        if let Some(interface) = self.interface
+            && (config.listener.is_none() || listener.ip().is_unspecified())
+        {
+            listener.set_ip(interface);
+        }
         let tls_file_count = config.tls.iter().flatten().count();
         if tls_file_count != config.tls.len() && (tls_file_count != 0 || self.has_tls_mode) {
             return Err("all of cacertfile, certfile and keyfile for inter-node TLS, or no key of leveret.cluster.tls".into());

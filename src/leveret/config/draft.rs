@@ -103,7 +103,7 @@ impl TlsDraft {
 
 impl HttpListenerDraft {
     /// Returns the listener addresses without and with TLS.
-    fn finish(mut self, tls: &TlsOptions, ports: [u16; 2]) -> [Option<SocketAddr>; 2] {
+    fn finish(mut self, tls: &TlsOptions, (any, ports): (IpAddr, [u16; 2])) -> [Option<SocketAddr>; 2] {
         if self.plain_is_tls {
             let (port, ip) = std::mem::take(&mut self.plain);
             self.tls = (self.tls.0.or(port).or(Some(ports[0])), self.tls.1.or(ip));
@@ -111,7 +111,7 @@ impl HttpListenerDraft {
         let use_tls = *tls != TlsOptions::default() || self.tls != (None, None);
         let plain = self.plain != (None, None) || !use_tls;
         let at = |(port, ip): (Option<u16>, Option<IpAddr>), default_port| {
-            SocketAddr::new(ip.unwrap_or(ANY), port.unwrap_or(default_port))
+            SocketAddr::new(ip.unwrap_or(any), port.unwrap_or(default_port))
         };
         [
             (plain && !self.no_plain).then(|| at(self.plain, ports[0])),
@@ -195,6 +195,10 @@ impl ConfigDraft {
             addresses(&self.listeners)
         };
         self.config.tls_listeners = addresses(&self.tls_listeners);
+        // If AMQP takes only local clients, so does every listener without an address of its own.
+        let amqp_ips = self.config.listeners.iter().chain(&self.config.tls_listeners).map(SocketAddr::ip);
+        let loopback = amqp_ips.clone().min().filter(|_| amqp_ips.clone().all(|ip| ip.is_loopback()));
+        let any = loopback.unwrap_or(ANY);
         let [
             amqp,
             management,
@@ -222,17 +226,17 @@ impl ConfigDraft {
         self.protocols.finish(
             &mut self.config.protocols,
             tls,
-            ip,
+            [loopback.unwrap_or(ip), any],
             self.config.session.max_message_size,
         )?;
         let [_, web_management, web_prometheus, web_http] = self.web;
         let ports = [MANAGEMENT_PORT, MANAGEMENT_TLS_PORT];
-        self.config.management = web_management.finish(&self.config.management_tls, ports);
+        self.config.management = web_management.finish(&self.config.management_tls, (any, ports));
         let ports = [PROMETHEUS_PORT, PROMETHEUS_TLS_PORT];
-        self.config.prometheus = web_prometheus.finish(&self.config.prometheus_tls, ports);
+        self.config.prometheus = web_prometheus.finish(&self.config.prometheus_tls, (any, ports));
         self.config.http_named = web_http.plain != (None, None);
         let ports = [HTTP_PORT, HTTP_TLS_PORT];
-        self.config.http = web_http.finish(&self.config.http_tls, ports);
+        self.config.http = web_http.finish(&self.config.http_tls, (any, ports));
         let [no_management, no_prometheus] = self.left_out;
         if no_management {
             self.config.management = [None, None];

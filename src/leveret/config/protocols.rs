@@ -121,14 +121,14 @@ pub(super) struct ProtocolsDraft {
 
 impl PluginDraft {
     /// Returns the addresses that the keys name for the listener without TLS (0) or with TLS (1).
-    fn addresses(&self, at: usize, (ip, port): (IpAddr, u16)) -> Vec<SocketAddr> {
+    fn addresses(&self, at: usize, ([ip, any], port): ([IpAddr; 2], u16)) -> Vec<SocketAddr> {
         let mut all: Vec<SocketAddr> = self.named[at]
             .values()
             .filter_map(|text| value::address(text, ip).ok())
             .collect();
         all.dedup();
         if let web @ ((Some(_), _) | (_, Some(_))) = self.web[at] {
-            all.push(SocketAddr::new(web.1.unwrap_or(ANY), web.0.unwrap_or(port)));
+            all.push(SocketAddr::new(web.1.unwrap_or(any), web.0.unwrap_or(port)));
         }
         all
     }
@@ -140,7 +140,7 @@ impl ProtocolsDraft {
         self,
         config: &mut ProtocolsConfig,
         tls: [TlsOptions; 6],
-        ip: IpAddr,
+        [ip, any]: [IpAddr; 2],
         message_bytes_max: u64,
     ) -> Result<(), InvalidKey> {
         for (((plugin, draft), tls), (_, ports, _)) in config
@@ -150,19 +150,19 @@ impl ProtocolsDraft {
             .zip(tls)
             .zip(PLUGINS)
         {
-            let [mut plain, mut secure] = [0, 1].map(|at| draft.addresses(at, (ip, ports[at])));
+            let [mut plain, mut secure] = [0, 1].map(|at| draft.addresses(at, ([ip, any], ports[at])));
             // A list of plugins decides, as in RabbitMQ. Without a list, naming a listener is enough.
             let is_named = !(plain.is_empty() && secure.is_empty());
             plugin.enabled =
                 self.enabled.allows(plugin.kind) || (is_named && self.enabled.listed.is_none());
             if plain.is_empty() {
                 plain.push(SocketAddr::new(
-                    if plugin.websocket.is_some() { ANY } else { ip },
+                    if plugin.websocket.is_some() { any } else { ip },
                     ports[0],
                 ));
             }
             if secure.is_empty() && plugin.websocket.is_some() && tls != TlsOptions::default() {
-                secure.push(SocketAddr::new(ANY, ports[1]));
+                secure.push(SocketAddr::new(any, ports[1]));
             }
             plugin.addresses = [plain, secure];
             plugin

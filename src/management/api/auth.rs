@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use super::error::ApiError;
+use super::{Api, session};
 use leveret_client::Credentials;
 use leveret_core::{Broker, Client, LoginError, LoginRequest, LoginTransport, Principal};
 
@@ -97,40 +98,55 @@ impl ApiUser {
     }
 }
 
+/// Returns what follows this scheme in the `Authorization` header.
+fn authorization<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
+    let (given, rest) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    given.eq_ignore_ascii_case(scheme).then(|| rest.trim())
+}
+
+/// Returns the user name and password in the `Authorization` header.
+pub fn basic_login(headers: &HeaderMap) -> Option<(String, String)> {
+    let text = String::from_utf8(STANDARD.decode(authorization(headers, "basic")?).ok()?).ok()?;
+    text.split_once(':').map(|(user, password)| (user.to_owned(), password.to_owned()))
+}
+
 /// Returns the password or token in the `Authorization` header.
 ///
 /// # Errors
 /// 401 if there are none, and 400 if they are malformed.
 fn credentials(headers: &HeaderMap, allows_basic: bool) -> Result<Credentials, ApiError> {
-    let mut error = ApiError::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized");
-    let header = headers.get(header::AUTHORIZATION);
-    let header = header.and_then(|value| value.to_str().ok());
-    let (scheme, rest) = header
-        .unwrap_or_default()
-        .split_once(' ')
-        .unwrap_or_default();
-    if scheme.eq_ignore_ascii_case("bearer") {
-        return Ok(Credentials::Token(rest.trim().to_owned().into()));
+    if let Some(token) = authorization(headers, "bearer") {
+        return Ok(Credentials::Token(token.to_owned().into()));
     }
-    if !scheme.eq_ignore_ascii_case("basic") || !allows_basic {
+    if authorization(headers, "basic").is_none() || !allows_basic {
+        let mut error = not_authorized();
         error.challenge = allows_basic;
         return Err(error);
     }
-    let text = STANDARD.decode(rest.trim()).ok();
-    let text = text.and_then(|bytes| String::from_utf8(bytes).ok());
-    match text.as_deref().and_then(|text| text.split_once(':')) {
-        Some((user, password)) => Ok(Credentials::Password {
-            user: user.to_owned(),
-            password: password.to_owned().into(),
-        }),
-        None => Err(ApiError::bad_request("malformed credentials")),
+    let (user, password) = basic_login(headers).ok_or_else(|| ApiError::bad_request("malformed credentials"))?;
+    Ok(Credentials::Password { user, password: password.into() })
+}
+
+fn not_authorized() -> ApiError {
+    ApiError::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized")
+}
+
+/// Like [`authenticate`], for a request to the API, which may belong to a [session](session).
+///
+/// # Errors
+/// The same, and 401 if the session has timed out.
+pub async fn authenticate_for(api: &Api, headers: &HeaderMap, peer: SocketAddr) -> Result<ApiUser, ApiError> {
+    let allows_basic = !api.options.front.without_basic;
+    match authorization(headers, "bearer").and_then(|token| token.strip_prefix(session::PREFIX)).filter(|_| allows_basic) {
+        Some(token) => login(&api.node, session::credentials(api, token).ok_or_else(not_authorized)?, peer).await,
+        None => authenticate(&api.node, headers, peer, allows_basic).await,
     }
 }
 
 /// Authenticates a request. The user must have one of the management tags.
 ///
 /// # Errors
-/// 401 if authentication fails, 400 for malformed credentials, and 429 for a throttled source address.
+/// 401 if authentication fails, 400 for malformed credentials, and 429 for a throttled user.
 pub async fn authenticate(
     node: &Broker,
     headers: &HeaderMap,
@@ -165,7 +181,7 @@ pub async fn login(
             error.to_string(),
         ),
         LoginError::LoopbackOnly => ApiError::not_authorised("User can only log in via localhost"),
-        _ => ApiError::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized"),
+        _ => not_authorized(),
     })?;
     let user = ApiUser {
         name: principal.name().to_owned(),

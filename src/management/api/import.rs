@@ -94,7 +94,21 @@ async fn import_request(context: &Context, file: &[u8]) -> Result<(), ApiError> 
 /// # Errors
 /// Names the file and the object that was refused, in which case nothing has changed.
 pub async fn import_at_startup(api: &Arc<Api>, files: Vec<Document>) -> Result<(), ApiError> {
-    import(&context(api, ApiUser::default()), files).await
+    let context = context(api, ApiUser::default());
+    if !api.options.skips_unchanged_definitions {
+        return import(&context, files).await;
+    }
+    let content = serde_json::json!(Vec::from_iter(files.iter().map(|file| &file.body.0))).to_string();
+    let digest = ring::digest::digest(&ring::digest::SHA256, content.as_bytes());
+    let (name, value) = (super::policies::IMPORTED_HASH.to_owned(), leveret_amqp::AMQPValue::LongString(digest.as_ref().to_vec().into()));
+    api.node.cluster.sync_topology().await.map_err(BrokerError::from)?;
+    if api.node.topology().read(|topology| topology.parameter_table().globals().any(|global| global == (&*name, &value))) {
+        tracing::info!("the definitions have not changed since their last import, and are skipped");
+        return Ok(());
+    }
+    import(&context, files).await?;
+    let record = TopologyCommand::Settings(leveret_topology::SettingsCommand::PutGlobal { name, value });
+    context.change_topology(record).await.map(drop)
 }
 
 /// Imports the valid rows of a document, and returns the others.
@@ -136,7 +150,8 @@ async fn import(context: &Context, documents: Vec<Document>) -> Result<(), ApiEr
 /// Plans an import against the cluster's current topology.
 async fn prepare(context: &Context, documents: Vec<Document>) -> Result<Plan, ApiError> {
     let node = context.node();
-    if !node.has(Feature::MessageGroups) && documents.iter().any(rows::uses_queue_extensions) {
+    // A new cluster raises its feature level shortly after it has started.
+    if !node.has(Feature::MessageGroups) {
         allow_wait(UPGRADE_TIMEOUT);
         node.await_feature(Feature::MessageGroups, UPGRADE_TIMEOUT)
             .await;

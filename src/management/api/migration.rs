@@ -93,7 +93,7 @@ impl MigrationHost for Host {
         let has_zones = topology.read(|topology| topology.members().layout().has_zones());
         let keys = definition.as_object().into_iter().flat_map(Map::keys);
         let is_ignored = |key: &&String| {
-            key.starts_with("ha-") || no_effect::policy_key(key, has_zones).is_some()
+            no_effect::policy_key(key, has_zones).is_some()
         };
         Ok(keys.filter(is_ignored).cloned().collect())
     }

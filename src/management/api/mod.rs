@@ -71,6 +71,7 @@ mod routes;
 mod row_filter;
 mod sample_state;
 mod samples;
+mod session;
 mod sets;
 mod shovels;
 mod streams;
@@ -154,6 +155,8 @@ pub struct ApiOptions {
     pub front: FrontendOptions,
     /// The configured target number of nodes. 0 is treated as 1.
     pub target_size: usize,
+    /// `definitions.skip_if_unchanged`
+    pub skips_unchanged_definitions: bool,
     /// The time limits of all HTTP listeners and of the control socket.
     pub time_limits: TimeLimits,
     /// The configuration keys that `doctor` reports as having no effect.
@@ -169,6 +172,7 @@ impl Default for ApiOptions {
             passwords: PasswordPolicy::default(),
             front: FrontendOptions::default(),
             target_size: 1,
+            skips_unchanged_definitions: false,
             time_limits: TimeLimits::default(),
             unsupported_keys: Vec::new(),
         }
@@ -529,9 +533,7 @@ async fn dispatch(
     let caller = match peer {
         None => ApiUser::operator(),
         Some(_) if is_public => ApiUser::default(),
-        Some(peer) => {
-            auth::authenticate(&api.node, &request.headers, peer, !front.without_basic).await?
-        }
+        Some(peer) => auth::authenticate_for(&api, &request.headers, peer).await?,
     };
     // An administrator's definitions may be large.
     if !caller.is_administrator() {

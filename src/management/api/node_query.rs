@@ -59,6 +59,9 @@ pub enum NodeQuery {
     Overview {
         #[serde(default)]
         ranges: SampleRanges,
+        /// Restricts the numbers of connections, channels and consumers.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        vhosts: Option<std::collections::BTreeSet<String>>,
     },
     Vhosts {
         vhost: Option<String>,

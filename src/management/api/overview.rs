@@ -1,5 +1,7 @@
 //! The cluster overview, `whoami`, and the small endpoints that tools probe.
 
+use std::collections::BTreeSet;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use leveret_api_types::rabbitmq::{ERLANG_FULL_VERSION, ERLANG_VERSION};
@@ -200,11 +202,15 @@ fn counters(api: &Api) -> [(&'static str, [&IntCounter; 3]); 2] {
 pub async fn login(context: &Context) -> HandlerResult {
     let form = super::request::parameters(&String::from_utf8_lossy(&context.request.body));
     let text = |key: &str| form.get(key).cloned().unwrap_or_default();
-    let (user, password) = (text("username"), text("password"));
+    let basic = super::auth::basic_login(&context.request.headers).filter(|_| !form.contains_key("username"));
+    let (user, password) = basic.unwrap_or_else(|| (text("username"), text("password")));
     let user_info = context.login(&user, &password).await?;
-    let value = STANDARD.encode(format!("{user}:{password}"));
+    let (kind, value) = match super::session::begin(&context.api, &user, &password) {
+        Some(token) => ("bearer", token),
+        None => ("basic", STANDARD.encode(format!("{user}:{password}"))),
+    };
     Ok(ApiResponse::Json(json!({
-        "token": {"type": "basic", "value": value},
+        "token": {"type": kind, "value": value},
         "user": user_row(context, &user_info),
     })))
 }
@@ -376,7 +382,10 @@ pub fn contexts(api: &Api) -> Value {
 }
 
 /// Returns this node's contribution to the overview.
-pub fn local_overview(api: &Api, ranges: SampleRanges) -> Value {
+pub fn local_overview(api: &Api, ranges: SampleRanges, vhosts: Option<&BTreeSet<String>>) -> Value {
+    if let Some(vhosts) = vhosts {
+        return json!({"sums": {"objects": super::vhosts::local_objects(api, vhosts)}});
+    }
     let stats = &api.node.stats;
     let listeners = api.listeners();
     json!({
@@ -400,12 +409,20 @@ pub async fn overview(context: &Context) -> HandlerResult {
     let names = &context.api.names;
     let node = context.node();
     let without_stats = context.request.is_set("disable_stats");
-    let (queues, exchanges) = node.cluster.topology().read(|topology| {
-        let exchanges = topology.vhost_table().exchanges().count();
-        (topology.listed_queue_count(), exchanges)
+    // Only a user who lacks access to some vhost gets the costlier sums over the others.
+    let mut vhosts: BTreeSet<String> = node.topology().read(|topology| topology.vhost_table().names().map(str::to_owned).collect());
+    let is_restricted = vhosts.extract_if(.., |vhost| !context.can_see_vhost(vhost)).count() > 0;
+    let (queues, exchanges) = node.topology().read(|topology| {
+        let exchanges = topology.vhost_table().exchanges().filter(|exchange| !is_restricted || vhosts.contains(&*exchange.vhost));
+        let queues = match is_restricted {
+            true => topology.queues().filter(|queue| vhosts.contains(&*queue.vhost)).count() as u64,
+            false => topology.listed_queue_count(),
+        };
+        (queues, exchanges.count())
     });
     let request = NodeQuery::Overview {
         ranges: context.ranges,
+        vhosts: is_restricted.then(|| vhosts.clone()),
     };
     let (mut sums, mut listeners, mut contexts) = (json!({}), Vec::new(), Vec::new());
     let responses = peers::query_all(context, &request).await;
@@ -426,6 +443,10 @@ pub async fn overview(context: &Context) -> HandlerResult {
                 .iter()
                 .map(|(.., overview)| &overview[coverage::SAMPLES]),
         );
+    }
+    if is_restricted {
+        [sums["message_stats"], sums["queue_totals"]] = super::vhosts::totals(context, &vhosts).await;
+        sums["churn_rates"] = json!({});
     }
     let mut totals = json!({
         "connections": sums["objects"]["connections"],

@@ -32,6 +32,8 @@ pub const COMPONENTS: [&str; 6] = [
 
 /// The global parameter that identifies the cluster.
 const CLUSTER_ID: &str = "internal_cluster_id";
+/// The global parameter for `definitions.skip_if_unchanged`. It is neither listed nor exported.
+pub const IMPORTED_HASH: &str = "leveret_imported_definitions";
 
 /// Returns the policy scope from the path, because policies and operator policies share their handlers.
 fn scope(context: &Context) -> PolicyScope {
@@ -262,6 +264,7 @@ fn matching_parameters(context: &Context) -> Vec<Value> {
             .iter_mut()
             .filter(|row| row["component"] == SUBSCRIPTIONS);
         subscriptions.for_each(redact_endpoint);
+        rows.iter_mut().for_each(|row| hide_passwords(context, &mut row["value"]));
     }
     rows
 }
@@ -276,19 +279,23 @@ fn redact_endpoint(row: &mut Value) {
     }
 }
 
-fn uris_of(upstream: &mut Value) -> impl Iterator<Item = &mut String> {
-    let uris = match upstream.get_mut("uri") {
-        Some(Value::Array(uris)) => uris.as_mut_slice(),
-        Some(uri) => std::slice::from_mut(uri),
-        None => &mut [],
-    };
-    uris.iter_mut().filter_map(|uri| {
-        if let Value::String(uri) = uri {
-            Some(uri)
-        } else {
-            None
-        }
-    })
+/// Returns the URIs in the definition of a shovel or an upstream.
+fn uris_of(link: &mut Value) -> impl Iterator<Item = &mut String> {
+    let fields = link.as_object_mut().into_iter().flatten();
+    let uris = fields.filter(|(key, _)| ["uri", "src-uri", "dest-uri"].contains(&key.as_str()));
+    let uris = uris.flat_map(|(_, uris)| match uris {
+        Value::Array(uris) => uris.as_mut_slice(),
+        uri => std::slice::from_mut(uri),
+    });
+    uris.filter_map(|uri| if let Value::String(uri) = uri { Some(uri) } else { None })
+}
+
+/// Masks the passwords of other users in a shovel or an upstream, unless the caller is an administrator, who can export them anyway.
+pub fn hide_passwords(context: &Context, link: &mut Value) {
+    let own = format!("://{}:", context.caller.name);
+    let is_own = |uri: &str| uri.find("://").is_some_and(|at| uri[at..].starts_with(&own));
+    let others = uris_of(link).filter(|uri| !context.caller.is_administrator() && !is_own(uri));
+    others.for_each(|uri| *uri = mask_uri(uri));
 }
 
 /// Restores the passwords of an upstream that a client has read from a list and writes back.
@@ -449,8 +456,12 @@ pub async fn write_parameter(
     let body = context.request.object()?;
     body.require(&["value"])?;
     let mut value = body.0.get("value").cloned().unwrap_or_default();
-    if component == UPSTREAMS {
+    // Whoever changes a link could otherwise act with a password that they do not know.
+    if component == UPSTREAMS && context.caller.is_administrator() {
         unmask_uris(context, vhost, name, &mut value);
+    }
+    if uris_of(&mut value).any(|uri| uri.contains(":****@") || uri.contains("password=****")) {
+        return Err(invalid("a URI has a masked password; enter the password again"));
     }
     check_local_access(context, component, vhost, name, &value)?;
     put_parameter(context, component, vhost, name, &value).await?;
@@ -490,7 +501,7 @@ fn check_local_access(
 /// Renders all global parameters. The cluster ID is always this cluster's own, even if another was imported.
 pub fn global_rows(topology: &Topology, cluster_id: &str) -> Vec<Value> {
     let globals = topology.parameter_table().globals();
-    let stored = globals.filter(|(name, _)| *name != CLUSTER_ID && !name.starts_with(MIGRATION));
+    let stored = globals.filter(|(name, _)| ![CLUSTER_ID, IMPORTED_HASH].contains(name) && !name.starts_with(MIGRATION));
     let stored = stored.map(|(name, value)| (name.to_owned(), values::from_amqp(value)));
     let id = (CLUSTER_ID.to_owned(), json!(cluster_id));
     let rows: BTreeMap<String, Value> = stored.chain([id]).collect();

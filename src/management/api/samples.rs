@@ -493,7 +493,7 @@ pub fn vhost_values(meter: &leveret_core::VhostMeter) -> [u64; 14] {
     values
 }
 
-fn leads(handle: &SetHandle) -> bool {
+pub fn leads(handle: &SetHandle) -> bool {
     handle.group().is_none_or(|group| group.is_leader())
 }
 

@@ -20,11 +20,13 @@ pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
         let value = topology.parameter_table().parameter(COMPONENT, vhost, name);
         value.map(super::json::from_amqp)
     });
+    let mut value = value.ok_or_else(ApiError::not_found)?;
+    policies::hide_passwords(context, &mut value);
     context.object_response(json!({
         "component": COMPONENT,
         "vhost": vhost,
         "name": name,
-        "value": value.ok_or_else(ApiError::not_found)?,
+        "value": value,
     }))
 }
 

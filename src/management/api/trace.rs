@@ -16,6 +16,7 @@ use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult, peers, time_parser, timeline};
 use leveret_api_types::messages::TracePage;
 use leveret_base::{Clock, Millis, Timestamp, WallClock};
+use leveret_topology::{Permission, Resource};
 use leveret_trace::{Event, Field, TraceQuery, Uid, Value as FieldValue};
 
 /// The default number of events per page.
@@ -137,6 +138,7 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
             let exhausted = found.next.is_none() && since == Timestamp(0);
             found.events = timeline::timeline(found.events, exhausted.then(|| WallClock.now()));
         }
+        hide_headers(context, vhost, &mut found.events);
         return Ok(ApiResponse::Json(
             json!({"items": found.events, "next": found.next}),
         ));
@@ -147,6 +149,8 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
         // Nodes of an older release ignore the `lease` parameter.
         published.events.retain(|event| event["lease"] == **lease);
     }
+    // A hit would reveal the header's value.
+    published.events.retain(|event| criteria.header.is_none() || may_read(context, vhost, event));
     let mut timeline_query = TraceParameters::new();
     let (mut uids, mut queues) = (BTreeSet::new(), BTreeSet::new());
     for event in &published.events {
@@ -170,11 +174,33 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
         complete = found.next.is_none();
         events = timeline::timeline(found.events, complete.then(|| WallClock.now()));
     }
+    hide_headers(context, vhost, &mut events);
     Ok(ApiResponse::Json(json!(TracePage {
         items: events,
         next: published.next,
         incomplete: !complete
     })))
+}
+
+/// Returns whether the caller may read one of the queues of an event, or its exchange if it has none.
+fn may_read(context: &Context, vhost: &str, event: &Value) -> bool {
+    let queues = event["queues"].as_array().into_iter().flatten().chain([&event["queue"]]);
+    let mut resources = Vec::from_iter(queues.filter_map(Value::as_str).map(Resource::Queue));
+    if resources.is_empty() {
+        resources.push(Resource::Exchange(event["exchange"].as_str().unwrap_or_default()));
+    }
+    context.node().topology().read(|topology| {
+        let access = topology.access(&context.caller.principal);
+        resources.into_iter().any(|resource| access.check_permission(vhost, resource, Permission::Read).is_ok())
+    })
+}
+
+fn hide_headers(context: &Context, vhost: &str, events: &mut [Value]) {
+    for event in events.iter_mut().filter(|event| event["properties"].is_object()) {
+        if !may_read(context, vhost, event) {
+            event["properties"].as_object_mut().map(|properties| properties.remove("headers"));
+        }
+    }
 }
 
 struct EventPage {

@@ -42,6 +42,10 @@ impl QueueApi {
             return Err(SignatureError::Missing);
         }
         let signer = signed.and_then(|signed| self.verified(request, &signed));
+        let signer = signer.and_then(|holder| match self.node.refuses_remote_key(holder.user.name(), request.peer) {
+            true => Err(SignatureError::LoopbackOnly),
+            false => Ok(holder),
+        });
         self.node.record_signed_login(&request.peer, signer.is_ok());
         signer
     }
@@ -131,6 +135,7 @@ impl SignatureError {
             Self::Malformed(_) => "IncompleteSignature",
             Self::UnknownKey => "InvalidClientTokenId",
             Self::Mismatch | Self::Expired => "SignatureDoesNotMatch",
+            Self::LoopbackOnly => "AccessDenied",
         }
     }
 
@@ -144,6 +149,7 @@ impl SignatureError {
                 "The request signature we calculated does not match the signature you provided. Check your secret access key."
                     .to_owned()
             }
+            Self::LoopbackOnly => "The user of this access key can only log in via localhost.".to_owned(),
             Self::Expired => "Signature expired: the request was signed too long ago. Check the client's clock.".to_owned(),
         }
     }

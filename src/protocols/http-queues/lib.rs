@@ -16,6 +16,7 @@ mod listener;
 mod md5_lanes;
 mod messages;
 mod purges;
+mod protections;
 mod settings;
 mod signer_cache;
 mod sigv4;
@@ -58,6 +59,8 @@ pub struct QueuesOptions {
     pub public_url: Option<String>,
     /// Refuse a second SQS purge of a queue within a minute, as Amazon does.
     pub strict_purge: bool,
+    /// The operator has encrypted the volumes, so a queue or topic may ask for encryption.
+    pub is_encrypted_at_rest: bool,
 }
 
 impl Default for QueuesOptions {
@@ -66,6 +69,7 @@ impl Default for QueuesOptions {
             region: "us-east-1".to_owned(),
             public_url: None,
             strict_purge: false,
+            is_encrypted_at_rest: false,
         }
     }
 }

@@ -37,6 +37,8 @@ pub enum SignatureError {
     Mismatch,
     /// The request was signed too long ago, or the client's clock is too far off.
     Expired,
+    /// The key's user may log in only from localhost.
+    LoopbackOnly,
 }
 
 /// A request's signature and its parameters.

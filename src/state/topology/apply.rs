@@ -172,6 +172,7 @@ impl Topology {
             TopologyCommand::ClearPermissions { user, vhost } => {
                 let user = self.users.user_mut(&user);
                 if user.is_ok_and(|user| user.permissions.remove(&vhost).is_some()) {
+                    self.version.bump_access();
                     self.version.bump();
                 }
                 Ok(TopologyReply::Done)
@@ -260,7 +261,9 @@ impl Topology {
     ) -> Result<TopologyReply, BrokerError> {
         self.vhosts.require(&vhost)?;
         let user = self.users.user_mut(user)?;
-        user.permissions.insert(vhost, permissions);
+        if user.permissions.insert(vhost, permissions).is_some() {
+            self.version.bump_access();
+        }
         self.version.bump();
         Ok(TopologyReply::Done)
     }

@@ -20,6 +20,7 @@ mod migration;
 mod mqtt;
 mod parameters;
 mod pattern;
+mod pcre;
 mod policy;
 mod queue;
 mod repeated;
@@ -219,7 +220,7 @@ impl Topology {
         self.version.policies()
     }
 
-    /// Increases when a user is changed or deleted, or a vhost is deleted. Not stored in snapshots.
+    /// Increases when a user or its permissions are changed or deleted, or a vhost is deleted. Not stored in snapshots.
     #[must_use]
     pub fn access_version(&self) -> u64 {
         self.version.access()

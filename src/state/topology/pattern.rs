@@ -3,13 +3,14 @@
 //! Patterns are evaluated under the topology's lock, so their cost has to be bounded and their result the same on every replica.
 //! From feature level 6 on a search never backtracks ([`super::automaton`]), and a pattern that would need to is refused. Below
 //! that level, and for such a pattern that was stored earlier, a search that needs more than [`STEPS_MAX`] steps matches nothing.
-//! A pattern that does not compile matches nothing.
+//! A pattern that does not compile matches nothing. From level 9 on, it is [translated](super::pcre) first.
 
 use std::sync::OnceLock;
 
 use fancy_regex::{Expr, Regex, RegexBuilder};
 
 use super::automaton::Automaton;
+use super::pcre;
 use leveret_base::{ClusterLevel, Feature};
 
 /// Backtracking steps after which a search is abandoned.
@@ -37,6 +38,7 @@ pub struct Pattern {
     automaton: OnceLock<Option<Box<Automaton>>>,
     /// The pattern with its variables replaced. A topic permission belongs to one user and vhost, so the values do not change.
     expanded: OnceLock<Box<Pattern>>,
+    translated: OnceLock<Box<Pattern>>,
 }
 
 impl PartialEq for Pattern {
@@ -71,6 +73,8 @@ impl Pattern {
 
     /// Checks `source` by the rules of a feature level.
     pub(super) fn check_at(level: ClusterLevel, source: &str) -> Result<(), PatternError> {
+        let translated = level.has(Feature::RabbitMqPolicies).then(|| pcre::translate(source));
+        let source = translated.as_deref().unwrap_or(source);
         if level.has(Feature::BoundedPatterns) {
             automaton(source)?;
         }
@@ -89,6 +93,10 @@ impl Pattern {
     pub(super) fn search_at(&self, level: ClusterLevel, name: &str) -> bool {
         if self.source == ".*" {
             return true;
+        }
+        if level.has(Feature::RabbitMqPolicies) {
+            let translate = || Box::new(Self::new(pcre::translate(&self.source)));
+            return (self.translated.get_or_init(translate)).search_at(ClusterLevel::EIGHTH, &pcre::subject(&self.source, name));
         }
         let Some(regex) = self.regex.get_or_init(|| compile(&self.source).ok()) else {
             return false;

@@ -234,6 +234,10 @@ impl Policy {
             return true;
         };
         let mut keys = self.definition.inner().keys();
+        // A policy that only mirrors must not displace the policy of a quorum queue or a stream.
+        if keys.clone().all(|key| key.as_str().starts_with("ha-")) {
+            return kind == QueueKind::Classic;
+        }
         keys.all(|key| key_row(key.as_str()).is_none_or(|row| row.1 & queue_kind_bit(kind) != 0))
     }
 }

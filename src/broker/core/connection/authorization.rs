@@ -85,7 +85,7 @@ impl ConsumedQueues {
         }))
     }
 
-    /// Checks a new secret, and waits for the decisions that [`Self::revoked_for`] needs.
+    /// Checks a new secret, and waits for the decisions that [`Self::revoked`] needs.
     pub async fn renew_login(
         self,
         caller: Caller,
@@ -104,29 +104,12 @@ impl ConsumedQueues {
         Ok(user)
     }
 
-    /// Returns the consumers of the queues that `user` may not read.
-    ///
-    /// # Errors
-    /// 530 if the user has no access to the vhost.
-    pub fn revoked_for(
-        mut self,
-        caller: &Caller,
-        user: &Principal,
-    ) -> Result<Vec<(ConsumerId, String)>, BrokerError> {
-        let vhost = &caller.vhost;
-        let has_access = caller.node.topology().read(|topology| {
-            self.0.retain(|(_, queue)| {
-                topology
-                    .access(user)
-                    .check_permission(vhost, Resource::Queue(queue), Permission::Read)
-                    .is_err()
-            });
-            topology.access(user).allows_vhost(vhost)
+    /// Returns the consumers of the queues that the caller may not read.
+    pub fn revoked(mut self, caller: &Caller) -> Vec<(ConsumerId, String)> {
+        caller.node.topology().read(|topology| {
+            let access = topology.access(&caller.user);
+            self.0.retain(|(_, queue)| access.check_permission(&caller.vhost, Resource::Queue(queue), Permission::Read).is_err());
         });
-        if !has_access {
-            let text = format!("access to vhost '{vhost}' refused for user '{user}'");
-            return Err(BrokerError::new(ErrorCode::NotAllowed, text));
-        }
-        Ok(self.0)
+        self.0
     }
 }

@@ -73,19 +73,33 @@ impl Connection {
     }
 
     pub(super) fn reauthorize(&mut self, user: Principal) -> Result<(), BrokerError> {
-        let revoked = self
-            .consumed_queues()
-            .revoked_for(&self.io.context.caller, &user)?;
+        let caller = &self.io.context.caller;
+        if !caller.node.topology().read(|topology| topology.access(&user).allows_vhost(&caller.vhost)) {
+            let text = format!("access to vhost '{}' refused for user '{user}'", caller.vhost);
+            return Err(BrokerError::new(leveret_base::ErrorCode::NotAllowed, text));
+        }
         self.io.context.caller.user = user;
         self.on_user_changed();
-        for (consumer, queue) in revoked {
+        self.revoke_consumers();
+        Ok(())
+    }
+
+    /// Follows a change of the topology's permissions. Those of a remote backend do not depend on it.
+    pub(super) fn check_consumers(&mut self) {
+        if self.io.context.caller.user.remote().is_none() {
+            self.revoke_consumers();
+        }
+    }
+
+    fn revoke_consumers(&mut self) {
+        for (consumer, queue) in self.consumed_queues().revoked(&self.io.context.caller) {
+            tracing::info!(user = %self.io.context.caller.user, queue, "cancelling a consumer, because its user may no longer read the queue");
             self.io.frontend.revoke_consumer(consumer, &queue);
             match &mut self.suspension {
                 Some(suspension) => suspension.revoked.push(consumer),
                 None => self.receivers.consumers.stop(&mut self.io, consumer),
             }
         }
-        Ok(())
     }
 
     pub(super) fn close_channel(&mut self, channel: ChannelId) {

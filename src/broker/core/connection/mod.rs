@@ -292,6 +292,7 @@ impl Connection {
                     self.io.frontend.shut_down(EXCLUSIVE_QUEUE_LOST)
                 }
                 ConnectionCommand::LostQueues(_) => {}
+                ConnectionCommand::CheckConsumers => self.check_consumers(),
                 ConnectionCommand::Hold => self.update_blocked(),
                 // The requester may have timed out.
                 ConnectionCommand::Describe(sender) => drop(sender.send(self.details())),

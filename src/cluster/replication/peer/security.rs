@@ -91,6 +91,8 @@ pub struct PeerSecurity {
     /// It only rises, and clones share it.
     plaintext: Arc<AtomicU8>,
     pub(super) vault: Vault,
+    /// Encrypts the sessions of the web UI.
+    pub sessions: Vault,
 }
 
 impl PeerSecurity {
@@ -103,6 +105,7 @@ impl PeerSecurity {
             tls,
             plaintext: Arc::default(),
             vault: Vault::new(secret),
+            sessions: Vault::for_clients(secret),
         }
     }
 
@@ -117,6 +120,9 @@ impl PeerSecurity {
     #[must_use]
     pub fn with_accepted_secret(mut self, secret: &str) -> Self {
         self.accepted = (!secret.is_empty()).then(|| SecretKeys::new(secret));
+        if !secret.is_empty() {
+            self.sessions.add_previous_secret(secret);
+        }
         self.with_previous_secret(secret)
     }
 

@@ -76,7 +76,7 @@ const NO_NAMES: &str = "Not supported: remove the node with forget_cluster_node,
 const NO_PLACEMENT: &str =
     "Not supported: streams share the replicas of their broker set; see `leveret cluster`";
 const NO_MIRRORS: &str =
-    "Not supported: mirroring keys in policies have no effect; list_policies shows them";
+    "Not supported: policies may keep their mirroring keys; list_policies shows them";
 const COMPACTED: &str = "Has no effect: logs are compacted automatically";
 
 pub static COMMANDS: &[CommandSpec] = &[

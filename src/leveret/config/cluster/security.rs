@@ -4,6 +4,16 @@ use crate::config::keys::{ConfigKey, set, text};
 
 pub(in crate::config) static KEYS: &[ConfigKey] = &[
     set(
+        "distribution.listener.interface",
+        "IP address",
+        "",
+        "the address of the inter-node listener, unless `leveret.cluster.listener` names one",
+        |d, _, v| {
+            d.cluster.interface = Some(v.parse().map_err(|_| "an IP address")?);
+            Ok(None)
+        },
+    ),
+    set(
         "leveret.cluster.secret",
         "text",
         "",

@@ -57,8 +57,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
     ignored("mnesia_table_loading_retry_limit", ERLANG),
     ignored("metadata_store.khepri.default_timeout", ERLANG),
     ignored("net_ticktime", ERLANG),
-    ignored("distribution.listener.*", ERLANG)
-        .named(&["interface port_range.max port_range.min"]),
+    ignored("distribution.listener.port_range.*", "the inter-node port is that of leveret.cluster.listener").named(&["max min"]),
     ignored("sysmon_handler.*", ERLANG).named(&[
         "thresholds.busy_ports thresholds.busy_processes triggers.distribution_port triggers.port",
         "triggers.process.garbage_collection triggers.process.heap_size triggers.process.long_scheduled_execution",

@@ -202,8 +202,9 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "default_policies.operator.$id.max_in_memory_bytes",
         IN_MEMORY,
     ),
+    super::refused("default_policies.operator.$id.classic_queues.ha_mode", "set a policy with `ha-mode` instead, to replicate non-durable queues"),
     ignored("default_policies.operator.$id.classic_queues.*", MIRRORS)
-        .named(&["ha_mode ha_params ha_sync_mode queue_version"]),
+        .named(&["ha_params ha_sync_mode queue_version"]),
     set(
         "default_users.$name.vhost_pattern",
         "regex",

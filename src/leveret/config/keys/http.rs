@@ -29,7 +29,8 @@ pub(super) fn set_address(
     v: &str,
 ) -> Result<Remark, Expected> {
     let address = value::address(v, ANY)?;
-    *field = (Some(address.port()), Some(address.ip()));
+    let is_only_port = v.parse::<u16>().is_ok();
+    *field = (Some(address.port()), (!is_only_port).then_some(address.ip()));
     Ok(None)
 }
 
@@ -184,7 +185,7 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "management.login_session_timeout",
         "minutes",
         "",
-        "lifetime of a login session in the web UI",
+        "lifetime of a login session in the web UI; the broker refuses the session's token afterwards",
         |d, _, v| {
             d.config.api.front.session_minutes = Some(value::number_u32(v, 1)?);
             Ok(None)

@@ -7,8 +7,6 @@ use leveret_amqp::{AMQPValue, LongString};
 use leveret_trace::CollectorEndpoint;
 
 const FILES_ONLY: &str = "definitions are read from files only";
-const UNCHANGED: &str =
-    "definitions are imported at every start, and importing unchanged ones has no effect";
 
 pub(super) static KEYS: &[ConfigKey] = &[
     set(
@@ -44,8 +42,14 @@ pub(super) static KEYS: &[ConfigKey] = &[
             Ok(None)
         },
     ),
-    ignored("definitions.skip_if_unchanged", UNCHANGED),
-    ignored("definitions.hashing.algorithm", UNCHANGED),
+    set(
+        "definitions.skip_if_unchanged",
+        "switch",
+        "false",
+        "import the definitions only if they differ from those that the cluster has last imported with this setting",
+        |d, _, v| super::store(&mut d.config.api.skips_unchanged_definitions, value::switch(v)),
+    ),
+    ignored("definitions.hashing.algorithm", "SHA-256 is always used"),
     refused("definitions.https.url", FILES_ONLY),
     ignored("definitions.tls.*", FILES_ONLY).named(&[TLS_LISTED, TLS_REST]),
     set(

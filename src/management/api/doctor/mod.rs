@@ -7,7 +7,6 @@
 //! Nodes known to be unreachable are skipped. Each node reports at most [`FINDINGS_PER_KIND_MAX`] findings of each kind, and the topology
 //! is locked for only a few rows at a time. The rules are in [`findings`], and tracking over time is in [`trends`].
 
-mod access_keys;
 mod catching_up;
 mod credentials;
 mod divergence;
@@ -261,7 +260,6 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
         links::link_findings(api),
         links::configuration_findings(api),
         links::backend_findings(api),
-        access_keys::key_findings(api),
         tier::tier_findings(api),
         catching_up::findings(api),
         credentials::findings(api),

@@ -73,19 +73,6 @@ fn supports(planner: &mut ImportPlanner<'_>, row: &Row<'_>, command: &TopologyCo
     is_supported
 }
 
-/// Returns whether a document has queue settings, pauses, account IDs or message groups, for which an import awaits an upgrade.
-pub fn uses_queue_extensions(document: &Document) -> bool {
-    let rows = |key| document.body.get(key).and_then(Value::as_array);
-    let rows = [rows("queues"), rows("vhosts")].into_iter().flatten();
-    rows.flatten().any(|row| {
-        row["settings"].is_object()
-            || row["tags"].is_object()
-            || row["paused"] == true
-            || row["metadata"]["account"].is_string()
-            || row["arguments"]["x-message-groups"] == true
-    })
-}
-
 /// Returns whether the document was exported by a RabbitMQ version before 3.6, whose password hashes are MD5.
 fn before_3_6(document: &JsonBody) -> bool {
     let version = ["rabbitmq_version", "rabbit_version"];
@@ -214,7 +201,7 @@ pub fn parameter(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     commands.into_iter().try_for_each(|one| planner.set(one))
 }
 
-/// Parses a policy without its mirroring keys (`ha-*`). Returns `None` if it has no others.
+/// Parses a policy. During an upgrade, it leaves out the mirroring keys (`ha-*`), and returns `None` if there are no others.
 pub fn policy(
     planner: &mut ImportPlanner<'_>,
     scope: PolicyScope,
@@ -227,10 +214,11 @@ pub fn policy(
     };
     if let Some(definition) = body.0.get_mut("definition").and_then(Value::as_object_mut)
         && definition.keys().any(|key| key.starts_with("ha-"))
+        && !planner.trial.has(leveret_base::Feature::RabbitMqPolicies)
     {
         definition.retain(|key, _| !key.starts_with("ha-"));
         planner.warn(format!(
-            "ignoring the mirroring keys of {}: every durable queue is already replicated",
+            "ignoring the mirroring keys of {}, which need an upgrade of every node",
             row.subject
         ));
         if definition.is_empty() {

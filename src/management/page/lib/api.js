@@ -29,6 +29,8 @@ let authorization = stored(KEY);
 /** @typedef {import('./oauth.js').Grant} Grant */
 /** Null unless the user logged in with OAuth 2. @type {Grant | null} */
 let grant = JSON.parse(stored(GRANT_KEY) || 'null');
+/** @type {number | undefined} */
+let sessionMinutes;
 let grantHandlers = { changed: () => {}, renew: async () => {} };
 /** Called with the reason when the broker rejects the credentials or another tab logs out. @type {(reason: string) => void} */
 let onLoggedOut = () => {};
@@ -100,9 +102,21 @@ export const login = {
    * @param {() => Promise<unknown>} change
    */
   renew(user, password, change) {
-    const done = change().then(() => login.as(user, password));
+    const done = change().then(() => login.as(user, password)).then(() => login.limit(sessionMinutes));
     passwordChange = done.catch(() => {});
     return done;
+  },
+  /**
+   * Makes the login end after the broker's session timeout, if it has one. A password is exchanged for a token that the broker lets expire.
+   * @param {number | undefined} minutes
+   */
+  async limit(minutes) {
+    sessionMinutes = minutes;
+    if (!minutes) return;
+    if (grant) return login.store(authorization, { endsAt: Date.now() + minutes * 60_000, ...grant });
+    if (!authorization.startsWith('Basic ')) return;
+    const { token } = await new Api().sendAnonymously('POST', 'login', { headers: { authorization } });
+    if (token.type === 'bearer') login.store(`Bearer ${token.value}`);
   },
   /** Logs out in all tabs. */
   end() {
@@ -210,6 +224,10 @@ export class Api {
    * @returns {Promise<any>}
    */
   async send(method, endpoint, options, mayRenew = true) {
+    if (grant?.endsAt && grant.endsAt <= Date.now()) {
+      onLoggedOut(SESSION_EXPIRED);
+      throw new ApiError(401, 'not_authorized', SESSION_EXPIRED);
+    }
     // An expired token would count as a failed login, and the broker throttles those.
     if (mayRenew && grant?.expiresAt && grant.expiresAt <= Date.now()) await grantHandlers.renew();
     const sentAuthorization = authorization;
@@ -224,7 +242,8 @@ export class Api {
       // After a logout, a late response must not replace the login page and its message.
       if (!authorization) throw error;
       if (sentAuthorization !== authorization) return this.send(method, endpoint, options, false);
-      if (endpoint !== 'whoami') onLoggedOut(grant ? SESSION_EXPIRED : 'Your credentials are no longer valid. Log in again.');
+      const reason = authorization.startsWith('Bearer ') ? SESSION_EXPIRED : 'Your credentials are no longer valid. Log in again.';
+      if (endpoint !== 'whoami') onLoggedOut(reason);
       throw error;
     }
   }

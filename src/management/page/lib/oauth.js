@@ -18,6 +18,7 @@ import { Api, ApiError, login } from './api.js';
  * @property {string} [idToken]
  * @property {number} [renewAt] In ms since the epoch, like `expiresAt`.
  * @property {number} [expiresAt]
+ * @property {number} [endsAt] The end of the login by the broker's session timeout.
  *
  * @typedef {{ id: string, renewals: number, until: number }} Claim A tab's exclusive right to use the refresh token, until a time.
  */

@@ -81,6 +81,7 @@ function showRefusedToken(error, isNewToken) {
 async function startSession() {
   const api = new Api();
   const identity = await api.get('whoami');
+  await login.limit(identity.login_session_timeout);
   const [overview, vhosts] = await Promise.all([api.get('overview'), vhostNames(api)]);
   session = {
     user: userOf(identity),

@@ -213,7 +213,7 @@ impl Frontend for Amqp10Connection {
                 number,
                 Some(&error(
                     "unauthorized-access",
-                    format!("the new token has no read access to queue '{queue}'"),
+                    format!("the user no longer has read access to queue '{queue}'"),
                 )),
             );
         }

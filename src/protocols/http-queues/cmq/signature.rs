@@ -201,6 +201,9 @@ impl QueueApi {
                 error::SIGNATURE,
                 "authentication failed: Timestamp is more than 15 minutes off",
             )),
+            Some(key) if self.node.refuses_remote_key(&key.user, request.peer) => {
+                Err(CmqError::new(error::SIGNATURE, "authentication failed: the user of this key can only log in via localhost"))
+            }
             Some(key) => Ok(key),
         };
         self.node.record_signed_login(&request.peer, signer.is_ok());

@@ -134,6 +134,7 @@ impl SnsCall {
         }
         let attributes = self.map("Attributes");
         for (name, value) in &attributes {
+            self.check_protection(name, value)?;
             set_attribute(&mut topic, name, value)?;
         }
         self.check_fifo(&topic, &attributes).await?;
@@ -207,10 +208,16 @@ impl SnsCall {
         respond_with(json!({"Attributes": attributes}))
     }
 
+    fn check_protection(&self, name: &str, value: &str) -> Result<(), SnsError> {
+        let checked = self.queues.options.check_protection(name, value);
+        checked.map_err(|why| SnsError::invalid(format!("{name} Reason: {why}")))
+    }
+
     pub async fn set_topic(&self) -> ActionResult {
         let (vhost, mut topic) = self.topic("TopicArn")?;
         let name = self.require("AttributeName")?;
         let value = self.text("AttributeValue").unwrap_or_default();
+        self.check_protection(name, value)?;
         set_attribute(&mut topic, name, value)?;
         let service = self.topic_service(&vhost);
         service

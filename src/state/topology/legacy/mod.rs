@@ -97,6 +97,7 @@ pub(crate) fn policy_key_level(key: &str) -> ClusterLevel {
         "fair-queuing" | "max-parts" | "failover" => ClusterLevel::SIXTH,
         crate::HOME_ZONE => ClusterLevel::EIGHTH,
         _ if key.starts_with("x-cache-") => ClusterLevel::EIGHTH,
+        _ if key.starts_with("ha-") => ClusterLevel::NINTH,
         _ if is_limit_or_keys(key.trim_start_matches("x-")) => ClusterLevel::SEVENTH,
         _ => ClusterLevel::FIRST,
     }

@@ -402,11 +402,11 @@ impl Consumers {
         }
     }
 
-    /// Detaches the consumers of durable auto-delete queues, so that these outlast the restart of this node.
+    /// Detaches the consumers of replicated auto-delete queues, so that these outlast the restart of this node.
     pub(in crate::consume) fn keep_auto_delete_queues(&mut self, io: &mut ClientIo) {
         for (&id, consumer) in &mut self.all {
             let record = io.node.record_of(consumer.leases().queue());
-            if record.is_some_and(|record| record.durable && record.auto_delete) {
+            if record.is_some_and(|record| !record.is_local() && record.auto_delete) {
                 consumer.report_sent(io);
                 io.context
                     .push(consumer.leases().set(), &Command::Detach { consumer: id });

@@ -32,6 +32,8 @@ pub enum ConnectionCommand {
     Close(String),
     /// Close the connection if one of these deleted queues is its exclusive queue.
     LostQueues(Arc<leveret_base::HashSet<QueueId>>),
+    /// End the consumers of the queues that its user may no longer read.
+    CheckConsumers,
     /// A hold on the connection's publishing was set or cleared.
     Hold,
     /// Report the current channels and consumers. This must be quick, because it runs between two frames.
@@ -514,6 +516,8 @@ async fn close_revoked(node: &Broker) {
             if let Some(text) = topology.read(|topology| client.revocation_reason(topology)) {
                 tracing::info!(connection = client.name(), text, "closing connection");
                 client.close(&text);
+            } else if !client.internal {
+                client.command.send(ConnectionCommand::CheckConsumers);
             }
         }
     }

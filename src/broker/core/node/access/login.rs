@@ -14,12 +14,13 @@ use leveret_topology::{Principal, UnverifiedLogin};
 
 use crate::node::Broker;
 
-/// Above this many recent failures from one address, a connection's failed login is answered only after [`THROTTLE_DELAY`].
-const UNTHROTTLED_FAILURES: u32 = 10;
+/// Above this many recent failures from one address, a failed login is answered only after [`THROTTLE_DELAY`]. The index is a
+/// [`LoginTransport`].
+const UNTHROTTLED_FAILURES: [u32; 2] = [10, 60];
 
 const THROTTLE_DELAY: Duration = Duration::from_secs(3);
 
-/// At this many recent failures from one address, its requests are refused before their password is checked.
+/// At this many recent failures of one user at one address, its requests are refused before their password is checked.
 const FAILED_REQUESTS_MAX: u32 = 30;
 
 /// The length to which a client-supplied user name is cut in the log.
@@ -71,7 +72,7 @@ pub enum LoginError {
     /// The user is listed in `loopback_users`.
     #[error("user can only connect via localhost")]
     LoopbackOnly,
-    /// The address has failed too often.
+    /// The user has failed too often at this address.
     #[error("too many failed login attempts")]
     Throttled,
     /// The mechanism needs a client certificate.
@@ -132,6 +133,11 @@ pub trait Authenticator: Send + Sync {
         broker: &'a Broker,
         claim: &'a ClaimedIdentity,
     ) -> BoxFuture<'a, Result<Principal, LoginError>>;
+
+    /// Returns whether it admits the topology's users only from localhost.
+    fn has_only_local_internal_users(&self) -> bool {
+        false
+    }
 }
 
 /// Authenticates the users that are stored in the topology.
@@ -196,12 +202,17 @@ impl Broker {
             ..
         } = request;
         let failures = &self.login_failures[transport as usize];
-        let recent_failures = || failures.count(peer.ip(), SystemClock.now());
-        if transport == LoginTransport::Request && recent_failures() >= FAILED_REQUESTS_MAX {
-            return Err(LoginError::Throttled);
+        let claim = self.claimed_identity(&request);
+        let (name, password) = claim.as_ref().map_or(("", None), |claim| (&claim.user, claim.password.as_deref()));
+        let scopes = failures.scopes(peer.ip(), name, password.unwrap_or_default());
+        if transport == LoginTransport::Request {
+            let recent = failures.counts(scopes, SystemClock.now());
+            // Tokens have no name, and cannot be guessed.
+            if recent.password.max(if name.is_empty() { 0 } else { recent.user }) >= FAILED_REQUESTS_MAX {
+                return Err(LoginError::Throttled);
+            }
         }
         self.cluster.topology_lease().await_renewal().await;
-        let claim = self.claimed_identity(&request);
         let result = match &claim {
             Ok(claim) => self.authenticate_from(claim).await,
             Err(error) => Err(*error),
@@ -239,9 +250,10 @@ impl Broker {
             tracing::warn!(%peer, "{mechanism} login refused: user '{user}' - {reason}");
             // A backend's failure counts too. Otherwise the passwords of the other backends could be guessed freely during its outage.
             if *reason != LoginError::ExpiredToken {
-                failures.record_failure(peer.ip(), SystemClock.now());
+                failures.record_failure(scopes, SystemClock.now());
             }
-            if transport == LoginTransport::Connection && recent_failures() > UNTHROTTLED_FAILURES {
+            let recent = failures.counts(scopes, SystemClock.now());
+            if recent.address.max(recent.password) > UNTHROTTLED_FAILURES[transport as usize] {
                 drop(tokio::time::timeout(THROTTLE_DELAY, self.supervisor.stopping()).await);
             }
         }
@@ -288,8 +300,16 @@ impl Broker {
     pub fn record_signed_login(&self, peer: &dyn std::fmt::Display, succeeded: bool) {
         self.count_login(LoginTransport::Request, succeeded);
         if !succeeded {
-            tracing::warn!(%peer, "refused an SQS, SNS or CMQ request: unknown access key or invalid signature");
+            tracing::warn!(%peer, "refused an SQS, SNS or CMQ request: unknown access key, invalid signature, or a user of localhost only");
         }
+    }
+
+    /// Returns whether the user of an access key may not log in from this address.
+    #[must_use]
+    pub fn refuses_remote_key(&self, user: &str, peer: SocketAddr) -> bool {
+        !peer.ip().to_canonical().is_loopback()
+            && (self.access.load().loopback_users.iter().any(|name| name == user)
+                || self.authenticators.load().iter().any(|one| one.has_only_local_internal_users()))
     }
 
     /// Returns the user that owns an access key. Only the topology's users can own keys.

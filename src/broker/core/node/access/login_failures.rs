@@ -1,8 +1,9 @@
-//! Counts failed logins per source address. Failures expire one at a time.
+//! Counts recent failed logins, to slow down the guessing of passwords. Failures expire one at a time.
 //!
-//! The counts slow down password guessing on every listener. At most [`SOURCES_MAX`] sources are tracked. Beyond that, the source with the
-//! oldest last failure is evicted.
+//! A client that repeats an old password guesses nothing, and may share its address with every other client. Its repeats therefore count
+//! only against that password.
 
+use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 
 use parking_lot::Mutex;
@@ -12,42 +13,54 @@ use leveret_base::{HashMap, Millis, Timestamp};
 /// One failure expires per interval.
 const DECAY_INTERVAL: Millis = Millis(1_000);
 
-const SOURCES_MAX: usize = 4_096;
+/// Beyond this many counts, the lowest is evicted.
+const COUNTS_MAX: usize = 4_096;
 
-/// The number of recent failed logins, and the time of the last one, for each source address.
+/// A value for an address, for one user at that address, and for one of that user's passwords.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ByScope<T> {
+    pub address: T,
+    pub user: T,
+    pub password: T,
+}
+
+/// The number of recent failures and the time of the last one, by a keyed hash of their scope.
 #[derive(Debug, Default)]
-pub struct LoginFailures(Mutex<HashMap<IpAddr, (u32, Timestamp)>>);
+pub struct LoginFailures(Mutex<HashMap<u64, (u32, Timestamp)>>, RandomState);
 
-fn remaining_failures((count, since): (u32, Timestamp), now: Timestamp) -> u32 {
+fn remaining(&(count, since): &(u32, Timestamp), now: Timestamp) -> u32 {
     let expired = now.since(since).0 / DECAY_INTERVAL.0;
     count.saturating_sub(u32::try_from(expired).unwrap_or(u32::MAX))
 }
 
 impl LoginFailures {
-    /// Returns the number of unexpired failures of a source.
-    #[must_use]
-    pub fn count(&self, source: IpAddr, now: Timestamp) -> u32 {
-        let mut sources = self.0.lock();
-        let count = sources
-            .get(&source)
-            .map_or(0, |entry| remaining_failures(*entry, now));
-        if count == 0 {
-            sources.remove(&source);
+    /// Returns the scopes of a login. A directory ignores the case and the spaces of a name.
+    pub fn scopes(&self, address: IpAddr, user: &str, password: &str) -> ByScope<u64> {
+        let name: String = user.to_lowercase().split_whitespace().collect();
+        ByScope {
+            address: self.1.hash_one(address),
+            user: self.1.hash_one((address, name)),
+            password: self.1.hash_one((address, user, password)),
         }
-        count
     }
 
-    /// Records a failed login.
-    pub fn record_failure(&self, source: IpAddr, now: Timestamp) {
-        let mut sources = self.0.lock();
-        if sources.len() >= SOURCES_MAX && !sources.contains_key(&source) {
-            let oldest = sources.iter().min_by_key(|(_, (_, since))| *since);
-            if let Some(oldest) = oldest.map(|(source, _)| *source) {
-                sources.remove(&oldest);
+    pub fn counts(&self, scopes: ByScope<u64>, now: Timestamp) -> ByScope<u32> {
+        let all = self.0.lock();
+        let [address, user, password] = [scopes.address, scopes.user, scopes.password].map(|scope| all.get(&scope).map_or(0, |one| remaining(one, now)));
+        ByScope { address, user, password }
+    }
+
+    pub fn record_failure(&self, scopes: ByScope<u64>, now: Timestamp) {
+        let counted = if self.counts(scopes, now).password > 0 { 1 } else { 3 };
+        let mut all = self.0.lock();
+        for scope in [scopes.password, scopes.user, scopes.address].into_iter().take(counted) {
+            if all.len() >= COUNTS_MAX && !all.contains_key(&scope) {
+                let lowest = all.iter().map(|(scope, one)| (remaining(one, now), one.1, *scope)).min();
+                lowest.map(|(.., scope)| all.remove(&scope));
             }
+            let one = all.entry(scope).or_insert((0, now));
+            *one = (remaining(one, now) + 1, now);
         }
-        let entry = sources.entry(source).or_insert((0, now));
-        *entry = (remaining_failures(*entry, now) + 1, now);
     }
 }
 
@@ -55,34 +68,33 @@ impl LoginFailures {
 mod test {
     use super::*;
 
+    const PROXY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 7));
+
     #[test]
-    fn failures_accumulate_and_expire_one_per_second() {
+    fn a_repeated_password_counts_only_against_itself_and_failures_expire() {
         let failures = LoginFailures::default();
-        let source: IpAddr = "203.0.113.7".parse().unwrap();
-        for _ in 0..5 {
-            failures.record_failure(source, Timestamp(10_000));
+        for password in ["old", "old", "old", "guess"] {
+            failures.record_failure(failures.scopes(PROXY, "Ann", password), Timestamp(0));
         }
-        for (at, expected) in [
-            (10_000, 5),
-            (10_999, 5),
-            (11_000, 4),
-            (14_500, 1),
-            (15_000, 0),
+        for (user, password, at, expected) in [
+            ("Ann", "old", 999, [2, 2, 3]),
+            ("Ann", "old", 1000, [1, 1, 2]),
+            (" ann", "new", 0, [2, 2, 0]),
+            ("bob", "old", 0, [2, 0, 0]),
         ] {
-            assert_eq!(failures.count(source, Timestamp(at)), expected, "at {at}");
+            let counts = failures.counts(failures.scopes(PROXY, user, password), Timestamp(at));
+            assert_eq!([counts.address, counts.user, counts.password], expected);
         }
-        assert_eq!(failures.count("::1".parse().unwrap(), Timestamp(10_000)), 0);
     }
 
     #[test]
-    fn oldest_source_is_evicted_at_the_limit() {
+    fn a_flood_of_other_names_does_not_evict_the_count_of_a_guessed_user() {
         let failures = LoginFailures::default();
-        let source = |n: u32| IpAddr::from(std::net::Ipv4Addr::from(n));
-        for n in 0..=u32::try_from(SOURCES_MAX).unwrap() {
-            failures.record_failure(source(n), Timestamp(u64::from(n) / 100));
+        for n in 0..COUNTS_MAX {
+            let user = if n < 30 { "ann".to_owned() } else { n.to_string() };
+            failures.record_failure(failures.scopes(PROXY, &user, &n.to_string()), Timestamp(0));
         }
-        assert_eq!(failures.0.lock().len(), SOURCES_MAX);
-        let last = source(u32::try_from(SOURCES_MAX).unwrap());
-        assert_eq!(failures.count(last, Timestamp(41)), 1);
+        assert_eq!(failures.0.lock().len(), COUNTS_MAX);
+        assert_eq!(failures.counts(failures.scopes(PROXY, "ann", ""), Timestamp(0)).user, 30);
     }
 }

@@ -140,9 +140,9 @@ impl Cluster {
             .read(|topology| topology.is_client_local(declare, self.options.is_client_local))
     }
 
-    /// Chooses responsive broker sets for a durable queue's declaration. No set is probed if the queue already exists.
+    /// Chooses responsive broker sets for a replicated queue's declaration. No set is probed if the queue already exists.
     pub async fn place_new(&self, declare: &mut DeclareQueue) {
-        if !declare.durable || declare.exclusive {
+        if !self.topology.read(|topology| topology.is_replicated(declare)) {
             return;
         }
         let (needs_probe, home_zone) = self.topology.read(|topology| {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::super::draft::{ConfigDraft, InvalidKey};
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Remark, ignored, set};
+use super::{store, ConfigKey, Remark, ignored, set};
 use leveret_auth::{AuthSettings, AuthTls, BackendKind, BackendPair};
 
 const BACKENDS: &str = "internal, oauth2, ldap, http, cache, internal_loopback";
@@ -72,12 +72,6 @@ impl AuthDraft {
         self.ldap.finish(settings)?;
         self.oauth.finish(&mut settings.oauth)
     }
-}
-
-/// Stores the result of parsing a value.
-fn store<T>(field: &mut T, value: Result<T, Expected>) -> Result<Remark, Expected> {
-    *field = value?;
-    Ok(None)
 }
 
 fn some(field: &mut Option<String>, value: &str) -> Result<Remark, Expected> {

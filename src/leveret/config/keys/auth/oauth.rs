@@ -356,9 +356,13 @@ pub(in crate::config::keys) static TOKENS: &[ConfigKey] = &[
     set(
         "leveret.auth.verify_issuer",
         "switch",
-        "false",
-        "refuse tokens whose `iss` is not the provider's issuer",
-        |d, _, v| store(&mut d.config.auth.oauth.verifies_issuer, value::switch(v)),
+        "true",
+        "refuse tokens whose `iss` is not the provider's issuer; by default only if one is configured",
+        |d, _, v| {
+            let (oauth, is_on) = (&mut d.config.auth.oauth, value::switch(v)?);
+            (oauth.verifies_issuer, oauth.accepts_any_issuer) = (is_on, !is_on);
+            Ok(None)
+        },
     ),
     set(
         "auth_oauth2.scope_pattern_syntax",
