@@ -24,6 +24,7 @@ pub mod in_force;
 pub mod keys;
 pub mod lookup;
 mod otlp;
+mod protections;
 pub mod protocols;
 pub mod read;
 pub mod references;

@@ -147,7 +147,7 @@ fields! { http::Front {
 } }
 fields! { http::MetricsOptions { path: String, authenticated: bool, per_object: bool, } }
 fields! { http::Passwords { hashing: model::topology::Hashing, rule: http::PasswordRule, } }
-fields! { http::QueuesOptions { region: String, public_url: Option<String>, strict_purge: bool, } }
+fields! { http::QueuesOptions { region: String, public_url: Option<String>, strict_purge: bool, .. } }
 fields! { http::Tail { lines: _, .. } }
 fields! { http::VhostDefaults { limits: Vec<http::DefaultLimits>, policies: Vec<http::DefaultPolicy>, users: Vec<http::DefaultUser>, } }
 fields! { http::control::About {

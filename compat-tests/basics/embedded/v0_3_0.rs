@@ -240,7 +240,7 @@ fields! { http::FrontendOptions {
 fields! { http::LogTail { lines: _, .. } }
 fields! { http::MetricsOptions { path: String, authenticated: bool, per_object: bool, } }
 fields! { http::PasswordPolicy { hashing: model::topology::Hashing, rule: http::PasswordRule, } }
-fields! { http::QueuesOptions { region: String, public_url: Option<String>, strict_purge: bool, } }
+fields! { http::QueuesOptions { region: String, public_url: Option<String>, strict_purge: bool, .. } }
 fields! { http::TimeLimits { read: Duration, idle: Duration, request: Duration, } }
 fields! { http::VhostDefaults { limits: Vec<http::DefaultLimits>, policies: Vec<http::DefaultPolicy>, users: Vec<http::DefaultUser>, } }
 fields! { http::api::ConfiguredAccessKey { id: String, secret: String, user: String, vhost: String, } }

@@ -218,7 +218,7 @@ fields! { config::read::FileSettings {
 fields! { config::secret::Passphrase { text: String, iterations: u32, sha512: bool, long: bool, } }
 fields! { http::ApiOptions {
     body_bytes_max: usize, vhosts_max: Option<u32>, vhost_defaults: http::VhostDefaults, passwords: http::PasswordPolicy,
-    front: http::FrontendOptions, target_size: usize, time_limits: http::TimeLimits, unsupported_keys: Vec<String>,
+    front: http::FrontendOptions, target_size: usize, time_limits: http::TimeLimits, unsupported_keys: Vec<String>, ..
 } }
 fields! { http::DefaultLimits { vhosts: model::topology::Pattern, max_connections: Option<u32>, max_queues: Option<u32>, } }
 fields! { http::DefaultPolicy {
@@ -235,7 +235,7 @@ fields! { http::FrontendOptions {
 fields! { http::LogTail { lines: _, .. } }
 fields! { http::MetricsOptions { path: String, authenticated: bool, per_object: bool, } }
 fields! { http::PasswordPolicy { hashing: model::topology::Hashing, rule: http::PasswordRule, } }
-fields! { http::QueuesOptions { region: String, public_url: Option<String>, strict_purge: bool, } }
+fields! { http::QueuesOptions { region: String, public_url: Option<String>, strict_purge: bool, .. } }
 fields! { http::TimeLimits { read: Duration, idle: Duration, request: Duration, } }
 fields! { http::VhostDefaults { limits: Vec<http::DefaultLimits>, policies: Vec<http::DefaultPolicy>, users: Vec<http::DefaultUser>, } }
 fields! { http::api::ConfiguredAccessKey { id: String, secret: String, user: String, vhost: String, } }

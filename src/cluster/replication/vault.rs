@@ -49,7 +49,11 @@ impl Vault {
     /// Creates a vault for data that clients hold. Without a secret, only this process can open it.
     pub fn for_clients(secret: &str) -> Self {
         let random = format!("{:x}", rand::random::<u128>());
-        Self { keys: derive_key(if secret.is_empty() { &random } else { secret }).into_iter().collect() }
+        Self {
+            keys: derive_key(if secret.is_empty() { &random } else { secret })
+                .into_iter()
+                .collect(),
+        }
     }
 
     /// Adds a previous cluster secret for decryption.

@@ -91,7 +91,13 @@ impl ClassicSettings {
                     cookie = Some(reader.argument().trim_matches(['\'', '"']).to_owned());
                     application = None;
                 }
-                (Some(name), _) if is_known_application(name) => application = Some(name),
+                (Some("config"), _) => {
+                    out.assign(word, word.to_owned(), reader.argument().to_owned());
+                    application = None;
+                }
+                (Some(name), _) if name == "crypto" || is_known_application(name) => {
+                    application = Some(name)
+                }
                 (Some(_), _) => {
                     out.add_note(word, ERLANG_RUNTIME_ARGUMENT);
                     application = None;
@@ -143,7 +149,11 @@ impl ClassicSettings {
             return self.assign(path, "ssl_options.verify_fun".to_owned(), value.to_string());
         }
         if !leads_to_keys(&key) {
-            return self.add_note(path, UNKNOWN);
+            return self.assign(
+                path,
+                key,
+                scalar(value).unwrap_or_else(|| value.to_string()),
+            );
         }
         if let Some(assignments) =
             super::classic_auth::convert(&key, value).or_else(|| convert_special_form(&key, value))
@@ -171,23 +181,27 @@ impl ClassicSettings {
                             self.add_note(path, UNKNOWN);
                         }
                         (None, Some(text)) => self.assign(path, format!("{key}.{}", at + 1), text),
-                        (None, None) => self.add_note(path, UNKNOWN),
+                        (None, None) => {
+                            self.assign(path, format!("{key}.{}", at + 1), member.to_string())
+                        }
                     }
                 }
             }
-            _ => self.add_note(path, UNKNOWN),
+            // A supported key refuses a term that cannot be converted.
+            _ => self.assign(path, key, value.to_string()),
         }
     }
 
     fn assign(&mut self, path: &str, key: String, value: String) {
+        let is_protective = super::protections::rule_of(&key).is_some();
         match find(&key).map(|(row, _)| row.effect) {
             // Report the Erlang name, since that is what the operator wrote.
-            Some(Effect::Ignored(reason)) => self.add_note(path, reason),
-            Some(_) => {
+            Some(Effect::Ignored(reason)) if !is_protective => self.add_note(path, reason),
+            None if !is_protective => self.add_note(path, UNKNOWN),
+            _ => {
                 let place = self.place();
                 self.assignments.push(Assignment { key, value, place });
             }
-            None => self.add_note(path, UNKNOWN),
         }
     }
 }
@@ -217,10 +231,29 @@ pub(super) fn scalar(term: &ErlangTerm) -> Option<String> {
         ErlangTerm::Atom(text) | ErlangTerm::Text(text) | ErlangTerm::Number(text) => {
             Some(text.clone())
         }
+        ErlangTerm::Tuple(parts, _) if [4, 8].contains(&parts.len()) => {
+            ip_address(parts).map(|ip| ip.to_string())
+        }
         _ => match pair(term)? {
             ("encrypted", ErlangTerm::Text(text), _) => Some(format!("encrypted:{text}")),
             _ => None,
         },
+    }
+}
+
+/// Converts `{127, 0, 0, 1}`, or the eight numbers of an IPv6 address.
+fn ip_address(parts: &[ErlangTerm]) -> Option<std::net::IpAddr> {
+    let numbers: Vec<u16> = parts
+        .iter()
+        .map(|part| scalar(part)?.parse().ok())
+        .collect::<Option<_>>()?;
+    let bytes: Vec<u8> = numbers
+        .iter()
+        .map_while(|number| u8::try_from(*number).ok())
+        .collect();
+    match <[u16; 8]>::try_from(numbers) {
+        Ok(segments) => Some(segments.into()),
+        Err(_) => <[u8; 4]>::try_from(bytes).ok().map(Into::into),
     }
 }
 

@@ -26,6 +26,10 @@ pub(super) const RENAMED: &[(&str, &str)] = &[
     ("rabbit.product_version", "product.version"),
     ("rabbit.log_root", "log.dir"),
     ("rabbit.log.console.enabled", "log.console"),
+    ("rabbit.log.syslog.enabled", "log.syslog"),
+    ("rabbit.log.file.size", "log.file.rotation.size"),
+    ("rabbit.log.file.count", "log.file.rotation.count"),
+    ("rabbit.log.file.date", "log.file.rotation.date"),
     ("rabbit.log.file.file", "log.file"),
     ("rabbit.log.categories", "log"),
     ("rabbit.log_levels", "log"),
@@ -116,6 +120,9 @@ pub(super) const RENAMED: &[(&str, &str)] = &[
     ("rabbitmq_mqtt.ssl_listeners", "mqtt.listeners.ssl"),
     ("rabbitmq_web_mqtt.tcp_config", "web_mqtt.tcp"),
     ("rabbitmq_web_mqtt.ssl_config", "web_mqtt.ssl"),
+    ("rabbitmq_web_amqp.tcp_config", "web_amqp.tcp"),
+    ("rabbitmq_web_amqp.ssl_config", "web_amqp.ssl"),
+    ("rabbitmq_web_amqp", "web_amqp"),
     ("rabbitmq_stomp.tcp_listeners", "stomp.listeners.tcp"),
     ("rabbitmq_stomp.ssl_listeners", "stomp.listeners.ssl"),
     ("rabbitmq_web_stomp.tcp_config", "web_stomp.tcp"),
@@ -135,6 +142,10 @@ pub(super) const RENAMED: &[(&str, &str)] = &[
     ("amqp_client", "amqp_client"),
     ("amqp10_client", "amqp10_client"),
     ("ra", "raft"),
+    (
+        "kernel.inet_dist_use_interface",
+        "distribution.listener.interface",
+    ),
     ("kernel.net_ticktime", "net_ticktime"),
     (
         "kernel.inet_dist_listen_min",
@@ -171,6 +182,9 @@ pub(super) fn conf_key(path: &str) -> String {
             conf_key(&format!("auth_oauth2.https.{name}"))
         }
         Some((owner, "extra_scopes_source")) => format!("{owner}.additional_scopes_key"),
+        Some((owner, name)) if owner.starts_with("default_limits.") => {
+            format!("{owner}.{}", name.replace('-', "_"))
+        }
         Some((owner, "crl_cache")) => format!("{owner}.crl_sources"),
         _ => key.to_owned(),
     }

@@ -19,7 +19,8 @@ Leveret reads RabbitMQ's configuration files. Later sources override earlier one
 `--config FILE` replaces all of the default files.
 
 If a key is unknown or a value is invalid, the node reports every such error with its file and line, and does not start. RabbitMQ
-keys and Erlang-term settings that do not apply to Leveret are accepted, and each is logged once with the reason. Likely mistakes in
+keys and Erlang-term settings that do not apply to Leveret are accepted unless they [protect something](#protections-that-are-refused),
+and each is logged once with the reason. Likely mistakes in
 valid lines, such as `listeners.tcp.defualt`, are logged as warnings. `leveret config check FILE` reports all of this without
 starting a node.
 
@@ -49,6 +50,14 @@ pub fn markdown() -> String {
     for (title, rows) in &CHAPTERS {
         let chapter = chapter(title, rows);
         out.push_str(&chapter);
+    }
+    out.push_str(
+        "\n## Protections that are refused\n\nWhere one of these keys has no effect, the node refuses to start with a value that asks for a \
+         protection. Each key includes its subkeys and its Erlang term.\n\n| Keys | Refused values | Reason |\n| --- | --- | --- |\n",
+    );
+    for rule in super::protections::ALL {
+        let (keys, values, why) = (rule.keys.replace(' ', "`, `"), rule.values, rule.why);
+        append(&mut out, format_args!("| `{keys}` | {values} | {why} |\n"));
     }
     out.push_str("\n## Environment\n\n| Variable | Description |\n| --- | --- |\n");
     for (name, about) in VARIABLES {

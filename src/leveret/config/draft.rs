@@ -103,7 +103,11 @@ impl TlsDraft {
 
 impl HttpListenerDraft {
     /// Returns the listener addresses without and with TLS.
-    fn finish(mut self, tls: &TlsOptions, (any, ports): (IpAddr, [u16; 2])) -> [Option<SocketAddr>; 2] {
+    fn finish(
+        mut self,
+        tls: &TlsOptions,
+        (any, ports): (IpAddr, [u16; 2]),
+    ) -> [Option<SocketAddr>; 2] {
         if self.plain_is_tls {
             let (port, ip) = std::mem::take(&mut self.plain);
             self.tls = (self.tls.0.or(port).or(Some(ports[0])), self.tls.1.or(ip));
@@ -196,8 +200,16 @@ impl ConfigDraft {
         };
         self.config.tls_listeners = addresses(&self.tls_listeners);
         // If AMQP takes only local clients, so does every listener without an address of its own.
-        let amqp_ips = self.config.listeners.iter().chain(&self.config.tls_listeners).map(SocketAddr::ip);
-        let loopback = amqp_ips.clone().min().filter(|_| amqp_ips.clone().all(|ip| ip.is_loopback()));
+        let amqp_ips = self
+            .config
+            .listeners
+            .iter()
+            .chain(&self.config.tls_listeners)
+            .map(SocketAddr::ip);
+        let loopback = amqp_ips
+            .clone()
+            .min()
+            .filter(|_| amqp_ips.clone().all(|ip| ip.is_loopback()));
         let any = loopback.unwrap_or(ANY);
         let [
             amqp,

@@ -150,7 +150,8 @@ impl ProtocolsDraft {
             .zip(tls)
             .zip(PLUGINS)
         {
-            let [mut plain, mut secure] = [0, 1].map(|at| draft.addresses(at, ([ip, any], ports[at])));
+            let [mut plain, mut secure] =
+                [0, 1].map(|at| draft.addresses(at, ([ip, any], ports[at])));
             // A list of plugins decides, as in RabbitMQ. Without a list, naming a listener is enough.
             let is_named = !(plain.is_empty() && secure.is_empty());
             plugin.enabled =

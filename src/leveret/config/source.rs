@@ -14,6 +14,7 @@ use super::lookup::{find, mistyped_name, nearest};
 use super::read::FileSettings;
 use super::value::Expected;
 use super::{Config, LogLevel};
+use super::{keys, protections};
 
 /// A command-line override for an HTTP listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,6 +126,13 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     if !problems.is_empty() {
         return Err(ConfigErrors(problems));
     }
+    if !sources.listen.is_empty() {
+        let addresses = sources.listen.iter().enumerate();
+        draft.listeners = addresses
+            .map(|(at, address)| (format!("{at:05}"), address.to_string()))
+            .collect();
+        draft.no_listeners = false;
+    }
     let mut config = match draft.finish() {
         Ok(config) => config,
         Err((key, expected)) => {
@@ -143,9 +151,6 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     if let Some(dir) = &sources.data_dir {
         config.data_dir.clone_from(dir);
     }
-    if !sources.listen.is_empty() {
-        config.listeners.clone_from(&sources.listen);
-    }
     for (listener_override, addresses) in [
         (sources.management, &mut config.management),
         (sources.prometheus, &mut config.prometheus),
@@ -160,7 +165,7 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     // This wildcard also accepts misspelt keys, and those of features that Leveret lacks.
     for Note { place, key, .. } in notes
         .iter()
-        .filter(|note| note.why == super::keys::UNSUPPORTED_STREAM_KEY)
+        .filter(|note| note.why == keys::UNSUPPORTED_STREAM_KEY)
     {
         warnings.push(format!(
             "{place}: warning: `{key}`: Leveret does not support this key"
@@ -236,8 +241,20 @@ fn assign(
     notes: &mut Vec<Note>,
     problems: &mut Vec<ConfigError>,
 ) {
-    for Assignment { key, value, place } in found {
+    for setting in &found {
+        let Assignment { key, value, place } = setting.clone();
+        let mut ignore = |place, key, why| match protections::refusal(setting, &found) {
+            Some(why) => Some(ConfigError::Refused { place, key, why }),
+            None => {
+                notes.push(Note { place, key, why });
+                None
+            }
+        };
         let Some((row, name)) = find(&key) else {
+            if protections::rule_of(&key).is_some() {
+                problems.extend(ignore(place, key, "Leveret has no such setting"));
+                continue;
+            }
             let suggestion = nearest(&key);
             problems.push(ConfigError::UnknownKey {
                 place,
@@ -260,6 +277,9 @@ fn assign(
         match row.effect {
             Effect::Set(f) => match f(draft, &name, &value) {
                 Ok(None) => {}
+                Ok(Some(why)) if why == keys::FIXED_LINK_TLS => {
+                    problems.extend(ignore(place, key, why))
+                }
                 Ok(Some(why)) => notes.push(Note { place, key, why }),
                 Err(expected) if is_double_quoted(&value) => problems.push(ConfigError::BadValue {
                     place,
@@ -272,7 +292,7 @@ fn assign(
                     expected,
                 }),
             },
-            Effect::Ignored(why) => notes.push(Note { place, key, why }),
+            Effect::Ignored(why) => problems.extend(ignore(place, key, why)),
             Effect::Refused(why) => problems.push(ConfigError::Refused { place, key, why }),
         }
     }

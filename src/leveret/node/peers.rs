@@ -20,11 +20,13 @@ pub fn peer_security(config: &Config) -> Result<PeerSecurity, NodeError> {
     let (cluster, admission) = (config.cluster_with_default_listener(), &config.auth.peers);
     let from_secret = || InterNodeTls::from_secret(&cluster.secret, &admission.accepted_secret);
     let tls = match cluster.tls.clone() {
-        [Some(authorities), Some(certificate), Some(key)] => match admission.has_optional_certificates {
-            true => from_secret(),
-            false => Ok(InterNodeTls::default()),
+        [Some(authorities), Some(certificate), Some(key)] => {
+            match admission.has_optional_certificates {
+                true => from_secret(),
+                false => Ok(InterNodeTls::default()),
+            }
+            .and_then(|tls| tls.with_certificates([authorities, certificate, key]))
         }
-        .and_then(|tls| tls.with_certificates([authorities, certificate, key])),
         _ => from_secret(),
     };
     let tls = tls.map_err(|error| match error {
@@ -34,11 +36,9 @@ pub fn peer_security(config: &Config) -> Result<PeerSecurity, NodeError> {
             error,
         },
     })?;
-    Ok(
-        PeerSecurity::new(&cluster.secret, tls)
-            .with_accepted_secret(&admission.accepted_secret)
-            .with_previous_secret(&cluster.former_secret),
-    )
+    Ok(PeerSecurity::new(&cluster.secret, tls)
+        .with_accepted_secret(&admission.accepted_secret)
+        .with_previous_secret(&cluster.former_secret))
 }
 
 /// Binds the inter-node listener, if the node has one, and completes `config` with it.

@@ -100,14 +100,19 @@ impl ApiUser {
 
 /// Returns what follows this scheme in the `Authorization` header.
 fn authorization<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
-    let (given, rest) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    let (given, rest) = headers
+        .get(header::AUTHORIZATION)?
+        .to_str()
+        .ok()?
+        .split_once(' ')?;
     given.eq_ignore_ascii_case(scheme).then(|| rest.trim())
 }
 
 /// Returns the user name and password in the `Authorization` header.
 pub fn basic_login(headers: &HeaderMap) -> Option<(String, String)> {
     let text = String::from_utf8(STANDARD.decode(authorization(headers, "basic")?).ok()?).ok()?;
-    text.split_once(':').map(|(user, password)| (user.to_owned(), password.to_owned()))
+    text.split_once(':')
+        .map(|(user, password)| (user.to_owned(), password.to_owned()))
 }
 
 /// Returns the password or token in the `Authorization` header.
@@ -123,8 +128,12 @@ fn credentials(headers: &HeaderMap, allows_basic: bool) -> Result<Credentials, A
         error.challenge = allows_basic;
         return Err(error);
     }
-    let (user, password) = basic_login(headers).ok_or_else(|| ApiError::bad_request("malformed credentials"))?;
-    Ok(Credentials::Password { user, password: password.into() })
+    let (user, password) =
+        basic_login(headers).ok_or_else(|| ApiError::bad_request("malformed credentials"))?;
+    Ok(Credentials::Password {
+        user,
+        password: password.into(),
+    })
 }
 
 fn not_authorized() -> ApiError {
@@ -135,10 +144,24 @@ fn not_authorized() -> ApiError {
 ///
 /// # Errors
 /// The same, and 401 if the session has timed out.
-pub async fn authenticate_for(api: &Api, headers: &HeaderMap, peer: SocketAddr) -> Result<ApiUser, ApiError> {
+pub async fn authenticate_for(
+    api: &Api,
+    headers: &HeaderMap,
+    peer: SocketAddr,
+) -> Result<ApiUser, ApiError> {
     let allows_basic = !api.options.front.without_basic;
-    match authorization(headers, "bearer").and_then(|token| token.strip_prefix(session::PREFIX)).filter(|_| allows_basic) {
-        Some(token) => login(&api.node, session::credentials(api, token).ok_or_else(not_authorized)?, peer).await,
+    match authorization(headers, "bearer")
+        .and_then(|token| token.strip_prefix(session::PREFIX))
+        .filter(|_| allows_basic)
+    {
+        Some(token) => {
+            login(
+                &api.node,
+                session::credentials(api, token).ok_or_else(not_authorized)?,
+                peer,
+            )
+            .await
+        }
         None => authenticate(&api.node, headers, peer, allows_basic).await,
     }
 }

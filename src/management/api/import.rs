@@ -98,16 +98,30 @@ pub async fn import_at_startup(api: &Arc<Api>, files: Vec<Document>) -> Result<(
     if !api.options.skips_unchanged_definitions {
         return import(&context, files).await;
     }
-    let content = serde_json::json!(Vec::from_iter(files.iter().map(|file| &file.body.0))).to_string();
+    let content =
+        serde_json::json!(Vec::from_iter(files.iter().map(|file| &file.body.0))).to_string();
     let digest = ring::digest::digest(&ring::digest::SHA256, content.as_bytes());
-    let (name, value) = (super::policies::IMPORTED_HASH.to_owned(), leveret_amqp::AMQPValue::LongString(digest.as_ref().to_vec().into()));
-    api.node.cluster.sync_topology().await.map_err(BrokerError::from)?;
-    if api.node.topology().read(|topology| topology.parameter_table().globals().any(|global| global == (&*name, &value))) {
+    let (name, value) = (
+        super::policies::IMPORTED_HASH.to_owned(),
+        leveret_amqp::AMQPValue::LongString(digest.as_ref().to_vec().into()),
+    );
+    api.node
+        .cluster
+        .sync_topology()
+        .await
+        .map_err(BrokerError::from)?;
+    if api.node.topology().read(|topology| {
+        topology
+            .parameter_table()
+            .globals()
+            .any(|global| global == (&*name, &value))
+    }) {
         tracing::info!("the definitions have not changed since their last import, and are skipped");
         return Ok(());
     }
     import(&context, files).await?;
-    let record = TopologyCommand::Settings(leveret_topology::SettingsCommand::PutGlobal { name, value });
+    let record =
+        TopologyCommand::Settings(leveret_topology::SettingsCommand::PutGlobal { name, value });
     context.change_topology(record).await.map(drop)
 }
 

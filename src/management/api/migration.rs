@@ -92,9 +92,7 @@ impl MigrationHost for Host {
         let topology = self.0.node.topology();
         let has_zones = topology.read(|topology| topology.members().layout().has_zones());
         let keys = definition.as_object().into_iter().flat_map(Map::keys);
-        let is_ignored = |key: &&String| {
-            no_effect::policy_key(key, has_zones).is_some()
-        };
+        let is_ignored = |key: &&String| no_effect::policy_key(key, has_zones).is_some();
         Ok(keys.filter(is_ignored).cloned().collect())
     }
 

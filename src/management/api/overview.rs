@@ -202,7 +202,8 @@ fn counters(api: &Api) -> [(&'static str, [&IntCounter; 3]); 2] {
 pub async fn login(context: &Context) -> HandlerResult {
     let form = super::request::parameters(&String::from_utf8_lossy(&context.request.body));
     let text = |key: &str| form.get(key).cloned().unwrap_or_default();
-    let basic = super::auth::basic_login(&context.request.headers).filter(|_| !form.contains_key("username"));
+    let basic = super::auth::basic_login(&context.request.headers)
+        .filter(|_| !form.contains_key("username"));
     let (user, password) = basic.unwrap_or_else(|| (text("username"), text("password")));
     let user_info = context.login(&user, &password).await?;
     let (kind, value) = match super::session::begin(&context.api, &user, &password) {
@@ -410,12 +411,23 @@ pub async fn overview(context: &Context) -> HandlerResult {
     let node = context.node();
     let without_stats = context.request.is_set("disable_stats");
     // Only a user who lacks access to some vhost gets the costlier sums over the others.
-    let mut vhosts: BTreeSet<String> = node.topology().read(|topology| topology.vhost_table().names().map(str::to_owned).collect());
-    let is_restricted = vhosts.extract_if(.., |vhost| !context.can_see_vhost(vhost)).count() > 0;
+    let mut vhosts: BTreeSet<String> = node
+        .topology()
+        .read(|topology| topology.vhost_table().names().map(str::to_owned).collect());
+    let is_restricted = vhosts
+        .extract_if(.., |vhost| !context.can_see_vhost(vhost))
+        .count()
+        > 0;
     let (queues, exchanges) = node.topology().read(|topology| {
-        let exchanges = topology.vhost_table().exchanges().filter(|exchange| !is_restricted || vhosts.contains(&*exchange.vhost));
+        let exchanges = topology
+            .vhost_table()
+            .exchanges()
+            .filter(|exchange| !is_restricted || vhosts.contains(&*exchange.vhost));
         let queues = match is_restricted {
-            true => topology.queues().filter(|queue| vhosts.contains(&*queue.vhost)).count() as u64,
+            true => topology
+                .queues()
+                .filter(|queue| vhosts.contains(&*queue.vhost))
+                .count() as u64,
             false => topology.listed_queue_count(),
         };
         (queues, exchanges.count())
@@ -445,7 +457,8 @@ pub async fn overview(context: &Context) -> HandlerResult {
         );
     }
     if is_restricted {
-        [sums["message_stats"], sums["queue_totals"]] = super::vhosts::totals(context, &vhosts).await;
+        [sums["message_stats"], sums["queue_totals"]] =
+            super::vhosts::totals(context, &vhosts).await;
         sums["churn_rates"] = json!({});
     }
     let mut totals = json!({

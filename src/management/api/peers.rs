@@ -194,7 +194,9 @@ async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
             reason,
         } => connections::apply_local_action(api, action, sessions, reason.as_deref()),
         NodeQuery::Node { memory, ranges } => nodes::local_row(api, *memory, *ranges),
-        NodeQuery::Overview { ranges, vhosts } => overview::local_overview(api, *ranges, vhosts.as_ref()),
+        NodeQuery::Overview { ranges, vhosts } => {
+            overview::local_overview(api, *ranges, vhosts.as_ref())
+        }
         NodeQuery::Vhosts { vhost, ranges } => vhosts::local_stats(api, vhost.as_deref(), *ranges),
         NodeQuery::Exchanges { rows, ranges } => exchanges::local_stats(api, rows, *ranges),
         NodeQuery::Queues { rows, ranges } => queue_stats::local_stats(api, rows, *ranges),

@@ -264,7 +264,8 @@ fn matching_parameters(context: &Context) -> Vec<Value> {
             .iter_mut()
             .filter(|row| row["component"] == SUBSCRIPTIONS);
         subscriptions.for_each(redact_endpoint);
-        rows.iter_mut().for_each(|row| hide_passwords(context, &mut row["value"]));
+        rows.iter_mut()
+            .for_each(|row| hide_passwords(context, &mut row["value"]));
     }
     rows
 }
@@ -287,13 +288,22 @@ fn uris_of(link: &mut Value) -> impl Iterator<Item = &mut String> {
         Value::Array(uris) => uris.as_mut_slice(),
         uri => std::slice::from_mut(uri),
     });
-    uris.filter_map(|uri| if let Value::String(uri) = uri { Some(uri) } else { None })
+    uris.filter_map(|uri| {
+        if let Value::String(uri) = uri {
+            Some(uri)
+        } else {
+            None
+        }
+    })
 }
 
 /// Masks the passwords of other users in a shovel or an upstream, unless the caller is an administrator, who can export them anyway.
 pub fn hide_passwords(context: &Context, link: &mut Value) {
     let own = format!("://{}:", context.caller.name);
-    let is_own = |uri: &str| uri.find("://").is_some_and(|at| uri[at..].starts_with(&own));
+    let is_own = |uri: &str| {
+        uri.find("://")
+            .is_some_and(|at| uri[at..].starts_with(&own))
+    };
     let others = uris_of(link).filter(|uri| !context.caller.is_administrator() && !is_own(uri));
     others.for_each(|uri| *uri = mask_uri(uri));
 }
@@ -461,14 +471,17 @@ pub async fn write_parameter(
         unmask_uris(context, vhost, name, &mut value);
     }
     if uris_of(&mut value).any(|uri| uri.contains(":****@") || uri.contains("password=****")) {
-        return Err(invalid("a URI has a masked password; enter the password again"));
+        return Err(invalid(
+            "a URI has a masked password; enter the password again",
+        ));
     }
     check_local_access(context, component, vhost, name, &value)?;
     put_parameter(context, component, vhost, name, &value).await?;
     put_response(existed)
 }
 
-/// Checks that the caller has access to the local virtual hosts that a shovel or an upstream uses without a user of its own.
+/// Checks that the caller has access to the local virtual hosts that a shovel or an upstream uses without a user of its own, and that
+/// it gets the TLS that its URIs ask for.
 fn check_local_access(
     context: &Context,
     component: &str,
@@ -488,6 +501,23 @@ fn check_local_access(
             .unwrap_or_default(),
         _ => Vec::new(),
     };
+    let restrictions = [
+        "verify",
+        "cacertfile",
+        "certfile",
+        "versions",
+        "ciphers",
+        "crl_check",
+    ];
+    if let Some(key) = uris
+        .iter()
+        .flat_map(|uri| &uri.ignored)
+        .find(|key| restrictions.contains(&key.as_str()))
+    {
+        return Err(invalid(&format!(
+            "the URI parameter `{key}` would protect nothing: it is unsupported, or it needs an amqps URI"
+        )));
+    }
     for vhost in uris.iter().filter_map(BrokerUri::trusted_vhost) {
         if !context.has_vhost_access(vhost) {
             let user = &context.caller.name;
@@ -501,7 +531,9 @@ fn check_local_access(
 /// Renders all global parameters. The cluster ID is always this cluster's own, even if another was imported.
 pub fn global_rows(topology: &Topology, cluster_id: &str) -> Vec<Value> {
     let globals = topology.parameter_table().globals();
-    let stored = globals.filter(|(name, _)| ![CLUSTER_ID, IMPORTED_HASH].contains(name) && !name.starts_with(MIGRATION));
+    let stored = globals.filter(|(name, _)| {
+        ![CLUSTER_ID, IMPORTED_HASH].contains(name) && !name.starts_with(MIGRATION)
+    });
     let stored = stored.map(|(name, value)| (name.to_owned(), values::from_amqp(value)));
     let id = (CLUSTER_ID.to_owned(), json!(cluster_id));
     let rows: BTreeMap<String, Value> = stored.chain([id]).collect();

@@ -17,15 +17,30 @@ pub const PREFIX: &str = "leveret-session.";
 pub fn begin(api: &Api, user: &str, password: &str) -> Option<String> {
     api.options.front.session_minutes?;
     let content = serde_json::json!([WallClock.now().0, user, password]).to_string();
-    let sealed = api.node.cluster.peer_security().sessions.seal(PREFIX, &content)?;
+    let sealed = api
+        .node
+        .cluster
+        .peer_security()
+        .sessions
+        .seal(PREFIX, &content)?;
     Some([PREFIX, &URL_SAFE_NO_PAD.encode(sealed)].concat())
 }
 
 /// Returns the credentials of a session that has not timed out. `token` lacks the [`PREFIX`].
 pub fn credentials(api: &Api, token: &str) -> Option<Credentials> {
     let sealed = URL_SAFE_NO_PAD.decode(token).ok()?;
-    let content = api.node.cluster.peer_security().sessions.open(PREFIX, &sealed)?.secret;
+    let content = api
+        .node
+        .cluster
+        .peer_security()
+        .sessions
+        .open(PREFIX, &sealed)?
+        .secret;
     let (began, user, password): (u64, String, String) = serde_json::from_str(&content).ok()?;
-    let is_valid = WallClock.now().since(Timestamp(began)).0 < u64::from(api.options.front.session_minutes?) * 60_000;
-    is_valid.then(|| Credentials::Password { user, password: password.into() })
+    let is_valid = WallClock.now().since(Timestamp(began)).0
+        < u64::from(api.options.front.session_minutes?) * 60_000;
+    is_valid.then(|| Credentials::Password {
+        user,
+        password: password.into(),
+    })
 }

@@ -149,8 +149,6 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
         // Nodes of an older release ignore the `lease` parameter.
         published.events.retain(|event| event["lease"] == **lease);
     }
-    // A hit would reveal the header's value.
-    published.events.retain(|event| criteria.header.is_none() || may_read(context, vhost, event));
     let mut timeline_query = TraceParameters::new();
     let (mut uids, mut queues) = (BTreeSet::new(), BTreeSet::new());
     for event in &published.events {
@@ -184,21 +182,36 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
 
 /// Returns whether the caller may read one of the queues of an event, or its exchange if it has none.
 fn may_read(context: &Context, vhost: &str, event: &Value) -> bool {
-    let queues = event["queues"].as_array().into_iter().flatten().chain([&event["queue"]]);
+    let queues = event["queues"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .chain([&event["queue"]]);
     let mut resources = Vec::from_iter(queues.filter_map(Value::as_str).map(Resource::Queue));
     if resources.is_empty() {
-        resources.push(Resource::Exchange(event["exchange"].as_str().unwrap_or_default()));
+        resources.push(Resource::Exchange(
+            event["exchange"].as_str().unwrap_or_default(),
+        ));
     }
     context.node().topology().read(|topology| {
         let access = topology.access(&context.caller.principal);
-        resources.into_iter().any(|resource| access.check_permission(vhost, resource, Permission::Read).is_ok())
+        resources.into_iter().any(|resource| {
+            access
+                .check_permission(vhost, resource, Permission::Read)
+                .is_ok()
+        })
     })
 }
 
 fn hide_headers(context: &Context, vhost: &str, events: &mut [Value]) {
-    for event in events.iter_mut().filter(|event| event["properties"].is_object()) {
+    for event in events
+        .iter_mut()
+        .filter(|event| event["properties"].is_object())
+    {
         if !may_read(context, vhost, event) {
-            event["properties"].as_object_mut().map(|properties| properties.remove("headers"));
+            event["properties"]
+                .as_object_mut()
+                .map(|properties| properties.remove("headers"));
         }
     }
 }
@@ -244,6 +257,8 @@ async fn gather(
                 }));
             }
         }
+        // A hit, or a page that ends at one, would reveal the header's value.
+        page.retain(|event| !query.contains_key("header") || may_read(context, vhost, event));
         if let Some(horizon) = horizon {
             page.retain(|event| time(event) < horizon);
         }

@@ -168,11 +168,22 @@ async fn cluster_stats(context: &Context, vhost: Option<&str>) -> Value {
 
 /// Returns the overview's `message_stats` and `queue_totals` for these virtual hosts.
 pub async fn totals(context: &Context, vhosts: &BTreeSet<String>) -> [Value; 2] {
-    let (all, mut sum) = (cluster_stats(context, None).await, json!({"message_stats": {}}));
-    vhosts.iter().filter_map(|vhost| all.get(vhost)).for_each(|row| history::add(&mut sum, row));
+    let (all, mut sum) = (
+        cluster_stats(context, None).await,
+        json!({"message_stats": {}}),
+    );
+    vhosts
+        .iter()
+        .filter_map(|vhost| all.get(vhost))
+        .for_each(|row| history::add(&mut sum, row));
     let fields = sum.as_object().into_iter().flatten();
     let lengths = fields.filter(|(key, _)| LENGTHS.contains(&key.trim_end_matches("_details")));
-    [sum["message_stats"].clone(), lengths.map(|(key, value)| (key.clone(), value.clone())).collect()]
+    [
+        sum["message_stats"].clone(),
+        lengths
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect(),
+    ]
 }
 
 /// Counts this node's connections and channels in these virtual hosts, and the consumers of their queues that it leads.
@@ -181,10 +192,21 @@ pub fn local_objects(api: &Api, vhosts: &BTreeSet<String>) -> Value {
     clients.retain(|client| vhosts.contains(&*client.vhost));
     let channels: usize = clients.iter().map(|client| client.meters().len()).sum();
     let mut consumers = 0;
-    for (set, handle) in api.node.cluster.sets().filter(|(_, handle)| samples::leads(handle)) {
-        for (queue, stats, _) in handle.queue_stats().flatten().filter(|(_, stats, _)| stats.consumers > 0) {
+    for (set, handle) in api
+        .node
+        .cluster
+        .sets()
+        .filter(|(_, handle)| samples::leads(handle))
+    {
+        for (queue, stats, _) in handle
+            .queue_stats()
+            .flatten()
+            .filter(|(_, stats, _)| stats.consumers > 0)
+        {
             let is_counted = api.node.topology().read(|topology| {
-                topology.queue_by_id(queue).is_some_and(|record| record.set() == set && vhosts.contains(&*record.vhost))
+                topology
+                    .queue_by_id(queue)
+                    .is_some_and(|record| record.set() == set && vhosts.contains(&*record.vhost))
             });
             consumers += u64::from(stats.consumers) * u64::from(is_counted);
         }

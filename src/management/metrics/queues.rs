@@ -456,7 +456,11 @@ pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: 
         "queue_delay_metrics" => text.families(Some("leveret_"), DELAYED, led_rows),
         "queue_delivery_metrics" => {
             let help = "Messages that reached neither a consumer nor another queue";
-            text.raw_family("leveret_queue_messages_discarded_total", FamilyKind::Counter, help);
+            text.raw_family(
+                "leveret_queue_messages_discarded_total",
+                FamilyKind::Counter,
+                help,
+            );
             for (labels, row) in led_rows {
                 for (reason, count) in row.flow.discards() {
                     text.sample(&format!("{labels},reason=\"{reason}\""), count);

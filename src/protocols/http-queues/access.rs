@@ -42,9 +42,14 @@ impl QueueApi {
             return Err(SignatureError::Missing);
         }
         let signer = signed.and_then(|signed| self.verified(request, &signed));
-        let signer = signer.and_then(|holder| match self.node.refuses_remote_key(holder.user.name(), request.peer) {
-            true => Err(SignatureError::LoopbackOnly),
-            false => Ok(holder),
+        let signer = signer.and_then(|holder| {
+            match self
+                .node
+                .refuses_remote_key(holder.user.name(), request.peer)
+            {
+                true => Err(SignatureError::LoopbackOnly),
+                false => Ok(holder),
+            }
         });
         self.node.record_signed_login(&request.peer, signer.is_ok());
         signer

@@ -73,7 +73,9 @@ impl Pattern {
 
     /// Checks `source` by the rules of a feature level.
     pub(super) fn check_at(level: ClusterLevel, source: &str) -> Result<(), PatternError> {
-        let translated = level.has(Feature::RabbitMqPolicies).then(|| pcre::translate(source));
+        let translated = level
+            .has(Feature::RabbitMqPolicies)
+            .then(|| pcre::translate(source));
         let source = translated.as_deref().unwrap_or(source);
         if level.has(Feature::BoundedPatterns) {
             automaton(source)?;
@@ -96,7 +98,8 @@ impl Pattern {
         }
         if level.has(Feature::RabbitMqPolicies) {
             let translate = || Box::new(Self::new(pcre::translate(&self.source)));
-            return (self.translated.get_or_init(translate)).search_at(ClusterLevel::EIGHTH, &pcre::subject(&self.source, name));
+            return (self.translated.get_or_init(translate))
+                .search_at(ClusterLevel::EIGHTH, &pcre::subject(&self.source, name));
         }
         let Some(regex) = self.regex.get_or_init(|| compile(&self.source).ok()) else {
             return false;

@@ -10,7 +10,11 @@ const UNICODE_PREFIXES: [&str; 3] = ["(*UTF8)", "(*UTF)", "(*UCP)"];
 
 /// Returns the text that the translation of `pattern` searches, for a name.
 pub(super) fn subject<'a>(pattern: &str, name: &'a str) -> Cow<'a, str> {
-    match name.is_ascii() || UNICODE_PREFIXES.iter().any(|prefix| pattern.starts_with(prefix)) {
+    match name.is_ascii()
+        || UNICODE_PREFIXES
+            .iter()
+            .any(|prefix| pattern.starts_with(prefix))
+    {
         true => name.into(),
         false => name.bytes().map(char::from).collect(),
     }
@@ -19,10 +23,15 @@ pub(super) fn subject<'a>(pattern: &str, name: &'a str) -> Cow<'a, str> {
 pub(super) fn translate(pattern: &str) -> String {
     let source = subject(pattern, pattern);
     let (mut rest, mut out) = (&*source, String::new());
-    while UNICODE_PREFIXES.iter().any(|prefix| take(&mut rest, prefix)) {}
+    while UNICODE_PREFIXES
+        .iter()
+        .any(|prefix| take(&mut rest, prefix))
+    {}
     while let Some(next) = take_char(&mut rest) {
         match next {
-            '\\' => escape(&mut rest, false).iter().for_each(|item| item.write(&mut out)),
+            '\\' => escape(&mut rest, false)
+                .iter()
+                .for_each(|item| item.write(&mut out)),
             '[' => class(&mut rest, &mut out),
             '{' if !is_repetition(rest) => out.push_str(r"\{"),
             '(' if take(&mut rest, "?#") => drop(take_until(&mut rest, ")")),
@@ -44,7 +53,9 @@ enum Item {
 impl Item {
     fn write(&self, out: &mut String) {
         match self {
-            Self::Literal(literal) => write!(out, r"\x{{{:x}}}", u32::from(*literal)).unwrap_or_default(),
+            Self::Literal(literal) => {
+                write!(out, r"\x{{{:x}}}", u32::from(*literal)).unwrap_or_default()
+            }
             Self::Other(text) => out.push_str(text),
             Self::Hyphen => out.push_str(r"\x{2d}"),
         }
@@ -52,7 +63,9 @@ impl Item {
 }
 
 fn take(rest: &mut &str, prefix: &str) -> bool {
-    rest.strip_prefix(prefix).map(|after| *rest = after).is_some()
+    rest.strip_prefix(prefix)
+        .map(|after| *rest = after)
+        .is_some()
 }
 
 fn take_char(rest: &mut &str) -> Option<char> {
@@ -74,7 +87,12 @@ fn take_code(rest: &mut &str, radix: u32, max: usize) -> Option<char> {
         return char::from_u32(u32::from_str_radix(take_until(rest, "}"), radix).ok()?);
     }
     let digits;
-    (digits, *rest) = rest.split_at(rest.chars().take(max).take_while(|digit| digit.is_digit(radix)).count());
+    (digits, *rest) = rest.split_at(
+        rest.chars()
+            .take(max)
+            .take_while(|digit| digit.is_digit(radix))
+            .count(),
+    );
     char::from_u32(u32::from_str_radix(digits, radix).unwrap_or(0))
 }
 
@@ -104,21 +122,42 @@ fn escape(rest: &mut &str, is_in_class: bool) -> Vec<Item> {
         Some('N') => other(r"[^\n]"),
         Some('x') => code(take_code(rest, 16, 2)),
         Some('0' | 'o') => code(take_code(rest, 8, 2)),
-        Some('1'..='7') if is_in_class || from_first.bytes().take(3).filter(|digit| matches!(digit, b'0'..=b'7')).count() == 3 => {
+        Some('1'..='7')
+            if is_in_class
+                || from_first
+                    .bytes()
+                    .take(3)
+                    .filter(|digit| matches!(digit, b'0'..=b'7'))
+                    .count()
+                    == 3 =>
+        {
             *rest = from_first;
             code(take_code(rest, 8, 3))
         }
-        Some('c') => code(take_char(rest).and_then(|letter| char::from_u32(u32::from(letter.to_ascii_uppercase()) ^ 0x40))),
+        Some('c') => code(
+            take_char(rest)
+                .and_then(|letter| char::from_u32(u32::from(letter.to_ascii_uppercase()) ^ 0x40)),
+        ),
         Some('e') => Item::Literal('\x1b'),
         Some('b') if is_in_class => Item::Literal('\x08'),
-        Some(letter @ ('a' | 'f' | 'n' | 'r' | 't')) => Item::Literal(['\x07', '\x0c', '\n', '\r', '\t']["afnrt".find(letter).unwrap_or(0)]),
-        Some(letter @ ('p' | 'P')) if take(rest, "{") => other(&format!(r"\{letter}{{{}}}", take_until(rest, "}"))),
-        Some(letter @ ('d' | 'D' | 's' | 'S' | 'w' | 'W' | 'p' | 'P' | 'l' | 'L' | 'u' | 'U')) => other(&format!(r"\{letter}")),
+        Some(letter @ ('a' | 'f' | 'n' | 'r' | 't')) => {
+            Item::Literal(['\x07', '\x0c', '\n', '\r', '\t']["afnrt".find(letter).unwrap_or(0)])
+        }
+        Some(letter @ ('p' | 'P')) if take(rest, "{") => {
+            other(&format!(r"\{letter}{{{}}}", take_until(rest, "}")))
+        }
+        Some(letter @ ('d' | 'D' | 's' | 'S' | 'w' | 'W' | 'p' | 'P' | 'l' | 'L' | 'u' | 'U')) => {
+            other(&format!(r"\{letter}"))
+        }
         Some('K') if !is_in_class => return Vec::new(),
         Some('G') if !is_in_class => other(r"\A"),
         Some('C') if !is_in_class => other("(?s:.)"),
         Some('R') if !is_in_class => other(r"(?:\r\n|[\n-\r\x85])"),
-        Some(letter @ ('A' | 'b' | 'B' | 'z' | 'Z' | 'X' | 'g' | 'k' | '1'..='9')) if !is_in_class => other(&format!(r"\{letter}")),
+        Some(letter @ ('A' | 'b' | 'B' | 'z' | 'Z' | 'X' | 'g' | 'k' | '1'..='9'))
+            if !is_in_class =>
+        {
+            other(&format!(r"\{letter}"))
+        }
         Some(literal) => Item::Literal(literal),
     };
     vec![item]
@@ -129,11 +168,16 @@ fn class(rest: &mut &str, out: &mut String) {
     out.push_str(if take(rest, "^") { "[^" } else { "[" });
     let mut items = Vec::new();
     loop {
-        let posix_name = rest.strip_prefix("[:").and_then(|after| Some(after.split_at(after.find(']')?).0)).filter(|name| name.ends_with(':'));
+        let posix_name = rest
+            .strip_prefix("[:")
+            .and_then(|after| Some(after.split_at(after.find(']')?).0))
+            .filter(|name| name.ends_with(':'));
         match take_char(rest) {
             None => return,
             Some(']') if !items.is_empty() => break,
-            Some('[') if posix_name.is_some() => items.push(Item::Other(format!("[{}]", take_until(rest, "]")))),
+            Some('[') if posix_name.is_some() => {
+                items.push(Item::Other(format!("[{}]", take_until(rest, "]"))))
+            }
             Some('\\') => items.extend(escape(rest, true)),
             Some('-') => items.push(Item::Hyphen),
             Some(literal) => items.push(Item::Literal(literal)),
@@ -143,7 +187,14 @@ fn class(rest: &mut &str, out: &mut String) {
     while let [first, after @ ..] = items {
         first.write(out);
         items = match (first, after) {
-            (Item::Literal(_) | Item::Hyphen, [Item::Hyphen, last @ (Item::Literal(_) | Item::Hyphen), after @ ..]) => {
+            (
+                Item::Literal(_) | Item::Hyphen,
+                [
+                    Item::Hyphen,
+                    last @ (Item::Literal(_) | Item::Hyphen),
+                    after @ ..,
+                ],
+            ) => {
                 out.push('-');
                 last.write(out);
                 after
@@ -181,7 +232,10 @@ mod test {
         ] {
             assert_eq!(Pattern::check(source), Ok(()), "{source}");
             let pattern = Pattern::new(source.to_owned());
-            assert!(pattern.search(matching) && !pattern.search(other), "{source}");
+            assert!(
+                pattern.search(matching) && !pattern.search(other),
+                "{source}"
+            );
         }
         for source in ["[a", "[z-a]", "a\\", "*", r"\x{zz}", r"(a)\1"] {
             assert!(Pattern::check(source).is_err(), "{source}");

@@ -230,14 +230,14 @@ impl Policy {
     }
 
     fn supports_keys(&self, subject: PolicySubject) -> bool {
+        let mut keys = self.definition.inner().keys();
+        // A policy that only mirrors must not displace the policy of anything that it cannot mirror.
+        if keys.clone().all(|key| key.as_str().starts_with("ha-")) {
+            return subject == PolicySubject::Queue(QueueKind::Classic);
+        }
         let PolicySubject::Queue(kind) = subject else {
             return true;
         };
-        let mut keys = self.definition.inner().keys();
-        // A policy that only mirrors must not displace the policy of a quorum queue or a stream.
-        if keys.clone().all(|key| key.as_str().starts_with("ha-")) {
-            return kind == QueueKind::Classic;
-        }
         keys.all(|key| key_row(key.as_str()).is_none_or(|row| row.1 & queue_kind_bit(kind) != 0))
     }
 }

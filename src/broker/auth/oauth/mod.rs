@@ -236,7 +236,11 @@ impl OAuthBackend {
         let expires_at = check_times(claims, WallClock.now(), self.settings.accepts_no_expiry)?;
         // The issuer in the discovery document does not count, because the provider, and not the operator, chooses it.
         let issuer = server.provider.settings.issuer.as_deref();
-        let is_other = |issuer: &str| claims["iss"].as_str().is_none_or(|named| named.trim_end_matches('/') != issuer.trim_end_matches('/'));
+        let is_other = |issuer: &str| {
+            claims["iss"]
+                .as_str()
+                .is_none_or(|named| named.trim_end_matches('/') != issuer.trim_end_matches('/'))
+        };
         if !self.settings.accepts_any_issuer && issuer.is_some_and(is_other) {
             return Err(BackendRefusal::Denied(format!(
                 "the token's issuer is {:.200}, but the configured one is {:?}",

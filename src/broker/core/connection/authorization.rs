@@ -108,7 +108,11 @@ impl ConsumedQueues {
     pub fn revoked(mut self, caller: &Caller) -> Vec<(ConsumerId, String)> {
         caller.node.topology().read(|topology| {
             let access = topology.access(&caller.user);
-            self.0.retain(|(_, queue)| access.check_permission(&caller.vhost, Resource::Queue(queue), Permission::Read).is_err());
+            self.0.retain(|(_, queue)| {
+                access
+                    .check_permission(&caller.vhost, Resource::Queue(queue), Permission::Read)
+                    .is_err()
+            });
         });
         self.0
     }

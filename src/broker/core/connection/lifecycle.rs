@@ -74,8 +74,15 @@ impl Connection {
 
     pub(super) fn reauthorize(&mut self, user: Principal) -> Result<(), BrokerError> {
         let caller = &self.io.context.caller;
-        if !caller.node.topology().read(|topology| topology.access(&user).allows_vhost(&caller.vhost)) {
-            let text = format!("access to vhost '{}' refused for user '{user}'", caller.vhost);
+        if !caller
+            .node
+            .topology()
+            .read(|topology| topology.access(&user).allows_vhost(&caller.vhost))
+        {
+            let text = format!(
+                "access to vhost '{}' refused for user '{user}'",
+                caller.vhost
+            );
             return Err(BrokerError::new(leveret_base::ErrorCode::NotAllowed, text));
         }
         self.io.context.caller.user = user;

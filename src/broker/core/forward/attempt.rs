@@ -17,8 +17,8 @@ use leveret_base::{Feature, Limit, QueueId, SetId, SourceSequence};
 use leveret_cluster::SetHandle;
 use leveret_queue::batch::PublishOptions;
 use leveret_queue::set::{
-    Command, DeadLetter, DiscardReason, ForwardReport, ForwardResult, ForwardedPublish, Forwarding, OutgoingBatch,
-    OutgoingList, TargetLists, TargetName, WhenFull,
+    Command, DeadLetter, DiscardReason, ForwardReport, ForwardResult, ForwardedPublish, Forwarding,
+    OutgoingBatch, OutgoingList, TargetLists, TargetName, WhenFull,
 };
 use leveret_topology::route::QueueTarget;
 use leveret_topology::{Principal, Topology};
@@ -132,6 +132,9 @@ impl Attempt<'_> {
         let mut may_move = true;
         for (letter, outcome) in self.batch.messages.iter().zip(&mut outcomes) {
             self.choose_result(letter, outcome, may_move);
+            outcome
+                .discarded
+                .inspect(|reason| self.log_discarded(*reason));
             may_move &= outcome.target_obstacle().is_none();
         }
         self.report(&outcomes);
@@ -251,20 +254,6 @@ impl Attempt<'_> {
         }
         sender.flush();
         (outcomes, sent)
-    }
-
-    fn log_unrouted(&self) {
-        if let Some(messages) = self.node.forwarding.unrouted_logged.count(Instant::now()) {
-            let source = self
-                .node
-                .record_of(self.list.queue)
-                .map(|record| record.title());
-            tracing::warn!(
-                source,
-                messages,
-                "a queue was deleted or unbound while messages waited for it; those that another queue has received are not routed again"
-            );
-        }
     }
 
     /// Returns the queues that an earlier attempt has reached. Below feature level 8, they could not recognise a repeat.
@@ -516,8 +505,12 @@ impl Attempt<'_> {
         let is_left_behind =
             letter.id <= self.left_behind_id && outcome.target_obstacle().is_none();
         if outcome.obstacle.is_none() {
-            let discarded = outcome.discarded.filter(|_| self.node.has(Feature::FailedMessagesStay));
-            outcome.result.get_or_insert(discarded.map_or(ForwardResult::Finished, ForwardResult::Discarded));
+            let discarded = outcome
+                .discarded
+                .filter(|_| self.node.has(Feature::FailedMessagesStay));
+            outcome
+                .result
+                .get_or_insert(discarded.map_or(ForwardResult::Finished, ForwardResult::Discarded));
         } else if is_left_behind && self.batch.source.is_some() {
             outcome.result = match self.list.target {
                 None => Some(ForwardResult::Waits {

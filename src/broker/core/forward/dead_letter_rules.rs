@@ -25,7 +25,9 @@ pub(super) fn retains(record: &QueueRecord) -> bool {
 
 /// Returns whether a dead letter waits for room in a full target. Whoever has set a TTL or a length limit has agreed to lose messages.
 pub(super) fn waits_for_room(node: &Broker, record: &QueueRecord, reason: DeathReason) -> bool {
-    matches!(reason, DeathReason::Rejected | DeathReason::DeliveryLimit) && !record.is_at_most_once() && node.has(Feature::FailedMessagesStay)
+    matches!(reason, DeathReason::Rejected | DeathReason::DeliveryLimit)
+        && !record.is_at_most_once()
+        && node.has(Feature::FailedMessagesStay)
 }
 
 /// Returns whether a queue has `at-least-once` in its broker set, which may have a newer policy than this node's copy of the topology.

@@ -9,7 +9,9 @@ use leveret_queue::set::{DeadLetter, DiscardReason, KeyRole};
 use leveret_topology::QueueRecord;
 use leveret_topology::route::RouteInput;
 
-use super::dead_letter_rules::{may_cycle, receive_history, retains, target_of, waits_for_room, warn_of_missing_target};
+use super::dead_letter_rules::{
+    may_cycle, receive_history, retains, target_of, waits_for_room, warn_of_missing_target,
+};
 use super::routing::{BatchRouter, FoundQueues, Routed, RoutedMessage, random_of};
 use crate::node::forwarding::Obstacle;
 use crate::node::replies::ADDRESS_PREFIX;

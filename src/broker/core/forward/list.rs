@@ -296,15 +296,20 @@ impl ListForwarder {
     /// Notes a finished batch. Returns whether the next one can be read before the set has applied these outcomes.
     fn runs_ahead(&mut self, batch: &OutgoingBatch, outcomes: &[MessageOutcome]) -> bool {
         let results = || outcomes.iter().map(|outcome| &outcome.result);
-        let is_finished = |result: &Option<_>| matches!(result, Some(ForwardResult::Finished | ForwardResult::Discarded(_)));
+        let is_finished = |result: &Option<_>| {
+            matches!(
+                result,
+                Some(ForwardResult::Finished | ForwardResult::Discarded(_))
+            )
+        };
         match batch.source.zip(batch.messages[..outcomes.len()].last()) {
-            Some((source, last))
-                if self.retried.is_empty() && results().all(is_finished) =>
-            {
+            Some((source, last)) if self.retried.is_empty() && results().all(is_finished) => {
                 self.finished = Some((source, last.id));
                 true
             }
-            _ => self.finished.is_none() && batch.source.is_some() && results().all(Option::is_none),
+            _ => {
+                self.finished.is_none() && batch.source.is_some() && results().all(Option::is_none)
+            }
         }
     }
 

@@ -25,6 +25,7 @@ mod routing;
 mod sender;
 mod sources;
 mod target_check;
+mod warnings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -10,7 +10,9 @@ use std::sync::{Arc, OnceLock};
 use leveret_base::{Feature, Limit, PositionRun, QueueId, SetId};
 use leveret_cluster::{ReadError, SetHandle};
 use leveret_queue::batch::{self, Message, PublishOptions};
-use leveret_queue::set::{DeadLetter, DiscardReason, OutgoingBatch, OutgoingList, TargetLists, TargetName};
+use leveret_queue::set::{
+    DeadLetter, DiscardReason, OutgoingBatch, OutgoingList, TargetLists, TargetName,
+};
 use leveret_topology::route::{QueueTarget, RouteInput, WantedQueues};
 use leveret_topology::{QueueRecord, Topology};
 

@@ -15,6 +15,9 @@ use leveret_net::tls::describe_error;
 /// The enhanced status codes that are about the recipient's address or mailbox (RFC 3463, RFC 7505).
 const RECIPIENT_CODES: [&str; 6] = ["5.1.1", "5.1.2", "5.1.3", "5.1.6", "5.1.10", "5.2.1"];
 
+/// The words with which a server that has no enhanced codes refuses to relay the broker's mail.
+const RELAY_WORDS: [&str; 3] = ["relay", "auth", "rcpthosts"];
+
 /// An SMTP server, and the way to reach it.
 pub(super) struct SmtpServer {
     address: String,
@@ -26,7 +29,9 @@ pub(super) struct SmtpServer {
 impl SmtpServer {
     /// Parses `smtp[s]://[USER:PASSWORD@]HOST[:PORT][/EHLO-NAME][?tls=required|opportunistic]`. A password makes TLS required.
     pub fn from_url(text: &str) -> Option<Self> {
-        let url = Url::parse(text).ok().filter(|url| url.fragment().is_none())?;
+        let url = Url::parse(text)
+            .ok()
+            .filter(|url| url.fragment().is_none())?;
         let host = url.host_str()?;
         let decode = |text| Some(percent_decode_str(text).decode_utf8().ok()?.into_owned());
         let login = match url.password() {
@@ -35,11 +40,17 @@ impl SmtpServer {
         };
         let parameters = || TlsParameters::new(host.trim_matches(['[', ']']).to_owned()).ok();
         let (tls, port) = match (url.scheme(), url.query()) {
-            ("smtps", None | Some("tls=required" | "tls=opportunistic")) => (Tls::Wrapper(parameters()?), SUBMISSIONS_PORT),
+            ("smtps", None | Some("tls=required" | "tls=opportunistic")) => {
+                (Tls::Wrapper(parameters()?), SUBMISSIONS_PORT)
+            }
             ("smtp", None) if login.is_none() => (Tls::None, SMTP_PORT),
             ("smtp", None) => (Tls::Required(parameters()?), SMTP_PORT),
-            ("smtp", Some("tls=opportunistic")) if login.is_none() => (Tls::Opportunistic(parameters()?), SUBMISSION_PORT),
-            ("smtp", Some("tls=required" | "tls=opportunistic")) => (Tls::Required(parameters()?), SUBMISSION_PORT),
+            ("smtp", Some("tls=opportunistic")) if login.is_none() => {
+                (Tls::Opportunistic(parameters()?), SUBMISSION_PORT)
+            }
+            ("smtp", Some("tls=required" | "tls=opportunistic")) => {
+                (Tls::Required(parameters()?), SUBMISSION_PORT)
+            }
             _ => return None,
         };
         let hello = match url.path().trim_matches('/') {
@@ -47,7 +58,12 @@ impl SmtpServer {
             name => ClientId::Domain(name.to_owned()),
         };
         let address = format!("{host}:{}", url.port().unwrap_or(port));
-        Some(Self { address, tls, hello, login })
+        Some(Self {
+            address,
+            tls,
+            hello,
+            login,
+        })
     }
 
     async fn connect(&self) -> Result<AsyncSmtpConnection, Error> {
@@ -55,10 +71,14 @@ impl SmtpServer {
             Tls::Wrapper(parameters) => Some(parameters.clone()),
             _ => None,
         };
-        let mut smtp = AsyncSmtpConnection::connect_tokio1(&*self.address, None, &self.hello, wrapper, None).await?;
+        let mut smtp =
+            AsyncSmtpConnection::connect_tokio1(&*self.address, None, &self.hello, wrapper, None)
+                .await?;
         match &self.tls {
             Tls::Opportunistic(_) if !smtp.can_starttls() => {}
-            Tls::Opportunistic(parameters) | Tls::Required(parameters) => smtp.starttls(parameters.clone(), &self.hello).await?,
+            Tls::Opportunistic(parameters) | Tls::Required(parameters) => {
+                smtp.starttls(parameters.clone(), &self.hello).await?
+            }
             _ => {}
         }
         if let Some(login) = &self.login {
@@ -89,11 +109,21 @@ impl SmtpServer {
     async fn refuses_recipient(&self, message: &Message) -> Option<bool> {
         let (from, to) = (message.envelope().from()?, message.envelope().to().first()?);
         let mut smtp = self.connect().await.ok()?;
-        smtp.command(Mail::new(Some(from.clone()), Vec::new())).await.ok()?;
-        let refusal = smtp.command(Rcpt::new(to.clone(), Vec::new())).await.err().filter(Error::is_permanent)?;
+        smtp.command(Mail::new(Some(from.clone()), Vec::new()))
+            .await
+            .ok()?;
+        let refusal = smtp
+            .command(Rcpt::new(to.clone(), Vec::new()))
+            .await
+            .err()
+            .filter(|error| matches!(error.status().map(u16::from), Some(501 | 550..=553 | 556)))?;
         match concerns_recipient(&refusal.to_string()) {
             Some(is_about_recipient) => Some(is_about_recipient),
-            None => Some(smtp.command(Rcpt::new(from.clone(), Vec::new())).await.is_ok()),
+            None => Some(
+                smtp.command(Rcpt::new(from.clone(), Vec::new()))
+                    .await
+                    .is_ok(),
+            ),
         }
     }
 }
@@ -102,7 +132,10 @@ impl SmtpServer {
 fn concerns_recipient(reply: &str) -> Option<bool> {
     match reply.split_whitespace().find(|word| word.starts_with("5.")) {
         Some(code) => Some(RECIPIENT_CODES.contains(&code)),
-        None => reply.to_lowercase().contains("relay").then_some(false),
+        None => RELAY_WORDS
+            .iter()
+            .any(|word| reply.to_lowercase().contains(word))
+            .then_some(false),
     }
 }
 
@@ -117,6 +150,7 @@ mod test {
             ("5.1.8 sender domain not found", Some(false)),
             ("5.7.1 access denied", Some(false)),
             ("Relay not permitted", Some(false)),
+            ("SMTP authentication is required", Some(false)),
             ("Sender verify failed", None),
         ] {
             assert_eq!(concerns_recipient(reply), expected, "{reply}");
@@ -125,10 +159,19 @@ mod test {
 
     #[test]
     fn a_password_always_requires_tls() {
-        for url in ["smtp://a:b@localhost", "smtp://a:b@localhost?tls=opportunistic"] {
-            assert!(matches!(SmtpServer::from_url(url).unwrap().tls, Tls::Required(_)), "{url}");
+        for url in [
+            "smtp://a:b@localhost",
+            "smtp://a:b@localhost?tls=opportunistic",
+        ] {
+            assert!(
+                matches!(SmtpServer::from_url(url).unwrap().tls, Tls::Required(_)),
+                "{url}"
+            );
         }
-        assert!(matches!(SmtpServer::from_url("smtp://localhost").unwrap().tls, Tls::None));
+        assert!(matches!(
+            SmtpServer::from_url("smtp://localhost").unwrap().tls,
+            Tls::None
+        ));
         assert!(SmtpServer::from_url("smtp://localhost?tls=requierd").is_none());
     }
 }

@@ -103,7 +103,7 @@ mod test {
     use std::sync::Arc;
 
     use super::*;
-    use crate::peer::{NODE_STARTING, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, serve};
+    use crate::peer::{NODE_STARTING, OwnIdentity, PeerHub, PeerLinks, serve};
     use leveret_runtime::Supervisor;
 
     const FIRST: NodeId = NodeId(1);
@@ -119,7 +119,7 @@ mod test {
         own.cluster.store(1, Ordering::Release);
         own.incarnation.store(incarnation, Ordering::Release);
         own.set_announced(incarnation - 1);
-        let security = PeerSecurity::new("secret", leveret_net::tls::InterNodeTls::from_secret("secret", "").unwrap());
+        let security = crate::peer::tls_test::security("secret", "");
         let links = PeerLinks::new(Arc::clone(&own), security.clone());
         hub.links.get_or_init(|| links.clone());
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -148,7 +148,8 @@ fn status_error(status: &tonic::Status) -> TransportError {
 /// Converts an error including its causes, because the outermost one has no detail.
 fn error_with_causes(error: &(dyn std::error::Error + 'static)) -> TransportError {
     let causes = std::iter::successors(Some(error), |error| error.source());
-    let describe = |cause| mismatch_of_nodes(cause).map_or_else(|| describe_error(cause), str::to_owned);
+    let describe =
+        |cause| mismatch_of_nodes(cause).map_or_else(|| describe_error(cause), str::to_owned);
     let mut causes: Vec<String> = causes.map(describe).collect();
     causes.dedup();
     TransportError(causes.join(": "))
@@ -351,7 +352,9 @@ impl PeerLinks {
             .keep_alive_while_idle(kind != ChannelKind::Urgent);
         let channel = match () {
             #[cfg(feature = "sim")]
-            () if leveret_base::is_simulated() => super::wire::connect(&endpoint.connect_timeout(super::tcp::CONNECT_TIMEOUT)),
+            () if leveret_base::is_simulated() => {
+                super::wire::connect(&endpoint.connect_timeout(super::tcp::CONNECT_TIMEOUT))
+            }
             () => endpoint.connect_with_connector_lazy(PeerConnector(Arc::clone(&self.0.security))),
         };
         channels.insert(key, channel.clone());

@@ -34,6 +34,8 @@ mod service;
 mod stoppable_io;
 mod tcp;
 mod tls_io;
+#[cfg(test)]
+mod tls_test;
 mod unauthenticated;
 mod watch;
 #[cfg(feature = "sim")]

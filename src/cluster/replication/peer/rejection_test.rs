@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 
 use super::forwarded::ForwardedBatches;
 use super::frame;
-use super::{HostedSet, Messages, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, serve};
+use super::{HostedSet, Messages, OwnIdentity, PeerHub, PeerLinks, serve};
 use crate::outbox::Outbox;
 use crate::proposer::Proposer;
 use crate::ring::EventRing;
@@ -66,7 +66,7 @@ async fn leader_retries_its_proposal_and_ends_the_pipes_of_peers_after_a_rejecti
     let outbox = Arc::new(Outbox::<()>::new(SetId(1), pipe));
     let links = PeerLinks::new(
         Arc::new(OwnIdentity::default()),
-        PeerSecurity::new("secret", leveret_net::tls::InterNodeTls::from_secret("secret", "").unwrap()),
+        crate::peer::tls_test::security("secret", ""),
     );
     let forwarded = Arc::new(ForwardedBatches::default());
     let proposer = Proposer {
@@ -143,7 +143,7 @@ async fn request_for_the_previous_node_at_an_address_is_rejected() {
     hub.host(set, hosted);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let security = PeerSecurity::new("secret", leveret_net::tls::InterNodeTls::from_secret("secret", "").unwrap());
+    let security = crate::peer::tls_test::security("secret", "");
     let links = PeerLinks::new(member(NodeId(3)), security.clone());
     let serving = serve(
         listener,

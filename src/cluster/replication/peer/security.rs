@@ -147,7 +147,8 @@ impl PeerSecurity {
 
     /// Notes that the cluster may have members of a release before 0.6.0.
     pub fn allow_plaintext(&self) {
-        self.plaintext.fetch_max(PLAINTEXT_ALLOWED, Ordering::Relaxed);
+        self.plaintext
+            .fetch_max(PLAINTEXT_ALLOWED, Ordering::Relaxed);
     }
 
     /// Refuses connections without TLS from now on, if this level proves that no member needs them.
@@ -158,7 +159,8 @@ impl PeerSecurity {
     }
 
     pub(super) fn allows_plaintext(&self) -> bool {
-        self.plaintext.load(Ordering::Relaxed) == PLAINTEXT_ALLOWED && !matches!(self.tls.kinds(), (true, false))
+        self.plaintext.load(Ordering::Relaxed) == PLAINTEXT_ALLOWED
+            && !matches!(self.tls.kinds(), (true, false))
     }
 
     pub(super) fn token(&self) -> HeaderValue {
@@ -206,8 +208,9 @@ mod test {
     #[test]
     fn nodes_in_neighbouring_steps_of_a_change_of_the_secret_accept_each_other() {
         let steps = [("old", ""), ("old", "new"), ("new", "old"), ("new", "")];
-        let steps = steps
-            .map(|(own, accepted)| PeerSecurity::new(own, InterNodeTls::default()).with_accepted_secret(accepted));
+        let steps = steps.map(|(own, accepted)| {
+            PeerSecurity::new(own, InterNodeTls::default()).with_accepted_secret(accepted)
+        });
         for pair in steps.windows(2) {
             assert_eq!(
                 [accepts(&pair[0], &pair[1]), accepts(&pair[1], &pair[0])],

@@ -171,7 +171,9 @@ where
     InlineExecutor.execute(async move {
         match tls_io::accept(io, &service.security.tls).await {
             Ok(io) => serve_connection(service, from, io).await,
-            Err(error) if mismatch_of_nodes(&error) == Some(WRONG_SECRET) => service.log_wrong_secret(from),
+            Err(error) if mismatch_of_nodes(&error) == Some(WRONG_SECRET) => {
+                service.log_wrong_secret(from)
+            }
             Err(error)
                 if CertificateRefused::find(&error).is_some()
                     && service.refused_certificate_log.should_log() =>
@@ -190,14 +192,17 @@ where
     let lacks_tls = matches!(io, AcceptedIo::Left(_));
     let handle = move |request| {
         let is_mixed = service.security.allows_plaintext();
-        let responding = (is_mixed || !lacks_tls).then(|| respond(Arc::clone(&service), from, request));
+        let responding =
+            (is_mixed || !lacks_tls).then(|| respond(Arc::clone(&service), from, request));
         async move {
             // Such a peer gets responses, so that it can name the cause. Its connection closes, because it never authenticates.
             let Some(responding) = responding else {
                 return Ok(Status::unauthenticated(TLS_REQUIRED).into_http());
             };
             responding.await.map(|mut response| {
-                response.headers_mut().extend(is_mixed.then_some((super::MIXED, 1.into())));
+                response
+                    .headers_mut()
+                    .extend(is_mixed.then_some((super::MIXED, 1.into())));
                 response
             })
         }

@@ -21,7 +21,9 @@ pub(super) fn limit_unsent_bytes(stream: &TcpStream) {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn limit_unsent_bytes(_stream: &TcpStream) {}
 
-pub(super) async fn connect(to: Uri) -> Result<TcpStream, Box<dyn std::error::Error + Send + Sync>> {
+pub(super) async fn connect(
+    to: Uri,
+) -> Result<TcpStream, Box<dyn std::error::Error + Send + Sync>> {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(CONNECT_TIMEOUT));

@@ -16,7 +16,10 @@ use tower_service::Service;
 use super::PeerSecurity;
 use super::links::HTTP_FRAME_BYTES;
 use super::tcp;
-use leveret_net::tls::{self, ClientStream, InterNodeTls, OTHER_KIND_OF_TLS, PEER_WITHOUT_TLS, ServerStream, WRONG_SECRET};
+use leveret_net::tls::{
+    self, ClientStream, InterNodeTls, OTHER_KIND_OF_TLS, PEER_WITHOUT_TLS, ServerStream,
+    WRONG_SECRET,
+};
 
 /// As long as a ping takes to find a dead connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -61,7 +64,9 @@ async fn connect(security: &PeerSecurity, to: Uri) -> Result<OpenedIo, ConnectEr
                 return Ok(Either::Right(Box::new(stream)));
             }
             Err(error) if error.to_string() == PEER_WITHOUT_TLS => PEER_WITHOUT_TLS,
-            Err(error) if tls::mismatch_of_nodes(&error) == Some(OTHER_KIND_OF_TLS) => OTHER_KIND_OF_TLS,
+            Err(error) if tls::mismatch_of_nodes(&error) == Some(OTHER_KIND_OF_TLS) => {
+                OTHER_KIND_OF_TLS
+            }
             Err(error) => return Err(error.into()),
         };
     }

@@ -33,7 +33,10 @@ impl InterNodeTls {
     pub fn from_secret(secret: &str, accepted: &str) -> Result<Self, TlsError> {
         let accepted = Some(accepted).filter(|accepted| !accepted.is_empty());
         let pair = (!secret.is_empty()).then(|| secret::configurations(secret, accepted));
-        Ok(Self { certificates: None, secret: pair.transpose()?.map(Arc::new) })
+        Ok(Self {
+            certificates: None,
+            secret: pair.transpose()?.map(Arc::new),
+        })
     }
 
     /// Prefers the CA certificates, the node's certificate and its key in these files, and starts to watch them.
@@ -41,7 +44,9 @@ impl InterNodeTls {
     /// # Errors
     /// [`TlsError`].
     pub fn with_certificates(mut self, paths: [PathBuf; 3]) -> Result<Self, TlsError> {
-        self.certificates = Some(Watched::files(&paths.clone(), move || TlsPair::read(&paths))?);
+        self.certificates = Some(Watched::files(&paths.clone(), move || {
+            TlsPair::read(&paths)
+        })?);
         Ok(self)
     }
 
@@ -65,10 +70,18 @@ impl InterNodeTls {
     ///
     /// # Errors
     /// The handshake failed.
-    pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(&self, io: IO) -> io::Result<ServerStream<IO>> {
+    pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        io: IO,
+    ) -> io::Result<ServerStream<IO>> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
-        let wants_secret = (start.client_hello().alpn()).is_some_and(|mut names| names.any(|name| name == secret::PROTOCOL));
-        let pair = self.secret.clone().filter(|_| wants_secret).or_else(|| self.pairs().next());
+        let wants_secret = (start.client_hello().alpn())
+            .is_some_and(|mut names| names.any(|name| name == secret::PROTOCOL));
+        let pair = self
+            .secret
+            .clone()
+            .filter(|_| wants_secret)
+            .or_else(|| self.pairs().next());
         let config = Arc::clone(&pair.ok_or_else(|| io::Error::other(WRONG_SECRET))?.server);
         checked(start.into_stream(config)).await
     }
@@ -83,8 +96,14 @@ pub fn mismatch_of_nodes(error: &(dyn std::error::Error + 'static)) -> Option<&'
     if text == WRONG_SECRET || is_alert(AlertDescription::AccessDenied) {
         return Some(WRONG_SECRET);
     }
-    let refusals = [AlertDescription::NoApplicationProtocol, AlertDescription::HandshakeFailure];
-    refusals.into_iter().any(is_alert).then_some(OTHER_KIND_OF_TLS)
+    let refusals = [
+        AlertDescription::NoApplicationProtocol,
+        AlertDescription::HandshakeFailure,
+    ];
+    refusals
+        .into_iter()
+        .any(is_alert)
+        .then_some(OTHER_KIND_OF_TLS)
 }
 
 /// The configurations of one kind, for connections from and to other nodes.
@@ -96,8 +115,12 @@ pub(super) struct TlsPair {
 
 impl TlsPair {
     pub(super) fn new(mut server: ServerConfig, mut client: ClientConfig, protocol: &[u8]) -> Self {
-        (server.alpn_protocols, client.alpn_protocols) = (vec![protocol.to_vec()], vec![protocol.to_vec()]);
-        Self { server: Arc::new(server), client: Arc::new(client) }
+        (server.alpn_protocols, client.alpn_protocols) =
+            (vec![protocol.to_vec()], vec![protocol.to_vec()]);
+        Self {
+            server: Arc::new(server),
+            client: Arc::new(client),
+        }
     }
 
     fn read([authorities, certificate, key]: &[PathBuf; 3]) -> Result<Self, TlsError> {

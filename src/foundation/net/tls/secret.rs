@@ -16,7 +16,10 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
 use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig,
+    SignatureScheme,
+};
 
 use super::nodes::TlsPair;
 
@@ -36,16 +39,24 @@ pub(super) fn configurations(own: &str, second: Option<&str>) -> Result<TlsPair,
         ..super::default_provider()
     });
     let key = Arc::new(derive_key(&provider, own)?);
-    let second = second.map(|secret| derive_key(&provider, secret)).transpose()?;
+    let second = second
+        .map(|secret| derive_key(&provider, secret))
+        .transpose()?;
     let verifier = Arc::new(KnownKeys {
-        keys: [&*key].into_iter().chain(&second).flat_map(|key| key.cert.clone()).collect(),
+        keys: [&*key]
+            .into_iter()
+            .chain(&second)
+            .flat_map(|key| key.cert.clone())
+            .collect(),
         provider: Arc::clone(&provider),
     });
     let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(Arc::clone(&verifier) as _)
-        .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(Arc::clone(&key))));
+        .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(
+            Arc::clone(&key),
+        )));
     client.resumption = Resumption::disabled();
     let mut server = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])?
@@ -57,7 +68,13 @@ pub(super) fn configurations(own: &str, second: Option<&str>) -> Result<TlsPair,
 
 fn derive_key(provider: &CryptoProvider, secret: &str) -> Result<CertifiedKey, Error> {
     let mut seed = [0; 32];
-    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ITERATIONS, b"leveret node key", secret.as_bytes(), &mut seed);
+    pbkdf2::derive(
+        pbkdf2::PBKDF2_HMAC_SHA256,
+        ITERATIONS,
+        b"leveret node key",
+        secret.as_bytes(),
+        &mut seed,
+    );
     let key = PrivatePkcs8KeyDer::from([PKCS8_PREFIX, &seed].concat());
     let key = provider.key_provider.load_private_key(key.into())?;
     let public = key.public_key().map(|public| public.to_vec().into());
@@ -83,13 +100,28 @@ impl KnownKeys {
 /// The methods that the verifiers of servers and of clients have in common.
 macro_rules! verify_signatures {
     () => {
-        fn verify_tls12_signature(&self, _: &[u8], _: &CertificateDer<'_>, _: &DigitallySignedStruct) -> Result<HandshakeSignatureValid, Error> {
+        fn verify_tls12_signature(
+            &self,
+            _: &[u8],
+            _: &CertificateDer<'_>,
+            _: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
             Err(rustls::PeerIncompatible::Tls12NotOffered.into())
         }
 
-        fn verify_tls13_signature(&self, message: &[u8], key: &CertificateDer<'_>, signature: &DigitallySignedStruct) -> Result<HandshakeSignatureValid, Error> {
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            key: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
             let algorithms = &self.provider.signature_verification_algorithms;
-            verify_tls13_signature_with_raw_key(message, &key.as_ref().into(), signature, algorithms)
+            verify_tls13_signature_with_raw_key(
+                message,
+                &key.as_ref().into(),
+                signature,
+                algorithms,
+            )
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -103,7 +135,14 @@ macro_rules! verify_signatures {
 }
 
 impl ServerCertVerifier for KnownKeys {
-    fn verify_server_cert(&self, key: &CertificateDer<'_>, _: &[CertificateDer<'_>], _: &ServerName<'_>, _: &[u8], _: UnixTime) -> Result<ServerCertVerified, Error> {
+    fn verify_server_cert(
+        &self,
+        key: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
         self.check(key).map(|()| ServerCertVerified::assertion())
     }
 
@@ -115,7 +154,12 @@ impl ClientCertVerifier for KnownKeys {
         &[]
     }
 
-    fn verify_client_cert(&self, key: &CertificateDer<'_>, _: &[CertificateDer<'_>], _: UnixTime) -> Result<ClientCertVerified, Error> {
+    fn verify_client_cert(
+        &self,
+        key: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
         self.check(key).map(|()| ClientCertVerified::assertion())
     }
 

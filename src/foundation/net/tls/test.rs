@@ -321,8 +321,13 @@ fn an_encrypted_key_needs_its_password() {
     let own = issued(&ca, |_| {});
     let der = own.key.serialize_der();
     let info = PrivateKeyInfoRef::try_from(der.as_slice()).unwrap();
-    let params =
-        pbes2::Parameters::generate_pbkdf2_sha256_aes256cbc(1000, b"saltsalt", [7; 16]).unwrap();
+    // `openssl req` encrypts with Triple DES.
+    let params = pbes2::Parameters {
+        kdf: pbes2::Pbkdf2Params::hmac_sha256(1000, b"saltsalt")
+            .unwrap()
+            .into(),
+        encryption: pbes2::EncryptionScheme::DesEde3Cbc { iv: [7; 8] },
+    };
     let sealed = info.encrypt_with_params(params, "s3cret").unwrap();
     let pem = sealed
         .to_pem("ENCRYPTED PRIVATE KEY", LineEnding::LF)

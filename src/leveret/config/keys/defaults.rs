@@ -202,7 +202,10 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "default_policies.operator.$id.max_in_memory_bytes",
         IN_MEMORY,
     ),
-    super::refused("default_policies.operator.$id.classic_queues.ha_mode", "set a policy with `ha-mode` instead, to replicate non-durable queues"),
+    super::refused(
+        "default_policies.operator.$id.classic_queues.ha_mode",
+        "set a policy with `ha-mode` instead, to replicate non-durable queues",
+    ),
     ignored("default_policies.operator.$id.classic_queues.*", MIRRORS)
         .named(&["ha_params ha_sync_mode queue_version"]),
     set(

@@ -30,7 +30,10 @@ pub(super) fn set_address(
 ) -> Result<Remark, Expected> {
     let address = value::address(v, ANY)?;
     let is_only_port = v.parse::<u16>().is_ok();
-    *field = (Some(address.port()), (!is_only_port).then_some(address.ip()));
+    *field = (
+        Some(address.port()),
+        (!is_only_port).then_some(address.ip()),
+    );
     Ok(None)
 }
 

@@ -25,6 +25,7 @@ mod queues;
 mod tier;
 pub(super) mod users;
 
+pub(super) use self::links::FIXED as FIXED_LINK_TLS;
 use super::cluster;
 use super::draft::ConfigDraft;
 use super::value::Expected;

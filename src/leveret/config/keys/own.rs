@@ -47,7 +47,12 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "switch",
         "false",
         "import the definitions only if they differ from those that the cluster has last imported with this setting",
-        |d, _, v| super::store(&mut d.config.api.skips_unchanged_definitions, value::switch(v)),
+        |d, _, v| {
+            super::store(
+                &mut d.config.api.skips_unchanged_definitions,
+                value::switch(v),
+            )
+        },
     ),
     ignored("definitions.hashing.algorithm", "SHA-256 is always used"),
     refused("definitions.https.url", FILES_ONLY),

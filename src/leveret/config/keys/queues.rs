@@ -78,7 +78,12 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "switch",
         "false",
         "states that the volumes of all nodes, and any bucket, are encrypted; SQS queues and SNS topics may then ask for encryption",
-        |d, _, v| super::store(&mut d.config.queues_http.is_encrypted_at_rest, value::switch(v)),
+        |d, _, v| {
+            super::store(
+                &mut d.config.queues_http.is_encrypted_at_rest,
+                value::switch(v),
+            )
+        },
     ),
     set(
         "leveret.http.public_url",

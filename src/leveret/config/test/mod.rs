@@ -3,6 +3,7 @@
 mod in_force;
 mod links;
 mod listeners;
+mod protections;
 mod sources;
 mod values;
 

@@ -43,14 +43,28 @@ pub(super) struct RecentDiscards(Mutex<HashMap<(QueueId, SetId, usize), Discarde
 
 impl RecentDiscards {
     /// Followers keep track too, so that a new leader does not take old discards for new ones.
-    pub fn record(&self, (set, queue): (SetId, QueueId), counters: &QueueCounters, is_leader: bool, now: Instant) {
+    pub fn record(
+        &self,
+        (set, queue): (SetId, QueueId),
+        counters: &QueueCounters,
+        is_leader: bool,
+        now: Instant,
+    ) {
         for (at, (reason, ..)) in MISTAKES.iter().enumerate() {
             let (count, key) = (counters.discarded[*reason as usize], (queue, set, at));
             if count > 0 {
                 let mut all = self.0.lock();
                 let known = all.get(&key).filter(|known| known.count == count);
                 let last_at = known.map_or(now, |known| known.last_at);
-                all.insert(key, Discarded { count, last_at, last_seen: now, is_leader });
+                all.insert(
+                    key,
+                    Discarded {
+                        count,
+                        last_at,
+                        last_seen: now,
+                        is_leader,
+                    },
+                );
             }
         }
     }

@@ -9,8 +9,8 @@
 
 mod catching_up;
 mod credentials;
-mod divergence;
 mod discards;
+mod divergence;
 mod expiries;
 mod filled_limits;
 mod findings;

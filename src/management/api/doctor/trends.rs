@@ -290,7 +290,9 @@ impl TrendScan<'_> {
             .map(|(queue, stats, _)| (*queue, length(stats)));
         self.trends.record_queues(set, lengths, self.now);
         for (queue, _, counters) in batch {
-            self.trends.discards.record((set, *queue), counters, is_leader, self.now);
+            self.trends
+                .discards
+                .record((set, *queue), counters, is_leader, self.now);
         }
         if is_leader {
             for (queue, stats, counters) in batch {

@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 
-use super::plan::{Document, ImportChange, ImportPlanner, Row};
+use super::plan::{ImportChange, ImportPlanner, Row};
 use crate::api::request::JsonBody;
 use crate::api::{
     ApiError, bindings, json as values, permissions, policies, queue_settings, users, vhosts,

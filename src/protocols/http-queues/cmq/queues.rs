@@ -63,18 +63,17 @@ impl CmqCall {
             return Err(CmqError::new(error::QUEUE_NAME, text));
         }
         let settings = self.settings(name, None)?;
-        let (direct, mut arguments) = (self.direct(), FieldTable::default());
-        // There are no transactional queues. The log and `doctor` report the request as an unknown argument.
         if self
             .parameters
             .text("transaction")
             .is_some_and(|value| !["", "0", "false"].contains(&value))
         {
-            arguments.insert(
-                "x-cmq-transaction".into(),
-                leveret_amqp::AMQPValue::Boolean(true),
-            );
+            return Err(CmqError::new(
+                error::INVALID,
+                "transactional queues are not supported",
+            ));
         }
+        let (direct, arguments) = (self.direct(), FieldTable::default());
         let tags = Default::default();
         let created = self
             .queues

@@ -202,7 +202,10 @@ impl QueueApi {
                 "authentication failed: Timestamp is more than 15 minutes off",
             )),
             Some(key) if self.node.refuses_remote_key(&key.user, request.peer) => {
-                Err(CmqError::new(error::SIGNATURE, "authentication failed: the user of this key can only log in via localhost"))
+                Err(CmqError::new(
+                    error::SIGNATURE,
+                    "authentication failed: the user of this key can only log in via localhost",
+                ))
             }
             Some(key) => Ok(key),
         };

@@ -159,8 +159,16 @@ impl SqsCall {
                 let number = number.and_then(|number| i64::try_from(number).ok());
                 number.ok_or_else(|| invalid(name))
             };
-            let refusal = |why| SqsError::new(error::ATTRIBUTE_VALUE, format!("Invalid value for the parameter {name}: {why}."));
-            self.queues.options.check_protection(name, value).map_err(refusal)?;
+            let refusal = |why| {
+                SqsError::new(
+                    error::ATTRIBUTE_VALUE,
+                    format!("Invalid value for the parameter {name}: {why}."),
+                )
+            };
+            self.queues
+                .options
+                .check_protection(name, value)
+                .map_err(refusal)?;
             match rule(name)? {
                 AttributeRule::Seconds(setting, range, _) => {
                     put_setting(

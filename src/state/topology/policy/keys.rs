@@ -51,12 +51,36 @@ const KEYS: &[(&str, u8, ValueRule, MergeRule, &str)] = {
     use MergeRule::{Limit, LowerRate, Max, Min, Operator, UserOnly};
     use ValueRule::{Any, AtLeast, Between, Explained, Flag, Integer, MaxAge, Name, OneOf, Text};
     &[
-        (MIRRORING, ALL, OneOf(&["all", "exactly", "nodes"]), Operator, "ha-mode value"),
+        (
+            MIRRORING,
+            ALL,
+            OneOf(&["all", "exactly", "nodes"]),
+            Operator,
+            "ha-mode value",
+        ),
         ("ha-params", ALL, Any, Operator, "ha-params value"),
         ("ha-sync-mode", ALL, Any, Operator, "ha-sync-mode value"),
-        ("ha-sync-batch-size", ALL, Any, UserOnly, "ha-sync-batch-size value"),
-        ("ha-promote-on-failure", ALL, Any, UserOnly, "ha-promote-on-failure value"),
-        ("ha-promote-on-shutdown", ALL, Any, UserOnly, "ha-promote-on-shutdown value"),
+        (
+            "ha-sync-batch-size",
+            ALL,
+            Any,
+            UserOnly,
+            "ha-sync-batch-size value",
+        ),
+        (
+            "ha-promote-on-failure",
+            ALL,
+            Any,
+            UserOnly,
+            "ha-promote-on-failure value",
+        ),
+        (
+            "ha-promote-on-shutdown",
+            ALL,
+            Any,
+            UserOnly,
+            "ha-promote-on-shutdown value",
+        ),
         (
             "alternate-exchange",
             ALL,

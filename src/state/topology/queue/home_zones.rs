@@ -161,7 +161,9 @@ impl Topology {
     /// Returns whether the queue of a declaration belongs in a broker set: it is durable, or a policy mirrors it.
     #[must_use]
     pub fn is_replicated(&self, declare: &DeclareQueue) -> bool {
-        !declare.exclusive && (declare.durable || lookup(&self.policy_for(declare), crate::policy::keys::MIRRORING).is_some())
+        !declare.exclusive
+            && (declare.durable
+                || lookup(&self.policy_for(declare), crate::policy::keys::MIRRORING).is_some())
     }
 
     /// Returns the keys of the policies that would apply to the queue of a declaration.

@@ -394,7 +394,8 @@ impl QueueRecord {
             delivery_limit: match chosen_limit {
                 Some(limit) => (limit >= 0).then(|| u32::try_from(limit).unwrap_or(u32::MAX)),
                 None => defaults.quorum_delivery_limit,
-            }.filter(|_| quorum),
+            }
+            .filter(|_| quorum),
             receive_limit: self.receive_limit(),
             count_every_return: quorum && defaults.count_every_return,
             visibility,
@@ -459,7 +460,8 @@ impl QueueRecord {
         if self.kind != QueueKind::Quorum || self.dead_letter.is_none() {
             return false;
         }
-        self.dead_letter_strategy() == Some(b"at-least-once") && self.overflow() == Overflow::RejectPublish
+        self.dead_letter_strategy() == Some(b"at-least-once")
+            && self.overflow() == Overflow::RejectPublish
     }
 
     /// Returns whether a rejected or failed message may be dropped if its dead-letter queue is full.

@@ -14,14 +14,16 @@ use leveret_topology::{Principal, UnverifiedLogin};
 
 use crate::node::Broker;
 
-/// Above this many recent failures from one address, a failed login is answered only after [`THROTTLE_DELAY`]. The index is a
-/// [`LoginTransport`].
-const UNTHROTTLED_FAILURES: [u32; 2] = [10, 60];
+/// Above this many recent failures from one address, a connection's failed login is answered only after [`THROTTLE_DELAY`].
+const UNTHROTTLED_FAILURES: u32 = 10;
 
 const THROTTLE_DELAY: Duration = Duration::from_secs(3);
 
 /// At this many recent failures of one user at one address, its requests are refused before their password is checked.
 const FAILED_REQUESTS_MAX: u32 = 30;
+
+/// The same for all users at one address. The guesses for a single user cannot reach it.
+const FAILED_REQUESTS_PER_ADDRESS_MAX: u32 = 3 * FAILED_REQUESTS_MAX;
 
 /// The length to which a client-supplied user name is cut in the log.
 const LOGGED_NAME_CHARS: usize = 64;
@@ -203,12 +205,17 @@ impl Broker {
         } = request;
         let failures = &self.login_failures[transport as usize];
         let claim = self.claimed_identity(&request);
-        let (name, password) = claim.as_ref().map_or(("", None), |claim| (&claim.user, claim.password.as_deref()));
+        let (name, password) = claim
+            .as_ref()
+            .map_or(("", None), |claim| (&claim.user, claim.password.as_deref()));
         let scopes = failures.scopes(peer.ip(), name, password.unwrap_or_default());
         if transport == LoginTransport::Request {
             let recent = failures.counts(scopes, SystemClock.now());
             // Tokens have no name, and cannot be guessed.
-            if recent.password.max(if name.is_empty() { 0 } else { recent.user }) >= FAILED_REQUESTS_MAX {
+            let is_guessing = !name.is_empty()
+                && (recent.user >= FAILED_REQUESTS_MAX
+                    || recent.address >= FAILED_REQUESTS_PER_ADDRESS_MAX);
+            if is_guessing || recent.password >= FAILED_REQUESTS_MAX {
                 return Err(LoginError::Throttled);
             }
         }
@@ -253,7 +260,9 @@ impl Broker {
                 failures.record_failure(scopes, SystemClock.now());
             }
             let recent = failures.counts(scopes, SystemClock.now());
-            if recent.address.max(recent.password) > UNTHROTTLED_FAILURES[transport as usize] {
+            if transport == LoginTransport::Connection
+                && recent.address.max(recent.password) > UNTHROTTLED_FAILURES
+            {
                 drop(tokio::time::timeout(THROTTLE_DELAY, self.supervisor.stopping()).await);
             }
         }
@@ -308,8 +317,17 @@ impl Broker {
     #[must_use]
     pub fn refuses_remote_key(&self, user: &str, peer: SocketAddr) -> bool {
         !peer.ip().to_canonical().is_loopback()
-            && (self.access.load().loopback_users.iter().any(|name| name == user)
-                || self.authenticators.load().iter().any(|one| one.has_only_local_internal_users()))
+            && (self
+                .access
+                .load()
+                .loopback_users
+                .iter()
+                .any(|name| name == user)
+                || self
+                    .authenticators
+                    .load()
+                    .iter()
+                    .any(|one| one.has_only_local_internal_users()))
     }
 
     /// Returns the user that owns an access key. Only the topology's users can own keys.

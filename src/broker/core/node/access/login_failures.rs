@@ -13,6 +13,9 @@ use leveret_base::{HashMap, Millis, Timestamp};
 /// One failure expires per interval.
 const DECAY_INTERVAL: Millis = Millis(1_000);
 
+/// A wrong password is remembered for this long, which covers clients that poll.
+const REPEAT_WITHIN: Millis = Millis(3_600_000);
+
 /// Beyond this many counts, the lowest is evicted.
 const COUNTS_MAX: usize = 4_096;
 
@@ -46,16 +49,30 @@ impl LoginFailures {
 
     pub fn counts(&self, scopes: ByScope<u64>, now: Timestamp) -> ByScope<u32> {
         let all = self.0.lock();
-        let [address, user, password] = [scopes.address, scopes.user, scopes.password].map(|scope| all.get(&scope).map_or(0, |one| remaining(one, now)));
-        ByScope { address, user, password }
+        let [address, user, password] = [scopes.address, scopes.user, scopes.password]
+            .map(|scope| all.get(&scope).map_or(0, |one| remaining(one, now)));
+        ByScope {
+            address,
+            user,
+            password,
+        }
     }
 
     pub fn record_failure(&self, scopes: ByScope<u64>, now: Timestamp) {
-        let counted = if self.counts(scopes, now).password > 0 { 1 } else { 3 };
         let mut all = self.0.lock();
-        for scope in [scopes.password, scopes.user, scopes.address].into_iter().take(counted) {
+        let is_repeat = all
+            .get(&scopes.password)
+            .is_some_and(|(_, at)| now.since(*at) < REPEAT_WITHIN);
+        let counted = if is_repeat { 1 } else { 3 };
+        for scope in [scopes.password, scopes.user, scopes.address]
+            .into_iter()
+            .take(counted)
+        {
             if all.len() >= COUNTS_MAX && !all.contains_key(&scope) {
-                let lowest = all.iter().map(|(scope, one)| (remaining(one, now), one.1, *scope)).min();
+                let lowest = all
+                    .iter()
+                    .map(|(scope, one)| (remaining(one, now), one.1, *scope))
+                    .min();
                 lowest.map(|(.., scope)| all.remove(&scope));
             }
             let one = all.entry(scope).or_insert((0, now));
@@ -88,13 +105,32 @@ mod test {
     }
 
     #[test]
+    fn a_client_that_polls_slowly_with_an_old_password_counts_only_once() {
+        let failures = LoginFailures::default();
+        let scopes = failures.scopes(PROXY, "exporter", "old");
+        [0, 60_000]
+            .into_iter()
+            .for_each(|at| failures.record_failure(scopes, Timestamp(at)));
+        assert_eq!(failures.counts(scopes, Timestamp(60_000)).address, 0);
+    }
+
+    #[test]
     fn a_flood_of_other_names_does_not_evict_the_count_of_a_guessed_user() {
         let failures = LoginFailures::default();
         for n in 0..COUNTS_MAX {
-            let user = if n < 30 { "ann".to_owned() } else { n.to_string() };
+            let user = if n < 30 {
+                "ann".to_owned()
+            } else {
+                n.to_string()
+            };
             failures.record_failure(failures.scopes(PROXY, &user, &n.to_string()), Timestamp(0));
         }
         assert_eq!(failures.0.lock().len(), COUNTS_MAX);
-        assert_eq!(failures.counts(failures.scopes(PROXY, "ann", ""), Timestamp(0)).user, 30);
+        assert_eq!(
+            failures
+                .counts(failures.scopes(PROXY, "ann", ""), Timestamp(0))
+                .user,
+            30
+        );
     }
 }

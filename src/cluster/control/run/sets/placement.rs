@@ -142,7 +142,10 @@ impl Cluster {
 
     /// Chooses responsive broker sets for a replicated queue's declaration. No set is probed if the queue already exists.
     pub async fn place_new(&self, declare: &mut DeclareQueue) {
-        if !self.topology.read(|topology| topology.is_replicated(declare)) {
+        if !self
+            .topology
+            .read(|topology| topology.is_replicated(declare))
+        {
             return;
         }
         let (needs_probe, home_zone) = self.topology.read(|topology| {

@@ -50,8 +50,8 @@ pub(super) type AppliedPolicies = watch::Sender<BTreeMap<SetId, u64>>;
 /// The progress of one set.
 #[derive(Clone, Copy, Default)]
 struct SyncState {
-    /// The version of the policies and the set's feature level, when all queues were last compared.
-    version: Option<(u64, ClusterLevel)>,
+    /// The version of the policies and the feature levels of the set and the topology, when all queues were last compared.
+    version: Option<(u64, [ClusterLevel; 2])>,
     /// The version of the last change to a queue's settings.
     settings_version: u64,
 }
@@ -206,7 +206,8 @@ async fn synchronise(
     if cluster.topology.read_with_epoch(|_| ()).1 < replaces {
         cluster.try_sync_topology().await.then_some(())?;
     }
-    let version = Some((cluster.topology.policies_version(), level));
+    let levels = [level, cluster.topology.read(|topology| topology.level())];
+    let version = Some((cluster.topology.policies_version(), levels));
     let ((settings_version, only), epoch) = cluster.topology.read_with_epoch(|topology| {
         let (settings_version, changed) = topology
             .queue_table()

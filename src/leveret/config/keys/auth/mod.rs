@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::super::draft::{ConfigDraft, InvalidKey};
 use super::super::value::{self, Expected};
-use super::{store, ConfigKey, Remark, ignored, set};
+use super::{ConfigKey, Remark, ignored, set, store};
 use leveret_auth::{AuthSettings, AuthTls, BackendKind, BackendPair};
 
 const BACKENDS: &str = "internal, oauth2, ldap, http, cache, internal_loopback";

@@ -4,8 +4,8 @@ use super::SetMachine;
 use super::work_queue_mut;
 use crate::set::index::PageError;
 use crate::set::model::{
-    DeadLetter, Effect, Effects, ForwardReport, ForwardResult, OldRule, OutgoingBatch, OutgoingList, TargetLists,
-    TargetName, UnfinishedSources,
+    DeadLetter, Effect, Effects, ForwardReport, ForwardResult, OldRule, OutgoingBatch,
+    OutgoingList, TargetLists, TargetName, UnfinishedSources,
 };
 use crate::set::queue::{ListSection, OutgoingMessages, QueueContext};
 use leveret_base::coding::{CodecError, Reader, Stored};
@@ -230,7 +230,9 @@ impl SetMachine {
             effects.extend(grown.map(|target| Effect::Outgoing(OutgoingList { queue, target })));
         });
         let removed = before.saturating_sub(self.outgoing_count(report.list));
-        if let (ForwardResult::Discarded(reason), Some(queue)) = (&report.result, self.queues.get_mut(&queue)) {
+        if let (ForwardResult::Discarded(reason), Some(queue)) =
+            (&report.result, self.queues.get_mut(&queue))
+        {
             queue.header_mut().count_discarded(*reason, removed);
         }
         if report.list.is_committed() {

@@ -198,8 +198,14 @@ impl QueueConfig {
 
     /// Returns by how many returns a message exceeds the delivery limit, after a return that counts.
     pub(crate) fn returns_beyond_limit(&self, piece: &Piece, failed: bool) -> u32 {
-        let counted = if self.count_every_return { piece.acquired } else { piece.failed };
-        let limit = self.delivery_limit.filter(|_| failed || self.count_every_return);
+        let counted = if self.count_every_return {
+            piece.acquired
+        } else {
+            piece.failed
+        };
+        let limit = self
+            .delivery_limit
+            .filter(|_| failed || self.count_every_return);
         limit.map_or(0, |limit| counted.saturating_sub(limit))
     }
 

@@ -193,7 +193,16 @@ pub enum DiscardReason {
 
 impl DiscardReason {
     /// The names in metrics and in the API.
-    pub const NAMES: [&str; 8] = ["rejected", "expired", "maxlen", "delivery_limit", "no_route", "target_full", "cycle", "lost"];
+    pub const NAMES: [&str; 8] = [
+        "rejected",
+        "expired",
+        "maxlen",
+        "delivery_limit",
+        "no_route",
+        "target_full",
+        "cycle",
+        "lost",
+    ];
 }
 
 impl From<DeathReason> for DiscardReason {

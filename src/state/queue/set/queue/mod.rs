@@ -261,7 +261,10 @@ impl Queue {
     /// Returns whether `x-expires` has passed, and the queue may be deleted.
     pub fn may_expire(&self, context: &QueueContext) -> bool {
         // The dead letters of a deleted queue do not wait for a missing or full target.
-        let must_stay = self.config().at_least_once
+        let must_stay = (self.config().at_least_once
+            || !context
+                .rules
+                .include(OldRule::ExpiryEndsTheWaitOfDeadLetters))
             && self
                 .dead_letters()
                 .is_some_and(|letters| !letters.is_empty())

@@ -15,6 +15,27 @@ fn timed_out(effects: &[Effect]) -> Vec<(u64, bool, u64)> {
 }
 
 #[test]
+fn a_message_that_backs_off_waits_twice_as_long_each_time_up_to_an_hour() {
+    let mut set = TestSet::new(QueueConfig {
+        delivery_limit: Some(0),
+        backs_off: true,
+        dead_letters: false,
+        ..plain()
+    });
+    set.consume(1, 1);
+    set.publish(1);
+    for number in 1..40 {
+        set.settle(1, number, number, Outcome::Requeue { failed: true });
+        let delay = (500 << number).min(3_600_000);
+        assert_eq!(
+            [delay - 1, 1].map(|wait| super::script::delivered(&set.tick(wait)).len()),
+            [0, 1],
+            "{number}"
+        );
+    }
+}
+
+#[test]
 fn lease_timeout_is_ignored_or_cancels_the_consumer_or_closes_its_channel() {
     let table = [
         (TimeoutAction::Nothing, None, vec![], Some(1)),

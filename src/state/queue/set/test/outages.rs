@@ -423,16 +423,18 @@ fn dead_letters_outlive_their_queue_from_level_7_on() {
 }
 
 #[test]
-fn at_least_once_queue_expires_only_after_its_dead_letters() {
-    let mut set = with_one_dead_letter(ClusterLevel::SEVENTH, true);
-    assert_eq!(set.tick(60_000), []);
-    set.run(Command::Expire { queue: Q });
-    assert!(set.machine.has_queue(Q));
-    let id = set.machine.pending_dead_letters()[0].id;
-    set.run(Command::DeadLettered { queue: Q, id });
-    assert_eq!(set.tick(1_000), [Effect::ExpiryDue(Q)]);
-    set.run(Command::Expire { queue: Q });
-    assert!(set.machine.has_nothing_of(Q));
+fn queue_expires_only_after_its_dead_letters() {
+    for (level, at_least_once) in [(ClusterLevel::SEVENTH, true), (ClusterLevel::NINTH, false)] {
+        let mut set = with_one_dead_letter(level, at_least_once);
+        assert_eq!(set.tick(60_000), []);
+        set.run(Command::Expire { queue: Q });
+        assert!(set.machine.has_queue(Q));
+        let id = set.machine.pending_dead_letters()[0].id;
+        set.run(Command::DeadLettered { queue: Q, id });
+        assert_eq!(set.tick(1_000), [Effect::ExpiryDue(Q)]);
+        set.run(Command::Expire { queue: Q });
+        assert!(set.machine.has_nothing_of(Q));
+    }
 }
 
 #[test]

@@ -467,7 +467,10 @@ impl ReferenceModel {
         } else {
             message.failed
         };
-        let limit = q.config.delivery_limit.filter(|limit| (every || failed) && count > *limit);
+        let limit = q
+            .config
+            .delivery_limit
+            .filter(|limit| (every || failed) && count > *limit);
         let backoff = limit.map_or(0, |limit| (500 << (count - limit).min(20)).min(3_600_000));
         if limit.is_some() && !q.config.backs_off {
             return self.dead_letter(lease.queue, message, DeathReason::DeliveryLimit);
@@ -478,8 +481,11 @@ impl ReferenceModel {
         {
             return q.delayed.push((due, message));
         }
-        let retry = (q.config.delayed_retry).filter(|retry| if failed { retry.failed } else { retry.returned });
-        let wait = retry.map_or(0, |retry| (retry.min.0 * u64::from(message.failed.max(1))).min(retry.max.0));
+        let retry = (q.config.delayed_retry)
+            .filter(|retry| if failed { retry.failed } else { retry.returned });
+        let wait = retry.map_or(0, |retry| {
+            (retry.min.0 * u64::from(message.failed.max(1))).min(retry.max.0)
+        });
         if wait.max(backoff) > 0 {
             return q.delayed.push((now + wait.max(backoff), message));
         }

@@ -196,7 +196,7 @@ fn remove_later_settings(config: &mut QueueConfig, level: ClusterLevel) {
     config.fair = false;
 }
 
-/// Returns the feature level that a command of the forwarder or of a transaction needs.
+/// Returns the feature level that a configuration, or a command of the forwarder or of a transaction, needs.
 fn implied_level(command: &Command) -> Option<ClusterLevel> {
     let needs_level_8 = match command {
         Command::Forward(_)
@@ -209,6 +209,12 @@ fn implied_level(command: &Command) -> Option<ClusterLevel> {
             change: PartChange::ImportSources(_),
             ..
         } => return Some(ClusterLevel::NINTH),
+        Command::Create { config, .. }
+        | Command::Declare { config, .. }
+        | Command::Configure { config, .. }
+        | Command::ConfigureAt { config, .. } => {
+            return config.backs_off.then_some(ClusterLevel::NINTH);
+        }
         Command::Stage(_) | Command::Commit(_) => true,
         Command::EnqueueDeduplicated(publish) => publish.1.forwarding.is_some(),
         Command::ChangePart {

@@ -74,6 +74,8 @@ pub(crate) enum OldRule {
     EachListCountsTheOthers,
     /// A delivery that many expired messages have interrupted may wait for the queue's next event.
     DeliveryMayStopAfterExpiry,
+    /// Only `at-least-once` keeps a queue with pending dead letters from expiring.
+    ExpiryEndsTheWaitOfDeadLetters,
 }
 
 impl OldRule {
@@ -110,7 +112,8 @@ impl OldRule {
             | Self::DeadLettersMayRepeat => ClusterLevel::EIGHTH,
             Self::SourcesAreForgottenAtLimits
             | Self::EachListCountsTheOthers
-            | Self::DeliveryMayStopAfterExpiry => ClusterLevel::NINTH,
+            | Self::DeliveryMayStopAfterExpiry
+            | Self::ExpiryEndsTheWaitOfDeadLetters => ClusterLevel::NINTH,
         }
     }
 }

@@ -187,13 +187,25 @@ impl WorkQueue {
         }
         let config = &self.header.config;
         let retry = (config.delayed_retry).filter(|r| if failed { r.failed } else { r.returned });
-        let configured = retry.map_or(0, |retry| retry.min.0.saturating_mul(u64::from(piece.failed.max(1))).min(retry.max.0));
+        let configured = retry.map_or(0, |retry| {
+            retry
+                .min
+                .0
+                .saturating_mul(u64::from(piece.failed.max(1)))
+                .min(retry.max.0)
+        });
         let backoff = match config.returns_beyond_limit(&piece, failed) {
             0 => 0,
-            beyond => BACKOFF_MIN.0.saturating_mul(2_u64.saturating_pow(beyond - 1)).min(BACKOFF_MAX.0),
+            beyond => BACKOFF_MIN
+                .0
+                .saturating_mul(2_u64.saturating_pow(beyond - 1))
+                .min(BACKOFF_MAX.0),
         };
         if let span @ 1.. = configured.max(backoff) {
-            let piece = Piece { is_postponed: false, ..piece };
+            let piece = Piece {
+                is_postponed: false,
+                ..piece
+            };
             return self.delay(piece, context.now.plus(Millis(span)), context);
         }
         if is_purged {

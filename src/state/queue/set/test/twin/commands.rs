@@ -43,7 +43,7 @@ impl ReferenceModel {
                     && q.config
                         .expires
                         .is_some_and(|expires| q.last_used + expires.0 <= self.now)
-                    && (q.dead.is_empty() || !q.config.at_least_once)
+                    && (q.dead.is_empty() || !(q.config.at_least_once || self.ninth))
                 {
                     self.delete(queue);
                     self.seen.deleted.insert(queue);

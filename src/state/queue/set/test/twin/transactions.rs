@@ -97,6 +97,9 @@ impl ReferenceModel {
             {
                 *command = Command::Tick
             }
+            Command::Create { config, .. } | Command::Configure { config, .. } => {
+                config.backs_off = self.ninth && !config.dead_letters
+            }
             Command::Stage(publish) => publish.index = count,
             Command::Commit(commit) => self.complete_commit(commit, staged, count),
             Command::Forward(_)

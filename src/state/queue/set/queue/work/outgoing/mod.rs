@@ -409,7 +409,9 @@ impl OutgoingMessages {
                         grown.insert(None);
                     }
                 }
-                ForwardResult::Finished | ForwardResult::Discarded(_) if piece.acquired == COUNTED_ONCE => {
+                ForwardResult::Finished | ForwardResult::Discarded(_)
+                    if piece.acquired == COUNTED_ONCE =>
+                {
                     self.take_unstored(id, context);
                 }
                 ForwardResult::Finished | ForwardResult::Discarded(_) => {}
