@@ -263,7 +263,7 @@ fn definitions_of_older_and_newer_rabbitmqs_are_imported_at_the_start_and_again_
                 "{version}: {part} is not in {before}"
             );
         }
-        assert!(before.contains("ha-mode"), "{version}");
+        assert_eq!(before.contains("ha-mode"), version.starts_with("3."));
         assert!(
             !before.contains("\"name\":\"guest\""),
             "a default user was made"

@@ -5,7 +5,7 @@ import json
 import pytest
 
 import nodes
-from processes import free_port, wait_for
+from processes import wait_for
 
 EVERYTHING = dict.fromkeys(["configure", "write", "read"], ".*")
 
@@ -45,6 +45,7 @@ def test_message_that_keeps_failing_is_dropped_only_by_a_limit_that_someone_has_
         for _ in range(21):
             channel.basic_reject(take(channel, name)[0].delivery_tag, requeue=True)
     assert take(channel, "kept")[2] == b"order"
+    wait_for(lambda: "failed more than 20 times" in node.cli("doctor")[1], "the finding", interval=0.5)
     wait_for(lambda: queue(node, "limited")["messages_discarded"] == {"delivery_limit": 1}, "the count")
 
 
@@ -61,7 +62,7 @@ def test_rejected_message_waits_for_a_full_target_unless_its_queue_says_at_most_
 
 def test_doctor_names_dead_letters_without_a_route(node, channel):
     reject_one(channel, "astray", {"x-dead-letter-exchange": "misspelt"})
-    wait_for(lambda: "has discarded 1 dead letters" in node.cli("doctor")[1], "the finding", interval=0.5)
+    wait_for(lambda: "routes them to no queue: 1 so far" in node.cli("doctor")[1], "the finding", interval=0.5)
     assert queue(node, "astray")["messages_discarded"] == {"no_route": 1}
 
 
@@ -149,7 +150,7 @@ def test_unchanged_definitions_are_skipped_on_request(tmp_path):
 
 
 def test_session_ends_with_its_timeout_or_its_password(tmp_path):
-    node = nodes.Leveret(tmp_path, {"management.login_session_timeout": 1, "leveret.http.tcp.port": free_port()})
+    node = nodes.Leveret(tmp_path, {"management.login_session_timeout": 1})
     with node.start():
         node.add_user("ann", "first", tags="management")
         own, other = (node.api("POST", "login", login=login)["token"]["value"] for login in [("guest", "guest"), ("ann", "first")])
@@ -163,8 +164,10 @@ def test_session_ends_with_its_timeout_or_its_password(tmp_path):
 @pytest.mark.long
 def test_mirrored_queue_that_is_not_durable_survives_its_node(tmp_path):
     with nodes.cluster(tmp_path, 3) as (first, second, _):
-        first.api("PUT", "policies/%2F/ha", {"pattern": "^reply", "definition": {"ha-mode": "all", "ha-sync-mode": "automatic"}})
         channel = first.channel("guest", "guest")
+        channel.queue_declare("reply-too-early")
+        first.api("PUT", "policies/%2F/ha", {"pattern": "^reply", "definition": {"ha-mode": "all", "ha-sync-mode": "automatic"}})
+        assert "'reply-too-early' in vhost '/' is not mirrored" in first.cli("doctor")[1]
         for name in ["reply", "plain"]:
             channel.queue_declare(name)
             channel.basic_publish("", name, b"answer")

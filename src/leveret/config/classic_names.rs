@@ -123,6 +123,7 @@ pub(super) const RENAMED: &[(&str, &str)] = &[
     ("rabbitmq_web_amqp.tcp_config", "web_amqp.tcp"),
     ("rabbitmq_web_amqp.ssl_config", "web_amqp.ssl"),
     ("rabbitmq_web_amqp", "web_amqp"),
+    ("rabbitmq_amqp1_0", "amqp1_0"),
     ("rabbitmq_stomp.tcp_listeners", "stomp.listeners.tcp"),
     ("rabbitmq_stomp.ssl_listeners", "stomp.listeners.ssl"),
     ("rabbitmq_web_stomp.tcp_config", "web_stomp.tcp"),

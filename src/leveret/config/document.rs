@@ -52,12 +52,13 @@ pub fn markdown() -> String {
         out.push_str(&chapter);
     }
     out.push_str(
-        "\n## Protections that are refused\n\nWhere one of these keys has no effect, the node refuses to start with a value that asks for a \
-         protection. Each key includes its subkeys and its Erlang term.\n\n| Keys | Refused values | Reason |\n| --- | --- | --- |\n",
+        "\n## Protections that are refused\n\nWhere one of these keys has no effect, the node refuses to start with a value \
+         that asks for a protection. Each key includes its subkeys and its Erlang term.\n\n\
+         | Refused values | Keys | Reason |\n| --- | --- | --- |\n",
     );
     for rule in super::protections::ALL {
         let (keys, values, why) = (rule.keys.replace(' ', "`, `"), rule.values, rule.why);
-        append(&mut out, format_args!("| `{keys}` | {values} | {why} |\n"));
+        append(&mut out, format_args!("| {values} | `{keys}` | {why} |\n"));
     }
     out.push_str("\n## Environment\n\n| Variable | Description |\n| --- | --- |\n");
     for (name, about) in VARIABLES {

@@ -88,9 +88,15 @@ pub(super) static ALL: &[Protection] = &[
         ("above `leveret.cluster.replicas`", |one, all| {
             let replicas =
                 value_of(all, "leveret.cluster.replicas").and_then(|count| count.parse().ok());
-            one.value.parse().is_ok_and(|size: usize| {
-                size > replicas.unwrap_or(leveret_topology::SetRecord::REPLICAS)
-            })
+            let is_off = one.key.ends_with(".target_group_size")
+                && value_of(
+                    all,
+                    "quorum_queue.continuous_membership_reconciliation.enabled",
+                ) != Some("true");
+            !is_off
+                && one.value.parse().is_ok_and(|size: usize| {
+                    size > replicas.unwrap_or(leveret_topology::SetRecord::REPLICAS)
+                })
         }),
         "set leveret.cluster.replicas to this number too",
     ),
@@ -101,13 +107,17 @@ pub(super) static ALL: &[Protection] = &[
     ),
     rule(
         "*tcp_listen_options.ip *tcp_listen_options.ifaddr",
-        ANY,
+        ("one address", |one, _| {
+            !["0.0.0.0", "::", "any"].contains(&&*one.value)
+        }),
         "name the address in the key of the listener instead",
     ),
     rule(
         "mqtt.default_user amqp1_0.default_user",
         ("not `guest`, without `anonymous_login_user`", |one, all| {
-            one.value != "guest" && value_of(all, "anonymous_login_user").is_none()
+            let is_unused = one.key.starts_with("mqtt.")
+                && value_of(all, "mqtt.allow_anonymous") == Some("false");
+            !is_unused && one.value != "guest" && value_of(all, "anonymous_login_user").is_none()
         }),
         "set anonymous_login_user instead, as in RabbitMQ 4",
     ),
@@ -158,10 +168,14 @@ pub(super) static ALL: &[Protection] = &[
     ),
     rule(
         "log.file.rotation.date",
-        ("without a limit in `log.file.rotation.size`", |one, all| {
-            ANY.1(one, all)
-                && value_of(all, "log.file.rotation.size").is_none_or(|size| size == "0")
-        }),
+        (
+            "with `log.file`, but no limit in `log.file.rotation.size`",
+            |one, all| {
+                ANY.1(one, all)
+                    && value_of(all, "log.file").is_some_and(|file| file != "false")
+                    && value_of(all, "log.file.rotation.size").is_none_or(|size| size == "0")
+            },
+        ),
         "Leveret rotates its log only by size; set log.file.rotation.size to a limit too",
     ),
     rule(

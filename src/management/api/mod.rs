@@ -38,6 +38,7 @@ mod json;
 mod keys;
 mod lease;
 mod limits;
+mod link_uris;
 mod list;
 mod log;
 mod logins;

@@ -206,6 +206,10 @@ pub fn all_warnings(topology: &Topology) -> Vec<String> {
     let mut warnings: Vec<_> = policies
         .flat_map(|policy| policy_warnings(topology, policy))
         .collect();
+    let unmirrored = topology.queues().filter(|queue| queue.lacks_mirrors());
+    warnings.extend(unmirrored.take(super::doctor::FINDINGS_PER_KIND_MAX).map(|queue| {
+        format!("{} is not mirrored, because it is older than its policy; delete it, and declare it again", queue.title())
+    }));
     for ((component, vhost, name), value) in [UPSTREAMS, UPSTREAM_SETS, leveret_shovel::COMPONENT]
         .into_iter()
         .flat_map(|one| topology.parameter_table().parameters_of(one))

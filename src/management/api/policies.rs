@@ -6,12 +6,12 @@ use std::fmt::Display;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
+use super::link_uris::{check_local_access, hide_passwords, unmask_uris, uris_of};
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, json as values, limits, no_effect, put_response};
 use leveret_base::text::mask_uri;
 use leveret_cluster::Cluster;
 use leveret_core::deadline::allow_wait;
-use leveret_endpoint::BrokerUri;
 use leveret_federation::{POLICY_KEYS, UPSTREAM_SETS, UPSTREAMS, Upstream, set_members};
 use leveret_pubsub::topics::{SUBSCRIPTIONS, Subscription, TOPICS, Topic};
 use leveret_shovel::{COMPONENT, ShovelDefinition};
@@ -117,7 +117,7 @@ pub fn parse_policy(vhost: &str, name: &str, body: &JsonBody) -> Result<Policy, 
     })
 }
 
-fn invalid(reason: &(impl Display + ?Sized)) -> ApiError {
+pub(super) fn invalid(reason: &(impl Display + ?Sized)) -> ApiError {
     ApiError::bad_request(format!("Validation failed\n\n{reason}\n"))
 }
 
@@ -280,59 +280,6 @@ fn redact_endpoint(row: &mut Value) {
     }
 }
 
-/// Returns the URIs in the definition of a shovel or an upstream.
-fn uris_of(link: &mut Value) -> impl Iterator<Item = &mut String> {
-    let fields = link.as_object_mut().into_iter().flatten();
-    let uris = fields.filter(|(key, _)| ["uri", "src-uri", "dest-uri"].contains(&key.as_str()));
-    let uris = uris.flat_map(|(_, uris)| match uris {
-        Value::Array(uris) => uris.as_mut_slice(),
-        uri => std::slice::from_mut(uri),
-    });
-    uris.filter_map(|uri| {
-        if let Value::String(uri) = uri {
-            Some(uri)
-        } else {
-            None
-        }
-    })
-}
-
-/// Masks the passwords of other users in a shovel or an upstream, unless the caller is an administrator, who can export them anyway.
-pub fn hide_passwords(context: &Context, link: &mut Value) {
-    let own = format!("://{}:", context.caller.name);
-    let is_own = |uri: &str| {
-        uri.find("://")
-            .is_some_and(|at| uri[at..].starts_with(&own))
-    };
-    let others = uris_of(link).filter(|uri| !context.caller.is_administrator() && !is_own(uri));
-    others.for_each(|uri| *uri = mask_uri(uri));
-}
-
-/// Restores the passwords of an upstream that a client has read from a list and writes back.
-fn unmask_uris(context: &Context, vhost: &str, name: &str, upstream: &mut Value) {
-    let stored = context.node().topology().read(|topology| {
-        topology
-            .parameter_table()
-            .parameter(UPSTREAMS, vhost, name)
-            .map(values::from_amqp)
-    });
-    let mut stored = stored.unwrap_or_default();
-    let address = |uri: &str| uri.split('?').next().unwrap_or_default().to_owned();
-    for uri in uris_of(upstream) {
-        if let Some(original) =
-            uris_of(&mut stored).find(|original| address(&mask_uri(original)) == address(uri))
-        {
-            let password = original
-                .split(['?', '&'])
-                .find(|pair| pair.starts_with("password="))
-                .unwrap_or("password=****");
-            *uri = uri
-                .replacen(&address(uri), &address(original), 1)
-                .replace("password=****", password);
-        }
-    }
-}
-
 /// Lists parameters. The passwords of upstreams are masked; a single parameter and the definitions have them.
 pub async fn parameters(context: &Context) -> HandlerResult {
     let mut rows = matching_parameters(context);
@@ -478,54 +425,6 @@ pub async fn write_parameter(
     check_local_access(context, component, vhost, name, &value)?;
     put_parameter(context, component, vhost, name, &value).await?;
     put_response(existed)
-}
-
-/// Checks that the caller has access to the local virtual hosts that a shovel or an upstream uses without a user of its own, and that
-/// it gets the TLS that its URIs ask for.
-fn check_local_access(
-    context: &Context,
-    component: &str,
-    vhost: &str,
-    name: &str,
-    value: &Value,
-) -> Result<(), ApiError> {
-    let uris = match component {
-        COMPONENT => {
-            let shovel = ShovelDefinition::parse(name, &values::to_amqp(value)?)
-                .map_err(|reason| invalid(&reason))?;
-            [shovel.source_uris, shovel.destination_uris].concat()
-        }
-        // `parameter_commands` refuses an invalid upstream, and gives the reason.
-        UPSTREAMS => Upstream::parse(vhost, name, &values::to_amqp(value)?)
-            .map(|upstream| upstream.uris)
-            .unwrap_or_default(),
-        _ => Vec::new(),
-    };
-    let restrictions = [
-        "verify",
-        "cacertfile",
-        "certfile",
-        "versions",
-        "ciphers",
-        "crl_check",
-    ];
-    if let Some(key) = uris
-        .iter()
-        .flat_map(|uri| &uri.ignored)
-        .find(|key| restrictions.contains(&key.as_str()))
-    {
-        return Err(invalid(&format!(
-            "the URI parameter `{key}` would protect nothing: it is unsupported, or it needs an amqps URI"
-        )));
-    }
-    for vhost in uris.iter().filter_map(BrokerUri::trusted_vhost) {
-        if !context.has_vhost_access(vhost) {
-            let user = &context.caller.name;
-            let text = format!("user \"{user}\" may not connect to vhost \"{vhost}\"");
-            return Err(invalid(&text));
-        }
-    }
-    Ok(())
 }
 
 /// Renders all global parameters. The cluster ID is always this cluster's own, even if another was imported.

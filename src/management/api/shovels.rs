@@ -21,7 +21,7 @@ pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
         value.map(super::json::from_amqp)
     });
     let mut value = value.ok_or_else(ApiError::not_found)?;
-    policies::hide_passwords(context, &mut value);
+    super::link_uris::hide_passwords(context, &mut value);
     context.object_response(json!({
         "component": COMPONENT,
         "vhost": vhost,

@@ -99,8 +99,12 @@ impl Pattern {
         if level.has(Feature::RabbitMqPolicies) {
             let translate = || Box::new(Self::new(pcre::translate(&self.source)));
             return (self.translated.get_or_init(translate))
-                .search_at(ClusterLevel::EIGHTH, &pcre::subject(&self.source, name));
+                .search_untranslated(level, &pcre::subject(&self.source, name));
         }
+        self.search_untranslated(level, name)
+    }
+
+    fn search_untranslated(&self, level: ClusterLevel, name: &str) -> bool {
         let Some(regex) = self.regex.get_or_init(|| compile(&self.source).ok()) else {
             return false;
         };

@@ -33,7 +33,8 @@ impl QueueRecord {
     #[must_use]
     pub fn unknown_arguments(&self) -> Vec<(String, String)> {
         let has_effect = |name: &str| {
-            is_known(name) && (name != PLUGIN_SWITCH || self.kind != crate::QueueKind::Stream)
+            (is_known(name) && (name != PLUGIN_SWITCH || self.kind != crate::QueueKind::Stream))
+                || (name == "x-ha-policy" && !self.is_local())
         };
         unknown(&self.arguments, has_effect, || self.title())
     }

@@ -100,7 +100,12 @@ impl Connection {
 
     fn revoke_consumers(&mut self) {
         for (consumer, queue) in self.consumed_queues().revoked(&self.io.context.caller) {
-            tracing::info!(user = %self.io.context.caller.user, queue, "cancelling a consumer, because its user may no longer read the queue");
+            let user = self.io.context.caller.user.name();
+            tracing::info!(
+                user,
+                queue,
+                "cancelling a consumer, because its user may no longer read the queue"
+            );
             self.io.frontend.revoke_consumer(consumer, &queue);
             match &mut self.suspension {
                 Some(suspension) => suspension.revoked.push(consumer),

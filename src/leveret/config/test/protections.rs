@@ -12,8 +12,8 @@ fn a_protection_that_is_not_implemented_is_refused_and_a_harmless_value_is_not()
         ("log.syslog", "true", "false"),
         (
             "log.file.rotation.date",
-            "$D0\nlog.file.rotation.size = 0",
-            "$D0\nlog.file.rotation.size = 1000000",
+            "$D0\nlog.file = x.log\nlog.file.rotation.size = 0",
+            "$D0\nlog.file = false",
         ),
         (
             "quorum_queue.initial_cluster_size",

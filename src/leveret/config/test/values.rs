@@ -346,7 +346,6 @@ fn every_rabbitmq_key_is_applied_ignored_or_refused_with_a_reason() {
         log.syslog.ip = 10.0.0.1
         management.rates_mode = basic
         management.sample_retention_policies.global.minute = 5
-        management.http_log_dir = /var/log
         message_store_shutdown_timeout = 600000
         motd_file = /etc/motd
         product.name = Rabbit
@@ -355,7 +354,6 @@ fn every_rabbitmq_key_is_applied_ignored_or_refused_with_a_reason() {
         quorum_queue.initial_cluster_size = 3
         raft.wal_max_size_bytes = 64000000
         ranch_connection_max = infinity
-        runtime_parameters.limits.shovel = 4
         socket_writer.gc_threshold = off
         ssl_allow_poodle_attack = false
         ssl_options = none

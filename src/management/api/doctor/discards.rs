@@ -1,5 +1,5 @@
-//! Finds the queues that have lately discarded messages for a reason that nobody has asked for. Memory use is one row for each partition
-//! on this node that has ever done so.
+//! Finds the queues that have lately discarded or held back messages for a reason that nobody has asked for. Memory use is one row for
+//! each partition on this node that has ever done so.
 
 use std::time::Duration;
 
@@ -15,17 +15,22 @@ use leveret_queue::set::{DiscardReason, QueueCounters};
 /// A finding ends after this time without a further discard.
 const QUIET_MAX: Duration = Duration::from_hours(1);
 
-/// The reasons that look like a mistake, each with its description and the advice.
-const MISTAKES: [(DiscardReason, &str, &str); 2] = [
+/// The counters that point to a mistake, each with its description and the advice.
+const MISTAKES: [(fn(&QueueCounters) -> u64, &str, &str); 3] = [
     (
-        DiscardReason::NoRoute,
-        "the exchange routes them to no queue",
+        |counters| counters.discarded[DiscardReason::NoRoute as usize],
+        "has discarded dead letters or delayed messages, because the exchange routes them to no queue",
         "Declare the exchange, and bind a queue with their routing key. To drop dead letters on purpose, set no dead-letter exchange",
     ),
     (
-        DiscardReason::Cycle,
-        "they would return to a queue in which they have already died",
+        |counters| counters.discarded[DiscardReason::Cycle as usize],
+        "has discarded dead letters, because they would return to a queue in which they have already died",
         "Route these dead letters to another queue",
+    ),
+    (
+        |counters| counters.backoffs,
+        "has delayed the retries of messages that failed more than 20 times, which count only in messages_delayed",
+        "Repair their consumer, or give the queue a dead-letter exchange",
     ),
 ];
 
@@ -50,8 +55,8 @@ impl RecentDiscards {
         is_leader: bool,
         now: Instant,
     ) {
-        for (at, (reason, ..)) in MISTAKES.iter().enumerate() {
-            let (count, key) = (counters.discarded[*reason as usize], (queue, set, at));
+        for (at, (counter, ..)) in MISTAKES.iter().enumerate() {
+            let (count, key) = (counter(counters), (queue, set, at));
             if count > 0 {
                 let mut all = self.0.lock();
                 let known = all.get(&key).filter(|known| known.count == count);
@@ -79,10 +84,19 @@ impl RecentDiscards {
         recent.retain(|(_, one)| one.is_leader && one.last_at.elapsed() < QUIET_MAX);
         recent.sort_by_key(|(key, one)| (std::cmp::Reverse(one.count), *key));
         let findings = recent.into_iter().filter_map(|((queue, _, at), one)| {
-            let title = cluster.topology().read(|topology| Some(topology.queue_by_id(queue)?.title()))?;
-            let ((_, cause, action), count, ago) = (MISTAKES[at], one.count, format_duration(one.last_at.elapsed()));
-            let problem = format!("has discarded {count} dead letters or delayed messages, the last {ago} ago, because {cause}");
-            Some(Finding::new(Severity::Warning, FindingKind::Queue, title, problem).with_action(action))
+            let title = cluster
+                .topology()
+                .read(|topology| Some(topology.queue_by_id(queue)?.title()))?;
+            let ((_, cause, action), count, ago) = (
+                MISTAKES[at],
+                one.count,
+                format_duration(one.last_at.elapsed()),
+            );
+            let problem = format!("{cause}: {count} so far, the last {ago} ago");
+            Some(
+                Finding::new(Severity::Warning, FindingKind::Queue, title, problem)
+                    .with_action(action),
+            )
         });
         findings.take(FINDINGS_PER_KIND_MAX).collect()
     }

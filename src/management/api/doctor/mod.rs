@@ -54,7 +54,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const HEALTHY_INTERVAL_PER_NODE: Duration = Duration::from_millis(500);
 /// How long a consumer may acknowledge nothing, a queue keep growing, or a subscription keep failing, before it is reported.
 const DEFAULT_STALL_THRESHOLD: Duration = Duration::from_secs(600);
-const FINDINGS_PER_KIND_MAX: usize = 20;
+pub const FINDINGS_PER_KIND_MAX: usize = 20;
 /// A shovel that is still connecting after this many milliseconds counts as failed.
 const SHOVEL_START_MS: u64 = 10_000;
 /// Maximum time to wait for a connection to list its consumers.

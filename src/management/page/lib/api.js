@@ -102,7 +102,9 @@ export const login = {
    * @param {() => Promise<unknown>} change
    */
   renew(user, password, change) {
-    const done = change().then(() => login.as(user, password)).then(() => login.limit(sessionMinutes));
+    const done = change()
+      .then(() => login.as(user, password))
+      .then(() => login.limit(sessionMinutes));
     passwordChange = done.catch(() => {});
     return done;
   },

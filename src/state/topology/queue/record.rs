@@ -357,6 +357,14 @@ impl QueueRecord {
         config
     }
 
+    /// Returns whether a policy asks to mirror the queue, but has come after its declaration.
+    #[must_use]
+    pub fn lacks_mirrors(&self) -> bool {
+        self.exclusive.is_none()
+            && self.is_local()
+            && self.policy(crate::policy::keys::MIRRORING).is_some()
+    }
+
     /// Whether it was declared with a single active consumer.
     #[must_use]
     pub fn has_single_active(&self) -> bool {

@@ -356,8 +356,8 @@ pub(in crate::config::keys) static TOKENS: &[ConfigKey] = &[
     set(
         "leveret.auth.verify_issuer",
         "switch",
-        "true",
-        "refuse tokens whose `iss` is not the provider's issuer; by default only if one is configured",
+        "true, if there is an issuer",
+        "refuse tokens whose `iss` is not the provider's issuer",
         |d, _, v| {
             let (oauth, is_on) = (&mut d.config.auth.oauth, value::switch(v)?);
             (oauth.verifies_issuer, oauth.accepts_any_issuer) = (is_on, !is_on);

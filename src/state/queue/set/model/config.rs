@@ -8,7 +8,6 @@ use super::delivery_limits::DeliveryLimits;
 use super::effect::Reply;
 use super::keys::KeyMode;
 use super::pause::PauseState;
-use crate::set::index::Piece;
 #[cfg(doc)]
 use leveret_base::ClusterLevel;
 use leveret_base::{Millis, SessionId, Timestamp, fields, limits, variants};
@@ -194,19 +193,6 @@ impl QueueConfig {
     #[must_use]
     pub fn dead_letters_refused(&self) -> bool {
         self.overflow == Overflow::RejectPublishDlx && self.dead_letters
-    }
-
-    /// Returns by how many returns a message exceeds the delivery limit, after a return that counts.
-    pub(crate) fn returns_beyond_limit(&self, piece: &Piece, failed: bool) -> u32 {
-        let counted = if self.count_every_return {
-            piece.acquired
-        } else {
-            piece.failed
-        };
-        let limit = self
-            .delivery_limit
-            .filter(|_| failed || self.count_every_return);
-        limit.map_or(0, |limit| counted.saturating_sub(limit))
     }
 
     /// Whether a message of this priority may be pooled, given that one with a higher priority may arrive meanwhile. In quorum queues

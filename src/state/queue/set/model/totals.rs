@@ -145,6 +145,8 @@ pub struct QueueCounters {
     pub duplicates: u64,
     /// Leases that timed out.
     pub leases_expired: u64,
+    /// Retries that were delayed because their message had exceeded the default delivery limit.
+    pub backoffs: u64,
     /// Messages that reached neither a consumer nor another queue, by [`DiscardReason`].
     pub discarded: [u64; DiscardReason::NAMES.len()],
 }
@@ -161,6 +163,7 @@ impl QueueCounters {
         self.acked += other.acked;
         self.duplicates += other.duplicates;
         self.leases_expired += other.leases_expired;
+        self.backoffs += other.backoffs;
         (self.discarded.iter_mut().zip(other.discarded)).for_each(|(sum, count)| *sum += count);
     }
 

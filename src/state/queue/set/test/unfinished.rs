@@ -129,17 +129,14 @@ fn gets_and_purges_see_the_messages_that_are_being_requeued() {
 }
 
 #[test]
-fn rejected_messages_are_dead_lettered_although_their_queue_expires() {
-    let (mut set, _) = leased(
-        QueueConfig {
-            expires: Some(Millis(1)),
-            ..plain()
-        },
-        &TinyPages::settling_in_steps(),
-    );
+fn rejected_messages_are_dead_lettered_although_their_queue_is_deleted() {
+    let (mut set, _) = leased(plain(), &TinyPages::settling_in_steps());
     set.settle(1, 1, 20, Outcome::Reject);
-    set.tick(1);
-    set.run(Command::Expire { queue: Q });
+    set.run(Command::Delete {
+        queue: Q,
+        if_unused: false,
+        if_empty: false,
+    });
     assert_eq!(
         (
             set.machine.has_queue(Q),

@@ -94,6 +94,10 @@ impl QueueHeader {
         self.counters
     }
 
+    pub fn count_backoffs(&mut self, count: u64) {
+        self.counters.backoffs += count;
+    }
+
     pub fn count_discarded(&mut self, reason: DiscardReason, count: u64) {
         self.counters.discarded[reason as usize] += count;
     }

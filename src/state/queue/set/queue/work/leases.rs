@@ -2,7 +2,7 @@
 
 use super::WorkQueue;
 use crate::set::index::Piece;
-use crate::set::model::{DeathReason, Delivery, Effect, Effects, OldRule, SendState};
+use crate::set::model::{DeathReason, Delivery, Effect, Effects, OldRule, QueueConfig, SendState};
 use crate::set::queue::context::QueueContext;
 use crate::set::queue::header::holders::{Recipient, push_delivery};
 use leveret_base::{ConsumerId, Millis, Timestamp};
@@ -10,6 +10,17 @@ use leveret_base::{ConsumerId, Millis, Timestamp};
 /// The delay of a message that stays beyond its delivery limit. It doubles with each further return.
 const BACKOFF_MIN: Millis = Millis(1000);
 const BACKOFF_MAX: Millis = Millis(3_600_000);
+
+/// Returns by how many returns a message exceeds the delivery limit, after a return that counts.
+fn returns_beyond_limit(config: &QueueConfig, piece: &Piece, failed: bool) -> u32 {
+    let counted = if config.count_every_return {
+        piece.acquired
+    } else {
+        piece.failed
+    };
+    let limit = (config.delivery_limit).filter(|_| failed || config.count_every_return);
+    limit.map_or(0, |limit| counted.saturating_sub(limit))
+}
 
 impl WorkQueue {
     /// Leases a run that has left the index, and sends it to the consumer.
@@ -152,7 +163,7 @@ impl WorkQueue {
         (piece.acquired, piece.is_uncounted) = (piece.counted_returns().saturating_add(1), false);
         piece.failed = piece.failed.saturating_add(u32::from(failed));
         let config = &self.header.config;
-        if !config.backs_off && config.returns_beyond_limit(&piece, failed) > 0 {
+        if !config.backs_off && returns_beyond_limit(config, &piece, failed) > 0 {
             self.dead_letter(piece, DeathReason::DeliveryLimit, context, effects);
             return;
         }
@@ -194,13 +205,16 @@ impl WorkQueue {
                 .saturating_mul(u64::from(piece.failed.max(1)))
                 .min(retry.max.0)
         });
-        let backoff = match config.returns_beyond_limit(&piece, failed) {
+        let backoff = match returns_beyond_limit(config, &piece, failed) {
             0 => 0,
             beyond => BACKOFF_MIN
                 .0
                 .saturating_mul(2_u64.saturating_pow(beyond - 1))
                 .min(BACKOFF_MAX.0),
         };
+        if backoff > 0 {
+            self.header.count_backoffs(piece.run.count.into());
+        }
         if let span @ 1.. = configured.max(backoff) {
             let piece = Piece {
                 is_postponed: false,
