@@ -204,13 +204,17 @@ async fn a_rolling_restart_loses_nothing_and_keeps_confirming() {
     let queues = declare(&cluster.url(0), "roll", 6).await;
     let mut plan = LoadPlan::new(urls(&cluster), queues.clone(), &[0, 1, 2]);
     (plan.publishers, plan.consumers) = (2, 2);
-    let mut load = Load::start(plan, Arc::new(History::default()));
+    let history = Arc::new(History::default());
+    let mut load = Load::start(plan, Arc::clone(&history));
     wait_for_confirms(&load, MIN_CONFIRMS).await;
     let begin = load.now_ms();
     for node in 0..3 {
         let from = load.now_ms();
+        // A client that waits for a reply may notice the end of its connection only at its timeout.
+        history.fault_begins(node);
         cluster.terminate(node);
         cluster.wait_for_clean_exit(node);
+        history.fault_ends(node);
         let down = load.now_ms();
         cluster.start_all();
         println!(
