@@ -129,7 +129,10 @@ impl DeliveryPlan {
         let schedule = match subscription.retry {
             _ if to_queue => RetrySchedule::Queue,
             _ if subscription.protocol == SubscriptionProtocol::Mail => {
-                RetrySchedule::Phases(RetryPhases::MAIL)
+                RetrySchedule::Phases(match subscription.dead_letter_queue {
+                    Some(_) => RetryPhases::MAIL,
+                    None => RetryPhases::ENDLESS_MAIL,
+                })
             }
             RetryStrategy::Backoff => RetrySchedule::Backoff,
             RetryStrategy::Decay => RetrySchedule::Decay,

@@ -105,6 +105,13 @@ impl RetryPhases {
         geometric: true,
     };
 
+    /// The same schedule without an end, for e-mail that no dead-letter queue would keep.
+    pub const ENDLESS_MAIL: Self = Self {
+        retries: u64::MAX,
+        max_delay_retries: u64::MAX - (Self::MAIL.retries - Self::MAIL.max_delay_retries),
+        ..Self::MAIL
+    };
+
     fn backoff_retries(&self) -> u64 {
         let others = self.no_delay_retries + self.min_delay_retries + self.max_delay_retries;
         self.retries.saturating_sub(others)
@@ -232,6 +239,15 @@ mod test {
         assert_eq!(decay.len(), 176);
         let day = 86_400;
         assert!(decay.iter().sum::<u64>().abs_diff(day) < 600);
+    }
+
+    #[test]
+    fn endless_mail_begins_like_other_mail_and_is_never_given_up() {
+        let endless = RetrySchedule::Phases(RetryPhases::ENDLESS_MAIL);
+        let limited = seconds(&RetrySchedule::Phases(RetryPhases::MAIL));
+        let wait = |attempts| endless.delay_after(attempts).unwrap().as_secs();
+        assert_eq!((1..=50).map(wait).collect::<Vec<_>>(), limited);
+        assert_eq!([51, u32::MAX].map(wait), [600, 600]);
     }
 
     #[test]

@@ -183,15 +183,14 @@ impl PushTarget for SubscriptionWorker {
             }
         };
         let max_age = match self.subscription().protocol {
-            SubscriptionProtocol::Queue => 14 * 24 * HOUR,
-            SubscriptionProtocol::Http | SubscriptionProtocol::Mail | SubscriptionProtocol::Sms => {
-                25 * HOUR
-            }
+            SubscriptionProtocol::Queue => Some(14 * 24 * HOUR),
+            SubscriptionProtocol::Http | SubscriptionProtocol::Sms => Some(25 * HOUR),
+            SubscriptionProtocol::Mail => None,
         };
         let now = WallClock.now().0;
         let item = |received: ReceivedMessage| PushItem {
             receive_count: received.receive_count,
-            overdue: received.published.0 + max_age < now,
+            overdue: max_age.is_some_and(|age| received.published.0 + age < now),
             is_wanted: true,
             message: PushMessage::from_received(&received),
             receipt: received.receipt,
