@@ -95,7 +95,8 @@ def test_headers_in_a_trace_need_the_read_permission(node, channel):
 
 def test_policymaker_neither_sees_nor_reuses_the_password_of_another_user(node):
     node.add_user("maker", "own-secret", tags="policymaker")
-    uris = {"src-uri": "amqp://ann:ann-secret@/%2F", "dest-uri": "amqp://maker:own-secret@/%2F"}
+    others = ["amqp://ann:ann-secret@/%2F", "amqp://maker:ann-secret@127.0.0.1:1/%2F"]
+    uris = {"src-uri": others, "dest-uri": "amqp://maker:own-secret@/%2F"}
     node.api("PUT", "parameters/shovel/%2F/move", {"value": uris | {"src-queue": "from", "dest-queue": "to"}})
     for path in ["parameters", "parameters/shovel/%2F/move", "shovels/vhost/%2F/move"]:
         shown = json.dumps(node.api("GET", path, login=("maker", "own-secret")))

@@ -28,10 +28,11 @@ pub fn uris_of(link: &mut Value) -> impl Iterator<Item = &mut String> {
 
 /// Masks the passwords of other users in a shovel or an upstream, unless the caller is an administrator, who can export them anyway.
 pub fn hide_passwords(context: &Context, link: &mut Value) {
-    let own = format!("://{}:", context.caller.name);
+    let own = format!("{}:", context.caller.name);
+    // A URI with a host may name another broker, where the same name is another user.
     let is_own = |uri: &str| {
-        uri.find("://")
-            .is_some_and(|at| uri[at..].starts_with(&own))
+        let authority = uri.split(['/', '?']).nth(2).unwrap_or_default();
+        authority.starts_with(&own) && authority.ends_with('@')
     };
     let others = uris_of(link).filter(|uri| !context.caller.is_administrator() && !is_own(uri));
     others.for_each(|uri| *uri = mask_uri(uri));
