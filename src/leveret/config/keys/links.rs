@@ -9,7 +9,8 @@ use crate::config::source::decrypt_value;
 use leveret_base::erlang::ErlangTerm;
 use leveret_shovel::ShovelDefinition;
 
-pub(in crate::config) const FIXED: &str = "connections to other brokers use TLS 1.2 or 1.3 with fixed options, and check the host name with wildcards";
+pub(in crate::config) const FIXED: &str = "connections to other brokers use TLS 1.2 or 1.3 with fixed options, \
+                                           and check the host name with wildcards";
 const FIXED_NAMES: &str = "bypass_pem_cache cert ciphers.$n client_renegotiation \
                            depth dh dhfile fail_if_no_peer_cert groups.$n \
                            honor_cipher_order honor_ecc_order hostname_verification key.DSAPrivateKey key.PrivateKeyInfo \

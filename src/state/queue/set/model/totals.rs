@@ -219,7 +219,9 @@ impl From<DeathReason> for DiscardReason {
     }
 }
 
-variants!(DiscardReason { 0 => Rejected, 1 => Expired, 2 => MaxLen, 3 => DeliveryLimit, 4 => NoRoute, 5 => TargetFull, 6 => Cycle, 7 => Lost });
+variants!(DiscardReason {
+    0 => Rejected, 1 => Expired, 2 => MaxLen, 3 => DeliveryLimit, 4 => NoRoute, 5 => TargetFull, 6 => Cycle, 7 => Lost
+});
 
 /// The messages of one queue that were given up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
