@@ -140,7 +140,7 @@ fn not_authorized() -> ApiError {
     ApiError::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized")
 }
 
-/// Like [`authenticate`], for a request to the API, which may belong to a [session](session).
+/// Like [`authenticate`], for a request to the API, which may belong to a [session].
 ///
 /// # Errors
 /// The same, and 401 if the session has timed out.
