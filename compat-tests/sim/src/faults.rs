@@ -287,7 +287,10 @@ impl Faults {
             self.world.with(|state| {
                 state.counts.read_faults += 1;
                 let end = state.now + Duration::from_millis(duration_ms);
-                if state.one_disk_fails_until > state.now {
+                if state.nodes.iter().filter(|node| node.present).count() == 1 {
+                    // A single node has no other copy.
+                    state.reads_fail_until = state.reads_fail_until.max(end);
+                } else if state.one_disk_fails_until > state.now {
                     let overlap_end = state.one_disk_fails_until.min(end);
                     state.reads_fail_until = state.reads_fail_until.max(overlap_end);
                 }

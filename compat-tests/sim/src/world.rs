@@ -213,7 +213,7 @@ pub struct State {
     pub last_decision: (Duration, String),
     /// The end of the last fault in which a disk fails reads.
     pub one_disk_fails_until: Duration,
-    /// The end of the last time in which two disks do.
+    /// The end of the last time in which two disks do, or the only one.
     pub reads_fail_until: Duration,
     rng: StdRng,
     digest: u64,
