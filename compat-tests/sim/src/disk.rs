@@ -44,6 +44,7 @@ impl DiskScheduler {
                 }
                 continue;
             }
+            let began = std::time::Instant::now();
             turns.begin_group();
             sleep(self.delay()).await;
             while self.stalled() {
@@ -52,7 +53,7 @@ impl DiskScheduler {
             if self.dead.load(Ordering::Acquire) {
                 return;
             }
-            if turns.run_once() {
+            if turns.run_once(began) {
                 wake.notify_one();
             }
         }

@@ -7,6 +7,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, TryRecvError};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 
@@ -40,10 +41,20 @@ impl HostedWriter {
         Self(Mutex::new(Some(Box::new((writer, queue)))))
     }
 
-    /// Commits one group of queued jobs. Returns whether there were any.
+    /// Commits one group of queued jobs, as a write that has begun at `began`. Returns whether there were any.
     #[must_use]
-    pub fn run_once(&self) -> bool {
-        Self::step(&mut self.0.lock()) == WriterStep::Committed
+    pub fn run_once(&self, began: Instant) -> bool {
+        let mut held = self.0.lock();
+        let Some(shared) = held
+            .as_deref()
+            .map(|(writer, _)| Arc::clone(&writer.shared))
+        else {
+            return false;
+        };
+        *shared.counters.busy_since.lock() = Some(began);
+        let step = Self::step(&mut held);
+        *shared.counters.busy_since.lock() = None;
+        step == WriterStep::Committed
     }
 
     pub(super) fn try_step(&self) -> WriterStep {
@@ -79,9 +90,18 @@ impl HostedWriter {
         }
     }
 
-    /// Commits all queued jobs.
+    /// Commits all queued jobs. A simulated disk cannot delay that, so the time of the last write stays as it is.
     pub fn run_all(&self) {
-        while self.run_once() {}
+        let mut held = self.0.lock();
+        let Some(shared) = held
+            .as_deref()
+            .map(|(writer, _)| Arc::clone(&writer.shared))
+        else {
+            return;
+        };
+        let last_write = shared.counters.last_group_micros.load(Relaxed);
+        while Self::step(&mut held) == WriterStep::Committed {}
+        shared.counters.last_group_micros.store(last_write, Relaxed);
     }
 
     /// Signals that the log has been idle for a while, so that the writer marks its last write as durable.
