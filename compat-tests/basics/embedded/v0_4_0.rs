@@ -67,7 +67,7 @@ fields! { broker::tls::RevocationOptions {
 } }
 fields! { broker::tls::TlsClientOptions {
     authorities: Option<PathBuf>, certificate: Option<PathBuf>, key: Option<PathBuf>, password: Option<String>, verify: bool,
-    server_name: Option<String>, accepts_any_name: bool, revocation: broker::tls::RevocationOptions,
+    server_name: Option<String>, accepts_any_name: bool, revocation: broker::tls::RevocationOptions, ..
 } }
 fields! { broker::tls::TlsOptions {
     authorities: Option<PathBuf>, certificate: Option<PathBuf>, key: Option<PathBuf>, password: Option<String>, verify: bool,

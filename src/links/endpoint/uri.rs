@@ -60,6 +60,7 @@ pub struct UriTls {
     key: Option<PathBuf>,
     password: Option<String>,
     verify: Option<bool>,
+    depth: Option<u16>,
     server_name: Option<String>,
 }
 
@@ -87,6 +88,7 @@ impl UriTls {
             key: own.key.or(default_key),
             password: own.password.or(defaults.password),
             verify: own.verify.unwrap_or(defaults.verify),
+            depth: own.depth.or(defaults.depth),
             ..defaults
         };
         match own.server_name {
@@ -281,12 +283,13 @@ impl BrokerUri {
             "keyfile" => tls.key = Some(PathBuf::from(value)),
             "password" => tls.password = Some(value),
             "server_name_indication" => tls.server_name = Some(value),
+            "depth" => tls.depth = Some(number(key, &value)?),
             "verify" => match value.as_str() {
                 "verify_peer" => tls.verify = Some(true),
                 "verify_none" => tls.verify = Some(false),
                 _ => return Err(format!("unknown verify {value}")),
             },
-            // Ignore `depth`, `fail_if_no_peer_cert`, and parameters that RabbitMQ does not know either.
+            // Ignore `fail_if_no_peer_cert`, and parameters that RabbitMQ does not know either.
             _ => is_ignored = true,
         }
         self.ignored.extend(is_ignored.then(|| key.to_owned()));

@@ -40,6 +40,8 @@ pub struct TlsClientOptions {
     pub accepts_any_name: bool,
     /// The revocation lists that apply to the server's certificate.
     pub revocation: RevocationOptions,
+    /// The most intermediate CAs between the server's certificate and a trusted one.
+    pub depth: Option<u16>,
 }
 
 impl Default for TlsClientOptions {
@@ -53,6 +55,7 @@ impl Default for TlsClientOptions {
             server_name: None,
             accepts_any_name: false,
             revocation: RevocationOptions::default(),
+            depth: None,
         }
     }
 }
@@ -175,7 +178,7 @@ pub fn build(options: &TlsClientOptions) -> Result<ClientConfig, TlsError> {
         };
         verifier.revocation = RevocationChecker::open(&options.revocation, &authorities)?;
         roots.add_parsable_certificates(authorities);
-        verifier.roots = Some(roots);
+        (verifier.roots, verifier.depth) = (Some(roots), options.depth);
     }
     verifier.accepts_any_name =
         options.accepts_any_name && (options.authorities.is_some() || !options.verify);

@@ -251,6 +251,25 @@ fn depth_limits_intermediate_certificates() {
 }
 
 #[test]
+fn depth_limits_the_intermediate_certificates_of_a_server() {
+    let ca = authority("ca");
+    let middle = intermediate_authority("middle", &ca);
+    let (case, own) = (Case::new(&ca), issued(&middle, |_| {}));
+    case.write("server.pem", &(own.certificate.pem() + &middle.pem()));
+    case.write("server.key", &own.key.serialize_pem());
+    for (depth, accepted) in [(None, true), (Some(1), true), (Some(0), false)] {
+        let options = TlsClientOptions {
+            authorities: Some(case.dir.path().join("ca.pem")),
+            depth,
+            ..TlsClientOptions::default()
+        };
+        let client = super::client::build(&options).unwrap();
+        let got = handshake(build(&case.options).unwrap(), client);
+        assert_eq!(got.is_ok(), accepted, "{depth:?}");
+    }
+}
+
+#[test]
 fn a_chain_is_completed_from_the_authorities_without_the_root() {
     let ca = authority("ca");
     let middle = intermediate_authority("middle", &ca);

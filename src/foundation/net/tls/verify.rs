@@ -1,4 +1,4 @@
-//! Verifies the certificates of clients and servers with webpki, and applies RabbitMQ's `depth` limit to clients.
+//! Verifies the certificates of clients and servers with webpki, and applies RabbitMQ's `depth` limit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -160,6 +160,7 @@ pub(super) struct ServerVerifier {
     /// The name that the certificate must have, if it is not the host's.
     pub name: Option<ServerName<'static>>,
     pub revocation: Option<Arc<RevocationChecker>>,
+    pub depth: Option<u16>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -170,6 +171,7 @@ impl ServerVerifier {
             accepts_any_name: false,
             name: None,
             revocation: None,
+            depth: None,
             algorithms: super::default_provider().signature_verification_algorithms,
         }
     }
@@ -197,6 +199,12 @@ impl ServerCertVerifier for ServerVerifier {
             KeyUsage::server_auth(),
             now,
         )?;
+        if self
+            .depth
+            .is_some_and(|depth| chain.len() > usize::from(depth) + 1)
+        {
+            return Err(CHAIN_TOO_LONG.into());
+        }
         if !self.accepts_any_name {
             let parsed = ParsedCertificate::try_from(
                 version1

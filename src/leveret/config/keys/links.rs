@@ -12,7 +12,7 @@ use leveret_shovel::ShovelDefinition;
 pub(in crate::config) const FIXED: &str = "connections to other brokers use TLS 1.2 or 1.3 with fixed options, \
                                            and check the host name with wildcards";
 const FIXED_NAMES: &str = "bypass_pem_cache cert ciphers.$n client_renegotiation \
-                           depth dh dhfile fail_if_no_peer_cert groups.$n \
+                           dh dhfile fail_if_no_peer_cert groups.$n \
                            honor_cipher_order honor_ecc_order hostname_verification key.DSAPrivateKey key.PrivateKeyInfo \
                            key.RSAPrivateKey log_alert log_level psk_identity reuse_session reuse_sessions \
                            secure_renegotiate versions.$n";
@@ -128,6 +128,13 @@ pub(super) static TLS: &[ConfigKey] = &[
                 value::one_of(v, &["verify_peer", "verify_none"])? == "verify_peer";
             Ok(None)
         },
+    ),
+    set(
+        "amqp_client.ssl_options.depth",
+        "count",
+        "",
+        "maximum number of intermediate certificates in the other broker's chain",
+        |d, _, v| super::store(&mut d.config.link_tls.depth, value::number_u16(v).map(Some)),
     ),
     set(
         "amqp_client.ssl_options.cacertfile",

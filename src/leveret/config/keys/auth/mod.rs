@@ -143,7 +143,7 @@ fn path(field: &mut Option<std::path::PathBuf>, value: &str) -> Result<Remark, E
 }
 
 const TLS_FIXED: &str = "connections to a backend use TLS 1.2 or 1.3 with fixed options, and check the host name with wildcards";
-const TLS_OTHER: &str = "cert client_renegotiation depth dh dhfile fail_if_no_peer_cert honor_cipher_order honor_ecc_order \
+const TLS_OTHER: &str = "cert client_renegotiation dh dhfile fail_if_no_peer_cert honor_cipher_order honor_ecc_order \
                          hostname_verification key.DSAPrivateKey key.PrivateKeyInfo key.RSAPrivateKey log_alert psk_identity \
                          reuse_sessions secure_renegotiate ciphers.$n log_level \
                          middlebox_comp_mode signature_algs.$n signature_algs_cert.$n supported_groups.$n eccs.$n \
@@ -221,6 +221,18 @@ macro_rules! backend_tls_keys {
                 "",
                 "like `sni`; `disable` accepts any name from a CA in `cacertfile`",
                 |d, name, v| shared::server_name(TLS(d, name), v),
+            ),
+            set(
+                concat!($prefix, ".depth"),
+                "count",
+                "",
+                "maximum number of intermediate certificates in the server's chain",
+                |d, name, v| {
+                    $crate::config::keys::store(
+                        &mut TLS(d, name).files.depth,
+                        $crate::config::value::number_u16(v).map(Some),
+                    )
+                },
             ),
             REVOCATION[0],
             REVOCATION[1],
