@@ -12,7 +12,7 @@ pub(super) struct Protection {
     /// The values that are refused, for the manual.
     pub values: &'static str,
     asks: Asks,
-    /// What Leveret lacks, and what to do instead.
+    /// The reason for the refusal, with the alternative.
     pub why: &'static str,
 }
 

@@ -413,7 +413,7 @@ pub async fn write_parameter(
     let body = context.request.object()?;
     body.require(&["value"])?;
     let mut value = body.0.get("value").cloned().unwrap_or_default();
-    // Whoever changes a link could otherwise act with a password that they do not know.
+    // A policymaker could otherwise change a link, and use another user's password for it.
     if component == UPSTREAMS && context.caller.is_administrator() {
         unmask_uris(context, vhost, name, &mut value);
     }

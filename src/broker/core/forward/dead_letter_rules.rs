@@ -23,7 +23,7 @@ pub(super) fn retains(record: &QueueRecord) -> bool {
     record.retains_dead_letters() || has_dead_letter_queue(record)
 }
 
-/// Returns whether a dead letter waits for room in a full target. Whoever has set a TTL or a length limit has agreed to lose messages.
+/// Returns whether a dead letter waits for room in a full target. A TTL or a length limit already permits the loss of messages.
 pub(super) fn waits_for_room(node: &Broker, record: &QueueRecord, reason: DeathReason) -> bool {
     matches!(reason, DeathReason::Rejected | DeathReason::DeliveryLimit)
         && !record.is_at_most_once()

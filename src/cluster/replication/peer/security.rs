@@ -3,7 +3,7 @@
 //! Both can change while the nodes restart in turn. Each node first accepts the new form, and finally refuses the old one.
 //!
 //! Releases before 0.6.0 have no TLS without certificates. A node does without it only on proof that it is in such a cluster: its data
-//! directory says so, or a peer that has passed the handshake does. That ends for good with [`Feature::EncryptedPeers`].
+//! directory says so, or a peer that has passed the handshake does. That ends permanently with [`Feature::EncryptedPeers`].
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -34,7 +34,7 @@ pub struct PeerTls {
 /// The keys that are derived from one shared secret.
 #[derive(Clone, Debug)]
 struct SecretKeys {
-    /// A hash of the secret, sent with every request, so that a certificate alone admits nobody.
+    /// A hash of the secret, sent with every request, so that a peer needs the secret as well as a certificate.
     token: HeaderValue,
     /// The cached signing key of the first cluster ID that was used.
     sealing: OnceLock<(u64, hmac::Key)>,

@@ -1,4 +1,4 @@
-//! Finds the queues that have lately discarded or held back messages for a reason that nobody has asked for. Memory use is one row for
+//! Finds the queues that have lately discarded or held back messages for a reason that suggests a mistake. Memory use is one row for
 //! each partition on this node that has ever done so.
 
 use std::time::Duration;
