@@ -577,8 +577,7 @@ async fn message_groups_work_from_the_start_or_the_declaration_is_refused() {
         let declared = channel.queue_declare("groups".into(), options, groups);
         declared.await.map(|_| channel)
     };
-    // The old feature level, which lacks message groups, is kept for a minute to allow a downgrade. On a slow host, that minute may be
-    // over.
+    // The old feature level, which lacks message groups, is kept for a day to allow a downgrade.
     if let Err(refused) = declare().await {
         let text = refused.to_string();
         assert!(text.contains("cannot have x-message-groups yet"), "{text}");

@@ -16,6 +16,7 @@ mod pid_file;
 pub mod probe;
 pub mod process;
 mod progress;
+mod rabbitmq_data;
 mod redrive;
 mod rescue;
 pub mod server;

@@ -15,7 +15,7 @@ pub mod classic;
 mod classic_auth;
 mod classic_names;
 pub mod cluster;
-mod data_dir;
+pub mod data_dir;
 pub mod document;
 pub mod draft;
 pub mod environment;

@@ -12,6 +12,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -50,6 +51,7 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 struct Shared {
     host: Arc<ProcessHandle>,
     state: Mutex<(Phase, Option<Arc<Api>>)>,
+    awaits_founders: AtomicBool,
     supervisor: Supervisor,
     bound: Mutex<Option<PathBuf>>,
 }
@@ -66,6 +68,7 @@ impl ControlSocket {
         let shared = Shared {
             host,
             state: Mutex::new((Phase::Booting, None)),
+            awaits_founders: AtomicBool::new(false),
             supervisor: Supervisor::default(),
             bound: Mutex::new(None),
         };
@@ -101,6 +104,17 @@ impl ControlSocket {
     /// Marks the node as running, and routes requests to `api` from now on.
     pub fn set_running(&self, api: Arc<Api>) {
         *self.0.state.lock() = (Phase::Running, Some(api));
+    }
+
+    /// Sets whether the node waits for the other nodes of its list, with which it forms its cluster.
+    pub fn set_awaits_founders(&self, awaits: bool) {
+        self.0.awaits_founders.store(awaits, Ordering::Relaxed);
+    }
+
+    /// Returns what [`Self::set_awaits_founders`] has set.
+    #[must_use]
+    pub fn awaits_founders(&self) -> bool {
+        self.0.awaits_founders.load(Ordering::Relaxed)
     }
 
     /// Returns the handle to the process, which the management API shares.
@@ -338,6 +352,7 @@ impl Shared {
         self.host.info(|about| NodeStatus {
             node: about.node.clone(),
             state,
+            awaits_founders: self.awaits_founders.load(Ordering::Relaxed),
             pid: std::process::id(),
             data_dir: text(&about.data_dir),
             config_files: about.config_files.iter().map(text).collect(),
@@ -402,6 +417,7 @@ impl Shared {
             "stop_app" => ProcessCommand::StopApp,
             "start_app" => ProcessCommand::StartApp,
             "reset" => ProcessCommand::Reset,
+            "force_reset" => ProcessCommand::ForceReset,
             "join" => ProcessCommand::Join(body),
             "log_level" => ProcessCommand::LogLevel(body),
             "apply_plugins" => ProcessCommand::ApplyPlugins,

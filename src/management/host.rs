@@ -28,7 +28,9 @@ pub enum ProcessCommand {
     StartApp,
     /// Delete all data. Allowed only while the node is stopped.
     Reset,
-    /// Join the named node's cluster at the next start. Allowed only while the node is stopped.
+    /// The same, even if the other members do not remove the node.
+    ForceReset,
+    /// Join the named node's cluster. A stopped node does so at its next start.
     Join(String),
     /// Set the log level.
     LogLevel(String),

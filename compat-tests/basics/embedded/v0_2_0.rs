@@ -84,7 +84,7 @@ fields! { broker::tls::TlsOptions {
 } }
 fields! { cluster::Membership { node: _, formation: model::topology::Formation, } }
 fields! { cluster::Patience { leases: Duration, replicas: Duration, } }
-fields! { cluster::Standing { name: String, token: u64, cluster: u64, others: Vec<String>, queues: u64, } }
+fields! { cluster::Standing { name: String, token: u64, cluster: u64, others: Vec<String>, .. } }
 fields! { cluster::peer::PeerTls { ca: Vec<u8>, certificate: Vec<u8>, key: Vec<u8>, } }
 fields! { config::Config {
     data_dir: PathBuf, listeners: Vec<SocketAddr>, tls_listeners: Vec<SocketAddr>, tls: broker::tls::TlsOptions,

@@ -94,7 +94,7 @@ fields! { cluster::BalanceOptions {
 } }
 fields! { cluster::FailureTimeouts { leases: Duration, replicas: Duration, } }
 fields! { cluster::Membership { node: _, formation: model::topology::Formation, } }
-fields! { cluster::MembershipStatus { name: String, token: u64, cluster: u64, others: Vec<String>, queues: u64, } }
+fields! { cluster::MembershipStatus { name: String, token: u64, cluster: u64, others: Vec<String>, .. } }
 fields! { cluster::peer::PeerTls { ca: Vec<u8>, certificate: Vec<u8>, key: Vec<u8>, } }
 fields! { config::Config {
     data_dir: PathBuf, listeners: Vec<SocketAddr>, tls_listeners: Vec<SocketAddr>, tls: broker::tls::TlsOptions,
@@ -178,7 +178,7 @@ fields! { config::cluster::ClusterConfig {
 fields! { config::draft::ConfigDraft { config: config::Config, node_ip: IpAddr, node_port: u16, left_out: [bool; 2], .. } }
 fields! { config::environment::ProcessOptions {
     pid_file: Option<PathBuf>, keep_pid_file: bool, data_base: Option<PathBuf>, log_dir: PathBuf, log_dir_is_specified: bool,
-    max_open_files: Option<u64>, plugins: config::environment::plugins::EnabledPlugins,
+    max_open_files: Option<u64>, plugins: config::environment::plugins::EnabledPlugins, ..
 } }
 fields! { config::environment::plugins::EnabledPlugins {
     file: PathBuf, file_is_specified: bool, from_variable: bool, listed: Option<Vec<String>>,
@@ -308,7 +308,7 @@ variants! { http::PasswordRule { Any, Longer(usize), Like(String), } }
 variants! { http::control::ProcessCommand {
     Stop, StopApp, StartApp, Reset, Join(String), LogLevel(String), ApplyPlugins, RotateLogs, MemoryHighWatermark(String),
     DiskFreeLimit(String),
-} }
+} _ }
 variants! { log::LogError {
     Io { path: PathBuf, source: Arc<io::Error> }, DiskFull { path: PathBuf }, Poisoned,
     Damaged { path: PathBuf, offset: u64, first: u64, last: u64 }, NewestSegmentMissing { path: PathBuf, first: u64 }, Gone { index: u64 },

@@ -140,8 +140,16 @@ async fn standalone_node_joins_a_running_cluster_by_command() {
     let member = cluster.peer_address(0);
     let connection = connect(&lone.url(0)).await;
     let channel = channel_with_queue(&connection, "precious", FieldTable::default()).await;
+    assert!(
+        publish_confirmed(&channel, "precious", b"kept")
+            .await
+            .unwrap()
+    );
     let refused = lone.run_cluster_command(0, &["join", &member]).unwrap_err();
-    assert!(refused.contains("queues, which would be lost"), "{refused}");
+    assert!(
+        refused.contains("1 messages, which would be lost"),
+        "{refused}"
+    );
     channel
         .queue_delete(
             "precious".into(),

@@ -2,8 +2,10 @@
 
 mod cluster;
 mod cluster_members;
+mod formation;
 mod membership;
 pub mod replica_moves;
+mod restarts;
 mod scheduling;
 mod sets;
 mod stale_topology;

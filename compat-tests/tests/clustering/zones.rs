@@ -32,7 +32,7 @@ fn start(
 }
 
 /// Sends a request to the management API of node 0, and returns the response.
-fn api(cluster: &TestCluster, method: &str, path: &str, body: &Value) -> Value {
+pub(super) fn api(cluster: &TestCluster, method: &str, path: &str, body: &Value) -> Value {
     let stream = TcpStream::connect(cluster.management_address(0)).expect("connected");
     stream.set_read_timeout(Some(DEADLINE)).expect("a timeout");
     let body = Some(body).filter(|body| !body.is_null());

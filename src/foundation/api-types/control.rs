@@ -62,6 +62,8 @@ pub struct NodeStatus {
     pub node: String,
     /// Its phase.
     pub state: Phase,
+    /// Whether it waits for the other nodes of its list, with which it forms its cluster.
+    pub awaits_founders: bool,
     /// The ID of its process.
     pub pid: u32,
     /// The data directory.

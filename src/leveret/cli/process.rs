@@ -8,7 +8,8 @@
 //! | `stop_app` | stops the broker; the process and its control socket remain |
 //! | `start_app` | starts the broker again, with any pending configuration changes |
 //! | `reset` | has the other nodes remove this one, then deletes its data |
-//! | `join` | joins another node's cluster at the next start |
+//! | `force_reset` | the same, but deletes its data even if they do not |
+//! | `join` | joins another node's cluster; a stopped broker does so at its next start |
 //! | `log_level` | changes the log level |
 //! | `rotate_logs` | rotates the log file |
 
@@ -26,6 +27,7 @@ use leveret::node::systemd::Systemd;
 use leveret::node::{self, Running, telemetry};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::Options;
 use super::pid_file::PidFile;
@@ -40,6 +42,14 @@ const CONTROL_STOP_LIMIT: Duration = Duration::from_secs(5);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for the other nodes to remove this one, including moving its replicas.
 const LEAVE_LIMIT: Duration = Duration::from_secs(90);
+/// The same for `force_reset`.
+const FORCED_LEAVE_LIMIT: Duration = Duration::from_secs(10);
+/// A service that has waited this long for its peers counts as started, because a deployment may start them only afterwards.
+const FOUNDERS_WAIT: Duration = Duration::from_secs(30);
+/// The interval at which relative watermarks follow the memory limit of a container or a systemd unit.
+const MEMORY_LIMIT_INTERVAL: Duration = Duration::from_secs(2);
+/// `EX_CONFIG`, after which the unit does not restart the service.
+const NEEDS_DECISION: u8 = 78;
 
 /// The sources of external events: signals and the control socket.
 struct EventSources {
@@ -99,8 +109,8 @@ enum ServeOutcome {
     Process(ExitCode),
     /// The operator ran `stop_app`, and may start the broker again.
     AppStopped,
-    /// The node restarts to join another cluster.
-    Joins,
+    /// The node restarts to join another cluster, perhaps on this command.
+    Joins(Option<ProcessRequest>),
 }
 
 /// A `reset` that is waiting for the other nodes to remove this one.
@@ -119,6 +129,8 @@ struct Process<'a> {
     control: ControlSocket,
     events: EventSources,
     systemd: Systemd,
+    /// The time of the last watchdog ping, which no event may postpone.
+    last_ping: Instant,
     /// The node's position in its cluster when it last served.
     standing: MembershipStatus,
 }
@@ -133,6 +145,11 @@ pub async fn serve(options: &Options, loaded: Loaded, tail: Arc<LogTail>) -> Exi
     }
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
+    }
+    if let Err(error) = super::rabbitmq_data::check(&loaded) {
+        tracing::error!(error, "the node cannot start");
+        eprintln!("{error}");
+        return ExitCode::from(NEEDS_DECISION);
     }
     let (control, commands) = ControlSocket::new(node::about(&loaded), tail);
     let events = match EventSources::new(commands) {
@@ -160,6 +177,7 @@ pub async fn serve(options: &Options, loaded: Loaded, tail: Arc<LogTail>) -> Exi
         control,
         events,
         systemd: Systemd::new(&|name| std::env::var(name).ok(), std::process::id()),
+        last_ping: Instant::now(),
         standing: MembershipStatus::default(),
     };
     let code = process.run().await;
@@ -175,7 +193,10 @@ impl Process<'_> {
         loop {
             match self.serve_once(start_command.take()).await {
                 ServeOutcome::Process(code) => return code,
-                ServeOutcome::Joins => continue,
+                ServeOutcome::Joins(command) => {
+                    start_command = command;
+                    continue;
+                }
                 ServeOutcome::AppStopped => {}
             }
             start_command = self.wait_for_start().await;
@@ -231,14 +252,17 @@ impl Process<'_> {
             Phase::Stopping
         };
         self.control.set_phase(phase);
-        self.standing = running.standing();
-        running.stop().await;
+        self.standing = running.stop_for_standing().await;
         tracing::info!("successfully stopped");
-        if let Some(command) = command {
-            respond(command, Ok(()));
-        }
+        let join_command = match command {
+            Some(command) if leaving.is_none() => {
+                respond(command, Ok(()));
+                None
+            }
+            command => command,
+        };
         match leaving {
-            Some(LeaveReason::JoiningOther) => ServeOutcome::Joins,
+            Some(LeaveReason::JoiningOther) => ServeOutcome::Joins(join_command),
             Some(LeaveReason::Removed) => ServeOutcome::Process(ExitCode::FAILURE),
             None if stop_app => ServeOutcome::AppStopped,
             None => ServeOutcome::Process(ExitCode::SUCCESS),
@@ -255,8 +279,12 @@ impl Process<'_> {
         let interval = due.map_or(STARTUP_NOTIFY_INTERVAL, |due| {
             due.min(STARTUP_NOTIFY_INTERVAL)
         });
+        let began = Instant::now();
         loop {
-            self.systemd.starting();
+            match self.control.awaits_founders() && began.elapsed() >= FOUNDERS_WAIT {
+                true => self.systemd.awaiting_founders(),
+                false => self.systemd.starting(),
+            }
             let event = tokio::select! {
                 started = &mut starting => return Ok(started),
                 event = self.events.next_event() => event,
@@ -288,12 +316,19 @@ impl Process<'_> {
         &mut self,
         running: &Running,
     ) -> (Option<LeaveReason>, Option<ProcessRequest>) {
+        let (mut watermarks, mut checks) = (
+            self.loaded.config.watermarks(),
+            tokio::time::interval(MEMORY_LIMIT_INTERVAL),
+        );
         loop {
             let event = tokio::select! {
                 event = self.events.next_event() => event,
                 leaving = running.leaving() => return (Some(leaving), None),
-                () = watchdog_due(&self.systemd, Some(running)) => {
-                    self.systemd.alive();
+                () = ping_when_due(&self.systemd, &mut self.last_ping, Some(running)) => continue,
+                _ = checks.tick() => {
+                    if std::mem::replace(&mut watermarks, self.loaded.config.watermarks()) != watermarks {
+                        running.limit(watermarks);
+                    }
                     continue;
                 }
             };
@@ -304,7 +339,11 @@ impl Process<'_> {
                     self.reload(running);
                     self.systemd.ready();
                 }
-                ProcessEvent::Command(command) => match command.command {
+                ProcessEvent::Command(command) => match &command.command {
+                    ProcessCommand::Join(member) => match running.join(&self.loaded.config, member).await {
+                        Ok(true) => return (Some(LeaveReason::JoiningOther), Some(command)),
+                        result => respond(command, result.map(drop)),
+                    },
                     ProcessCommand::Stop | ProcessCommand::StopApp => return (None, Some(command)),
                     ProcessCommand::StartApp => respond(command, Ok(())),
                     ProcessCommand::ApplyPlugins => respond(command, self.apply_plugins(running)),
@@ -371,10 +410,7 @@ impl Process<'_> {
         loop {
             let event = tokio::select! {
                 event = self.events.next_event() => event,
-                () = watchdog_due(&self.systemd, None) => {
-                    self.systemd.alive();
-                    continue;
-                }
+                () = ping_when_due(&self.systemd, &mut self.last_ping, None) => continue,
                 removal = removal(&mut reset) => {
                     let result = removal.and_then(|()| self.wipe());
                     if let Some(PendingReset { command, .. }) = reset.take() {
@@ -412,7 +448,9 @@ impl Process<'_> {
                     self.handle_common_command(command, "the node is leaving its cluster")
                 }
                 ProcessCommand::StartApp => return Some(command),
-                ProcessCommand::Reset => reset = Some(self.reset(command)),
+                ProcessCommand::Reset | ProcessCommand::ForceReset => {
+                    reset = Some(self.reset(command))
+                }
                 ProcessCommand::Join(member) => {
                     let result = node::join(&self.loaded.config, &self.standing, member).await;
                     respond(command, result);
@@ -423,9 +461,19 @@ impl Process<'_> {
 
     fn reset(&self, command: ProcessRequest) -> PendingReset {
         let (config, standing) = (self.loaded.config.clone(), self.standing.clone());
+        let is_forced = command.command == ProcessCommand::ForceReset;
         let removal = async move {
             match standing.others.is_empty() {
                 true => Ok(()),
+                false if is_forced => node::leave(&config, &standing, FORCED_LEAVE_LIMIT)
+                    .await
+                    .or_else(|reason| {
+                        tracing::warn!(
+                            reason,
+                            "resetting the node, although the other nodes may still list it"
+                        );
+                        Ok(())
+                    }),
                 false => node::leave(&config, &standing, LEAVE_LIMIT).await,
             }
         };
@@ -501,14 +549,16 @@ async fn removal(reset: &mut Option<PendingReset>) -> Result<(), String> {
     }
 }
 
-/// Completes when a watchdog ping is due and the running node, if any, has passed its liveness probe. Never completes if the node hangs or
+/// Pings the watchdog when that is due and the running node, if any, has passed its liveness probe. Never completes if the node hangs or
 /// there is no watchdog.
-async fn watchdog_due(systemd: &Systemd, running: Option<&Running>) {
+async fn ping_when_due(systemd: &Systemd, last_ping: &mut Instant, running: Option<&Running>) {
     let Some(interval) = systemd.watchdog() else {
         return std::future::pending().await;
     };
-    tokio::time::sleep(interval).await;
+    tokio::time::sleep_until(*last_ping + interval).await;
     if let Some(running) = running {
         running.answers().await;
     }
+    systemd.alive();
+    *last_ping = Instant::now();
 }

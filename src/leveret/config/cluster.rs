@@ -350,6 +350,13 @@ impl ClusterConfig {
         }
     }
 
+    /// Returns whether peer discovery would contact another node.
+    #[must_use]
+    pub fn names_other_nodes(&self) -> bool {
+        let is_other = |peer| Some(peer) != self.address.as_ref();
+        self.dns.is_some() || self.peers.iter().chain(&self.join).any(is_other)
+    }
+
     /// Checks that an access node has other nodes to store its messages on.
     pub(super) fn check_role(&self) -> Result<(), Expected> {
         let is_alone = self.listener.is_none() && self.discovery_error.is_none();
@@ -400,12 +407,16 @@ impl ClusterDraft {
                 address
             }
         });
+        let secret = Some(config.secret.clone()).filter(|secret| !secret.is_empty());
+        let secret = secret.or(self.cookie.filter(|cookie| !cookie.is_empty()));
+        // A node that lists only itself has no peer, and so needs no secret.
+        if secret.is_none() && self.nodes.iter().all(|(_, node)| node == node_name) {
+            config.peers.clear();
+        }
         let has_peers = !config.peers.is_empty() || config.dns.is_some() || config.join.is_some();
         if has_peers && self.has_no_listener {
             return Err("an inter-node listener, because the node has peers; remove `leveret.cluster.listener = none`".into());
         }
-        let secret = Some(config.secret.clone()).filter(|secret| !secret.is_empty());
-        let secret = secret.or(self.cookie.filter(|cookie| !cookie.is_empty()));
         let is_configured = has_peers || config.listener.is_some();
         if !is_configured && (secret.is_none() || self.has_no_listener) {
             return Ok((config, None));

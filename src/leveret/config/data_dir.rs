@@ -1,4 +1,4 @@
-//! The location of the data directory below `RABBITMQ_MNESIA_BASE`.
+//! The location of the data directory in the Debian package, and below `RABBITMQ_MNESIA_BASE`.
 //!
 //! The image sets that variable to `/var/lib/rabbitmq/mnesia`, the only directory that RabbitMQ's cluster operator makes persistent.
 //! Volumes from images before 0.3.0 have their data in `/var/lib/rabbitmq/leveret`, where it stays.
@@ -12,6 +12,17 @@ use super::value::Expected;
 const NAME: &str = "leveret";
 /// The end of the base directory's path in the image.
 const IMAGE_BASE: &str = "rabbitmq/mnesia";
+
+/// The data directory of the Debian package.
+pub const PACKAGE: &str = "/var/lib/leveret";
+
+/// Returns the default for the package's program. No file in `/etc/rabbitmq` has it, because it would override the operator's, and because
+/// purging RabbitMQ's package deletes that directory.
+pub(super) fn of_package() -> Option<PathBuf> {
+    let is_packaged =
+        std::env::current_exe().is_ok_and(|program| program == Path::new("/usr/bin/leveret"));
+    (is_packaged && Path::new(PACKAGE).is_dir()).then(|| PACKAGE.into())
+}
 
 /// Returns the data directory below `base`. Unlike in RabbitMQ, it is not named after the host, so a new host name does not hide the data.
 ///

@@ -28,6 +28,7 @@ pub struct ConfigDraft {
     pub config: Config,
     pub(super) listeners: BTreeMap<String, String>,
     pub(super) no_listeners: bool,
+    pub(super) ignores_rabbitmq_data: bool,
     pub(super) tls_listeners: BTreeMap<String, String>,
     pub(super) mechanisms: BTreeMap<(u64, String), Option<String>>,
     /// TLS settings, indexed by [`AMQP`], [`MANAGEMENT`], [`PROMETHEUS`] and [`HTTP`], followed by those of the web plugins.
@@ -136,6 +137,7 @@ impl ConfigDraft {
             },
             listeners: BTreeMap::new(),
             no_listeners: false,
+            ignores_rabbitmq_data: false,
             tls_listeners: BTreeMap::new(),
             mechanisms: BTreeMap::new(),
             tls: Default::default(),

@@ -37,6 +37,8 @@ pub struct ProcessOptions {
     pub keep_pid_file: bool,
     /// `RABBITMQ_MNESIA_BASE`, unless `RABBITMQ_MNESIA_DIR` overrides it.
     pub data_base: Option<PathBuf>,
+    /// `leveret.ignore_rabbitmq_data`.
+    pub ignores_rabbitmq_data: bool,
     /// The directory for log files.
     pub log_dir: PathBuf,
     /// Whether the operator chose `log_dir`.
@@ -124,6 +126,7 @@ pub(super) fn apply(
         pid_file: env("RABBITMQ_PID_FILE").map(PathBuf::from),
         keep_pid_file: is_true(env("RABBITMQ_KEEP_PID_FILE_ON_EXIT")),
         data_base: base.map(PathBuf::from),
+        ignores_rabbitmq_data: draft.ignores_rabbitmq_data,
         log_dir_is_specified: draft.log.folder != LogFileDraft::default().folder,
         log_dir: draft.log.folder.clone(),
         max_open_files: max_open_files(env, &mut errors),

@@ -85,6 +85,9 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     let env = |name: &str| environment::variable(name, sources.env, &env_file);
     let env: &Env<'_> = &env;
     let mut draft = ConfigDraft::new(env("RABBITMQ_NODENAME").unwrap_or_else(|| node_name(env)));
+    if let Some(dir) = super::data_dir::of_package() {
+        draft.config.data_dir = dir;
+    }
     let mut settings = FileSettings::all(sources, env);
     problems.append(&mut settings.problems);
     notes.append(&mut settings.notes);

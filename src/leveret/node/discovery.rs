@@ -27,7 +27,7 @@ pub fn candidate(name: &str, config: &ClusterConfig, token: u64) -> Candidate {
     }
 }
 
-/// Joins or forms a cluster. A node without configured peers forms one alone.
+/// Joins or forms a cluster. A node without an inter-node listener forms one alone.
 pub async fn find_cluster(
     config: &ClusterConfig,
     mut candidate: Candidate,
@@ -38,7 +38,7 @@ pub async fn find_cluster(
     if let (Some(reason), None) = (&config.discovery_error, &config.join) {
         return Err(NodeError::Discovery(reason.clone()));
     }
-    if config.listener.is_none() || (candidate.peers.is_empty() && candidate.dns.is_none()) {
+    if config.listener.is_none() {
         return Ok(single_node_cluster(
             &candidate,
             rand::random::<u64>().max(1),

@@ -10,6 +10,7 @@ use super::{NodeError, discovery, io_error};
 use crate::config::Config;
 use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, StartupStage};
 use leveret_cluster::{ClusterOptions, JoinRequest, UpgradeOptions};
+use leveret_management::control::ControlSocket;
 use leveret_runtime::Supervisor;
 
 /// Starts the inter-node listener, and joins or forms a cluster. Without peers, the node forms a cluster alone.
@@ -19,7 +20,7 @@ pub(super) async fn enter_cluster(
     (socket, security): (Option<TcpListener>, PeerSecurity),
     core: &Supervisor,
     peer_tasks: &Supervisor,
-    hub: Arc<PeerHub>,
+    (hub, control): (Arc<PeerHub>, &ControlSocket),
 ) -> Result<ClusterOptions, NodeError> {
     let own = Arc::new(OwnIdentity::default());
 
@@ -36,6 +37,7 @@ pub(super) async fn enter_cluster(
             peer::serve(socket, hub, own, security, peer_tasks.clone()),
         );
     }
+    let is_first_start = identity.membership.is_none();
     let candidate = discovery::candidate(&config.node_name, &config.cluster, identity.token);
     let membership = match identity.membership.clone() {
         Some(membership) => {
@@ -47,7 +49,14 @@ pub(super) async fn enter_cluster(
             membership
         }
         None => {
-            discovery::find_cluster(&config.cluster, candidate.clone(), &links, &hub, core).await?
+            control.set_awaits_founders(
+                config.cluster.join.is_none() && config.cluster.names_other_nodes(),
+            );
+            let found =
+                discovery::find_cluster(&config.cluster, candidate.clone(), &links, &hub, core)
+                    .await;
+            control.set_awaits_founders(false);
+            found?
         }
     };
     let acknowledged = identity.prepare_start(&links).await?;
@@ -57,6 +66,14 @@ pub(super) async fn enter_cluster(
     JoinRequest::complete(&config.data_dir).map_err(|error| io_error(&config.data_dir, error))?;
     let node = pipe.node;
     tracing::info!(%node, cluster = format_args!("{:016x}", membership.formation.cluster), "member of a cluster");
+    let mut upgrades = UpgradeOptions {
+        holds_level: config.auth.peers.holds_feature_level,
+        ..UpgradeOptions::default()
+    };
+    // A founder has no earlier release to return to.
+    if is_first_start && leveret_cluster::is_initial_formation(&membership.formation) {
+        upgrades.delay = std::time::Duration::ZERO;
+    }
     Ok(ClusterOptions {
         data_dir: config.data_dir.clone(),
         pipe,
@@ -81,9 +98,6 @@ pub(super) async fn enter_cluster(
             .map(|settings| leveret_bucket::Bucket::open(settings, core).map(Arc::new))
             .transpose()?,
         tier: config.tier,
-        upgrades: UpgradeOptions {
-            holds_level: config.auth.peers.holds_feature_level,
-            ..UpgradeOptions::default()
-        },
+        upgrades,
     })
 }

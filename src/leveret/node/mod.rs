@@ -1,6 +1,6 @@
 //! Starts a node's components in order, and stops them in reverse, as specified by a [`Config`].
 //!
-//! The submodules are `identity` (the data directory), `discovery` (finding the cluster), `store` (initial data and replica options),
+//! The submodules are `identity` (the data directory), `discovery` (finding the cluster), `membership`, `store` (initial data and replica options),
 //! `listeners`, `peers`, `waiting`, `definitions`, `about` (static node information), `telemetry` (logging) and `systemd`. Signals and the
 //! command line are in `cli`.
 
@@ -20,6 +20,7 @@ pub mod identity;
 #[cfg(test)]
 mod limits_test;
 mod listeners;
+mod membership;
 mod options;
 mod peers;
 mod protocols;
@@ -45,10 +46,9 @@ use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::Config;
-use leveret_cluster::peer::{PeerHub, PeerLinks};
+use leveret_cluster::peer::PeerHub;
 use leveret_cluster::{
-    self as cluster, Cluster, FormationError, JoinRequest, LeaveReason, MembershipStatus,
-    StartError,
+    Cluster, ClusterSearch, FormationError, LeaveReason, MembershipStatus, StartError,
 };
 use leveret_core::{self as broker, Broker, NodeOptions, Stats, alarm};
 use leveret_management::MetricsState;
@@ -66,6 +66,7 @@ pub use about::about;
 use definitions::{HttpObjects, configure_default_vhost, import_definitions, start_event_exchange};
 use identity::{DataDirectory, IdentityError, StoredIdentity};
 use listeners::{BoundListeners, HttpServices, TlsServers};
+pub use membership::{join, leave};
 use options::{names, push_options, trace_options};
 pub use peers::{peer_security, peer_tls};
 use protocols::{BoundPlugin, ProtocolServers};
@@ -149,6 +150,8 @@ pub struct Running {
     core: Supervisor,
     /// The inter-node listener. It stops last, because local replicas need it to learn about commits.
     peers: Supervisor,
+    /// The task that tells clients of the loss of this node's non-durable queues.
+    lost_queues: tokio::task::AbortHandle,
     cluster: Arc<Cluster>,
     node: Arc<Broker>,
     amqp: Arc<AmqpServer>,
@@ -169,8 +172,7 @@ impl Running {
         control: ControlSocket,
         data_dir: Arc<DataDirectory>,
     ) -> Result<Self, NodeError> {
-        let mut identity = StoredIdentity::open(&data_dir)?;
-        rejoin(&mut config, &mut identity)?;
+        let (mut identity, is_unused) = membership::open_identity(&mut config, &data_dir)?;
         control.listen().map_err(|error| {
             let path = config.data_dir.join(SOCKET);
             NodeError::Identity(IdentityError::Io { path, error })
@@ -194,7 +196,7 @@ impl Running {
             (socket, security),
             &core,
             &peers,
-            hub,
+            (hub, &control),
         )
         .await?;
         let id = options.membership.formation.cluster;
@@ -208,11 +210,6 @@ impl Running {
             "feature level",
             persist_feature_level(identity, Arc::clone(&cluster), core.clone()),
         );
-        let separate = leveret_cluster::warn_of_separate_clusters(
-            Arc::clone(&cluster),
-            config.cluster.peers.clone(),
-        );
-        core.spawn_cancellable("separate clusters", separate);
         core.spawn_cancellable(
             "note peers",
             leveret_cluster::note_peers(Arc::clone(&cluster)),
@@ -255,7 +252,9 @@ impl Running {
         let budget = broker::memory::follow_limit(Arc::clone(&node), limits.clone());
         core.spawn_cancellable("memory budget", budget);
         front.spawn("access", broker::watch_access(Arc::clone(&node)));
-        front.spawn("lost queues", broker::watch_lost_queues(Arc::clone(&node)));
+        let lost_queues = front
+            .spawn("lost queues", broker::watch_lost_queues(Arc::clone(&node)))
+            .abort_handle();
         front.spawn(
             "moves of traced queues",
             broker::trace_queue_moves(Arc::clone(&node)),
@@ -315,6 +314,23 @@ impl Running {
             config: config.clone(),
         };
         objects.create().await?;
+        if is_unused {
+            cluster.mark_unused();
+        }
+        let named = config
+            .cluster
+            .peers
+            .iter()
+            .chain(&config.cluster.join)
+            .cloned();
+        let alarms = Arc::clone(&node.alarms);
+        let search = ClusterSearch::new(
+            &cluster,
+            (named.collect(), config.cluster.dns.clone()),
+            move |apart| alarms.set_apart(apart),
+        );
+        search.check().await;
+        front.spawn_cancellable("cluster search", search.run());
         let web = HttpServices {
             api,
             metrics,
@@ -338,6 +354,7 @@ impl Running {
             front,
             core,
             peers,
+            lost_queues,
             cluster,
             node,
             amqp,
@@ -416,12 +433,21 @@ impl Running {
 
     /// Closes all connections with code 320, transfers all leaderships, waits for work in progress, and then stops the replicas.
     pub async fn stop(self) {
+        self.stop_for_standing().await;
+    }
+
+    /// Like [`Self::stop`]. Returns the node's [standing](Self::standing) after its last client has left.
+    pub async fn stop_for_standing(self) -> MembershipStatus {
+        // A client that reconnects elsewhere must not find its old queue. It learns of the stop from code 320, not from a cancellation.
+        self.lost_queues.abort();
+        self.cluster.release_local_queues().await;
         self.stop_tasks(&self.front, "some connections did not close in time")
             .await;
         // Do this before the slower steps, because clients of other nodes would be stalled by an unresponsive leader.
         self.cluster.yield_leaderships().await;
         self.stop_tasks(&self.core, "some background tasks did not stop in time")
             .await;
+        let standing = self.cluster.conclude_membership();
         self.cluster.return_lease().await;
         if !self.peers.stop(PEERS_STOP_LIMIT).await {
             tracing::warn!("the inter-node listener did not close in time");
@@ -433,6 +459,7 @@ impl Running {
         }
         // The process may start the node again. A connection that waits for a set without a quorum would then stay open for ever.
         self.front.abort();
+        standing
     }
 
     /// Stops `tasks` and waits for them, unless the quorum that they need is lost. Logs `timeout_warning` if they take too long.
@@ -470,63 +497,6 @@ async fn persist_feature_level(
             () = core.stopping() => return,
         }
     }
-}
-
-/// If a request to join another cluster is pending, discards the node's current cluster state and configures the join.
-fn rejoin(config: &mut Config, identity: &mut StoredIdentity) -> Result<(), NodeError> {
-    let dir = &config.data_dir;
-    let Some(join_request) = JoinRequest::find(dir).map_err(|error| io_error(dir, error))? else {
-        return Ok(());
-    };
-    if identity.token == join_request.old_token || identity.membership.is_none() {
-        join_request
-            .remove_old_data(dir)
-            .map_err(|error| io_error(dir, error))?;
-        identity.forget()?;
-    }
-    tracing::info!(member = join_request.member, "joining another cluster");
-    config.cluster.join = Some(join_request.member);
-    Ok(())
-}
-
-/// Makes a stopped node join the cluster of `node` (`rabbit@host` or `host:port`) at its next start, unless it is a member already.
-///
-/// # Errors
-/// The node may not leave its own cluster, or the other cluster refuses it.
-pub async fn join(config: &Config, standing: &MembershipStatus, node: &str) -> Result<(), String> {
-    let member = config.cluster_with_default_listener().peer_address(node)?;
-    let links = unaffiliated_links(config)?;
-    let join_request = cluster::request_join(&links, standing, &config.data_dir, member).await;
-    let join_request = match join_request {
-        // As in RabbitMQ, a playbook may repeat the command.
-        Err(cluster::MembershipError::OwnCluster(_)) if !standing.others.is_empty() => {
-            return Ok(());
-        }
-        join_request => join_request.map_err(|error| error.to_string())?,
-    };
-    tracing::info!(
-        member = join_request.member,
-        "the node will join another cluster at its next start"
-    );
-    Ok(())
-}
-
-/// Asks the other members to remove this stopped node from the cluster.
-///
-/// # Errors
-/// The node was not removed within `limit`.
-pub async fn leave(
-    config: &Config,
-    standing: &MembershipStatus,
-    limit: Duration,
-) -> Result<(), String> {
-    let left = cluster::leave(&unaffiliated_links(config)?, standing, limit).await;
-    left.map_err(|error| error.to_string())
-}
-
-fn unaffiliated_links(config: &Config) -> Result<PeerLinks, String> {
-    let security = peer_security(config).map_err(|error| error.to_string())?;
-    Ok(PeerLinks::new(Arc::default(), security))
 }
 
 fn io_error(dir: &Path, error: io::Error) -> NodeError {

@@ -73,6 +73,11 @@ impl Systemd {
         self.notify("READY=1\nSTATUS=Serving");
     }
 
+    /// Ends the start of the service, although the node accepts clients only when its peers have started.
+    pub fn awaiting_founders(&self) {
+        self.notify("READY=1\nSTATUS=Waiting for the other nodes of its list\nWATCHDOG=1");
+    }
+
     /// Reports that the configuration is being reloaded. Call [`Self::ready`] afterwards.
     pub fn reloading(&self) {
         let now = monotonic_microseconds();

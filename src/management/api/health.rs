@@ -102,6 +102,9 @@ pub async fn ready(context: &Context) -> HandlerResult {
     if !leaderless.is_empty() && !cluster.is_stalled() {
         return failed(NO_QUORUM, json!({"sets": leaderless}));
     }
+    if let Some(reason) = cluster.lifecycle().apart_reason() {
+        return failed(&reason, json!({}));
+    }
     let behind = cluster
         .problem_since_start()
         .filter(|_| context.request.is_set("caught_up"));
@@ -140,6 +143,7 @@ pub fn unavailable_reason(context: &Context) -> Option<String> {
         .service_problem()
         .map(|problem| problem.to_string());
     problem
+        .or_else(|| context.node().cluster.lifecycle().apart_reason())
         .or_else(|| (!local_leaderless_sets(&context.api).is_empty()).then(|| NO_QUORUM.to_owned()))
 }
 
@@ -190,6 +194,7 @@ pub async fn watch_alarms(api: &Api) {
             let alarm = Alarm {
                 memory: has("memory"),
                 disk: has("disk"),
+                apart: false,
             };
             Some((peer.name, alarm))
         });
@@ -278,14 +283,47 @@ pub fn running_sets(api: &Api) -> Vec<u32> {
         .collect()
 }
 
+/// Describes the messages of this node's non-durable and exclusive queues, in the virtual hosts that the caller may see.
+fn loss_by_stop(context: &Context) -> Option<String> {
+    let node = context.node();
+    let queues = node
+        .cluster
+        .set(node.cluster.local())?
+        .queue_stats()
+        .flatten();
+    let queues = queues
+        .filter(|(_, stats, _)| stats.stored() > 0)
+        .filter_map(|(queue, stats, _)| {
+            let record = node
+                .topology()
+                .read(|topology| topology.queue_by_id(queue).cloned())
+                .filter(|record| context.can_see_vhost(&record.vhost))?;
+            Some((stats.stored(), record.title()))
+        });
+    let queues = Vec::from_iter(queues);
+    let (total, (most, title)) = (
+        queues.iter().map(|(messages, _)| messages).sum::<u64>(),
+        queues.iter().max()?,
+    );
+    Some(format!(
+        "a stop of this node loses {total} messages in {} non-durable or exclusive queues; {title} has {most}",
+        queues.len()
+    ))
+}
+
 /// Checks whether the topology or any broker set would be unavailable without this node. `waiting_for` says why.
 pub async fn quorum_critical(context: &Context) -> HandlerResult {
+    let mut result = json!({});
+    if let Some(loss) = loss_by_stop(context) {
+        result["warning"] = json!(loss);
+    }
     if context.node().cluster.other_nodes().is_empty() {
-        return ok(json!({"reason": "single node cluster"}));
+        result["reason"] = json!("single node cluster");
+        return ok(result);
     }
     let obstacles = doctor::stop_obstacles(&context.api).await;
     if obstacles.is_empty() {
-        return ok(json!({}));
+        return ok(result);
     }
     let mut sets_by_reason = BTreeMap::<_, Vec<_>>::new();
     for obstacle in &obstacles {

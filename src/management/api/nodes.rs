@@ -137,11 +137,12 @@ async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<Va
             "running": running,
             "zone": layout.zone(record.id),
             "role": layout.role(record.id).name(),
-            "being_drained": record.state != NodeState::Active
-                || (record.id == local_id && context.api.drained.load(Ordering::Relaxed)),
+            "being_drained": record.state != NodeState::Active || details.as_ref().is_some_and(|row| row["being_drained"] == true),
         });
         match (row.as_object_mut(), details) {
-            (Some(row), Some(Value::Object(extra))) => row.extend(extra),
+            (Some(row), Some(Value::Object(extra))) => {
+                row.extend(extra.into_iter().filter(|(key, _)| key != "being_drained"))
+            }
             (Some(row), _) => {
                 row.insert("partitions".to_owned(), json!([]));
                 row.insert("enabled_plugins".to_owned(), json!([]));
@@ -219,6 +220,7 @@ fn runtime_fields(api: &Api) -> Value {
         "sockets_total": 0,
         "proc_total": 1_048_576,
         "mem_limit": api.limits.memory_bytes(),
+        "being_drained": api.drained.load(Ordering::Relaxed),
         "mem_alarm": alarms.memory,
         "mem_calculation_strategy": "rss",
         "disk_free_limit": api.limits.disk_free_bytes(),

@@ -89,6 +89,10 @@ pub struct Session {
     alarm: Option<String>,
     /// The connection sent content during a resource alarm. Nothing is read until the alarm clears.
     pub(super) blocked: bool,
+    /// Whether the last content frame was a part of a body, but not its end.
+    pub(super) is_within_body: bool,
+    /// Whether it reads the rest of that body while it is blocked.
+    pub(super) may_finish_body: bool,
 }
 
 impl Session {
@@ -111,6 +115,8 @@ impl Session {
             dirty: Vec::new(),
             alarm: None,
             blocked: false,
+            is_within_body: false,
+            may_finish_body: false,
         }
     }
 
@@ -215,7 +221,9 @@ impl Session {
             | SessionState::AwaitingCloseOk
             | SessionState::DelayingClose => true,
             SessionState::Running => {
-                !self.blocked && self.pending.is_empty() && self.core.has_room()
+                (!self.blocked || (self.is_within_body && self.may_finish_body))
+                    && self.pending.is_empty()
+                    && self.core.has_room()
             }
             SessionState::LoggingIn
             | SessionState::Opening
@@ -271,8 +279,14 @@ impl Session {
             return self.unexpected("channel frame before connection.open-ok");
         }
         let content = !matches!(part, ChannelFrame::Method(_));
+        let is_body = matches!(part, ChannelFrame::Body(_));
         self.handle_channel_frame(channel, part, bytes)?;
         if content {
+            self.is_within_body = is_body
+                && self
+                    .channels
+                    .get(channel)
+                    .is_some_and(|one| matches!(one.content, Content::Body(_)));
             self.block_if_alarmed();
         }
         Ok(())
@@ -298,7 +312,9 @@ impl Session {
     }
 
     pub(super) fn block_if_alarmed(&mut self) {
-        let Some(reason) = &self.alarm else { return };
+        let Some(reason) = self.alarm.as_ref().filter(|_| !self.blocked) else {
+            return;
+        };
         self.blocked = true;
         if self.client.blocked_notify && matches!(self.state, SessionState::Running) {
             let blocked = Class::Blocked(Blocked {

@@ -79,9 +79,15 @@ impl Frontend for Session {
     }
 
     fn block_publisher(&mut self) {
-        if !Session::is_blocked(self) {
-            self.block_if_alarmed();
-        }
+        self.block_if_alarmed();
+    }
+
+    fn is_blocked_within_message(&self) -> bool {
+        self.blocked && self.is_within_body
+    }
+
+    fn allow_finishing_message(&mut self, is_allowed: bool) {
+        self.may_finish_body = is_allowed;
     }
 
     fn set_blocked(&mut self, reason: Option<&str>) {

@@ -108,6 +108,24 @@ impl Topology {
         digest.value()
     }
 
+    /// Returns a hash of all that clients can define. Returns `None` if there are MQTT sessions or retained messages, which it omits.
+    #[must_use]
+    pub fn definitions_digest(&self) -> Option<u64> {
+        let (mut out, mut digest) = (Vec::new(), Digest::default());
+        for vhost in self.vhosts.all() {
+            vhost.encode(&mut out);
+            vhost.encode_bindings(&mut out);
+        }
+        self.users.users().for_each(|user| user.put(&mut out));
+        self.queues.all().for_each(|queue| queue.put(&mut out));
+        self.parameters.put(&mut out);
+        self.users.encode_keys(&mut out);
+        self.queues.encode_settings(&mut out);
+        self.queues.encode_pauses(&mut out);
+        digest.bytes(&out);
+        (self.listed_queue_count() == self.queues.count()).then(|| digest.value())
+    }
+
     /// Replaces the state with the snapshot in `bytes`.
     ///
     /// # Errors

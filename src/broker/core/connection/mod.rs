@@ -40,6 +40,7 @@ use crate::consume::Receivers;
 use crate::node::Broker;
 use crate::node::access::clients::{ChannelView, ConnectionCommand, ConnectionDetails, Endpoints};
 use crate::node::caller::Caller;
+use crate::node::limits::reading_turn;
 use crate::node::lost_queues::EXCLUSIVE_QUEUE_LOST;
 use crate::publish::context::ClientContext;
 use crate::work::{ClientIo, PendingWork, Posted, RequestTasks, Work};
@@ -70,6 +71,8 @@ pub(crate) struct Connection<F: ?Sized = dyn Frontend> {
     events: Vec<Event>,
     /// The exclusive queues that it has declared.
     exclusive: HashSet<QueueId>,
+    /// The time at which it next asks for the turn to finish a half-read message.
+    asks_for_turn_at: Option<Instant>,
     /// Whether its resources have all been released.
     cleaned_up: bool,
     io: ClientIo<F>,
@@ -95,6 +98,7 @@ impl<F> Connection<F> {
             signals: NodeSignals::new(node.alarm.clone(), stopping, waker.clone()),
             events: Vec::new(),
             exclusive: HashSet::default(),
+            asks_for_turn_at: None,
             cleaned_up: false,
             io: ClientIo {
                 node: Arc::clone(node),
@@ -125,6 +129,9 @@ impl Connection {
 
     /// Sends the connection's commands to their broker sets.
     fn flush(&mut self) {
+        if self.gate.is_blocked() || self.asks_for_turn_at.is_some() {
+            self.ask_for_reading_turn();
+        }
         self.io.context.flush_commands();
         if self.suspension.is_some() {
             return;
@@ -241,6 +248,7 @@ impl Connection {
             self.receivers.consumers.deadline(),
             self.io.context.routes.valid_until,
             self.authorization.deadline(),
+            self.asks_for_turn_at,
         ];
         if let Some(at) = deadlines.into_iter().flatten().min() {
             self.signals.arm(at);
@@ -306,6 +314,9 @@ impl Connection {
     }
 
     fn handle_deadlines(&mut self, now: Instant) {
+        if self.asks_for_turn_at.is_some() {
+            self.ask_for_reading_turn();
+        }
         let io = &mut self.io;
         self.receivers.consumers.on_deadline(io, now);
         if io.context.routes.valid_until.is_some_and(|at| at <= now) {
@@ -337,6 +348,24 @@ impl Connection {
         self.io
             .frontend
             .set_blocked(self.gate.update_blocked(held.as_deref(), alarm));
+    }
+
+    /// Lets the front end finish a half-read message during a memory alarm, when it has the [turn](reading_turn).
+    fn ask_for_reading_turn(&mut self) {
+        let (node, id, now) = (
+            &self.io.node,
+            Arc::as_ptr(&self.io.context.mailbox).addr(),
+            Instant::now(),
+        );
+        let alarm = *node.alarm.borrow();
+        let wants_turn =
+            alarm.memory && !alarm.disk && self.io.frontend.is_blocked_within_message();
+        if !wants_turn && self.asks_for_turn_at.is_some() {
+            node.memory.reading_turn.end(id);
+        }
+        self.asks_for_turn_at = wants_turn.then(|| now + reading_turn::RETRY_INTERVAL);
+        let has_turn = wants_turn && node.memory.reading_turn.ask(id, now);
+        self.io.frontend.allow_finishing_message(has_turn);
     }
 
     fn details(&self) -> ConnectionDetails {

@@ -11,7 +11,7 @@ use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::NodeState;
 
 use self::status::StatusReport;
-use crate::run::membership::MemberRegistry;
+use crate::run::membership::{MemberRegistry, lone};
 use crate::run::moves::Mover;
 use crate::run::reconcile::Reconciler;
 use crate::run::sets::Cluster;
@@ -71,6 +71,14 @@ impl ControlPlane {
             PeerRequest::Status => Ok(PeerResponse::Text(self.status.status().await)),
             PeerRequest::Report => Ok(PeerResponse::Text(self.cluster.report().0)),
             PeerRequest::JoinOther { member } => Ok(self.members.join_other(member).await),
+            PeerRequest::Recall { .. } => {
+                let options = self.cluster.options();
+                Ok(lone::note_recall(
+                    &options.hub.recalled_by,
+                    (&options.name, options.token),
+                    request,
+                ))
+            }
             PeerRequest::CheckIn { node } => Ok(self.cluster.handle_check_in(node)),
             PeerRequest::Lease(request) => Ok(self.cluster.handle_lease_request(request).await),
             PeerRequest::Follow { set, node } => Ok(self.reconciler.handle_follow(set, node)),
@@ -80,7 +88,7 @@ impl ControlPlane {
             PeerRequest::Level => Ok(PeerResponse::Level(
                 self.cluster.options().upgrades.supported,
             )),
-            PeerRequest::HoldsLevel => Ok(match self.cluster.holds_level() {
+            PeerRequest::HoldsLevel => Ok(match self.cluster.keeps_level() {
                 true => PeerResponse::Acknowledged,
                 false => {
                     PeerResponse::Refused("the node does not hold the feature level".to_owned())

@@ -5,6 +5,9 @@
 //! then, any member can be rolled back to its previous release. A cluster in which no member has restarted was never upgraded, and does not
 //! wait. If any member [holds the level](crate::UpgradeOptions::holds_level), only an operator raises it.
 //!
+//! Each member measures the delay itself. The note `upgraded` beside the topology's log has its supported level, its incarnation and the
+//! end of the delay. A start that does not directly follow that incarnation may follow a rollback, so the delay begins again.
+//!
 //! Every member must respond, even one that is unreachable or leaving, because it could come back and find entries that it cannot apply.
 
 use std::sync::Arc;
@@ -12,13 +15,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::run::options::UpgradeOptions;
 use crate::run::sets::Cluster;
 use crate::run::voter_changes::{LeadingSince, VoterChanges};
-use leveret_base::ClusterLevel;
+use leveret_base::{Clock, ClusterLevel, Millis, SetId, Timestamp, WallClock};
+use leveret_log::{read_note, write_note};
 use leveret_queue::set::Command;
 use leveret_replication::outbox::SetUnavailable;
 use leveret_topology::{MembersCommand, NodeRecord, TopologyCommand};
 
+const UPGRADED_NOTE: &str = "upgraded";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A node of a new cluster waits this long for the other members to report their levels.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,18 +33,23 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Runs until the node stops.
 pub async fn run(levels: Arc<FeatureLevels>) {
     let cluster = &levels.cluster;
-    let mut since = None;
     let supported = cluster.options().upgrades.supported;
     loop {
         let level = cluster.topology().read(|topology| topology.level());
-        if level >= supported || !cluster.topology_group().is_leader() {
-            since = None;
-        } else {
-            levels.raise_if_supported(level, &mut since).await;
+        if level < supported && cluster.topology_group().is_leader() {
+            levels.raise_if_supported(level).await;
         }
         levels.raise_sets();
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// Returns the time in a note, if the start before `incarnation` has written it for the same level.
+fn end_of_delay(note: &[u8], supported: ClusterLevel, incarnation: u64) -> Option<Timestamp> {
+    let time = str::from_utf8(note)
+        .ok()?
+        .strip_prefix(&format!("{supported} {} ", incarnation.checked_sub(1)?))?;
+    time.parse().ok().map(Timestamp)
 }
 
 fn log_level_raised(level: ClusterLevel) {
@@ -108,27 +119,48 @@ impl FeatureLevels {
         Ok(())
     }
 
-    async fn raise_if_supported(&self, level: ClusterLevel, since: &mut Option<Instant>) {
-        let members = self.members();
-        let next = match self.lowest_supported_level(&members).await {
-            Ok((supported, _)) if supported > level => supported,
-            _ => {
-                *since = None;
-                return;
-            }
-        };
-        let supported_since = *since.get_or_insert_with(Instant::now);
-        let is_forming = self.cluster.is_new() && level == ClusterLevel::FIRST;
-        if !is_forming && self.cluster.is_level_held().await {
-            *since = None;
-        } else if self.cluster.is_new() {
-            // A new cluster starts at this level, so there is no upgrade to log.
-            let _stopping = self.raise_to(next).await;
-        } else if supported_since.elapsed() >= self.cluster.options().upgrades.delay
+    async fn raise_if_supported(&self, level: ClusterLevel) {
+        let is_new = self.cluster.is_new();
+        let is_forming = is_new && level == ClusterLevel::FIRST;
+        if (is_forming || !self.cluster.is_level_held().await)
+            && let Ok((next, _)) = self.lowest_supported_level(&self.members()).await
+            && next > level
             && self.raise_to(next).await.is_ok()
+            // A new cluster starts at this level, so there is no upgrade to log.
+            && !is_new
         {
             log_level_raised(next);
         }
+    }
+
+    /// Finds out when this node's delay ends, and notes that for the next start.
+    pub(super) fn begin_delay(&self) {
+        let (options, now) = (self.cluster.options(), WallClock.now());
+        let UpgradeOptions {
+            supported, delay, ..
+        } = options.upgrades;
+        if self.cluster.topology().read(|topology| topology.level()) >= supported {
+            return;
+        }
+        let files = options.group_options(SetId::TOPOLOGY);
+        let note = read_note(&*files.disk, &files.dir, UPGRADED_NOTE)
+            .ok()
+            .flatten();
+        let incarnation = options.pipe.incarnation;
+        let new_end = now.plus(Millis(delay.as_millis() as u64));
+        // The clock may have been set back.
+        let end = end_of_delay(&note.unwrap_or_default(), supported, incarnation)
+            .map_or(new_end, |end| end.min(new_end));
+        let text = format!("{supported} {incarnation} {}", end.0);
+        // Without the note, the next start only waits longer.
+        drop(write_note(
+            &*files.disk,
+            &files.dir,
+            UPGRADED_NOTE,
+            text.as_bytes(),
+        ));
+        let left = Duration::from_millis(end.since(now).0);
+        *self.cluster.lifecycle().may_raise_level_at.lock() = Some(Instant::now() + left);
     }
 
     /// Raises the feature level at once, for an operator who knows that no member will be rolled back.
@@ -188,5 +220,19 @@ impl FeatureLevels {
                 handle.kick();
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod test {
+    use super::*;
+
+    #[test]
+    fn the_delay_continues_after_a_restart_but_not_after_a_rollback_or_another_upgrade() {
+        let at = |level, incarnation| end_of_delay(b"9 4 1000", ClusterLevel(level), incarnation);
+        assert_eq!(
+            [at(9, 5), at(9, 6), at(10, 5)],
+            [Some(Timestamp(1000)), None, None]
+        );
     }
 }

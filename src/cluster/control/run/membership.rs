@@ -1,8 +1,8 @@
 //! Admits nodes to the cluster, and changes their states at an operator's request.
 
 pub(crate) mod formation;
+pub(crate) mod lone;
 pub(crate) mod noted_peers;
-pub(crate) mod other_clusters;
 pub(crate) mod profile;
 pub(crate) mod rejoin;
 pub(crate) mod startup;

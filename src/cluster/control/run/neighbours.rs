@@ -64,8 +64,8 @@ const ADVICE: &[(&str, &str)] = &[
     ),
     (
         "belongs to cluster",
-        "one of the two nodes uses another cluster's data directory; restart it with its own. If it has lost that and now runs alone, \
-         let it join again: leveret cluster join HOST:PORT",
+        "one of the two nodes uses another cluster's data directory; restart it with its own. If it has lost that, it joins again by \
+         itself, or its log says why it cannot",
     ),
     (
         "failed to lookup address",

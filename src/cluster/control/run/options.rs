@@ -102,7 +102,7 @@ impl Default for FailureTimeouts {
 }
 
 /// The default of [`UpgradeOptions::delay`].
-const UPGRADE_DELAY: Duration = Duration::from_secs(60);
+const UPGRADE_DELAY: Duration = Duration::from_hours(24);
 
 /// The feature level that a node supports, and the delay before it raises the cluster's.
 #[derive(Clone, Copy, Debug)]

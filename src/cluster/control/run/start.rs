@@ -111,11 +111,12 @@ async fn start_groups(
     );
     SetRecovery::install(&cluster, &reconciler);
     enter(StartupStage::Quorum);
-    await_topology(&cluster).await?;
     let (startup, levels) = (
         Startup::new(&cluster),
         Arc::new(FeatureLevels::new(&cluster)),
     );
+    levels.begin_delay();
+    await_topology(&cluster).await?;
     ControlPlane::install(&cluster, &mover, &reconciler);
     let topology = || startup.topology_status();
     waits::log_slow_wait(topology, startup.register()).await?;

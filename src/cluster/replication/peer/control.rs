@@ -47,6 +47,15 @@ pub enum PeerRequest {
         /// The address of a member of the other cluster.
         member: String,
     },
+    /// From a member: tells the node at the address of a missing member, which may have lost its disk, where its cluster is.
+    Recall {
+        /// The name of the missing member.
+        name: String,
+        /// The token of its data directory.
+        token: u64,
+        /// The sender's address.
+        member: String,
+    },
     /// Requests the cluster's status, as lines of tab-separated fields. See `run::control`.
     Status,
     /// Requests this node's part of the `Status` response.
@@ -199,6 +208,7 @@ variants!(PeerRequest {
     11 => Identify(identity),
     12 => LastSeen { node },
     13 => HoldsLevel,
+    14 => Recall { name, token as Fixed, member },
     20 => Follow { set as Fixed, node },
     32 => Stats(request),
     40 => Flush { set as Fixed },

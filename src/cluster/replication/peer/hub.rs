@@ -46,6 +46,8 @@ pub struct PeerHub {
     pub links: OnceLock<super::PeerLinks>,
     /// Notified when a peer reports that a member has stopped responding to it.
     pub node_suspected: Notify,
+    /// The address of the last member that has called this node as one of its cluster, in which it had another data directory.
+    pub recalled_by: Arc<parking_lot::Mutex<Option<String>>>,
     /// The step that the node's start has reached.
     pub startup_stage: parking_lot::Mutex<super::StartupStage>,
 }

@@ -500,12 +500,24 @@ pub fn is_single_node(call: &Invocation) -> Result<bool, CommandFailure> {
     Ok(call.list("/api/nodes?columns=name")?.len() < 2)
 }
 
+/// Prints the warning of the check `node-is-quorum-critical`, which names the messages that a stop would lose.
+pub fn warn_of_loss(result: &serde_json::Value) {
+    if let Some(warning) = result["warning"].as_str() {
+        eprintln!("Warning: {warning}");
+    }
+}
+
 fn check_quorum_critical(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
     call.banner(format!(
         "Checking if node {node} is critical for quorum of any quorum queues ..."
     ));
     call.check_node()?;
+    warn_of_loss(
+        &call
+            .request("GET", "/api/health/checks/node-is-quorum-critical", None)?
+            .value,
+    );
     if is_single_node(call)? {
         let text = format!(
             "Node {node} seems to be the only one in a single node cluster, the check does not apply"

@@ -7,7 +7,7 @@ use leveret_api_types::control::ForgetRequest;
 use serde_json::json;
 
 use super::call::{Invocation, api_failure, failure_reason};
-use super::checks::is_single_node;
+use super::checks::{is_single_node, warn_of_loss};
 use super::no_effect::no_op;
 use super::output::{CommandFailure, CommandOutput, exit};
 use super::spec::{CTL, CommandSpec, DIAG, UPGRADE, spec};
@@ -54,13 +54,20 @@ pub static COMMANDS: &[CommandSpec] = &[
         "Deletes all data of the node; requires stop_app first",
         reset,
     ),
-    spec(CTL, "force_reset", "", "", "Same as reset", reset),
+    spec(
+        CTL,
+        "force_reset",
+        "",
+        "",
+        "Like reset, even if the other nodes cannot remove this one",
+        reset,
+    ),
     spec(
         CTL,
         "join_cluster",
         "member",
         "disc ram",
-        "Joins the given node's cluster at the next start_app; requires stop_app and reset first",
+        "Gives up the node's definitions, and joins the given node's cluster; after stop_app, at the next start_app",
         join_cluster,
     ),
     spec(
@@ -294,7 +301,7 @@ fn reset(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     };
     call.banner(format!("{how} node {} ...", call.node()));
     call.check_node()?;
-    call.send_process_command("reset", "")?;
+    call.send_process_command(call.name, "")?;
     Ok(CommandOutput::Nothing)
 }
 
@@ -513,14 +520,16 @@ fn await_quorum(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Will wait for a quorum + 1 of nodes to be online for all quorum queues for {seconds} seconds..."
     ));
+    let path = "/api/health/checks/node-is-quorum-critical";
     if is_single_node(call)? {
+        warn_of_loss(&call.request("GET", path, None)?.value);
         let text = "Target node seems to be the only one in a single node cluster, the command does not apply";
         return Ok(CommandOutput::Text(text.to_owned()));
     }
-    let path = "/api/health/checks/node-is-quorum-critical";
     let mut reasons = String::new();
     let is_safe = || {
         let reply = call.request("GET", path, None)?;
+        warn_of_loss(&reply.value);
         let now = failure_reason(&reply);
         if !reply.is_success() && now != reasons {
             call.banner(format!("Waiting, because {now}"));

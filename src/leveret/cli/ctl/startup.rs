@@ -82,6 +82,12 @@ fn wait_for_startup(
     if call.wait_until(limit, has_started)? {
         return Ok(CommandOutput::Nothing);
     }
+    // A deployment may start the other nodes only when this command has succeeded.
+    if call.about().is_ok_and(|status| status.awaits_founders) {
+        let text =
+            "The node has started. It serves clients once all nodes of its list have started";
+        return Ok(CommandOutput::Text(text.to_owned()));
+    }
     let (name, node, millis) = (call.name, call.node(), limit.as_millis());
     let text =
         format!("Error: operation {name} on node {node} timed out. Timeout value used: {millis}");

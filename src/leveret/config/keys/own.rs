@@ -119,11 +119,18 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "leveret.data_dir",
         "directory",
         "./data",
-        "data directory",
+        "data directory; with the Debian package, the default is `/var/lib/leveret`",
         |d, _, v| {
             d.config.data_dir = v.into();
             Ok(None)
         },
+    ),
+    set(
+        "leveret.ignore_rabbitmq_data",
+        "switch",
+        "false",
+        "lets a new node start empty beside the data of RabbitMQ",
+        |d, _, v| super::store(&mut d.ignores_rabbitmq_data, value::switch(v)),
     ),
     set(
         "leveret.product",

@@ -7,11 +7,13 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tracing::Level;
 use tracing_subscriber::fmt::MakeWriter;
 
 use crate::config::LogFile;
@@ -24,6 +26,8 @@ const MODE: u32 = 0o640;
 #[derive(Debug)]
 pub struct LogSinks {
     console: bool,
+    /// Whether standard output is systemd's journal, which reads a priority at the start of each line.
+    is_journal: bool,
     file: Option<Mutex<RotatingFile>>,
     tail: Arc<LogTail>,
 }
@@ -114,6 +118,7 @@ impl LogSinks {
         let file = file.map(RotatingFile::open).transpose()?;
         Ok(Self {
             console,
+            is_journal: is_journal(),
             file: file.map(Mutex::new),
             tail,
         })
@@ -149,9 +154,29 @@ impl LogSinks {
     }
 }
 
+fn is_journal() -> bool {
+    let output = io::stdout()
+        .as_fd()
+        .try_clone_to_owned()
+        .and_then(|output| File::from(output).metadata());
+    output.is_ok_and(|output| {
+        std::env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", output.dev(), output.ino()))
+    })
+}
+
+/// Returns the prefix with the priority of syslog.
+const fn priority(level: Level) -> &'static [u8] {
+    match level {
+        Level::ERROR => b"<3>",
+        Level::WARN => b"<4>",
+        Level::INFO => b"<6>",
+        _ => b"<7>",
+    }
+}
+
 /// Writes one event.
 #[derive(Debug)]
-pub struct EventWriter<'a>(&'a LogSinks);
+pub struct EventWriter<'a>(&'a LogSinks, Level);
 
 impl Write for EventWriter<'_> {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
@@ -161,9 +186,13 @@ impl Write for EventWriter<'_> {
             drop(log.lock().write(text));
         }
         match self.0.console {
-            true => io::stdout().write_all(text).map(|()| text.len()),
-            false => Ok(text.len()),
+            true if self.0.is_journal => {
+                io::stdout().write_all(&[priority(self.1), text].concat())?
+            }
+            true => io::stdout().write_all(text)?,
+            false => {}
         }
+        Ok(text.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -175,7 +204,11 @@ impl<'a> MakeWriter<'a> for &'static LogSinks {
     type Writer = EventWriter<'a>;
 
     fn make_writer(&'a self) -> EventWriter<'a> {
-        EventWriter(self)
+        EventWriter(self, Level::INFO)
+    }
+
+    fn make_writer_for(&'a self, event: &tracing::Metadata<'_>) -> EventWriter<'a> {
+        EventWriter(self, *event.level())
     }
 }
 

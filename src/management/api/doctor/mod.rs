@@ -18,6 +18,7 @@ mod forwarding;
 mod links;
 mod placement;
 mod scheduling;
+mod service;
 mod survey;
 mod tier;
 mod trends;
@@ -263,6 +264,7 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
         tier::tier_findings(api),
         catching_up::findings(api),
         credentials::findings(api),
+        service::findings(api),
         links::relay_findings(api),
     ]
     .concat();

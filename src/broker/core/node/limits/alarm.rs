@@ -39,6 +39,8 @@ pub struct Alarm {
     pub memory: bool,
     /// Free disk space is below its limit, or the reserve of disk space is in use.
     pub disk: bool,
+    /// The node runs apart from its cluster, whose consumers would never see its messages.
+    pub apart: bool,
 }
 
 impl Alarm {
@@ -60,6 +62,7 @@ impl Alarm {
     #[must_use]
     pub fn reason(self) -> Option<&'static str> {
         match (self.memory, self.disk) {
+            _ if self.apart => Some("the node is apart from its cluster"),
             (false, false) => None,
             (true, false) => Some("low on memory"),
             (false, true) => Some("low on disk"),
@@ -123,9 +126,17 @@ impl Alarms {
     pub fn set_own(&self, resources: NodeResources) {
         let mut raised = self.raised.lock();
         let (memory, disk) = (resources.memory_alarm, resources.disk_alarm);
-        raised.0 = Alarm { memory, disk };
+        (raised.0.memory, raised.0.disk) = (memory, disk);
         self.update_combined(&raised);
         self.resources.send_replace(resources);
+    }
+
+    /// Sets whether the node runs apart from its cluster.
+    pub fn set_apart(&self, is_apart: bool) {
+        let mut raised = self.raised.lock();
+        if std::mem::replace(&mut raised.0.apart, is_apart) != is_apart {
+            self.update_combined(&raised);
+        }
     }
 
     pub(crate) fn subscribe_to_resources(&self) -> watch::Receiver<NodeResources> {
@@ -180,6 +191,7 @@ impl Alarms {
         let mut all = others.values().fold(*own, |all, one| Alarm {
             memory: all.memory || one.memory,
             disk: all.disk || one.disk,
+            ..all
         });
         let (sets, mut full) = (self.members.lock(), BTreeSet::new());
         if all.disk {
@@ -277,6 +289,7 @@ pub fn alarm_for(usage: ResourceUsage, limits: &AlarmLimits) -> Alarm {
     Alarm {
         memory: usage.memory_bytes > limits.memory_bytes(),
         disk: limits.disk_headroom(usage.disk_free_bytes).is_none(),
+        apart: false,
     }
 }
 
@@ -362,8 +375,8 @@ mod test {
         let alarms = Alarms::default();
         let reason = || alarms.subscribe().borrow().reason();
         let disk = Alarm {
-            memory: false,
             disk: true,
+            ..Alarm::default()
         };
         alarms.set_remote(BTreeMap::from([
             ("a".to_owned(), disk),

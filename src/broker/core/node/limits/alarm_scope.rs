@@ -24,7 +24,14 @@ pub async fn follow_cluster(cluster: Arc<Cluster>, alarms: Arc<Alarms>) {
                 .filter_map(|(node, name, _)| {
                     let resources = load.node(node)?;
                     let (memory, disk) = (resources.memory_alarm, resources.disk_alarm);
-                    Some((name, Alarm { memory, disk }))
+                    Some((
+                        name,
+                        Alarm {
+                            memory,
+                            disk,
+                            apart: false,
+                        },
+                    ))
                 });
             alarms.set_remote(others.collect());
         }

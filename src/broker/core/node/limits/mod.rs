@@ -6,4 +6,5 @@ pub(crate) mod back_pressure;
 pub(crate) mod descriptors;
 pub mod memory;
 pub(crate) mod output_files;
+pub(crate) mod reading_turn;
 pub(crate) mod resources;

@@ -123,8 +123,13 @@ fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
         let limits = own.ancestors().filter_map(|group| read(group).ok());
         limits.filter_map(|text| text.trim().parse().ok()).min()
     };
-    // Version 2 has one hierarchy, whose line names no controller.
-    limit("", "memory.max").or_else(|| limit("memory", "memory.limit_in_bytes"))
+    // Version 2 has one hierarchy, whose line names no controller. Above `memory.high`, the kernel throttles the process.
+    let limits = ["memory.max", "memory.high"]
+        .into_iter()
+        .filter_map(|file| limit("", file));
+    limits
+        .min()
+        .or_else(|| limit("memory", "memory.limit_in_bytes"))
 }
 
 #[cfg(test)]

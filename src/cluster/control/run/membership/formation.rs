@@ -2,9 +2,9 @@
 //!
 //! | Situation | Action |
 //! | --- | --- |
-//! | No peers are configured | Form a single-node cluster |
 //! | A peer's cluster lists this data directory | The node is already a member |
-//! | A peer belongs to a cluster | Request to join it |
+//! | A peer belongs to a cluster, or a member has [called](super::lone) this node | Request to join that cluster |
+//! | The node has no other peer, and no member has called it within [`CALL_WAIT`] | Form a single-node cluster |
 //! | All peers respond, none has a cluster, and all have the same peer list | Form a cluster of all of them, counting each node once |
 //! | The same, but the DNS name resolves differently on some peer | Resolve it again and retry |
 //! | Anything else | Retry |
@@ -32,6 +32,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member without a quorum never responds to a join request. The node then asks the next one.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The members of a cluster call a missing one at least once in this time.
+const CALL_WAIT: Duration = Duration::from_secs(2);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node that is not yet a member of a cluster.
@@ -134,25 +136,38 @@ pub async fn form_or_join(
         Arc::clone(&known),
         Arc::clone(&formed),
     );
-    let mut last_logged = Instant::now();
+    let (began, mut last_logged) = (Instant::now(), Instant::now());
     let mut logged_errors = HashMap::default();
     loop {
         if let Some(name) = &candidate.dns {
             candidate.peers = resolve_peers(name, &mut logged_errors).await;
             known.lock().clone_from(&candidate.peers);
         }
-        let hellos = greet_peers(links, &candidate.peers, &mut logged_errors).await;
+        let caller = Vec::from_iter(hub.recalled_by.lock().clone());
+        let mut hellos = greet_peers(links, &caller, &mut logged_errors).await;
+        hellos.extend(greet_peers(links, &candidate.peers, &mut logged_errors).await);
         if let Some(membership) = join(&candidate, links, &hellos).await? {
             return Ok(membership);
         }
-        if let Some(membership) = form(&candidate, &hellos)? {
+        let membership = match candidate.peers.is_empty() && candidate.dns.is_none() {
+            _ if !caller.is_empty() => None,
+            true => Some(single_node_cluster(
+                &candidate,
+                rand::random::<u64>().max(1),
+            )),
+            false => form(&candidate, &hellos)?,
+        };
+        if let Some(membership) =
+            membership.filter(|new| new.formation.nodes.len() > 1 || began.elapsed() >= CALL_WAIT)
+        {
             *formed.lock() = Some(membership.formation.clone());
             return Ok(membership);
         }
         if last_logged.elapsed() >= LOG_INTERVAL {
             last_logged = Instant::now();
             let responded = |peer: &&String| hellos.iter().any(|one| one.address == **peer);
-            let missing = candidate.peers.iter().filter(|peer| !responded(peer));
+            let peers = candidate.peers.iter().chain(&caller);
+            let missing = peers.filter(|peer| !responded(peer));
             let missing: Vec<&str> = missing.map(String::as_str).collect();
             tracing::info!(
                 peers = ?candidate.peers,
@@ -194,6 +209,7 @@ fn install_hello_handler(
     known: Arc<Mutex<Vec<String>>>,
     formed: Arc<Mutex<Option<Formation>>>,
 ) {
+    let recalled_by = Arc::clone(&hub.recalled_by);
     hub.set_control_handler(Arc::new(move |bytes: Bytes| {
         let response = match PeerRequest::decode(&bytes) {
             Ok(PeerRequest::Hello) => PeerResponse::Hello {
@@ -202,6 +218,9 @@ fn install_hello_handler(
                 peers: known.lock().clone(),
                 formed: formed.lock().clone(),
             },
+            Ok(request @ PeerRequest::Recall { .. }) => {
+                super::lone::note_recall(&recalled_by, (&candidate.name, candidate.token), request)
+            }
             Ok(PeerRequest::Level) => PeerResponse::Level(ClusterLevel::NEWEST),
             _ => PeerResponse::Refused("the node is not a member of a cluster yet".to_owned()),
         };

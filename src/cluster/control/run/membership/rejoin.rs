@@ -7,8 +7,8 @@
 //!
 //! Invariants:
 //! - Data is removed only from the directory whose token is in the file. After a crash at any point, the steps are repeated.
-//! - A node that has queues or other members does not leave for another cluster, because its clients would lose that data.
-//! - The other nodes remove a node from the cluster before its data is deleted.
+//! - A node that has messages or other members does not leave for another cluster, because its clients would lose that data.
+//! - The other nodes remove a node from the cluster before its data is deleted, unless the operator forces the reset.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::run::membership::MemberRegistry;
-use crate::run::sets::lifecycle::LeaveReason;
+use crate::run::sets::Cluster;
+use crate::run::sets::lifecycle::{LeaveReason, PendingJoin};
 use crate::run::sets::node_report::NodeReport;
 use crate::run::sets::records::MembershipStatus;
 use leveret_base::SetId;
@@ -67,6 +68,21 @@ impl JoinRequest {
         }
     }
 
+    /// Saves the request of a node that has stopped serving, unless it may not leave its cluster.
+    pub(crate) fn save(
+        status: &MembershipStatus,
+        data_dir: &Path,
+        member: String,
+    ) -> Result<Self, MembershipError> {
+        check_may_leave(status)?;
+        let request = Self {
+            member,
+            old_token: status.token,
+        };
+        request.write(data_dir).map_err(MembershipError::Save)?;
+        Ok(request)
+    }
+
     fn write(&self, data_dir: &Path) -> io::Result<()> {
         let (path, temporary) = (path(data_dir), data_dir.join("join.new"));
         std::fs::write(
@@ -105,9 +121,11 @@ pub enum MembershipError {
          `leveret ctl stop_app` and `leveret ctl reset`"
     )]
     AlreadyClustered,
-    /// The node has this many queues.
-    #[error("the node has {0} queues, which would be lost: delete them first")]
-    HasQueues(u64),
+    /// The node has this many messages.
+    #[error(
+        "the node has {0} messages, which would be lost: consume or move them first, or delete their queues"
+    )]
+    HasMessages(u64),
     /// The member to join did not describe its cluster, for this reason.
     #[error("{0}")]
     NoCluster(String),
@@ -123,6 +141,11 @@ pub enum MembershipError {
          that are down, or remove this one with `leveret cluster forget NAME`"
     )]
     NeededForQuorum,
+    /// No other member responds.
+    #[error(
+        "none of the other nodes responds, so they cannot remove this one. Start them, or run `leveret ctl force_reset`"
+    )]
+    NoPeer,
     /// The other members still list the node, for this reason.
     #[error("the other nodes have not removed this node from the cluster yet: {0}")]
     NotRemoved(String),
@@ -149,7 +172,36 @@ fn has_member(formation: &Formation, token: u64) -> bool {
     formation.nodes.iter().any(|node| node.token == token)
 }
 
-/// Saves a request to join the cluster of `member` at the node's next start. `links` must have no cluster identity.
+fn check_may_leave(status: &MembershipStatus) -> Result<(), MembershipError> {
+    match status.messages {
+        _ if !status.others.is_empty() => Err(MembershipError::AlreadyClustered),
+        0 => Ok(()),
+        messages => Err(MembershipError::HasMessages(messages)),
+    }
+}
+
+/// Checks that a node may join the cluster of `member`. `links` must have no cluster identity.
+///
+/// # Errors
+/// Returns the reason that the node may not leave, or cannot join.
+async fn check_join(
+    links: &PeerLinks,
+    status: &MembershipStatus,
+    member: &str,
+) -> Result<(), MembershipError> {
+    let theirs = fetch_formation(links, member).await;
+    if status.token != 0
+        && theirs
+            .as_ref()
+            .is_ok_and(|theirs| has_member(theirs, status.token))
+    {
+        return Err(MembershipError::OwnCluster(member.to_owned()));
+    }
+    check_may_leave(status)?;
+    theirs.map(drop).map_err(MembershipError::NoCluster)
+}
+
+/// Saves a stopped node's request to join the cluster of `member` at its next start.
 ///
 /// # Errors
 /// Returns the reason that the node may not leave, or cannot join.
@@ -159,26 +211,8 @@ pub async fn request_join(
     data_dir: &Path,
     member: String,
 ) -> Result<JoinRequest, MembershipError> {
-    let theirs = fetch_formation(links, &member).await;
-    if status.token != 0
-        && theirs
-            .as_ref()
-            .is_ok_and(|theirs| has_member(theirs, status.token))
-    {
-        return Err(MembershipError::OwnCluster(member));
-    }
-    if !status.others.is_empty() {
-        return Err(MembershipError::AlreadyClustered);
-    }
-    if status.queues > 0 {
-        return Err(MembershipError::HasQueues(status.queues));
-    }
-    theirs.map_err(MembershipError::NoCluster)?;
-    let old_token = status.token;
-    let request_join = JoinRequest { member, old_token };
-    let saved = request_join.write(data_dir);
-    saved.map_err(MembershipError::Save)?;
-    Ok(request_join)
+    check_join(links, status, &member).await?;
+    JoinRequest::save(status, data_dir, member)
 }
 
 /// Returns whether those of these members that respond lack a quorum of the topology's voters.
@@ -218,6 +252,12 @@ pub async fn leave(
     status: &MembershipStatus,
     limit: Duration,
 ) -> Result<(), MembershipError> {
+    if super::lone::find_member(links, &status.others)
+        .await
+        .is_none()
+    {
+        return Err(MembershipError::NoPeer);
+    }
     if lack_quorum(links, &status.others).await {
         return Err(MembershipError::NeededForQuorum);
     }
@@ -261,30 +301,34 @@ pub async fn leave(
     }
 }
 
+impl Cluster {
+    /// Makes the running node restart and join the cluster of `member`.
+    ///
+    /// # Errors
+    /// Returns the reason that the node may not leave, or cannot join.
+    pub async fn restart_to_join(&self, member: String) -> Result<(), MembershipError> {
+        let links = self.options().links.without_identity();
+        check_join(&links, &self.membership_status(), &member).await?;
+        tracing::info!(member, "this node is restarting to join another cluster");
+        *self.lifecycle().pending_join.lock() = Some(PendingJoin {
+            member,
+            is_requested: true,
+        });
+        self.lifecycle().leave(LeaveReason::JoiningOther);
+        Ok(())
+    }
+}
+
 impl MemberRegistry {
     /// Handles [`PeerRequest::JoinOther`].
     pub(crate) async fn join_other(&self, member: String) -> PeerResponse {
-        let links = self.cluster.options().links.without_identity();
-        let saved = request_join(
-            &links,
-            &self.cluster.membership_status(),
-            &self.cluster.options().data_dir,
-            member,
-        )
-        .await;
-        let join_request = match saved {
-            Ok(join_request) => join_request,
-            Err(error) => return PeerResponse::Refused(error.to_string()),
-        };
-        tracing::info!(
-            member = join_request.member,
-            "this node is restarting to join another cluster"
-        );
-        self.cluster.lifecycle().leave(LeaveReason::JoiningOther);
-        let (name, member) = (&self.cluster.options().name, join_request.member);
-        PeerResponse::Text(format!(
-            "{name} is restarting to join the cluster of {member}"
-        ))
+        let name = &self.cluster.options().name;
+        match self.cluster.restart_to_join(member.clone()).await {
+            Ok(()) => PeerResponse::Text(format!(
+                "{name} is restarting to join the cluster of {member}"
+            )),
+            Err(error) => PeerResponse::Refused(error.to_string()),
+        }
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The reason that a node shuts down without having been stopped.
@@ -13,13 +15,27 @@ pub enum LeaveReason {
     JoiningOther,
 }
 
-/// Flags that are each set at most once while a node runs.
+/// The cluster that a node joins when it has stopped.
+pub(crate) struct PendingJoin {
+    pub member: String,
+    /// Whether an operator has asked for it, and has so given up the node's definitions.
+    pub is_requested: bool,
+}
+
+/// The stage that a running node has reached.
 #[derive(Default)]
 pub struct Lifecycle {
     seeded: AtomicBool,
     is_serving: AtomicBool,
     removed: CancellationToken,
     joining_other: CancellationToken,
+    pub(crate) pending_join: Mutex<Option<PendingJoin>>,
+    /// The digest of the definitions, if the node was [unused](crate::run::membership::lone) when it began to serve.
+    pub(crate) configured_definitions: Mutex<Option<u64>>,
+    /// A member of the cluster to which this node belongs, but which it cannot join.
+    pub(crate) apart_from: Mutex<Option<String>>,
+    /// The time from which this node agrees to a higher feature level.
+    pub(crate) may_raise_level_at: Mutex<Option<Instant>>,
 }
 
 impl Lifecycle {
@@ -42,6 +58,20 @@ impl Lifecycle {
 
     pub(crate) fn mark_serving(&self) {
         self.is_serving.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn apart_from(&self) -> Option<String> {
+        self.apart_from.lock().clone()
+    }
+
+    /// Explains why the node is not ready, if it runs apart from its cluster.
+    #[must_use]
+    pub fn apart_reason(&self) -> Option<String> {
+        let member = self.apart_from()?;
+        Some(format!(
+            "this node belongs to the cluster of {member}, but has data of its own, so it blocks publishers. Consume or move its \
+             messages, export any definitions that you need, and run `leveret cluster join {member}` on it"
+        ))
     }
 
     pub(crate) fn leave(&self, reason: LeaveReason) {

@@ -21,6 +21,9 @@ impl Cluster {
     #[must_use]
     pub fn membership_status(&self) -> MembershipStatus {
         let options = &self.options;
+        let replicated = self.sets().filter(|(set, _)| !set.is_local());
+        let messages = replicated.flat_map(|(_, handle)| handle.queue_stats().flatten());
+        let messages = messages.map(|(_, stats, _)| stats.stored()).sum();
         self.topology.read(|topology| {
             let others = topology
                 .members()
@@ -31,7 +34,7 @@ impl Cluster {
                 token: options.token,
                 cluster: options.membership.formation.cluster,
                 others: others.map(|node| node.address.clone()).collect(),
-                queues: topology.listed_queue_count(),
+                messages,
             }
         })
     }
@@ -81,7 +84,14 @@ impl Cluster {
         self.options.upgrades.holds_level
     }
 
-    /// Returns whether a member holds the feature level. One that does not respond may do so.
+    /// Returns whether this node holds the feature level, or was upgraded too recently to raise it.
+    pub(crate) fn keeps_level(&self) -> bool {
+        let from = *self.lifecycle().may_raise_level_at.lock();
+        self.holds_level()
+            || (from.is_some_and(|from| tokio::time::Instant::now() < from) && !self.is_new())
+    }
+
+    /// Returns whether a member keeps the feature level. One that does not respond may do so.
     pub(crate) async fn is_level_held(&self) -> bool {
         let others = self.other_nodes().into_iter();
         let responses = others.map(|(node, ..)| {
@@ -89,7 +99,7 @@ impl Cluster {
                 .links
                 .ask(node, PeerRequest::HoldsLevel, RESPONSE_TIMEOUT)
         });
-        self.holds_level()
+        self.keeps_level()
             || !join_all(responses)
                 .await
                 .iter()
@@ -133,6 +143,6 @@ pub struct MembershipStatus {
     pub cluster: u64,
     /// Addresses of the other members.
     pub others: Vec<String>,
-    /// The number of queues in the cluster.
-    pub queues: u64,
+    /// The number of messages in its replicas.
+    pub messages: u64,
 }

@@ -11,10 +11,12 @@ use std::time::Duration;
 
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
-use leveret_base::{NodeId, SetId};
+use leveret_base::{NodeId, PipeId, SetId};
 use leveret_raft::Group;
+use leveret_topology::{MembersCommand, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Cluster {
     /// Transfers every leadership of this node to another reachable member.
@@ -22,6 +24,19 @@ impl Cluster {
         let groups: Vec<Group> = self.all_groups().map(|(_, group)| group).collect();
         let yields = groups.iter().map(Group::yield_leadership);
         futures_util::future::join_all(yields).await;
+    }
+
+    /// Deletes this node's exclusive and non-durable queues from the topology, so that their clients declare new ones on other nodes.
+    pub async fn release_local_queues(&self) {
+        let PipeId { node, incarnation } = self.pipe;
+        let has_any = self
+            .set(self.local())
+            .is_some_and(|local| local.queue_stats().next().is_some());
+        if has_any && !self.other_nodes().is_empty() {
+            let close = TopologyCommand::Members(MembersCommand::CloseNode { node, incarnation });
+            // Without a quorum, the controller deletes them later.
+            drop(tokio::time::timeout(RELEASE_TIMEOUT, self.submit_topology_command(&close)).await);
+        }
     }
 
     /// Stops every replica: transfers its leadership, takes a snapshot and closes it.

@@ -27,6 +27,11 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
         PeerRequest::JoinOther {
             member: "b:1".into(),
         },
+        PeerRequest::Recall {
+            name: "rabbit@a".into(),
+            token: 5,
+            member: "b:1".into(),
+        },
         PeerRequest::Status,
         PeerRequest::Report,
         PeerRequest::Lease(LeaseRequest::Renew {

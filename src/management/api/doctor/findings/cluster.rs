@@ -400,19 +400,14 @@ fn release(facts: &ClusterFacts) -> Option<Finding> {
     let level = facts.level;
     let lowest = max_levels.iter().min().filter(|lowest| **lowest > level)?;
     // An unreachable node might return without support for that level.
-    if max_levels.len() < facts.nodes.len() {
+    // Unless a member holds it, the level rises by itself.
+    if max_levels.len() < facts.nodes.len() || facts.level_holders.is_empty() {
         return None;
     }
-    let problem =
-        format!("it is at feature level {level}, although all its nodes support level {lowest}");
-    if !facts.level_holders.is_empty() {
-        let problem = format!(
-            "{problem}: leveret.cluster.feature_level holds it on {}",
-            facts.level_holders.join(", ")
-        );
-        let action = "The upgrade can still be undone. To finish it, which is irreversible: leveret ctl enable_feature_flag all";
-        return Some(finding(problem).with_action(action));
-    }
-    let action = "The level increases automatically within minutes. To increase it now: leveret ctl enable_feature_flag all";
+    let holders = facts.level_holders.join(", ");
+    let problem = format!(
+        "it is at feature level {level}, although all its nodes support level {lowest}: leveret.cluster.feature_level holds it on {holders}"
+    );
+    let action = "The upgrade can still be undone. To finish it, which is irreversible: leveret ctl enable_feature_flag all";
     Some(finding(problem).with_action(action))
 }

@@ -151,6 +151,14 @@ pub struct QueueCounters {
     pub discarded: [u64; DiscardReason::NAMES.len()],
 }
 
+impl QueueStats {
+    /// Returns the number of its messages in any state.
+    #[must_use]
+    pub const fn stored(&self) -> u64 {
+        self.ready + self.unsettled + self.delayed + self.dead_letters + self.retained
+    }
+}
+
 impl QueueCounters {
     /// Adds the counters of another partition.
     pub fn add(&mut self, other: &Self) {

@@ -1,0 +1,181 @@
+//! A node that is alone belongs to the cluster that its configuration names, or that calls it as a member.
+
+use std::fs;
+use std::path::PathBuf;
+
+use compat_tests::cluster::{ClusterSpec, TestCluster};
+use compat_tests::{eventually, skip_on_external_broker};
+
+use crate::common::RESPONSE_TIMEOUT;
+
+const LIST: &str = "cluster_formation.classic_config";
+
+fn configuration(cluster: &TestCluster, node: usize) -> PathBuf {
+    cluster.dir().join(format!("n{node}/conf"))
+}
+
+/// Comments the node list out of each node's configuration, or back in.
+fn set_listed(cluster: &TestCluster, is_listed: bool) {
+    let (listed, unlisted) = (format!("\n{LIST}"), format!("\n#{LIST}"));
+    for file in (0..cluster.len()).map(|node| configuration(cluster, node)) {
+        let text = fs::read_to_string(&file).unwrap();
+        let text = match is_listed {
+            true => text.replace(&unlisted, &listed),
+            false => text.replace(&listed, &unlisted),
+        };
+        fs::write(file, text).unwrap();
+    }
+}
+
+fn start_alone(nodes: usize) -> TestCluster {
+    let mut cluster = TestCluster::new(&ClusterSpec {
+        nodes,
+        ..ClusterSpec::default()
+    });
+    set_listed(&cluster, false);
+    cluster.start_all();
+    cluster
+}
+
+fn stop_all(cluster: &mut TestCluster) {
+    for node in 0..cluster.len() {
+        cluster.terminate(node);
+        cluster.wait_for_clean_exit(node);
+    }
+}
+
+fn run(cluster: &TestCluster, node: usize, line: &str) -> String {
+    cluster
+        .run_tool(node, line)
+        .unwrap_or_else(|error| panic!("{line}: {error}"))
+}
+
+fn await_one_cluster(cluster: &TestCluster) {
+    let line = format!(
+        "rabbitmqctl await_online_nodes {} --timeout 1",
+        cluster.len()
+    );
+    for node in 0..cluster.len() {
+        eventually(RESPONSE_TIMEOUT, || {
+            cluster
+                .run_tool(node, &line)
+                .and(cluster.run_tool(node, "leveret check --ready"))
+                .ok()
+        });
+    }
+}
+
+#[test]
+fn nodes_that_ran_alone_join_the_one_that_has_definitions() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start_alone(3);
+    run(&cluster, 2, "rabbitmqctl add_vhost shop");
+    stop_all(&mut cluster);
+    set_listed(&cluster, true);
+    cluster.start_all();
+    await_one_cluster(&cluster);
+    assert!(run(&cluster, 0, "rabbitmqctl list_vhosts").contains("shop"));
+}
+
+#[test]
+fn a_node_with_messages_stays_apart_and_joins_on_command_when_they_are_consumed() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start_alone(2);
+    for node in 0..2 {
+        run(&cluster, node, &format!("leveret publish orders of-{node}"));
+    }
+    stop_all(&mut cluster);
+    set_listed(&cluster, true);
+    cluster.start_all();
+    let reason = eventually(RESPONSE_TIMEOUT, || {
+        cluster.run_tool(1, "leveret check --ready").err()
+    });
+    assert!(
+        reason.contains(&format!("leveret cluster join {}", cluster.peer_address(0))),
+        "{reason}"
+    );
+    assert!(cluster.run_tool(1, "leveret doctor").is_err());
+    assert!(
+        cluster
+            .run_tool(1, "leveret publish orders refused")
+            .unwrap_err()
+            .contains("apart")
+    );
+    run(&cluster, 0, "leveret check --ready");
+    let join = format!("rabbitmqctl join_cluster {}", cluster.name(0));
+    assert!(
+        cluster
+            .run_tool(1, &join)
+            .unwrap_err()
+            .contains("1 messages")
+    );
+    assert_eq!(run(&cluster, 1, "leveret get orders").trim(), "of-1");
+    run(&cluster, 1, &join);
+    await_one_cluster(&cluster);
+    assert_eq!(run(&cluster, 1, "leveret get orders").trim(), "of-0");
+}
+
+#[test]
+fn a_member_with_a_new_disk_and_no_list_rejoins_whether_it_starts_first_or_last() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start_alone(3);
+    for node in 1..3 {
+        run(
+            &cluster,
+            node,
+            &format!("rabbitmqctl join_cluster {}", cluster.name(0)),
+        );
+    }
+    run(&cluster, 0, "leveret publish orders kept");
+    for starts_first in [false, true] {
+        await_one_cluster(&cluster);
+        eventually(RESPONSE_TIMEOUT, || {
+            cluster.run_tool(0, "leveret doctor").ok()
+        });
+        match starts_first {
+            true => stop_all(&mut cluster),
+            false => cluster.kill(2),
+        }
+        fs::remove_dir_all(cluster.data_dir(2)).unwrap();
+        cluster.spawn(2);
+        cluster.wait_ready(2);
+        cluster.start_all();
+    }
+    await_one_cluster(&cluster);
+    assert_eq!(run(&cluster, 2, "leveret get orders").trim(), "kept");
+}
+
+#[test]
+fn a_deployment_that_waits_for_each_node_forms_the_cluster_and_can_reset_it() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = TestCluster::new(&ClusterSpec::default());
+    for node in 0..3 {
+        cluster.spawn(node);
+        eventually(RESPONSE_TIMEOUT, || {
+            cluster.run_tool(node, "rabbitmqctl wait --timeout 1").ok()
+        });
+        assert!(node == 2 || cluster.run_tool(node, "leveret check --ready").is_err());
+    }
+    await_one_cluster(&cluster);
+    for node in 0..3 {
+        run(&cluster, node, "rabbitmqctl stop_app");
+    }
+    assert!(
+        cluster
+            .run_tool(0, "rabbitmqctl reset")
+            .unwrap_err()
+            .contains("force_reset")
+    );
+    for node in 0..3 {
+        run(&cluster, node, "rabbitmqctl force_reset");
+        assert!(!cluster.data_dir(node).join("node.meta").exists());
+    }
+}
