@@ -16,18 +16,21 @@ FROM ${RUN_IMAGE}
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates \
     && rm -rf /var/lib/apt/lists/*
-# The user, group and directories match RabbitMQ's image, so its volumes and mounts work. Any user can create the data directory,
-# which supports `--user` and platforms that assign a user. Derived images can add configuration files without root.
+# The user, group and directories match RabbitMQ's image, so its volumes and mounts work. Any user can create the data directory and a
+# log file, which supports `--user` and platforms that assign a user.
 RUN groupadd --system --gid 999 rabbitmq \
     && useradd --system --uid 999 --gid rabbitmq --home-dir /var/lib/rabbitmq --shell /usr/sbin/nologin rabbitmq \
-    && install -d -o rabbitmq -g rabbitmq -m 0777 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia \
-    && install -d -o rabbitmq -g rabbitmq -m 0755 /etc/rabbitmq /etc/rabbitmq/conf.d
+    && install -d -o rabbitmq -g rabbitmq -m 1777 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia /var/log/rabbitmq \
+    && install -d -o rabbitmq -g rabbitmq -m 1777 /etc/rabbitmq /etc/rabbitmq/conf.d
 COPY --from=build /usr/local/bin/leveret /usr/local/bin/leveret
-# Link RabbitMQ's command names for scripts and probes, then install shell completions and man pages.
-RUN for name in rabbitmq-server rabbitmqctl rabbitmq-diagnostics rabbitmq-queues rabbitmq-streams rabbitmq-plugins rabbitmq-upgrade; do \
+# Link RabbitMQ's command names for scripts and probes, then install shell completions and man pages. `rabbitmq-server` leads through the
+# entry point, so that the broker does not run as root under another entry point either.
+RUN for name in rabbitmqctl rabbitmq-diagnostics rabbitmq-queues rabbitmq-streams rabbitmq-plugins rabbitmq-upgrade; do \
         ln -s leveret /usr/local/bin/$name; \
     done \
-    && install -d /usr/local/share/bash-completion/completions \
+    && install -d /usr/local/libexec /usr/local/share/bash-completion/completions \
+    && ln -s ../bin/leveret /usr/local/libexec/rabbitmq-server \
+    && ln -s docker-entrypoint.sh /usr/local/bin/rabbitmq-server \
     && for name in leveret rabbitmqctl rabbitmq-diagnostics; do \
         leveret completions bash --tool $name > /usr/local/share/bash-completion/completions/$name; \
     done \
@@ -40,9 +43,8 @@ COPY --chown=rabbitmq:rabbitmq docker/enabled_plugins /etc/rabbitmq/
 ENV RABBITMQ_MNESIA_BASE=/var/lib/rabbitmq/mnesia HOME=/var/lib/rabbitmq
 WORKDIR /var/lib/rabbitmq
 VOLUME /var/lib/rabbitmq
-USER rabbitmq
 # MQTT, streams, AMQP, SQS/SNS/CMQ, the HTTP API, Web STOMP, Web MQTT, Web AMQP, metrics, inter-node traffic and STOMP.
 EXPOSE 1883 8883 5551 5552 5671 5672 9324 9325 15671 15672 15673 15674 15675 15676 15677 15678 15691 15692 25672 61613 61614
-HEALTHCHECK --interval=10s --timeout=10s --start-period=60s --retries=3 CMD ["leveret", "check"]
+HEALTHCHECK --interval=5s --timeout=10s --start-period=300s --retries=6 CMD ["leveret", "check", "--ready"]
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["rabbitmq-server"]

@@ -14,6 +14,7 @@ services:
       RABBITMQ_DEFAULT_VHOST: ${RABBITMQ_DEFAULT_VHOST:-/}
     restart: unless-stopped
     stop_grace_period: 60s
+    user: rabbitmq
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]

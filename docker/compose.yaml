@@ -9,6 +9,7 @@ x-node: &node
   restart: unless-stopped
   # A node transfers its leaderships and syncs its logs before it exits.
   stop_grace_period: 60s
+  user: rabbitmq
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

@@ -3,26 +3,31 @@
 # When started as root, it gives the data to the rabbitmq user and switches to that user. The broker runs as process 1.
 set -euo pipefail
 
-if [ "${1:-}" = "" ] || [ "${1#-}" != "${1:-}" ]; then
+if [ "${0##*/}" = rabbitmq-server ]; then
+    set -- rabbitmq-server "$@"
+elif [ "${1:-}" = "" ] || [ "${1#-}" != "${1:-}" ]; then
     set -- leveret "$@"
 fi
 
 case "$1" in
-    rabbitmq-server | leveret)
-        # Other users must not be able to read messages or password hashes.
-        umask 027
-        ;;
+    rabbitmq-server) set -- /usr/local/libexec/rabbitmq-server "${@:2}" ;;
+    leveret) ;;
+    *) exec "$@" ;;
 esac
 
-case "$1" in
-    rabbitmq-server | leveret | rabbitmqctl | rabbitmq-diagnostics | rabbitmq-queues | rabbitmq-streams | rabbitmq-plugins | rabbitmq-upgrade)
-        if [ "$(id -u)" = 0 ]; then
-            if [ "$1" = rabbitmq-server ] || [ "$1" = leveret ]; then
-                find /var/lib/rabbitmq \! -user rabbitmq -exec chown rabbitmq '{}' +
-            fi
-            exec setpriv --reuid=rabbitmq --regid=rabbitmq --init-groups -- "$@"
-        fi
-        ;;
-esac
+# Other users must not be able to read messages or password hashes.
+umask 027
+if [ "$(id -u)" != 0 ]; then
+    exec "$@"
+fi
 
-exec "$@"
+as_rabbitmq=(setpriv --reuid=rabbitmq --regid=rabbitmq --init-groups --)
+if ! "${as_rabbitmq[@]}" true 2>/dev/null; then
+    echo 'The broker does not run as root, and this container cannot change its user. Start it with the user "rabbitmq".' >&2
+    exit 1
+fi
+for directory in /var/lib/rabbitmq /var/log/rabbitmq "${RABBITMQ_MNESIA_DIR:-$RABBITMQ_MNESIA_BASE}" "${RABBITMQ_LOG_BASE:-}"; do
+    # A read-only mount keeps its owner. If the broker needs to write there, it names the file.
+    [ ! -d "$directory" ] || find "$directory" \! -user rabbitmq -exec chown --no-dereference --quiet rabbitmq '{}' + || true
+done
+exec "${as_rabbitmq[@]}" "$@"

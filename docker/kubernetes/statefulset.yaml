@@ -20,7 +20,7 @@ spec:
         prometheus.io/port: "15692"
         prometheus.io/path: /metrics
     spec:
-      terminationGracePeriodSeconds: 180
+      terminationGracePeriodSeconds: 604800
       securityContext:
         runAsNonRoot: true
         runAsUser: 999
@@ -78,13 +78,17 @@ spec:
             exec: { command: [leveret, check, --ready] }
             periodSeconds: 5
             timeoutSeconds: 10
+          # A ready pod stops only when the others have a quorum without it, unless the service is being deleted too.
           lifecycle:
             preStop:
               exec:
                 command:
                   - /bin/sh
                   - -c
-                  - rabbitmq-upgrade await_online_quorum_plus_one -t 90 || true; rabbitmq-upgrade drain
+                  - |
+                    while leveret check --ready && getent hosts leveret-nodes && ! rabbitmq-upgrade await_online_quorum_plus_one -t 10
+                    do sleep 1; done
+                    rabbitmq-upgrade drain
           volumeMounts:
             - { name: data, mountPath: /var/lib/rabbitmq }
             - { name: configuration, mountPath: /etc/rabbitmq/conf.d/20-cluster.conf, subPath: 20-cluster.conf, readOnly: true }

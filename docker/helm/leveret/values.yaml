@@ -31,6 +31,21 @@ sqs:
   enabled: true
   port: 9324
 
+# Further protocols. Each gets its usual port, and with `tls.secretName` also its port with TLS.
+protocols:
+  mqtt: false
+  webMqtt: false
+  stomp: false
+  webStomp: false
+  stream: false
+  webAmqp: false
+
+# A ServiceMonitor for the Prometheus operator.
+serviceMonitor:
+  enabled: false
+  labels: {}
+  interval: 30s
+
 service:
   type: ClusterIP
   annotations: {}
@@ -54,14 +69,25 @@ spread:
 disruptionBudget:
   enabled: true
 
-# The longest time that a stopping pod waits until the other nodes have a quorum without it.
-preStopWaitSeconds: 300
+# The longest time that a stopping pod waits until the other nodes have a quorum without it. An upgrade waits as long for a pod that is down.
+preStopWaitSeconds: 604800
+
+# Runs the pods without the broker, for commands that need a stopped node, such as `leveret restore`.
+maintenance: false
 
 # Lines of rabbitmq.conf. They override the chart's own settings.
 config: ""
 # Additional environment variables, as in a container's `env`.
 env: []
 
+# Additional volumes, as in a pod's `volumes`, and their places, as in a container's `volumeMounts`.
+extraVolumes: []
+extraVolumeMounts: []
+
+# The broker's user and group. Set it to `null` on a platform that assigns them, such as OpenShift.
+user: 999
+
 podAnnotations: {}
+affinity: {}
 nodeSelector: {}
 tolerations: []

@@ -18,6 +18,16 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 
+{{/* The enabled further protocols, by the prefix of their configuration keys, each with its ports without and with TLS. */}}
+{{- define "leveret.protocols" -}}
+{{- $ports := dict "mqtt" "1883, 8883" "webMqtt" "15675, 15676" "stomp" "61613, 61614" "webStomp" "15674, 15673" "stream" "5552, 5551" "webAmqp" "15678, 15677" }}
+{{- range $name, $isEnabled := .Values.protocols }}
+{{- if $isEnabled }}
+{{ snakecase $name }}: [{{ get $ports $name }}]
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* The ports for clients, as a map from name to number. */}}
 {{- define "leveret.clientPorts" -}}
 {{- if .Values.tls.plainListeners }}
@@ -32,6 +42,14 @@ amqps: 5671
 management-tls: 15671
 {{- if .Values.sqs.enabled }}
 sqs-tls: 9325
+{{- end }}
+{{- end }}
+{{- range $name, $ports := include "leveret.protocols" . | fromYaml }}
+{{- if $.Values.tls.plainListeners }}
+{{ replace "_" "-" $name }}: {{ first $ports }}
+{{- end }}
+{{- if $.Values.tls.secretName }}
+{{ replace "_" "-" $name }}-tls: {{ last $ports }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -70,6 +88,21 @@ leveret.cluster.tls.cacertfile = /etc/rabbitmq-tls/ca.crt
 {{- range $prefixes }}
 {{ . }}.certfile = /etc/rabbitmq-tls/tls.crt
 {{ . }}.keyfile = /etc/rabbitmq-tls/tls.key
+{{- end }}
+{{- end }}
+{{- range $name, $ports := include "leveret.protocols" . | fromYaml }}
+{{- if hasPrefix "web_" $name }}
+{{ $name }}.tcp.listener = {{ ternary (first $ports) "none" $tls.plainListeners }}
+{{- if $tls.secretName }}
+{{ $name }}.ssl.port = {{ last $ports }}
+{{ $name }}.ssl.certfile = /etc/rabbitmq-tls/tls.crt
+{{ $name }}.ssl.keyfile = /etc/rabbitmq-tls/tls.key
+{{- end }}
+{{- else }}
+{{ $name }}.listeners.tcp{{ ternary (printf ".default = %v" (first $ports)) " = none" $tls.plainListeners }}
+{{- if $tls.secretName }}
+{{ $name }}.listeners.ssl.default = {{ last $ports }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{ .Values.config }}

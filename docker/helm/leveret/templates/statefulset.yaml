@@ -33,11 +33,14 @@ spec:
       {{- end }}
       securityContext:
         runAsNonRoot: true
-        runAsUser: 999
-        runAsGroup: 999
-        fsGroup: 999
+        {{- with .Values.user }}
+        runAsUser: {{ int . }}
+        runAsGroup: {{ int . }}
+        fsGroup: {{ int . }}
+        {{- end }}
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
+      affinity: {{- toYaml .Values.affinity | nindent 8 }}
       nodeSelector: {{- toYaml .Values.nodeSelector | nindent 8 }}
       tolerations: {{- toYaml .Values.tolerations | nindent 8 }}
       topologySpreadConstraints:
@@ -66,6 +69,10 @@ spec:
               valueFrom: { secretKeyRef: { name: {{ $secret }}, key: password } }
             - name: RABBITMQ_ERLANG_COOKIE
               valueFrom: { secretKeyRef: { name: {{ $secret }}, key: cookie } }
+            {{- with include "leveret.protocols" . | fromYaml }}
+            - name: RABBITMQ_ENABLED_PLUGINS
+              value: rabbitmq_management,rabbitmq_prometheus{{ range $name, $_ := . }},rabbitmq_{{ $name }}{{ end }}
+            {{- end }}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -80,6 +87,9 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
+          {{- if .Values.maintenance }}
+          command: [sh, -c, "trap exit TERM; sleep infinity & wait"]
+          {{- else }}
           # These two probes check only that the process responds, so a node that waits for its peers is not restarted.
           startupProbe:
             exec: { command: [rabbitmq-diagnostics, -q, ping] }
@@ -96,18 +106,29 @@ spec:
             exec: { command: [leveret, check, --ready] }
             periodSeconds: 5
             timeoutSeconds: 10
+          # A ready pod stops only when the others have a quorum without it, unless the release is being deleted with its service.
           lifecycle:
             preStop:
               exec:
                 command:
                   - /bin/sh
                   - -c
-                  - rabbitmq-upgrade await_online_quorum_plus_one -t {{ int .Values.preStopWaitSeconds }} || true; rabbitmq-upgrade drain
+                  - |
+                    {{- if ne (int .Values.replicas) 2 }}
+                    while leveret check --ready && getent hosts {{ $name }}-nodes.{{ .Release.Namespace }} &&
+                        ! rabbitmq-upgrade await_online_quorum_plus_one -t 10
+                    do sleep 1; done
+                    {{- end }}
+                    rabbitmq-upgrade drain
+          {{- end }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/rabbitmq }
             - { name: configuration, mountPath: /etc/rabbitmq/conf.d/20-chart.conf, subPath: 20-chart.conf, readOnly: true }
             {{- if .Values.tls.secretName }}
             - { name: tls, mountPath: /etc/rabbitmq-tls, readOnly: true }
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
       volumes:
         - name: configuration
@@ -115,6 +136,9 @@ spec:
         {{- with .Values.tls.secretName }}
         - name: tls
           secret: { secretName: {{ quote . }} }
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:
