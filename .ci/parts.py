@@ -45,6 +45,7 @@ LINTS = """
     clients::python_clients::the_python_of_all_suites
 """
 CLIENTS = "clients::amqprs:: clients::python_clients::every clients::stock_clients::"
+DEPLOYMENTS = f"sh compat-tests/deployments/run.sh {BROKER}"
 ACCESS_NODE = {"COMPAT_NODES": "4"}
 
 PARTS = {
@@ -82,7 +83,6 @@ PARTS = {
         [
             Suites("""
                 clustering:: delivery::redeclaration:: delivery::unchanged_requests:: delivery::workers:: links::shovel_nodes::
-                operating::kubernetes::
             """)
         ],
     ),
@@ -144,8 +144,18 @@ PARTS = {
         [Command(f"sh compat-tests/clients/tools/run.sh {BROKER}", "compat-tests/clients/tools/run.sh")],
     ),
     "image": Part(
-        "The Docker image",
-        [Command(f"docker/test-image.sh --binary {BROKER} --base target/tools/debian", "docker/test-image.sh")],
-        [tools.image_tools],
+        "The image under Docker and Compose",
+        [Command(f"{DEPLOYMENTS} image", "compat-tests/deployments/run.sh")],
+        [tools.latest_release, tools.machine, tools.image_tools],
+    ),
+    "package": Part(
+        "The Debian package under systemd",
+        [Command(f"{DEPLOYMENTS} package")],
+        [tools.latest_release, tools.machine, tools.cargo_deb],
+    ),
+    "kubernetes": Part(
+        "The Helm chart, the manifests and the pods of RabbitMQ's operator on Kubernetes",
+        [Command(f"{DEPLOYMENTS} kubernetes")],
+        [tools.latest_release, tools.machine, tools.image_tools, tools.kubernetes],
     ),
 }

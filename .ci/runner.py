@@ -80,7 +80,7 @@ def find_unassigned(tests: list[str]) -> Iterator[str]:
             if has_tests and not (is_default and target["test"]) and target["name"] not in covered:
                 yield f"no part has the test target {target['name']} of {package['name']}"
 
-    for script in [*ROOT.glob("compat-tests/*/run.sh"), *ROOT.glob("compat-tests/clients/*/run.sh"), *ROOT.glob("docker/test-*.sh")]:
+    for script in [*ROOT.glob("compat-tests/*/run.sh"), *ROOT.glob("compat-tests/clients/*/run.sh")]:
         if str(script.relative_to(ROOT)) not in covered:
             yield f"no part has the script {script.relative_to(ROOT)}"
 

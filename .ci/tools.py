@@ -79,8 +79,47 @@ def site_tools() -> Variables:
     return prometheus()
 
 
+def debian_root(name: str, release: str, *packages: str, then: str = "true") -> None:
+    """Installs Debian in a directory unless that exists, and runs the command `then` in it."""
+    root, draft = TOOLS / name, TOOLS / f"{name}.new"
+    if not root.exists():
+        shutil.rmtree(draft, ignore_errors=True)
+        TOOLS.mkdir(parents=True, exist_ok=True)
+        run("debootstrap", "--variant=minbase", *([f"--include={','.join(packages)}"] if packages else []), release, draft)
+        run("chroot", draft, "sh", "-ec", then)
+        draft.rename(root)
+
+
+def machine() -> Variables:
+    """The root file system of the machines in compat-tests/deployments."""
+    install_packages(debootstrap="debootstrap", ip="iproute2")
+    packages = """
+        systemd procps iproute2 init-system-helpers ca-certificates docker.io docker-cli docker-compose iptables nftables conntrack
+        catatonit etcd-server containerd runc containernetworking-plugins
+    """
+    download = "apt-get -qq update && apt-get -qq install --yes --download-only --no-install-recommends rabbitmq-server"
+    debian_root("machine", "trixie", *packages.split(), then=download)
+    return {}
+
+
 def image_tools() -> Variables:
-    install_packages(buildah="buildah", debootstrap="debootstrap", curl="curl", ip="iproute2", jq="jq")
+    install_packages(buildah="buildah", debootstrap="debootstrap")
+    debian_root("debian", "bookworm")
+    return {}
+
+
+def cargo_deb() -> Variables:
+    install_packages(**{"dpkg-shlibdeps": "dpkg-dev"})
+    root = TOOLS / "cargo-deb"
+    if not (root / "bin/cargo-deb").exists():
+        # Only the compression needs optimisation, and a library in C does that.
+        run("cargo", "install", "--quiet", "--debug", "--locked", "--root", root, "cargo-deb", CARGO_PROFILE_DEV_DEBUG="0", CFLAGS="-O2")
+    return {"PATH": f"{root / 'bin'}:{os.environ['PATH']}"}
+
+
+def kubernetes() -> Variables:
+    packages = [f"kubernetes-{name}=1.34.3" for name in ("server", "node", "client")]
+    from_conda_forge("kubernetes", "bin/kubelet", *packages, "kubernetes-helm=4.2.0", "coredns=1.8.4")
     return {}
 
 

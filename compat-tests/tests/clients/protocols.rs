@@ -134,6 +134,7 @@ fn the_protocol_suite_and_the_site_pass_their_lints() {
         ".",
         "../tests",
         "../site",
+        "../deployments",
     ])
     .current_dir(source_dir(SUITE));
     let (succeeded, text) = run(&install_dir(SUITE), ruff);

@@ -3,7 +3,6 @@
 mod cli;
 mod connection_close;
 mod interceptors;
-mod kubernetes;
 mod operations;
 mod safe_commands;
 mod start_scripts;
