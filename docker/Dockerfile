@@ -23,14 +23,11 @@ RUN groupadd --system --gid 999 rabbitmq \
     && install -d -o rabbitmq -g rabbitmq -m 1777 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia /var/log/rabbitmq \
     && install -d -o rabbitmq -g rabbitmq -m 1777 /etc/rabbitmq /etc/rabbitmq/conf.d
 COPY --from=build /usr/local/bin/leveret /usr/local/bin/leveret
-# Link RabbitMQ's command names for scripts and probes, then install shell completions and man pages. `rabbitmq-server` leads through the
-# entry point, so that the broker does not run as root under another entry point either.
-RUN for name in rabbitmqctl rabbitmq-diagnostics rabbitmq-queues rabbitmq-streams rabbitmq-plugins rabbitmq-upgrade; do \
+# Link RabbitMQ's command names for scripts and probes, then install shell completions and man pages.
+RUN for name in rabbitmq-server rabbitmqctl rabbitmq-diagnostics rabbitmq-queues rabbitmq-streams rabbitmq-plugins rabbitmq-upgrade; do \
         ln -s leveret /usr/local/bin/$name; \
     done \
-    && install -d /usr/local/libexec /usr/local/share/bash-completion/completions \
-    && ln -s ../bin/leveret /usr/local/libexec/rabbitmq-server \
-    && ln -s docker-entrypoint.sh /usr/local/bin/rabbitmq-server \
+    && install -d /usr/local/share/bash-completion/completions \
     && for name in leveret rabbitmqctl rabbitmq-diagnostics; do \
         leveret completions bash --tool $name > /usr/local/share/bash-completion/completions/$name; \
     done \
@@ -41,6 +38,8 @@ COPY --chown=rabbitmq:rabbitmq docker/enabled_plugins /etc/rabbitmq/
 # The data directory is /var/lib/rabbitmq/mnesia/leveret, independent of the host name. RabbitMQ's cluster operator mounts its persistent
 # volume at mnesia. If a volume already has /var/lib/rabbitmq/leveret, the broker uses that directory.
 ENV RABBITMQ_MNESIA_BASE=/var/lib/rabbitmq/mnesia HOME=/var/lib/rabbitmq
+# A broker that is started as root in any other way passes through the entry point too.
+ENV LEVERET_ENTRY_POINT=/usr/local/bin/docker-entrypoint.sh
 WORKDIR /var/lib/rabbitmq
 VOLUME /var/lib/rabbitmq
 # MQTT, streams, AMQP, SQS/SNS/CMQ, the HTTP API, Web STOMP, Web MQTT, Web AMQP, metrics, inter-node traffic and STOMP.

@@ -3,17 +3,14 @@
 # When started as root, it gives the data to the rabbitmq user and switches to that user. The broker runs as process 1.
 set -euo pipefail
 
-if [ "${0##*/}" = rabbitmq-server ]; then
-    set -- rabbitmq-server "$@"
-elif [ "${1:-}" = "" ] || [ "${1#-}" != "${1:-}" ]; then
+if [ "${1:-}" = "" ] || [ "${1#-}" != "${1:-}" ]; then
     set -- leveret "$@"
 fi
 
-case "$1" in
-    rabbitmq-server) set -- /usr/local/libexec/rabbitmq-server "${@:2}" ;;
-    leveret) ;;
-    *) exec "$@" ;;
-esac
+# A broker that calls this script has set the variable, whatever its program's name.
+if [[ ${1##*/} != @(rabbitmq-server|leveret) && ! ${LEVERET_IS_BROKER:-} ]]; then
+    exec "$@"
+fi
 
 # Other users must not be able to read messages or password hashes.
 umask 027

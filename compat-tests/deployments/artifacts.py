@@ -36,11 +36,11 @@ def image_from_directory(name: str, source: Path, target: str, *configuration: s
     buildah("from", "--name", "draft", "scratch")
     buildah("copy", "--quiet", "draft", source, target)
     buildah("config", "--env", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", *configuration, "draft")
-    buildah("commit", "--quiet", "--rm", "draft", name)
+    buildah("commit", "--quiet", "--rm", "draft", f"localhost/{name}")
 
 
 def export(name: str) -> None:
-    buildah("push", "--quiet", name, f"docker-archive:{ARTIFACTS}/{name.replace(':', '-')}.tar:localhost/{name}")
+    buildah("push", "--quiet", f"localhost/{name}", f"docker-archive:{ARTIFACTS}/{name.replace(':', '-')}.tar:localhost/{name}")
 
 
 def build_images(trees: dict[str, Path]) -> None:
@@ -51,7 +51,7 @@ def build_images(trees: dict[str, Path]) -> None:
         text = re.sub(r"(?s)( AS build\n).*?\n(FROM )", r"\1\2", (tree / "docker/Dockerfile").read_text())
         (tree / "Dockerfile").write_text(text)
         bases = ["--build-arg", "BUILD_IMAGE=localhost/program", "--build-arg", "RUN_IMAGE=localhost/debian"]
-        buildah("build", "--quiet", "--format", "docker", "--pull-never", *bases, "--tag", f"leveret:{tag}", tree)
+        buildah("build", "--quiet", "--format", "docker", "--pull-never", *bases, "--tag", f"localhost/leveret:{tag}", tree)
         export(f"leveret:{tag}")
     # Kubernetes holds a pod's namespaces with this image.
     image_from_directory("pause:1", TOOLS / "machine/usr/bin/catatonit", "/pause", "--entrypoint", '["/pause", "-P"]')

@@ -31,7 +31,7 @@ def start(host, options="", command=""):
 
 
 def broker_user(host):
-    return host.run("docker exec broker stat -c %u /proc/1/ /proc/$(docker exec broker pidof rabbitmq-server leveret)/").split()[-1]
+    return host.run("docker exec broker sh -c 'stat -c %u /proc/$(pidof rabbitmq-server leveret)/'")
 
 
 def test_a_cluster_is_upgraded_rolled_back_and_given_a_new_volume(host):
@@ -93,7 +93,7 @@ services:
 
 
 def test_the_broker_does_not_run_as_root_under_another_entry_point_or_without_capabilities(host):
-    start(host, "--entrypoint sh", "-c 'rabbitmq-server & wait'")
+    start(host, "--entrypoint sh", "-c 'leveret & wait'")
     assert broker_user(host) == "999"
     status, output = host.attempt("docker run --rm --cap-drop ALL leveret")
     assert status == 1 and 'Start it with the user "rabbitmq"' in output

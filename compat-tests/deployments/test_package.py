@@ -93,3 +93,13 @@ def test_the_package_replaces_rabbitmq_only_on_the_operators_decision_and_surviv
     host.run("systemctl start leveret && leveret publish orders kept")
     host.run("apt-get purge --yes rabbitmq-server && systemctl restart leveret")
     assert host.run("leveret get orders") == "kept"
+
+
+def test_a_data_directory_that_the_old_package_ignored_does_not_hide_the_data(hosts):
+    [host] = hosts(1)
+    host.write(CONFIGURATION, "leveret.data_dir = /disk/leveret\n")
+    install(host, "old")
+    host.run("leveret publish orders kept && install -d -o leveret -g leveret /disk/leveret && dpkg -i /mnt/new.deb")
+    host.until("journalctl --unit leveret --priority err | grep '/var/lib/leveret has a node'")
+    host.run("mv /var/lib/leveret/* /disk/leveret && systemctl start leveret")
+    assert host.run("leveret get orders") == "kept"

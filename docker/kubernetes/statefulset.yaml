@@ -78,7 +78,7 @@ spec:
             exec: { command: [leveret, check, --ready] }
             periodSeconds: 5
             timeoutSeconds: 10
-          # A ready pod stops only when the others have a quorum without it, unless the service is being deleted too.
+          # A ready pod stops only when the others have a quorum without it, unless they never can or the service is being deleted too.
           lifecycle:
             preStop:
               exec:
@@ -86,9 +86,10 @@ spec:
                   - /bin/sh
                   - -c
                   - |
-                    while leveret check --ready && getent hosts leveret-nodes && ! rabbitmq-upgrade await_online_quorum_plus_one -t 10
+                    while leveret check --ready && getent hosts leveret-nodes &&
+                        [ "$(rabbitmqctl cluster_status | sed -n '/^Disk Nodes/,/^Running Nodes/p' | grep -c @)" -gt 2 ] &&
+                        ! rabbitmq-upgrade await_online_quorum_plus_one -t 10
                     do sleep 1; done
-                    rabbitmq-upgrade drain
           volumeMounts:
             - { name: data, mountPath: /var/lib/rabbitmq }
             - { name: configuration, mountPath: /etc/rabbitmq/conf.d/20-cluster.conf, subPath: 20-cluster.conf, readOnly: true }

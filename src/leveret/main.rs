@@ -3,6 +3,7 @@
 mod cli;
 
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use clap::error::{ContextKind, ContextValue};
 use leveret::config::{Config, Loaded, document};
 use leveret::http::LogTail;
 use leveret::node::telemetry;
-use rustix::process::{Resource, Rlimit, setrlimit};
+use rustix::process::{Resource, Rlimit, geteuid, setrlimit};
 
 use leveret_allocator as _;
 
@@ -240,6 +241,17 @@ fn fail(error: &dyn std::fmt::Display) -> ExitCode {
 }
 
 fn start(options: &Options, loaded: Loaded) -> ExitCode {
+    // In the image, the entry point changes the user. A container's own entry point may have bypassed it.
+    if let Some(entry_point) =
+        std::env::var_os("LEVERET_ENTRY_POINT").filter(|_| geteuid().is_root())
+    {
+        return fail(
+            &std::process::Command::new(entry_point)
+                .args(std::env::args_os())
+                .env("LEVERET_IS_BROKER", "1")
+                .exec(),
+        );
+    }
     if let Some(limit) = loaded.process.max_open_files {
         let (current, maximum) = (Some(limit), Some(limit));
         if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current, maximum }) {

@@ -106,6 +106,11 @@ fn a_node_with_messages_stays_apart_and_joins_on_command_when_they_are_consumed(
             .contains("apart")
     );
     run(&cluster, 0, "leveret check --ready");
+    stop_all(&mut cluster);
+    cluster.spawn(1);
+    cluster.wait_ready(1);
+    assert!(cluster.run_tool(1, "leveret check --ready").is_err());
+    cluster.start_all();
     let join = format!("rabbitmqctl join_cluster {}", cluster.name(0));
     assert!(
         cluster
@@ -117,6 +122,31 @@ fn a_node_with_messages_stays_apart_and_joins_on_command_when_they_are_consumed(
     run(&cluster, 1, &join);
     await_one_cluster(&cluster);
     assert_eq!(run(&cluster, 1, "leveret get orders").trim(), "of-0");
+}
+
+#[test]
+fn the_node_with_the_queues_keeps_serving_whatever_the_order_of_restarts_and_names() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start_alone(3);
+    run(&cluster, 2, "leveret publish orders kept");
+    set_listed(&cluster, true);
+    cluster.terminate(0);
+    cluster.wait_for_clean_exit(0);
+    cluster.start_all();
+    cluster.kill(1);
+    cluster.start_all();
+    eventually(RESPONSE_TIMEOUT, || {
+        cluster.run_tool(1, "leveret check --ready").err()
+    });
+    run(
+        &cluster,
+        1,
+        &format!("rabbitmqctl join_cluster {}", cluster.name(2)),
+    );
+    await_one_cluster(&cluster);
+    assert_eq!(run(&cluster, 0, "leveret get orders").trim(), "kept");
 }
 
 #[test]

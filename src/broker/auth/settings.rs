@@ -151,6 +151,8 @@ impl AuthSettings {
 pub struct PeerSettings {
     /// `accepted_secret`, or empty.
     pub accepted_secret: String,
+    /// `prevent_startup_if_node_was_reset`
+    pub refuses_lost_data: bool,
     /// `tls.mode = accept`
     pub has_optional_certificates: bool,
     /// `feature_level = hold`, which keeps the cluster open to nodes of the previous release.

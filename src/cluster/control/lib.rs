@@ -26,8 +26,7 @@ pub use run::health::ClusterHealth;
 pub use run::level::{FeatureLevels, LevelError};
 pub use run::load::LoadMonitor;
 pub use run::membership::formation::{
-    Candidate, FormationError, Membership, form_or_join, initial_formation, is_initial_formation,
-    single_node_cluster,
+    Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,
 };
 pub use run::membership::lone::{ClusterSearch, find_member, was_unused};
 pub use run::membership::noted_peers::{has_noted_peers, note_peers};

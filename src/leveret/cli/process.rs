@@ -146,7 +146,7 @@ pub async fn serve(options: &Options, loaded: Loaded, tail: Arc<LogTail>) -> Exi
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
-    if let Err(error) = super::rabbitmq_data::check(&loaded) {
+    if let Err(error) = super::first_start::check(&loaded) {
         tracing::error!(error, "the node cannot start");
         eprintln!("{error}");
         return ExitCode::from(NEEDS_DECISION);

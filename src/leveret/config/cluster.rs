@@ -197,6 +197,13 @@ pub(super) static KEYS: &[ConfigKey] = &[
         },
     ),
     set(
+        "prevent_startup_if_node_was_reset",
+        "switch",
+        "false",
+        "refuse to start if the node has kept its identity but lost its data; as in RabbitMQ, an empty directory counts as a new node",
+        |d, _, v| super::keys::store(&mut d.config.auth.peers.refuses_lost_data, value::switch(v)),
+    ),
+    set(
         "leveret.cluster.feature_level",
         "auto or hold",
         "auto",

@@ -14,11 +14,12 @@ const NAME: &str = "leveret";
 const IMAGE_BASE: &str = "rabbitmq/mnesia";
 
 /// The data directory of the Debian package.
-pub const PACKAGE: &str = "/var/lib/leveret";
+const PACKAGE: &str = "/var/lib/leveret";
 
 /// Returns the default for the package's program. No file in `/etc/rabbitmq` has it, because it would override the operator's, and because
 /// purging RabbitMQ's package deletes that directory.
-pub(super) fn of_package() -> Option<PathBuf> {
+#[must_use]
+pub fn of_package() -> Option<PathBuf> {
     let is_packaged =
         std::env::current_exe().is_ok_and(|program| program == Path::new("/usr/bin/leveret"));
     (is_packaged && Path::new(PACKAGE).is_dir()).then(|| PACKAGE.into())

@@ -79,11 +79,6 @@ pub(super) static ALL: &[Protection] = &[
         "Leveret has no default prefetch; set it in the clients, or use the policy max-in-flight",
     ),
     rule(
-        "prevent_startup_if_node_was_reset",
-        ON,
-        "a node that has lost its data rejoins its cluster as a new node",
-    ),
-    rule(
         "quorum_queue.initial_cluster_size quorum_queue.cluster_size quorum_cluster_size *.target_group_size",
         ("above `leveret.cluster.replicas`", |one, all| {
             let replicas =

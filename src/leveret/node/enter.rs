@@ -37,7 +37,6 @@ pub(super) async fn enter_cluster(
             peer::serve(socket, hub, own, security, peer_tasks.clone()),
         );
     }
-    let is_first_start = identity.membership.is_none();
     let candidate = discovery::candidate(&config.node_name, &config.cluster, identity.token);
     let membership = match identity.membership.clone() {
         Some(membership) => {
@@ -66,14 +65,6 @@ pub(super) async fn enter_cluster(
     JoinRequest::complete(&config.data_dir).map_err(|error| io_error(&config.data_dir, error))?;
     let node = pipe.node;
     tracing::info!(%node, cluster = format_args!("{:016x}", membership.formation.cluster), "member of a cluster");
-    let mut upgrades = UpgradeOptions {
-        holds_level: config.auth.peers.holds_feature_level,
-        ..UpgradeOptions::default()
-    };
-    // A founder has no earlier release to return to.
-    if is_first_start && leveret_cluster::is_initial_formation(&membership.formation) {
-        upgrades.delay = std::time::Duration::ZERO;
-    }
     Ok(ClusterOptions {
         data_dir: config.data_dir.clone(),
         pipe,
@@ -98,6 +89,9 @@ pub(super) async fn enter_cluster(
             .map(|settings| leveret_bucket::Bucket::open(settings, core).map(Arc::new))
             .transpose()?,
         tier: config.tier,
-        upgrades,
+        upgrades: UpgradeOptions {
+            holds_level: config.auth.peers.holds_feature_level,
+            ..UpgradeOptions::default()
+        },
     })
 }

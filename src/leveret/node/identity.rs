@@ -358,6 +358,15 @@ impl StoredIdentity {
     }
 }
 
+/// Returns whether a directory has a node that may hold a client's data.
+#[must_use]
+pub fn is_in_use(dir: &Path) -> bool {
+    let is_unused = |meta: Meta| {
+        meta.membership.is_none() || leveret_cluster::was_unused(dir, meta.token, meta.incarnation)
+    };
+    fs::read(dir.join("node.meta")).is_ok_and(|bytes| !decode(&bytes).is_some_and(is_unused))
+}
+
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
     let path = path.to_owned();
     move |error| IdentityError::Io { path, error }

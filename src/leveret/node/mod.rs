@@ -172,6 +172,8 @@ impl Running {
         control: ControlSocket,
         data_dir: Arc<DataDirectory>,
     ) -> Result<Self, NodeError> {
+        let named = config.cluster.peers.iter().chain(&config.cluster.join);
+        let named = (named.cloned().collect(), config.cluster.dns.clone());
         let (mut identity, is_unused) = membership::open_identity(&mut config, &data_dir)?;
         control.listen().map_err(|error| {
             let path = config.data_dir.join(SOCKET);
@@ -317,18 +319,8 @@ impl Running {
         if is_unused {
             cluster.mark_unused();
         }
-        let named = config
-            .cluster
-            .peers
-            .iter()
-            .chain(&config.cluster.join)
-            .cloned();
         let alarms = Arc::clone(&node.alarms);
-        let search = ClusterSearch::new(
-            &cluster,
-            (named.collect(), config.cluster.dns.clone()),
-            move |apart| alarms.set_apart(apart),
-        );
+        let search = ClusterSearch::new(&cluster, named, move |apart| alarms.set_apart(apart));
         search.check().await;
         front.spawn_cancellable("cluster search", search.run());
         let web = HttpServices {

@@ -21,7 +21,7 @@ spec:
       {{- $_ := set $annotations "checksum/config" (include "leveret.config" . | sha256sum) }}
       annotations: {{- mergeOverwrite $annotations .Values.podAnnotations | toYaml | nindent 8 }}
     spec:
-      # After the pre-stop wait, the node needs time to enter maintenance mode and to shut down.
+      # After the pre-stop wait, the node needs time to shut down.
       terminationGracePeriodSeconds: {{ add .Values.preStopWaitSeconds 90 }}
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -106,7 +106,7 @@ spec:
             exec: { command: [leveret, check, --ready] }
             periodSeconds: 5
             timeoutSeconds: 10
-          # A ready pod stops only when the others have a quorum without it, unless the release is being deleted with its service.
+          # A ready pod stops only when the others have a quorum without it, unless they never can or the release is being deleted.
           lifecycle:
             preStop:
               exec:
@@ -114,12 +114,10 @@ spec:
                   - /bin/sh
                   - -c
                   - |
-                    {{- if ne (int .Values.replicas) 2 }}
                     while leveret check --ready && getent hosts {{ $name }}-nodes.{{ .Release.Namespace }} &&
+                        [ "$(rabbitmqctl cluster_status | sed -n '/^Disk Nodes/,/^Running Nodes/p' | grep -c @)" -gt 2 ] &&
                         ! rabbitmq-upgrade await_online_quorum_plus_one -t 10
                     do sleep 1; done
-                    {{- end }}
-                    rabbitmq-upgrade drain
           {{- end }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/rabbitmq }

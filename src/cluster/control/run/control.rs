@@ -79,6 +79,7 @@ impl ControlPlane {
                     request,
                 ))
             }
+            PeerRequest::Usage => Ok(PeerResponse::Usage(self.cluster.usage())),
             PeerRequest::CheckIn { node } => Ok(self.cluster.handle_check_in(node)),
             PeerRequest::Lease(request) => Ok(self.cluster.handle_lease_request(request).await),
             PeerRequest::Follow { set, node } => Ok(self.reconciler.handle_follow(set, node)),

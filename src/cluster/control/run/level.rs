@@ -6,7 +6,7 @@
 //! wait. If any member [holds the level](crate::UpgradeOptions::holds_level), only an operator raises it.
 //!
 //! Each member measures the delay itself. The note `upgraded` beside the topology's log has its supported level, its incarnation and the
-//! end of the delay. A start that does not directly follow that incarnation may follow a rollback, so the delay begins again.
+//! end of the delay. If the topology has recorded a later incarnation, the node was rolled back, so the delay begins again.
 //!
 //! Every member must respond, even one that is unreachable or leaving, because it could come back and find entries that it cannot apply.
 
@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::run::membership::formation::is_initial_formation;
 use crate::run::options::UpgradeOptions;
 use crate::run::sets::Cluster;
 use crate::run::voter_changes::{LeadingSince, VoterChanges};
@@ -44,12 +45,17 @@ pub async fn run(levels: Arc<FeatureLevels>) {
     }
 }
 
-/// Returns the time in a note, if the start before `incarnation` has written it for the same level.
-fn end_of_delay(note: &[u8], supported: ClusterLevel, incarnation: u64) -> Option<Timestamp> {
-    let time = str::from_utf8(note)
+/// Returns the time in a note for this level, unless the node has `registered` a start that did not write it.
+fn end_of_delay(note: &[u8], supported: ClusterLevel, registered: u64) -> Option<Timestamp> {
+    let (incarnation, time) = str::from_utf8(note)
         .ok()?
-        .strip_prefix(&format!("{supported} {} ", incarnation.checked_sub(1)?))?;
-    time.parse().ok().map(Timestamp)
+        .strip_prefix(&format!("{supported} "))?
+        .split_once(' ')?;
+    time.parse().ok().map(Timestamp).filter(|_| {
+        incarnation
+            .parse()
+            .is_ok_and(|noted: u64| noted >= registered)
+    })
 }
 
 fn log_level_raised(level: ClusterLevel) {
@@ -133,7 +139,7 @@ impl FeatureLevels {
         }
     }
 
-    /// Finds out when this node's delay ends, and notes that for the next start.
+    /// Finds out when this node's delay ends, and notes that for the next start. Call it before the node registers.
     pub(super) fn begin_delay(&self) {
         let (options, now) = (self.cluster.options(), WallClock.now());
         let UpgradeOptions {
@@ -146,10 +152,20 @@ impl FeatureLevels {
         let note = read_note(&*files.disk, &files.dir, UPGRADED_NOTE)
             .ok()
             .flatten();
-        let incarnation = options.pipe.incarnation;
-        let new_end = now.plus(Millis(delay.as_millis() as u64));
+        let (node, incarnation) = (options.pipe.node, options.pipe.incarnation);
+        let registered = self.cluster.topology().read(|topology| {
+            topology
+                .members()
+                .node(node)
+                .map_or(0, |own| own.incarnation)
+        });
+        // A founder has no earlier release to return to.
+        let new_end = match registered == 0 && is_initial_formation(&options.membership.formation) {
+            true => now,
+            false => now.plus(Millis(delay.as_millis() as u64)),
+        };
         // The clock may have been set back.
-        let end = end_of_delay(&note.unwrap_or_default(), supported, incarnation)
+        let end = end_of_delay(&note.unwrap_or_default(), supported, registered)
             .map_or(new_end, |end| end.min(new_end));
         let text = format!("{supported} {incarnation} {}", end.0);
         // Without the note, the next start only waits longer.
@@ -229,9 +245,9 @@ mod test {
 
     #[test]
     fn the_delay_continues_after_a_restart_but_not_after_a_rollback_or_another_upgrade() {
-        let at = |level, incarnation| end_of_delay(b"9 4 1000", ClusterLevel(level), incarnation);
+        let at = |level, registered| end_of_delay(b"9 4 1000", ClusterLevel(level), registered);
         assert_eq!(
-            [at(9, 5), at(9, 6), at(10, 5)],
+            [at(9, 4), at(9, 5), at(10, 4)],
             [Some(Timestamp(1000)), None, None]
         );
     }

@@ -84,6 +84,10 @@ impl MemberRegistry {
         address: String,
         token: u64,
     ) -> Result<PeerResponse, SetUnavailable> {
+        if self.cluster.lifecycle().apart_from().is_some() {
+            // Unlike a refusal, this lets the node ask its next peer.
+            return Ok(PeerResponse::Acknowledged);
+        }
         let mut admissible = self.check_reachable(&address, token).await;
         let level = self.cluster.topology().read(|topology| topology.level());
         if admissible.is_ok() && level > ClusterLevel::FIRST {

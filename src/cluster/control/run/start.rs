@@ -115,8 +115,8 @@ async fn start_groups(
         Startup::new(&cluster),
         Arc::new(FeatureLevels::new(&cluster)),
     );
-    levels.begin_delay();
     await_topology(&cluster).await?;
+    levels.begin_delay();
     ControlPlane::install(&cluster, &mover, &reconciler);
     let topology = || startup.topology_status();
     waits::log_slow_wait(topology, startup.register()).await?;

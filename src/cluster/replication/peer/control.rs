@@ -56,6 +56,8 @@ pub enum PeerRequest {
         /// The sender's address.
         member: String,
     },
+    /// Asks a lone node how much it has to lose. Releases before 0.6.0 reject this request.
+    Usage,
     /// Requests the cluster's status, as lines of tab-separated fields. See `run::control`.
     Status,
     /// Requests this node's part of the `Status` response.
@@ -148,6 +150,8 @@ pub enum PeerRequest {
 /// The response to a [`PeerRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerResponse {
+    /// The response to [`PeerRequest::Usage`].
+    Usage(NodeUsage),
     /// The response to `Hello`.
     Hello {
         /// Node name.
@@ -194,6 +198,20 @@ pub enum PeerResponse {
     Stats(Bytes),
 }
 
+/// How much a lone node has to lose by joining another cluster, in ascending order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NodeUsage {
+    /// It holds no client's data.
+    Unused,
+    /// It has already yielded to another cluster.
+    Apart,
+    /// It has no queue, but may have other definitions.
+    Definitions,
+    /// It has queues.
+    Queues,
+}
+
+variants!(NodeUsage { 0 => Unused, 1 => Apart, 2 => Definitions, 3 => Queues });
 variants!(PeerRequest {
     1 => Hello,
     2 => Join { name, address, token as Fixed },
@@ -209,6 +227,7 @@ variants!(PeerRequest {
     12 => LastSeen { node },
     13 => HoldsLevel,
     14 => Recall { name, token as Fixed, member },
+    15 => Usage,
     20 => Follow { set as Fixed, node },
     32 => Stats(request),
     40 => Flush { set as Fixed },
@@ -232,6 +251,7 @@ variants!(PeerResponse {
     6 => Level(level),
     7 => LastSeen { incarnation, held as List<(Fixed, Plain)> },
     8 => Condition(condition),
+    9 => Usage(usage),
     32 => Stats(stats),
     41 => Sets(sets as List<Fixed>),
     42 => Lease(grant),

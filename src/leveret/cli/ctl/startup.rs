@@ -83,7 +83,7 @@ fn wait_for_startup(
         return Ok(CommandOutput::Nothing);
     }
     // A deployment may start the other nodes only when this command has succeeded.
-    if call.about().is_ok_and(|status| status.awaits_founders) {
+    if call.name == "wait" && call.about().is_ok_and(|status| status.awaits_founders) {
         let text =
             "The node has started. It serves clients once all nodes of its list have started";
         return Ok(CommandOutput::Text(text.to_owned()));

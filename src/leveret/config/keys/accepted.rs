@@ -73,10 +73,6 @@ pub(super) static KEYS: &[ConfigKey] = &[
     ignored("ranch_connection_max", ERLANG),
     ignored("credentials_obfuscation.enabled", ERLANG),
     ignored(
-        "prevent_startup_if_node_was_reset",
-        "a node that has lost its data rejoins as a new node, and logs this",
-    ),
-    ignored(
         "channel_tx_message_max",
         "transactions are limited by size, to 256 MiB",
     ),

@@ -112,7 +112,7 @@ pub(super) const fn ignored(pattern: &'static str, reason: &'static str) -> Conf
 }
 
 /// Stores the result of parsing a value.
-fn store<T>(field: &mut T, value: Result<T, Expected>) -> Result<Remark, Expected> {
+pub(super) fn store<T>(field: &mut T, value: Result<T, Expected>) -> Result<Remark, Expected> {
     *field = value?;
     Ok(None)
 }

@@ -3,7 +3,8 @@
 //! | Situation | Action |
 //! | --- | --- |
 //! | A peer's cluster lists this data directory | The node is already a member |
-//! | A peer belongs to a cluster, or a member has [called](super::lone) this node | Request to join that cluster |
+//! | A peer belongs to a cluster, or a member has [called](super::lone) this node | Request to join the cluster of the highest rank |
+//! | That cluster is a lone node without queues, and a peer is silent | Retry, because the silent one may have the data |
 //! | The node has no other peer, and no member has called it within [`CALL_WAIT`] | Form a single-node cluster |
 //! | All peers respond, none has a cluster, and all have the same peer list | Form a cluster of all of them, counting each node once |
 //! | The same, but the DNS name resolves differently on some peer | Resolve it again and retry |
@@ -20,6 +21,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::run::membership::lone::Rank;
 use crate::run::neighbours::advice;
 use leveret_base::{ClusterLevel, Digest, HashMap, HashSet, NodeId};
 pub use leveret_replication::peer::Membership;
@@ -146,7 +148,8 @@ pub async fn form_or_join(
         let caller = Vec::from_iter(hub.recalled_by.lock().clone());
         let mut hellos = greet_peers(links, &caller, &mut logged_errors).await;
         hellos.extend(greet_peers(links, &candidate.peers, &mut logged_errors).await);
-        if let Some(membership) = join(&candidate, links, &hellos).await? {
+        let is_complete = hellos.len() == caller.len() + candidate.peers.len();
+        if let Some(membership) = join(&candidate, links, &hellos, is_complete).await? {
             return Ok(membership);
         }
         let membership = match candidate.peers.is_empty() && candidate.dns.is_none() {
@@ -275,13 +278,17 @@ async fn greet_peers(
     hellos
 }
 
-/// Joins the cluster of the first peer that has one.
+/// Joins the cluster of the highest rank. `is_complete` says whether all peers have responded.
 async fn join(
     candidate: &Candidate,
     links: &PeerLinks,
     hellos: &[PeerHello],
+    is_complete: bool,
 ) -> Result<Option<Membership>, FormationError> {
-    let members = hellos.iter().filter(|one| one.token != candidate.token);
+    let (members, mut ranked) = (
+        hellos.iter().filter(|one| one.token != candidate.token),
+        Vec::new(),
+    );
     for peer in members {
         let Some(formation) = &peer.formed else {
             continue;
@@ -296,6 +303,19 @@ async fn join(
                 formation: formation.clone(),
             }));
         }
+        let Some(rank) = Rank::ask(links, &peer.address, formation).await else {
+            return Ok(None);
+        };
+        ranked.push((rank, formation.cluster, peer));
+    }
+    let highest = ranked.iter().max_by_key(|(rank, ..)| rank);
+    let chosen = highest
+        .filter(|(rank, ..)| is_complete || rank.is_in_use())
+        .map(|(_, cluster, _)| cluster);
+    for (_, _, peer) in ranked
+        .iter()
+        .filter(|(_, cluster, _)| Some(cluster) == chosen)
+    {
         let request = PeerRequest::Join {
             name: candidate.name.clone(),
             address: candidate.address.clone(),

@@ -6,12 +6,14 @@
 //! | At its start, its configuration names other nodes | It starts as a new node | It keeps its cluster, and new nodes join it |
 //! | It finds the cluster to which it belongs | It restarts, and joins | It is *apart*: it is not ready, and blocks publishers |
 //!
-//! Of two such nodes that find each other, the one with the later name yields.
+//! A lone node yields to any cluster of a higher [`Rank`]. A node that is apart admits no member. The note `apart` beside the topology's log
+//! keeps it apart after a restart, until the other cluster's address responds as something else, or the configuration stops naming it.
 //!
 //! A client's data is any message, and any difference from the definitions that the node's configuration has created. The node looks for
 //! both once more after its clients have left, so nothing that it has confirmed is discarded. If it finds none, it writes the note `unused`
 //! beside the topology's log, with its token and incarnation. A node that did not stop cleanly has no valid note, and counts as used.
 
+use std::cmp::Reverse;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,12 +27,15 @@ use crate::run::sets::Cluster;
 use crate::run::sets::lifecycle::{LeaveReason, PendingJoin};
 use crate::run::sets::records::MembershipStatus;
 use leveret_base::SetId;
-use leveret_log::{OsDisk, read_note, write_note};
+use leveret_log::{OsDisk, read_note, remove_note, write_note};
 use leveret_replication::peer::PeerLinks;
-use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::peer::control::{NodeUsage, PeerRequest, PeerResponse};
 use leveret_topology::{Formation, Topology};
 
-const FILE: &str = "unused";
+const UNUSED_NOTE: &str = "unused";
+const APART_NOTE: &str = "apart";
+/// Begins the note `apart` if a call, and not the configuration, has led to the address that follows.
+const CALLED: &str = "called by ";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the first of `addresses` at which a member of a cluster responds. `links` must have no cluster identity.
@@ -49,7 +54,11 @@ fn note_text(token: u64, incarnation: u64) -> String {
 /// Returns whether this incarnation of a data directory was alone, and held no client's data, when it stopped.
 #[must_use]
 pub fn was_unused(data_dir: &Path, token: u64, incarnation: u64) -> bool {
-    let note = read_note(&OsDisk, &replica_dir(data_dir, SetId::TOPOLOGY), FILE);
+    let note = read_note(
+        &OsDisk,
+        &replica_dir(data_dir, SetId::TOPOLOGY),
+        UNUSED_NOTE,
+    );
     note.is_ok_and(|note| note.is_some_and(|note| note == note_text(token, incarnation)))
 }
 
@@ -72,9 +81,39 @@ pub(crate) fn note_recall(
     PeerResponse::Acknowledged
 }
 
-/// Returns whether a lone node with this name belongs to another cluster rather than the other way round.
-fn yields_to(name: &str, other: &Formation) -> bool {
-    other.nodes.len() > 1 || other.nodes.iter().any(|node| *node.name < *name)
+/// Orders the clusters that a node finds: by their size, by what a lone node has to lose, and then by the earlier name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank(usize, NodeUsage, Reverse<String>);
+
+impl Rank {
+    /// Asks the member of `formation` at `address`. Returns `None` if it does not respond.
+    pub(super) async fn ask(
+        links: &PeerLinks,
+        address: &str,
+        formation: &Formation,
+    ) -> Option<Self> {
+        let usage = match formation.nodes.len() {
+            1 => match links
+                .ask(address, PeerRequest::Usage, CHECK_INTERVAL)
+                .await
+                .ok()?
+            {
+                PeerResponse::Usage(usage) => usage,
+                _ => NodeUsage::Queues,
+            },
+            _ => NodeUsage::Queues,
+        };
+        Some(Self(
+            formation.nodes.len(),
+            usage,
+            Reverse(formation.nodes.first()?.name.clone()),
+        ))
+    }
+
+    /// Returns whether a new node may join this cluster without knowing of all others.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.1 == NodeUsage::Queues
+    }
 }
 
 impl Cluster {
@@ -99,6 +138,18 @@ impl Cluster {
             && self.membership_status().messages == 0
     }
 
+    pub(crate) fn usage(&self) -> NodeUsage {
+        match self
+            .topology()
+            .read(|topology| topology.queues().next().is_some())
+        {
+            _ if self.is_unused() => NodeUsage::Unused,
+            _ if self.lifecycle().apart_from().is_some() => NodeUsage::Apart,
+            false => NodeUsage::Definitions,
+            true => NodeUsage::Queues,
+        }
+    }
+
     /// Prepares the data directory for the next start: for a join, or as unused. Call it when no client can change anything any more.
     pub fn conclude_membership(&self) -> MembershipStatus {
         let (options, status, is_unused) =
@@ -112,7 +163,7 @@ impl Cluster {
             _ if is_unused => {
                 let files = options.group_options(SetId::TOPOLOGY);
                 let text = note_text(options.token, options.pipe.incarnation);
-                write_note(&*files.disk, &files.dir, FILE, text.as_bytes())
+                write_note(&*files.disk, &files.dir, UNUSED_NOTE, text.as_bytes())
                     .map_err(|error| error.to_string())
             }
             _ => Ok(()),
@@ -120,7 +171,11 @@ impl Cluster {
         if let Err(error) = written {
             tracing::warn!(error, "the node keeps its own cluster");
         }
-        status
+        // The stop loses the messages of non-durable queues anyway.
+        MembershipStatus {
+            messages: self.count_messages(|set| !set.is_local()),
+            ..status
+        }
     }
 }
 
@@ -142,6 +197,15 @@ impl ClusterSearch {
         named: (Vec<String>, Option<String>),
         set_apart: impl Fn(bool) + Send + Sync + 'static,
     ) -> Self {
+        let files = cluster.options().group_options(SetId::TOPOLOGY);
+        if let Ok(Some(note)) = read_note(&*files.disk, &files.dir, APART_NOTE) {
+            let note = String::from_utf8_lossy(&note);
+            let caller = note.strip_prefix(CALLED).map(str::to_owned);
+            *cluster.lifecycle().apart_from.lock() =
+                Some(caller.clone().unwrap_or_else(|| note.to_string()));
+            let mut recalled_by = cluster.options().hub.recalled_by.lock();
+            *recalled_by = recalled_by.take().or(caller);
+        }
         Self {
             cluster: Arc::clone(cluster),
             links: cluster.options().links.without_identity(),
@@ -152,12 +216,22 @@ impl ClusterSearch {
 
     /// Runs until the node stops.
     pub async fn run(self) {
+        let mut was_apart = false;
         loop {
-            tokio::join!(
-                tokio::time::sleep(CHECK_INTERVAL),
+            let (is_apart, ..) = tokio::join!(
                 self.check(),
-                self.recall_missing()
+                self.recall_missing(),
+                tokio::time::sleep(CHECK_INTERVAL)
             );
+            if let Some(reason) = self
+                .cluster
+                .lifecycle()
+                .apart_reason()
+                .filter(|_| is_apart && !was_apart)
+            {
+                tracing::error!("{reason}");
+            }
+            was_apart = is_apart;
         }
     }
 
@@ -193,31 +267,84 @@ impl ClusterSearch {
         addresses
     }
 
-    /// Looks once for the cluster to which a lone node belongs. A node stays apart while that cluster is merely unreachable.
-    pub async fn check(&self) {
-        let (options, lifecycle) = (self.cluster.options(), self.cluster.lifecycle());
-        let addresses = match self.cluster.is_alone() {
-            true => self.addresses().await,
-            false => Vec::new(),
+    /// Returns the rank of another cluster at `address`, `Some(None)` if there is none, and `None` if nothing responds.
+    async fn rank_at(&self, address: &str) -> Option<Option<Rank>> {
+        let own = self.cluster.options().membership.formation.cluster;
+        match self
+            .links
+            .ask(address, PeerRequest::Hello, CHECK_INTERVAL)
+            .await
+            .ok()?
+        {
+            PeerResponse::Hello {
+                formed: Some(theirs),
+                ..
+            } if theirs.cluster != own => Rank::ask(&self.links, address, &theirs).await.map(Some),
+            _ => Some(None),
+        }
+    }
+
+    /// Returns a member of the cluster to which this lone node belongs. It stays apart from one that is merely unreachable.
+    async fn find(&self, known: Option<&String>) -> Option<String> {
+        let addresses = self.addresses().await;
+        let ranks = join_all(addresses.iter().map(|address| self.rank_at(address))).await;
+        let found = || ranks.iter().zip(&addresses);
+        let own = || {
+            Rank(
+                1,
+                self.cluster.usage(),
+                Reverse(self.cluster.options().name.clone()),
+            )
         };
-        let hellos = addresses
-            .iter()
-            .map(|address| self.links.ask(address, PeerRequest::Hello, CHECK_INTERVAL));
+        let highest = found()
+            .filter_map(|(rank, address)| Some((rank.as_ref()?.as_ref()?, address)))
+            .max();
+        let higher = highest
+            .filter(|(rank, _)| **rank > own())
+            .map(|(_, address)| address);
+        let silent = || {
+            found().find_map(|(rank, address)| {
+                (rank.is_none() && known == Some(address)).then_some(address)
+            })
+        };
+        higher.or_else(silent).cloned()
+    }
+
+    fn note_apart(&self, member: Option<&String>) {
+        let options = self.cluster.options();
+        let files = options.group_options(SetId::TOPOLOGY);
+        let prefix = if options.hub.recalled_by.lock().as_ref() == member {
+            CALLED
+        } else {
+            ""
+        };
+        let noted = match member {
+            Some(member) => write_note(
+                &*files.disk,
+                &files.dir,
+                APART_NOTE,
+                format!("{prefix}{member}").as_bytes(),
+            ),
+            None => remove_note(&*files.disk, &files.dir, APART_NOTE),
+        };
+        if let Err(error) = noted {
+            tracing::warn!(%error, "could not note whether the node is apart from its cluster");
+        }
+    }
+
+    /// Applies the rule once. Returns whether the node is apart.
+    pub async fn check(&self) -> bool {
+        let lifecycle = self.cluster.lifecycle();
         let known = lifecycle.apart_from();
-        let is_own_cluster = |(address, hello): &(&String, _)| match hello {
-            Ok(PeerResponse::Hello { formed, .. }) => formed.as_ref().is_some_and(|theirs| {
-                theirs.cluster != options.membership.formation.cluster
-                    && yields_to(&options.name, theirs)
-            }),
-            _ => known.as_ref() == Some(*address),
+        let found = match self.cluster.is_alone() {
+            true => self.find(known.as_ref()).await,
+            false => None,
         };
-        let found = addresses
-            .iter()
-            .zip(join_all(hellos).await)
-            .find(is_own_cluster);
-        let found = found.map(|(address, _)| address.clone());
         (self.set_apart)(found.is_some());
         lifecycle.apart_from.lock().clone_from(&found);
+        if found != known {
+            self.note_apart(found.as_ref());
+        }
         match found {
             Some(member) if self.cluster.is_unused() => {
                 tracing::info!(
@@ -229,11 +356,9 @@ impl ClusterSearch {
                     is_requested: false,
                 });
                 lifecycle.leave(LeaveReason::JoiningOther);
+                false
             }
-            Some(_) if known.is_none() => {
-                tracing::error!("{}", lifecycle.apart_reason().unwrap_or_default())
-            }
-            _ => {}
+            found => found.is_some(),
         }
     }
 }
@@ -241,24 +366,19 @@ impl ClusterSearch {
 #[cfg(test)]
 mod test {
     use super::*;
-    use leveret_base::NodeId;
-    use leveret_topology::{NodeRecord, NodeState};
 
     #[test]
-    fn only_one_of_two_lone_nodes_yields_and_each_yields_to_a_cluster() {
-        let formation = |names: &[&str]| Formation {
-            cluster: 1,
-            nodes: Vec::from_iter(names.iter().map(|name| NodeRecord {
-                id: NodeId(1),
-                name: (*name).to_owned(),
-                address: String::new(),
-                token: 1,
-                incarnation: 0,
-                state: NodeState::Active,
-            })),
-        };
-        assert!(yields_to("b", &formation(&["a"])) && !yields_to("a", &formation(&["b"])));
-        assert!(yields_to("a", &formation(&["b", "c"])));
+    fn the_larger_cluster_ranks_higher_then_the_node_with_more_to_lose_then_the_earlier_name() {
+        let rank = |size, usage, name: &str| Rank(size, usage, Reverse(name.to_owned()));
+        let ascending = [
+            rank(1, NodeUsage::Unused, "a"),
+            rank(1, NodeUsage::Apart, "a"),
+            rank(1, NodeUsage::Definitions, "a"),
+            rank(1, NodeUsage::Queues, "c"),
+            rank(1, NodeUsage::Queues, "b"),
+            rank(2, NodeUsage::Queues, "d"),
+        ];
+        assert!(ascending.is_sorted());
     }
 
     #[test]

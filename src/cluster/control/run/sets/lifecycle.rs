@@ -70,7 +70,8 @@ impl Lifecycle {
         let member = self.apart_from()?;
         Some(format!(
             "this node belongs to the cluster of {member}, but has data of its own, so it blocks publishers. Consume or move its \
-             messages, export any definitions that you need, and run `leveret cluster join {member}` on it"
+             messages, export any definitions that you need, and run `leveret cluster join {member}` on it. If that cluster is \
+             obsolete, stop its nodes, remove them from this node's configuration, and restart this node"
         ))
     }
 

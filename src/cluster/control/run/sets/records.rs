@@ -21,9 +21,7 @@ impl Cluster {
     #[must_use]
     pub fn membership_status(&self) -> MembershipStatus {
         let options = &self.options;
-        let replicated = self.sets().filter(|(set, _)| !set.is_local());
-        let messages = replicated.flat_map(|(_, handle)| handle.queue_stats().flatten());
-        let messages = messages.map(|(_, stats, _)| stats.stored()).sum();
+        let messages = self.count_messages(|_| true);
         self.topology.read(|topology| {
             let others = topology
                 .members()
@@ -37,6 +35,13 @@ impl Cluster {
                 messages,
             }
         })
+    }
+
+    /// Counts the messages in some of this node's sets.
+    pub(crate) fn count_messages(&self, includes: impl Fn(SetId) -> bool) -> u64 {
+        let sets = self.sets().filter(|(set, _)| includes(*set));
+        let queues = sets.flat_map(|(_, handle)| handle.queue_stats().flatten());
+        queues.map(|(_, stats, _)| stats.stored()).sum()
     }
 
     /// Returns copies of the node records and the set records.
@@ -143,6 +148,6 @@ pub struct MembershipStatus {
     pub cluster: u64,
     /// Addresses of the other members.
     pub others: Vec<String>,
-    /// The number of messages in its replicas.
+    /// The number of messages on the node.
     pub messages: u64,
 }

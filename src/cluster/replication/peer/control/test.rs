@@ -32,6 +32,7 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
             token: 5,
             member: "b:1".into(),
         },
+        PeerRequest::Usage,
         PeerRequest::Status,
         PeerRequest::Report,
         PeerRequest::Lease(LeaseRequest::Renew {

@@ -1,10 +1,11 @@
-//! Stops a first start beside RabbitMQ's data, at which an empty broker with the default user would take RabbitMQ's place.
+//! Stops a first start beside other data, at which an empty broker with the default user would take the place of the real one.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use leveret::config::Loaded;
-use leveret::config::data_dir::PACKAGE;
+use leveret::config::data_dir::of_package;
+use leveret::node::identity::is_in_use;
 
 /// The base directory of Debian's and RabbitMQ's own packages.
 const PACKAGE_BASE: &str = "/var/lib/rabbitmq/mnesia";
@@ -23,17 +24,26 @@ fn find(base: &Path) -> Option<PathBuf> {
     candidates.find(|dir| SIGNS.iter().any(|sign| dir.join(sign).exists()))
 }
 
-/// Checks that the node has started before, or that it replaces no RabbitMQ node.
+/// Checks that the node has started before, or that it replaces neither RabbitMQ nor the node in the package's directory.
 ///
 /// # Errors
 /// The explanation for the operator.
 pub fn check(loaded: &Loaded) -> Result<(), String> {
     let (data_dir, process) = (&loaded.config.data_dir, &loaded.process);
-    if process.ignores_rabbitmq_data || data_dir.join("node.meta").exists() {
+    if data_dir.join("node.meta").exists() {
+        return Ok(());
+    }
+    if let Some(default) = of_package().filter(|default| is_in_use(default)) {
+        let (default, chosen) = (default.display(), data_dir.display());
+        return Err(format!(
+            "the data directory {chosen} is new, but {default} has a node. Move its files there, or delete them to start empty"
+        ));
+    }
+    if process.ignores_rabbitmq_data {
         return Ok(());
     }
     let own = data_dir.read_dir().is_ok().then_some(data_dir.as_path());
-    let package = (data_dir == Path::new(PACKAGE)).then_some(Path::new(PACKAGE_BASE));
+    let package = of_package().map(|_| Path::new(PACKAGE_BASE));
     let mut bases = [own, process.data_base.as_deref(), package]
         .into_iter()
         .flatten();
