@@ -1,5 +1,6 @@
 # The objects that RabbitMQ's cluster operator 2.22 creates for a RabbitmqCluster named `mq` with three replicas.
 # Fields that do not affect the containers are omitted, and so is the operator's delay of 30 seconds before the start.
+# The grace period is short, because no operator lets the last pods skip their wait.
 apiVersion: v1
 kind: ConfigMap
 metadata: { name: mq-server-conf }
@@ -68,7 +69,7 @@ spec:
     metadata: { labels: { app.kubernetes.io/name: mq } }
     spec:
       securityContext: { runAsUser: 999, fsGroup: 0 }
-      terminationGracePeriodSeconds: 604800
+      terminationGracePeriodSeconds: 20
       initContainers:
         - name: setup-container
           image: localhost/leveret:new

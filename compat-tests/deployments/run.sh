@@ -23,4 +23,4 @@ tests=$here/test_$2.py
 shift 2
 # All machines and programs end with these namespaces.
 unshare --net --mount --pid --fork --mount-proc --kill-child \
-    "$venv/bin/python" -m pytest -p no:cacheprovider --durations 0 --basetemp "$ARTIFACTS/work" "$tests" "$@"
+    "$venv/bin/python" -m pytest -p no:cacheprovider -W ignore::DeprecationWarning --durations 5 --basetemp "$ARTIFACTS/work" "$tests" "$@"

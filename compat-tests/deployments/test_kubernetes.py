@@ -31,7 +31,7 @@ def host(node):
     node.run(f"kubectl create secret generic leveret-auth {literals}")
     yield node
     print(node.attempt("kubectl get pods; for pod in $(kubectl get pods -o name); do kubectl logs --tail 25 $pod; done")[1])
-    node.run("kubectl delete statefulset --all --wait=false && kubectl delete pods --all --grace-period 1")
+    node.run("kubectl delete services,statefulsets --all && kubectl wait --for delete pods --all --timeout 120s")
 
 
 def service_address(host, name="leveret"):
@@ -159,7 +159,7 @@ def test_the_first_pod_of_the_operator_rejoins_without_its_volume_after_all_have
     host.run("kubectl delete pod mq-server-2")
     await_cluster(host, "mq-server")
     host.run("kubectl exec mq-server-0 -- rabbitmq-upgrade await_online_quorum_plus_one")
-    host.run("kubectl scale statefulset/mq-server --replicas 0 && kubectl delete pods --all --grace-period 1")
+    host.run("kubectl scale statefulset/mq-server --replicas 0 && kubectl wait --for delete pods --all --timeout 120s")
     host.run("kubectl delete pvc persistence-mq-server-0 && kubectl scale statefulset/mq-server --replicas 1")
     host.until("kubectl logs mq-server-0 | grep 'waiting for peers'")
     assert host.attempt("kubectl exec mq-server-0 -- leveret check --ready")[0] != 0

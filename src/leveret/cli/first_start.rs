@@ -21,7 +21,16 @@ fn find(base: &Path) -> Option<PathBuf> {
         }
     };
     let mut candidates = [base.to_owned()].into_iter().chain(entries);
-    candidates.find(|dir| SIGNS.iter().any(|sign| dir.join(sign).exists()))
+    candidates.find(|dir| {
+        let has_node_name = dir
+            .file_name()
+            .is_some_and(|name| name.as_encoded_bytes().contains(&b'@'));
+        let is_closed =
+            |error: std::io::Error| has_node_name && error.kind() == ErrorKind::PermissionDenied;
+        SIGNS
+            .iter()
+            .any(|sign| dir.join(sign).try_exists().unwrap_or_else(is_closed))
+    })
 }
 
 /// Checks that the node has started before, or that it replaces neither RabbitMQ nor the node in the package's directory.

@@ -85,6 +85,9 @@ pub async fn certificates_expire(context: &Context, within: &str, unit: &str) ->
 }
 
 pub async fn in_service(context: &Context) -> HandlerResult {
+    if let Some((problem, action)) = context.node().cluster.lifecycle().apart_reason() {
+        return failed(&format!("{problem}. {action}"), json!({}));
+    }
     match is_out_of_service(context) {
         false => ok(json!({})),
         true => failed(OUT_OF_SERVICE, json!({})),
@@ -101,9 +104,6 @@ pub async fn ready(context: &Context) -> HandlerResult {
     let (cluster, leaderless) = (&context.node().cluster, local_leaderless_sets(&context.api));
     if !leaderless.is_empty() && !cluster.is_stalled() {
         return failed(NO_QUORUM, json!({"sets": leaderless}));
-    }
-    if let Some(reason) = cluster.lifecycle().apart_reason() {
-        return failed(&reason, json!({}));
     }
     let behind = cluster
         .problem_since_start()
@@ -143,7 +143,14 @@ pub fn unavailable_reason(context: &Context) -> Option<String> {
         .service_problem()
         .map(|problem| problem.to_string());
     problem
-        .or_else(|| context.node().cluster.lifecycle().apart_reason())
+        .or_else(|| {
+            context
+                .node()
+                .cluster
+                .lifecycle()
+                .apart_reason()
+                .map(|(problem, _)| problem)
+        })
         .or_else(|| (!local_leaderless_sets(&context.api).is_empty()).then(|| NO_QUORUM.to_owned()))
 }
 

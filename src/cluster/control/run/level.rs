@@ -176,6 +176,12 @@ impl FeatureLevels {
             text.as_bytes(),
         ));
         let left = Duration::from_millis(end.since(now).0);
+        if !left.is_zero() {
+            tracing::info!(
+                hours = left.as_secs().div_ceil(3600),
+                "this node keeps the feature level for a while, so that it can be rolled back"
+            );
+        }
         *self.cluster.lifecycle().may_raise_level_at.lock() = Some(Instant::now() + left);
     }
 

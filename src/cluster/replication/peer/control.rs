@@ -207,11 +207,13 @@ pub enum NodeUsage {
     Apart,
     /// It has no queue, but may have other definitions.
     Definitions,
-    /// It has queues.
-    Queues,
+    /// It has this many queues, which are empty.
+    Queues(u64),
+    /// It has messages, and this many queues.
+    Messages(u64),
 }
 
-variants!(NodeUsage { 0 => Unused, 1 => Apart, 2 => Definitions, 3 => Queues });
+variants!(NodeUsage { 0 => Unused, 1 => Apart, 2 => Definitions, 3 => Queues(count), 4 => Messages(count) });
 variants!(PeerRequest {
     1 => Hello,
     2 => Join { name, address, token as Fixed },

@@ -18,6 +18,7 @@ pub fn findings(api: &Api) -> Vec<Finding> {
         )
         .with_action("Restart it, or run `rabbitmq-upgrade revive` on it")
     });
-    let apart = apart.map(|reason| finding(Severity::Critical, reason));
+    let apart =
+        apart.map(|(problem, action)| finding(Severity::Critical, problem).with_action(&action));
     apart.into_iter().chain(drained).collect()
 }

@@ -175,6 +175,7 @@ pub async fn form_or_join(
             tracing::info!(
                 peers = ?candidate.peers,
                 missing = missing.join(", "),
+                called_by = caller.first(),
                 "waiting for peers to form or join a cluster"
             );
         }

@@ -99,9 +99,9 @@ impl Rank {
                 .ok()?
             {
                 PeerResponse::Usage(usage) => usage,
-                _ => NodeUsage::Queues,
+                _ => NodeUsage::Messages(u64::MAX),
             },
-            _ => NodeUsage::Queues,
+            _ => NodeUsage::Messages(u64::MAX),
         };
         Some(Self(
             formation.nodes.len(),
@@ -112,7 +112,7 @@ impl Rank {
 
     /// Returns whether a new node may join this cluster without knowing of all others.
     pub(super) fn is_in_use(&self) -> bool {
-        self.1 == NodeUsage::Queues
+        self.1 > NodeUsage::Definitions
     }
 }
 
@@ -141,12 +141,13 @@ impl Cluster {
     pub(crate) fn usage(&self) -> NodeUsage {
         match self
             .topology()
-            .read(|topology| topology.queues().next().is_some())
+            .read(|topology| topology.queues().count() as u64)
         {
             _ if self.is_unused() => NodeUsage::Unused,
             _ if self.lifecycle().apart_from().is_some() => NodeUsage::Apart,
-            false => NodeUsage::Definitions,
-            true => NodeUsage::Queues,
+            0 => NodeUsage::Definitions,
+            queues if self.count_messages(|_| true) == 0 => NodeUsage::Queues(queues),
+            queues => NodeUsage::Messages(queues),
         }
     }
 
@@ -216,22 +217,18 @@ impl ClusterSearch {
 
     /// Runs until the node stops.
     pub async fn run(self) {
-        let mut was_apart = false;
+        let mut logged = None;
         loop {
             let (is_apart, ..) = tokio::join!(
                 self.check(),
                 self.recall_missing(),
                 tokio::time::sleep(CHECK_INTERVAL)
             );
-            if let Some(reason) = self
-                .cluster
-                .lifecycle()
-                .apart_reason()
-                .filter(|_| is_apart && !was_apart)
-            {
-                tracing::error!("{reason}");
+            let reason = self.cluster.lifecycle().apart_reason().filter(|_| is_apart);
+            if let Some((problem, action)) = reason.as_ref().filter(|_| reason != logged) {
+                tracing::error!("{problem}. {action}");
             }
-            was_apart = is_apart;
+            logged = reason;
         }
     }
 
@@ -374,9 +371,11 @@ mod test {
             rank(1, NodeUsage::Unused, "a"),
             rank(1, NodeUsage::Apart, "a"),
             rank(1, NodeUsage::Definitions, "a"),
-            rank(1, NodeUsage::Queues, "c"),
-            rank(1, NodeUsage::Queues, "b"),
-            rank(2, NodeUsage::Queues, "d"),
+            rank(1, NodeUsage::Queues(1), "a"),
+            rank(1, NodeUsage::Queues(9), "b"),
+            rank(1, NodeUsage::Messages(1), "d"),
+            rank(1, NodeUsage::Messages(1), "c"),
+            rank(2, NodeUsage::Queues(0), "e"),
         ];
         assert!(ascending.is_sorted());
     }

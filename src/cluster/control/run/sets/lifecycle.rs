@@ -64,15 +64,18 @@ impl Lifecycle {
         self.apart_from.lock().clone()
     }
 
-    /// Explains why the node is not ready, if it runs apart from its cluster.
+    /// Returns the problem and its remedy, if the node runs apart from its cluster.
     #[must_use]
-    pub fn apart_reason(&self) -> Option<String> {
+    pub fn apart_reason(&self) -> Option<(String, String)> {
         let member = self.apart_from()?;
-        Some(format!(
-            "this node belongs to the cluster of {member}, but has data of its own, so it blocks publishers. Consume or move its \
-             messages, export any definitions that you need, and run `leveret cluster join {member}` on it. If that cluster is \
-             obsolete, stop its nodes, remove them from this node's configuration, and restart this node"
-        ))
+        let problem = format!(
+            "this node belongs to the cluster of {member}, but may have data of its own, so it blocks publishers"
+        );
+        let action = format!(
+            "Move its messages and definitions, if it has any, and run `leveret cluster join {member}` on it. To keep this node \
+             instead, run `stop_app`, `force_reset` and `start_app` on the nodes of that cluster"
+        );
+        Some((problem, action))
     }
 
     pub(crate) fn leave(&self, reason: LeaveReason) {
