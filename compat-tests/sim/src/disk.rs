@@ -44,8 +44,9 @@ impl DiskScheduler {
                 }
                 continue;
             }
-            let began = std::time::Instant::now();
-            turns.begin_group();
+            let Some(began) = turns.begin_group() else {
+                continue;
+            };
             sleep(self.delay()).await;
             while self.stalled() {
                 sleep(Duration::from_millis(20)).await;

@@ -81,13 +81,13 @@ impl HostedWriter {
         step
     }
 
-    /// Lets the queued jobs count as being written from now on, because a simulated disk waits before it writes.
-    pub fn begin_group(&self) {
-        if let Some((writer, _)) = self.0.lock().as_deref()
-            && writer.shared.counters.queued_bytes.load(Relaxed) > 0
-        {
-            writer.begin_group();
-        }
+    /// Lets the queued jobs count as being written from now on, because a simulated disk waits before it writes. Returns that time, or
+    /// `None` if no job is queued.
+    #[must_use]
+    pub fn begin_group(&self) -> Option<Instant> {
+        let held = self.0.lock();
+        let (writer, _) = held.as_deref()?;
+        (writer.shared.counters.queued_bytes.load(Relaxed) > 0).then(|| writer.begin_group())
     }
 
     /// Commits all queued jobs. A simulated disk cannot delay that, so the time of the last write stays as it is.

@@ -100,8 +100,8 @@ impl Run<'_> {
         // Leaders may still be returning to their preferred nodes.
         self.run_until(DEADLINE, placement::settled)?;
         self.run_for(WAIT_MAX / 2)?;
-        // A leader that is still writing what a follower has stored would rightly take its own disk for the only slow one.
-        self.run_until(DEADLINE, check_no_leader_writes)?;
+        // A write that has begun ends early. Its leader would then rightly take its own disk for the only slow one.
+        self.run_until(DEADLINE, check_no_replica_writes)?;
         let (began, terms_before) = (world.now(), terms(&world));
         for at in world.present() {
             self.faults.throttle_disk(
@@ -176,11 +176,11 @@ fn check_progress(world: &World, nodes: &[usize], since: Duration) -> Result<(),
     }
 }
 
-fn check_no_leader_writes(world: &World) -> Result<(), String> {
+fn check_no_replica_writes(world: &World) -> Result<(), String> {
     for (at, cluster) in world.serving() {
         let groups = cluster.sets().filter_map(|(_, handle)| handle.group());
         if (groups.chain([cluster.topology_group().clone()]))
-            .any(|group| group.is_leader() && group.log().busy_for().is_some())
+            .any(|group| group.log().busy_for().is_some())
         {
             return Err(format!("n{} never stops writing", at + 1));
         }
