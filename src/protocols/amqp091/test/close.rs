@@ -315,3 +315,23 @@ fn the_alarm_stops_only_connections_that_publish() {
         peer.expect(&["1 Publish", "1 Pass"], unblocked);
     }
 }
+
+#[test]
+fn a_blocked_connection_finishes_its_message_when_allowed_and_begins_no_other() {
+    let mut peer = Peer::with_channel();
+    peer.bytes(
+        &[
+            publish_frame(1, "", "q", false),
+            header_frame(1, 3, &[0, 0]),
+        ]
+        .concat(),
+    );
+    peer.session.set_blocked(Some("low on memory"));
+    peer.bytes(&[raw(3, 1, b"a"), raw(3, 1, b"bc"), publish(1, "q", "next")].concat());
+    peer.expect(&[], &["0 Blocked { reason: \"low on memory\" }"]);
+    assert!(peer.session.is_within_body && !peer.session.wants_input());
+    peer.session.may_finish_body = true;
+    peer.bytes(b"");
+    peer.expect(&["1 Publish"], &[]);
+    assert!(!peer.session.wants_input());
+}

@@ -15,7 +15,7 @@ impl LinkSession {
     ///
     /// Transacted consumers must still commit then. A session with a coordinator therefore keeps its window, and its publishers lose
     /// their credit instead.
-    pub fn renew_credit(&mut self, io: &mut SessionIo, is_blocked: bool) {
+    pub fn renew_credit(&mut self, io: &mut SessionIo, is_blocked: bool, may_finish_message: bool) {
         let is_coordinator = |link: &LinkEnd| matches!(link, LinkEnd::Incoming(link) if matches!(link.target, LinkTarget::Coordinator));
         let pauses_links = is_blocked && self.links.values().any(is_coordinator);
         let shuts_window = is_blocked && !pauses_links;
@@ -24,9 +24,9 @@ impl LinkSession {
         if pauses_links {
             self.renew_link_credit(io, true);
         }
-        if !self.is_ending
-            && (std::mem::replace(&mut self.is_window_shut, shuts_window) != shuts_window || is_low)
-        {
+        let has_changed = std::mem::replace(&mut self.is_window_shut, shuts_window) != shuts_window;
+        self.finishes_message = may_finish_message && self.is_shut_within_message();
+        if !self.is_ending && (has_changed || is_low || self.finishes_message) {
             if !shuts_window {
                 self.incoming_window = INCOMING_WINDOW;
             }
@@ -35,6 +35,12 @@ impl LinkSession {
         if !pauses_links {
             self.renew_link_credit(io, false);
         }
+    }
+
+    pub fn is_shut_within_message(&self) -> bool {
+        let is_partial =
+            |link: &LinkEnd| matches!(link, LinkEnd::Incoming(link) if link.partial.is_some());
+        self.is_window_shut && self.links.values().any(is_partial)
     }
 
     fn renew_link_credit(&mut self, io: &mut SessionIo, pauses: bool) {

@@ -68,6 +68,7 @@ pub struct Amqp10Connection {
     transactions: BTreeMap<u64, OpenTransaction>,
     last_transaction: u64,
     is_blocked: bool,
+    may_finish_message: bool,
     encoder: MessageEncoder,
     /// The session of the last publish.
     last_publisher: u16,
@@ -95,6 +96,7 @@ impl Amqp10Connection {
             transactions: BTreeMap::new(),
             last_transaction: 0,
             is_blocked: false,
+            may_finish_message: false,
             encoder: MessageEncoder::default(),
             last_publisher: 0,
         }
@@ -179,7 +181,7 @@ impl Amqp10Connection {
             self.commit_dispositions(number);
             if let Some(session) = self.sessions.get_mut(&number) {
                 session.send_outcomes(&mut self.io);
-                session.renew_credit(&mut self.io, self.is_blocked);
+                session.renew_credit(&mut self.io, self.is_blocked, self.may_finish_message);
                 session.request_credit(&mut self.requests);
             }
         }
