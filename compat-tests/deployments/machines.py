@@ -38,9 +38,10 @@ ip link set lo up
 echo entered; exec >/dev/null 2>&1
 """
 
-# The machine has these services only for the other tests.
+# The machine has these services only for the other tests. Without /sbin/init, Debian's packages start and stop nothing.
 START_SYSTEMD = f"""
 rm -rf /etc/systemd/system/*
+ln -s /lib/systemd/systemd /sbin/init
 for unit in systemd-sysctl.service systemd-binfmt.service systemd-modules-load.service getty.target timers.target; do
     ln -s /dev/null /etc/systemd/system/$unit
 done

@@ -86,6 +86,7 @@ def test_a_node_takes_a_data_disk_and_a_log_file_and_survives_reloads(hosts):
 def test_the_package_replaces_rabbitmq_only_on_the_operators_decision_and_survives_its_purge(hosts):
     [host] = hosts(1)
     host.run("DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends --no-download rabbitmq-server")
+    host.run("systemctl start rabbitmq-server && rabbitmqctl add_vhost shop")
     host.run("apt-get install --yes /mnt/new.deb")
     host.until("systemctl is-failed leveret")
     host.run("journalctl --unit leveret --priority err | grep /var/lib/rabbitmq/mnesia.*leveret.migrate")
