@@ -301,6 +301,7 @@ async fn wrong_secret_or_cluster_is_refused_and_logged() {
     other.start_all();
     let (id, other_id) = (cluster_id(&cluster, 0), cluster_id(&other, 0));
     assert_ne!(id, other_id);
+    other.run_tool(0, "rabbitmqctl add_vhost used").unwrap();
     other.terminate(0);
     other.wait_for_clean_exit(0);
     cluster.kill(2);

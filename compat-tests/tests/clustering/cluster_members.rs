@@ -419,7 +419,7 @@ async fn nodes_join_and_leave_with_rabbitmqctl() {
     let member = first.name(0).to_owned();
     let join = format!("rabbitmqctl join_cluster {member}");
 
-    refused(&second, &join, "stop_app");
+    refused(&second, "rabbitmqctl reset", "stop_app");
     ok(&second, "rabbitmqctl add_user own p");
     ok(&second, "rabbitmqctl stop_app");
     // The data directory stays locked after `stop_app`.

@@ -50,6 +50,14 @@ fn run(cluster: &TestCluster, node: usize, line: &str) -> String {
         .unwrap_or_else(|error| panic!("{line}: {error}"))
 }
 
+fn join(cluster: &TestCluster, node: usize, member: usize) {
+    run(
+        cluster,
+        node,
+        &format!("rabbitmqctl join_cluster {}", cluster.name(member)),
+    );
+}
+
 fn await_one_cluster(cluster: &TestCluster) {
     let line = format!(
         "rabbitmqctl await_online_nodes {} --timeout 1",
@@ -140,11 +148,7 @@ fn the_node_with_the_queues_keeps_serving_whatever_the_order_of_restarts_and_nam
     eventually(RESPONSE_TIMEOUT, || {
         cluster.run_tool(1, "leveret check --ready").err()
     });
-    run(
-        &cluster,
-        1,
-        &format!("rabbitmqctl join_cluster {}", cluster.name(2)),
-    );
+    join(&cluster, 1, 2);
     await_one_cluster(&cluster);
     assert_eq!(run(&cluster, 0, "leveret get orders").trim(), "kept");
 }
@@ -156,11 +160,7 @@ fn a_member_with_a_new_disk_and_no_list_rejoins_whether_it_starts_first_or_last(
     }
     let mut cluster = start_alone(3);
     for node in 1..3 {
-        run(
-            &cluster,
-            node,
-            &format!("rabbitmqctl join_cluster {}", cluster.name(0)),
-        );
+        join(&cluster, node, 0);
     }
     run(&cluster, 0, "leveret publish orders kept");
     for starts_first in [false, true] {
@@ -179,6 +179,64 @@ fn a_member_with_a_new_disk_and_no_list_rejoins_whether_it_starts_first_or_last(
     }
     await_one_cluster(&cluster);
     assert_eq!(run(&cluster, 2, "leveret get orders").trim(), "kept");
+}
+
+#[test]
+fn a_member_without_a_quorum_keeps_a_node_with_a_new_disk_from_serving_alone() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start_alone(3);
+    for node in 1..3 {
+        join(&cluster, node, 0);
+    }
+    await_one_cluster(&cluster);
+    eventually(RESPONSE_TIMEOUT, || {
+        cluster.run_tool(0, "leveret doctor").ok()
+    });
+    stop_all(&mut cluster);
+    fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    cluster.spawn(2);
+    eventually(RESPONSE_TIMEOUT, || {
+        cluster.log(2).contains("unreachable nodes").then_some(())
+    });
+    cluster.spawn(0);
+    eventually(RESPONSE_TIMEOUT, || {
+        cluster.log(0).contains("called_by").then_some(())
+    });
+    assert!(cluster.run_tool(0, "leveret check --ready").is_err());
+    cluster.start_all();
+    await_one_cluster(&cluster);
+}
+
+#[test]
+fn only_one_of_two_clusters_under_one_list_serves() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start_alone(4);
+    join(&cluster, 1, 0);
+    join(&cluster, 3, 2);
+    stop_all(&mut cluster);
+    set_listed(&cluster, true);
+    cluster.start_all();
+    for node in 2..4 {
+        eventually(RESPONSE_TIMEOUT, || {
+            let reason = cluster.run_tool(node, "leveret check --ready").err();
+            reason.filter(|reason| reason.contains("belongs to the cluster of"))
+        });
+    }
+    run(&cluster, 0, "leveret publish orders kept");
+    for node in [3, 2] {
+        for command in ["stop_app", "force_reset"] {
+            run(&cluster, node, &format!("rabbitmqctl {command}"));
+        }
+    }
+    for node in 2..4 {
+        run(&cluster, node, "rabbitmqctl start_app");
+    }
+    await_one_cluster(&cluster);
+    assert_eq!(run(&cluster, 3, "leveret get orders").trim(), "kept");
 }
 
 #[test]

@@ -257,7 +257,7 @@ impl Neighbours {
         tracing::error!("this node must stop: {REPLACED}");
     }
 
-    fn others(&self) -> Vec<NodeRecord> {
+    pub(super) fn others(&self) -> Vec<NodeRecord> {
         let others = |node: &&NodeRecord| node.id != self.own.node;
         let known: Vec<NodeRecord> = self
             .topology

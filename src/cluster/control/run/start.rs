@@ -23,8 +23,8 @@ use crate::run::controller::{self, Controller};
 use crate::run::elections;
 use crate::run::level::{self, FeatureLevels};
 use crate::run::membership::formation::{self};
-use crate::run::membership::noted_peers;
 use crate::run::membership::startup::{self, StartDecision, StartFacts};
+use crate::run::membership::{lone, noted_peers};
 use crate::run::moves::{self, Mover};
 use crate::run::neighbours::Neighbours;
 use crate::run::reconcile::{self, Reconciler};
@@ -110,6 +110,7 @@ async fn start_groups(
         Arc::new(Reconciler::new(&cluster)),
     );
     SetRecovery::install(&cluster, &reconciler);
+    supervisor.spawn_cancellable("recall", lone::recall_missing(Arc::clone(&cluster)));
     enter(StartupStage::Quorum);
     let (startup, levels) = (
         Startup::new(&cluster),

@@ -8,6 +8,7 @@
 //!
 //! A lone node yields to any cluster of a higher [`Rank`]. A node that is apart admits no member. The note `apart` beside the topology's log
 //! keeps it apart after a restart, until the other cluster's address responds as something else, or the configuration stops naming it.
+//! A member of a larger cluster is apart only if its configuration names most nodes of the other one, so a stale address stops nothing.
 //!
 //! A client's data is any message, and any difference from the definitions that the node's configuration has created. The node looks for
 //! both once more after its clients have left, so nothing that it has confirmed is discarded. If it finds none, it writes the note `unused`
@@ -21,6 +22,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
+use crate::run::membership::noted_peers;
 use crate::run::membership::rejoin::{JoinRequest, fetch_formation};
 use crate::run::options::replica_dir;
 use crate::run::sets::Cluster;
@@ -30,13 +32,14 @@ use leveret_base::SetId;
 use leveret_log::{OsDisk, read_note, remove_note, write_note};
 use leveret_replication::peer::PeerLinks;
 use leveret_replication::peer::control::{NodeUsage, PeerRequest, PeerResponse};
-use leveret_topology::{Formation, Topology};
+use leveret_topology::{Formation, NodeRecord, Topology};
 
 const UNUSED_NOTE: &str = "unused";
 const APART_NOTE: &str = "apart";
 /// Begins the note `apart` if a call, and not the configuration, has led to the address that follows.
 const CALLED: &str = "called by ";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns the first of `addresses` at which a member of a cluster responds. `links` must have no cluster identity.
 pub async fn find_member(links: &PeerLinks, addresses: &[String]) -> Option<String> {
@@ -79,6 +82,38 @@ pub(crate) fn note_recall(
         *recalled_by.lock() = Some(member);
     }
     PeerResponse::Acknowledged
+}
+
+/// Calls the silent members, also while this node waits for its quorum, because one may have a new disk. Runs until the node stops.
+pub(crate) async fn recall_missing(cluster: Arc<Cluster>) {
+    let (options, neighbours) = (cluster.options(), cluster.neighbours());
+    let (links, files) = (
+        options.links.without_identity(),
+        options.group_options(SetId::TOPOLOGY),
+    );
+    // Until the topology has caught up, it may list former members.
+    let noted = noted_peers::load(&*files.disk, &files.dir, &options.membership.formation);
+    loop {
+        let (views, mut missing) = (neighbours.views(), neighbours.others());
+        missing.retain(|node| {
+            let is_member =
+                cluster.lifecycle().is_serving() || noted.iter().any(|peer| peer.node == node.id);
+            is_member
+                && !node.is_leaving()
+                && views
+                    .get(&node.id)
+                    .is_some_and(|view| view.probes_missed_for.is_some())
+        });
+        let calls = missing.iter().map(|node| {
+            let request = PeerRequest::Recall {
+                name: node.name.clone(),
+                token: node.token,
+                member: options.address.clone(),
+            };
+            links.ask(&node.address, request, CHECK_INTERVAL)
+        });
+        tokio::join!(join_all(calls), tokio::time::sleep(CHECK_INTERVAL));
+    }
 }
 
 /// Orders the clusters that a node finds: by their size, by what a lone node has to lose, and then by the earlier name.
@@ -180,7 +215,7 @@ impl Cluster {
     }
 }
 
-/// Applies the rule to a running node, and calls the missing members of its cluster.
+/// Applies the rule to a running node.
 pub struct ClusterSearch {
     cluster: Arc<Cluster>,
     /// These have no cluster identity, so that a node of another cluster responds.
@@ -219,11 +254,12 @@ impl ClusterSearch {
     pub async fn run(self) {
         let mut logged = None;
         loop {
-            let (is_apart, ..) = tokio::join!(
-                self.check(),
-                self.recall_missing(),
-                tokio::time::sleep(CHECK_INTERVAL)
-            );
+            let interval = if self.cluster.is_alone() {
+                CHECK_INTERVAL
+            } else {
+                MEMBER_CHECK_INTERVAL
+            };
+            let (is_apart, ()) = tokio::join!(self.check(), tokio::time::sleep(interval));
             let reason = self.cluster.lifecycle().apart_reason().filter(|_| is_apart);
             if let Some((problem, action)) = reason.as_ref().filter(|_| reason != logged) {
                 tracing::error!("{problem}. {action}");
@@ -232,28 +268,10 @@ impl ClusterSearch {
         }
     }
 
-    async fn recall_missing(&self) {
-        let (views, options) = (self.cluster.neighbours().views(), self.cluster.options());
-        let mut missing = self.cluster.records().0;
-        missing.retain(|node| {
-            !node.is_leaving()
-                && views
-                    .get(&node.id)
-                    .is_some_and(|view| view.probes_missed_for.is_some())
-        });
-        let calls = missing.iter().map(|node| {
-            let request = PeerRequest::Recall {
-                name: node.name.clone(),
-                token: node.token,
-                member: options.address.clone(),
-            };
-            self.links.ask(&node.address, request, CHECK_INTERVAL)
-        });
-        join_all(calls).await;
-    }
-
-    async fn addresses(&self) -> Vec<String> {
-        let mut addresses = Vec::from_iter(self.cluster.options().hub.recalled_by.lock().clone());
+    /// Returns the addresses at which another cluster may respond.
+    async fn addresses(&self, members: &[NodeRecord]) -> Vec<String> {
+        let caller = self.cluster.options().hub.recalled_by.lock().clone();
+        let mut addresses = Vec::from_iter(caller.filter(|_| members.len() == 1));
         addresses.extend_from_slice(&self.named.0);
         if let Some(name) = &self.named.1
             && let Ok(Ok(found)) =
@@ -261,43 +279,65 @@ impl ClusterSearch {
         {
             addresses.extend(found.map(|address| address.to_string()));
         }
+        addresses.retain(|address| members.iter().all(|member| member.address != *address));
         addresses
     }
 
     /// Returns the rank of another cluster at `address`, `Some(None)` if there is none, and `None` if nothing responds.
     async fn rank_at(&self, address: &str) -> Option<Option<Rank>> {
-        let own = self.cluster.options().membership.formation.cluster;
-        match self
-            .links
-            .ask(address, PeerRequest::Hello, CHECK_INTERVAL)
-            .await
-            .ok()?
-        {
-            PeerResponse::Hello {
-                formed: Some(theirs),
-                ..
-            } if theirs.cluster != own => Rank::ask(&self.links, address, &theirs).await.map(Some),
-            _ => Some(None),
+        let options = self.cluster.options();
+        let hello = self.links.ask(address, PeerRequest::Hello, CHECK_INTERVAL);
+        let PeerResponse::Hello {
+            formed: Some(theirs),
+            ..
+        } = hello.await.ok()?
+        else {
+            return Some(None);
+        };
+        // A call ends when its cluster has forgotten this node.
+        let is_forgotten = theirs.nodes.iter().all(|node| node.name != options.name);
+        let ended_call = options
+            .hub
+            .recalled_by
+            .lock()
+            .take_if(|caller| is_forgotten && caller == address);
+        if ended_call.is_some() || theirs.cluster == options.membership.formation.cluster {
+            return Some(None);
         }
+        Rank::ask(&self.links, address, &theirs).await.map(Some)
     }
 
-    /// Returns a member of the cluster to which this lone node belongs. It stays apart from one that is merely unreachable.
+    /// Returns a member of the other cluster to which this node belongs. It stays apart from one that is merely unreachable.
     async fn find(&self, known: Option<&String>) -> Option<String> {
-        let addresses = self.addresses().await;
+        let members = self.cluster.records().0;
+        let addresses = self.addresses(&members).await;
         let ranks = join_all(addresses.iter().map(|address| self.rank_at(address))).await;
         let found = || ranks.iter().zip(&addresses);
-        let own = || {
-            Rank(
-                1,
-                self.cluster.usage(),
-                Reverse(self.cluster.options().name.clone()),
-            )
+        let responses =
+            || found().filter_map(|(rank, address)| Some((rank.as_ref()?.as_ref()?, address)));
+        let is_higher = |rank: &Rank| match &members[..] {
+            [first, _, ..] => {
+                let named = responses().filter(|(other, _)| *other == rank).count();
+                *rank
+                    > Rank(
+                        members.len(),
+                        NodeUsage::Messages(u64::MAX),
+                        Reverse(first.name.clone()),
+                    )
+                    && (known.is_some() || 2 * named > rank.0)
+            }
+            _ => {
+                *rank
+                    > Rank(
+                        1,
+                        self.cluster.usage(),
+                        Reverse(self.cluster.options().name.clone()),
+                    )
+            }
         };
-        let highest = found()
-            .filter_map(|(rank, address)| Some((rank.as_ref()?.as_ref()?, address)))
-            .max();
-        let higher = highest
-            .filter(|(rank, _)| **rank > own())
+        let higher = responses()
+            .max()
+            .filter(|(rank, _)| is_higher(rank))
             .map(|(_, address)| address);
         let silent = || {
             found().find_map(|(rank, address)| {
@@ -333,10 +373,7 @@ impl ClusterSearch {
     pub async fn check(&self) -> bool {
         let lifecycle = self.cluster.lifecycle();
         let known = lifecycle.apart_from();
-        let found = match self.cluster.is_alone() {
-            true => self.find(known.as_ref()).await,
-            false => None,
-        };
+        let found = self.find(known.as_ref()).await;
         (self.set_apart)(found.is_some());
         lifecycle.apart_from.lock().clone_from(&found);
         if found != known {
