@@ -210,6 +210,22 @@ fn a_member_without_a_quorum_keeps_a_node_with_a_new_disk_from_serving_alone() {
 }
 
 #[test]
+fn a_member_that_has_left_is_not_called_back_by_the_last_one() {
+    if skip_on_external_broker("starting a cluster") {
+        return;
+    }
+    let mut cluster = start_alone(2);
+    join(&cluster, 1, 0);
+    await_one_cluster(&cluster);
+    for command in ["stop_app", "reset", "start_app"] {
+        run(&cluster, 0, &format!("rabbitmqctl {command}"));
+    }
+    cluster.kill(0);
+    cluster.start_all();
+    assert!(!run(&cluster, 0, "leveret cluster status").contains(cluster.name(1)));
+}
+
+#[test]
 fn only_one_of_two_clusters_under_one_list_serves() {
     if skip_on_external_broker("starting a cluster") {
         return;

@@ -15,6 +15,7 @@
 //! beside the topology's log, with its token and incarnation. A node that did not stop cleanly has no valid note, and counts as used.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,12 +95,14 @@ pub(crate) async fn recall_missing(cluster: Arc<Cluster>) {
     // Until the topology has caught up, it may list former members.
     let noted = noted_peers::load(&*files.disk, &files.dir, &options.membership.formation);
     loop {
-        let (views, mut missing) = (neighbours.views(), neighbours.others());
+        let is_noted = |node: &NodeRecord| noted.iter().any(|peer| peer.node == node.id);
+        let mut missing = match cluster.lifecycle().is_serving() {
+            true => cluster.records().0,
+            false => neighbours.others().into_iter().filter(is_noted).collect(),
+        };
+        let views = neighbours.views();
         missing.retain(|node| {
-            let is_member =
-                cluster.lifecycle().is_serving() || noted.iter().any(|peer| peer.node == node.id);
-            is_member
-                && !node.is_leaving()
+            !node.is_leaving()
                 && views
                     .get(&node.id)
                     .is_some_and(|view| view.probes_missed_for.is_some())
@@ -269,26 +272,27 @@ impl ClusterSearch {
     }
 
     /// Returns the addresses at which another cluster may respond.
-    async fn addresses(&self, members: &[NodeRecord]) -> Vec<String> {
+    async fn addresses(&self, members: &[NodeRecord], known: Option<&String>) -> Vec<String> {
         let caller = self.cluster.options().hub.recalled_by.lock().clone();
         let mut addresses = Vec::from_iter(caller.filter(|_| members.len() == 1));
         addresses.extend_from_slice(&self.named.0);
-        if let Some(name) = &self.named.1
-            && let Ok(Ok(found)) =
-                tokio::time::timeout(CHECK_INTERVAL, tokio::net::lookup_host(name)).await
-        {
-            addresses.extend(found.map(|address| address.to_string()));
+        if let Some(name) = &self.named.1 {
+            match tokio::time::timeout(CHECK_INTERVAL, tokio::net::lookup_host(name)).await {
+                Ok(Ok(found)) => addresses.extend(found.map(|address| address.to_string())),
+                _ => addresses.extend(known.cloned()),
+            }
         }
         addresses.retain(|address| members.iter().all(|member| member.address != *address));
         addresses
     }
 
-    /// Returns the rank of another cluster at `address`, `Some(None)` if there is none, and `None` if nothing responds.
-    async fn rank_at(&self, address: &str) -> Option<Option<Rank>> {
+    /// Returns the rank of another cluster at `address` and its member's token, `Some(None)` if there is none, and `None` for silence.
+    async fn rank_at(&self, address: &str) -> Option<Option<(Rank, u64)>> {
         let options = self.cluster.options();
         let hello = self.links.ask(address, PeerRequest::Hello, CHECK_INTERVAL);
         let PeerResponse::Hello {
             formed: Some(theirs),
+            token,
             ..
         } = hello.await.ok()?
         else {
@@ -304,40 +308,45 @@ impl ClusterSearch {
         if ended_call.is_some() || theirs.cluster == options.membership.formation.cluster {
             return Some(None);
         }
-        Rank::ask(&self.links, address, &theirs).await.map(Some)
+        Rank::ask(&self.links, address, &theirs)
+            .await
+            .map(|rank| Some((rank, token)))
     }
 
     /// Returns a member of the other cluster to which this node belongs. It stays apart from one that is merely unreachable.
     async fn find(&self, known: Option<&String>) -> Option<String> {
         let members = self.cluster.records().0;
-        let addresses = self.addresses(&members).await;
+        let addresses = self.addresses(&members, known).await;
         let ranks = join_all(addresses.iter().map(|address| self.rank_at(address))).await;
         let found = || ranks.iter().zip(&addresses);
         let responses =
             || found().filter_map(|(rank, address)| Some((rank.as_ref()?.as_ref()?, address)));
-        let is_higher = |rank: &Rank| match &members[..] {
-            [first, _, ..] => {
-                let named = responses().filter(|(other, _)| *other == rank).count();
-                *rank
-                    > Rank(
-                        members.len(),
-                        NodeUsage::Messages(u64::MAX),
-                        Reverse(first.name.clone()),
-                    )
-                    && (known.is_some() || 2 * named > rank.0)
-            }
-            _ => {
-                *rank
-                    > Rank(
-                        1,
-                        self.cluster.usage(),
-                        Reverse(self.cluster.options().name.clone()),
-                    )
-            }
+        let own = || match &members[..] {
+            [first, _, ..] => Rank(
+                members.len(),
+                NodeUsage::Messages(u64::MAX),
+                Reverse(first.name.clone()),
+            ),
+            _ => Rank(
+                1,
+                self.cluster.usage(),
+                Reverse(self.cluster.options().name.clone()),
+            ),
         };
-        let higher = responses()
-            .max()
-            .filter(|(rank, _)| is_higher(rank))
+        let is_mostly_named = |rank: &Rank| {
+            let named: BTreeSet<_> = responses()
+                .map(|(member, _)| member)
+                .filter(|(other, _)| other == rank)
+                .collect();
+            2 * named.len() > rank.0
+        };
+        let highest = responses()
+            .map(|((rank, _), address)| (rank, address))
+            .max();
+        let higher = highest
+            .filter(|(rank, _)| {
+                **rank > own() && (members.len() == 1 || known.is_some() || is_mostly_named(rank))
+            })
             .map(|(_, address)| address);
         let silent = || {
             found().find_map(|(rank, address)| {

@@ -72,8 +72,9 @@ impl Lifecycle {
             "this node belongs to the cluster of {member}, but may have data of its own, so it blocks publishers"
         );
         let action = format!(
-            "Move its messages and definitions, if it has any, and run `leveret cluster join {member}` on it. To keep this node \
-             instead, run `stop_app`, `force_reset` and `start_app` on the nodes of that cluster"
+            "Move its messages and definitions, if it has any. Then run `leveret cluster join {member}` on it if it is alone, or else \
+             reset its whole cluster. To keep this node instead, reset that other cluster. A reset is `stop_app` and `force_reset` on \
+             all nodes, and only then `start_app`"
         );
         Some((problem, action))
     }
