@@ -228,7 +228,9 @@ mod test {
     }
 
     fn write_text(sinks: &LogSinks, text: &str) {
-        EventWriter(sinks).write_all(text.as_bytes()).unwrap();
+        EventWriter(sinks, Level::INFO)
+            .write_all(text.as_bytes())
+            .unwrap();
     }
 
     fn read(path: PathBuf) -> Option<String> {
