@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tools import LATEST_RELEASE, ROOT, TOOLS, run
+from tools import LATEST_RELEASE, TOOLS, run
 
 ARTIFACTS = Path(os.environ["ARTIFACTS"])
 # The place at which `cargo deb` expects the program.
