@@ -24,7 +24,7 @@ fn control_responses_keep_their_shape() {
     round_trip::<NodeStatus>(json!({
         "node": "n@h", "state": "running", "pid": 7, "data_dir": "/d", "config_files": ["/c"], "log_files": ["<stdout>"],
         "version": "4.1.0", "product": "p", "product_version": "0.3.0", "memory_high_watermark": {"relative": 0.6},
-        "environment": {"heartbeat": 60}, "variables": {},
+        "environment": {"heartbeat": 60}, "variables": {}, "awaits_founders": false,
     }));
     round_trip::<MessageSizeBucket>(json!({"up_to": null, "count": 3}));
     let certificates =

@@ -9,8 +9,8 @@ use crate::config::Config;
 use leveret_cluster::peer::PeerLinks;
 use leveret_cluster::{self as cluster, JoinRequest, MembershipError, MembershipStatus};
 
-/// Opens the node's identity, and returns whether the directory holds no client's data. It first discards the node's cluster if a request to
-/// join another is pending, or if the directory is unused and the configuration names other nodes.
+/// Opens the node's identity, and returns whether the directory holds no client's data. It first discards the node's cluster if a request
+/// to join another is pending, or if the directory is unused and the configuration names other nodes.
 pub(super) fn open_identity(
     config: &mut Config,
     data_dir: &Arc<DataDirectory>,

@@ -1,8 +1,8 @@
 //! Starts a node's components in order, and stops them in reverse, as specified by a [`Config`].
 //!
-//! The submodules are `identity` (the data directory), `discovery` (finding the cluster), `membership`, `store` (initial data and replica options),
-//! `listeners`, `peers`, `waiting`, `definitions`, `about` (static node information), `telemetry` (logging) and `systemd`. Signals and the
-//! command line are in `cli`.
+//! The submodules are `identity` (the data directory), `discovery` (finding the cluster), `membership`, `store` (initial data and replica
+//! options), `listeners`, `peers`, `waiting`, `definitions`, `about` (static node information), `telemetry` (logging) and `systemd`.
+//! Signals and the command line are in `cli`.
 
 mod about;
 #[cfg(test)]

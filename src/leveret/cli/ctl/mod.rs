@@ -26,6 +26,7 @@ mod federation;
 mod inspect;
 mod lifecycle;
 mod limits;
+mod listener_checks;
 mod listing;
 mod no_effect;
 mod observe;

@@ -6,8 +6,8 @@
 //! | At its start, its configuration names other nodes | It starts as a new node | It keeps its cluster, and new nodes join it |
 //! | It finds the cluster to which it belongs | It restarts, and joins | It is *apart*: it is not ready, and blocks publishers |
 //!
-//! A lone node yields to any cluster of a higher [`Rank`]. A node that is apart admits no member. The note `apart` beside the topology's log
-//! keeps it apart after a restart, until the other cluster's address responds as something else, or the configuration stops naming it.
+//! A lone node yields to any cluster of a higher [`Rank`]. A node that is apart admits no member. The note `apart` beside the topology's
+//! log keeps it apart after a restart, until the other cluster's address responds as something else, or the configuration stops naming it.
 //! A member of a larger cluster is apart only if its configuration names most nodes of the other one, so a stale address stops nothing.
 //!
 //! A client's data is any message, and any difference from the definitions that the node's configuration has created. The node looks for

@@ -1,0 +1,151 @@
+//! The health checks of ports and listeners.
+
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::call::Invocation;
+use super::checks::check_result;
+use super::inspect::listeners;
+use super::output::{CommandFailure, CommandOutput, exit};
+
+/// Timeout for connecting to one port.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn connect_address(text: &str, port: u16) -> Option<SocketAddr> {
+    Some(crate::cli::probe::local_address(SocketAddr::new(
+        text.parse().ok()?,
+        port,
+    )))
+}
+
+pub fn check_port_connectivity(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let node = call.node();
+    call.banner(format!(
+        "Testing TCP connections to all active listeners on node {node} ..."
+    ));
+    call.check_node()?;
+    let listeners = listeners(call)?;
+    let mut failed = Vec::new();
+    for listener in &listeners {
+        let address = call.optional_arg("address").unwrap_or(&listener.ip);
+        let connected = connect_address(address, listener.port)
+            .is_some_and(|at| TcpStream::connect_timeout(&at, CONNECT_TIMEOUT).is_ok());
+        if !connected {
+            failed.push(listener);
+        }
+    }
+    let mut ports: Vec<u16> = listeners.iter().map(|listener| listener.port).collect();
+    ports.sort_unstable();
+    ports.dedup();
+    let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
+    let shown = |all: &[&super::inspect::ListenerInfo]| -> Value {
+        all.iter().map(|listener| listener.json(node)).collect()
+    };
+    if failed.is_empty() {
+        let all: Vec<_> = listeners.iter().collect();
+        let text = format!(
+            "Successfully connected to ports {} on node {node}.",
+            ports.join(", ")
+        );
+        return check_result(
+            true,
+            text,
+            json!({"result": "ok", "node": node, "listeners": shown(&all)}),
+        );
+    }
+    let lines: Vec<String> = failed.iter().map(|listener| listener.line()).collect();
+    let text = format!(
+        "Connection to ports of the following listeners on node {node} failed: \n{}",
+        lines.join("\n")
+    );
+    check_result(
+        false,
+        text,
+        json!({"result": "error", "node": node, "failures": shown(&failed)}),
+    )
+}
+
+pub fn check_port_listener(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let (node, port) = (call.node(), call.arg("port"));
+    let number: u16 = port
+        .parse()
+        .map_err(|_| CommandFailure::usage("port must be a number from 1 to 65535"))?;
+    call.banner(format!(
+        "Asking node {node} if there's an active listener on port {port} ..."
+    ));
+    call.check_node()?;
+    let listeners = listeners(call)?;
+    if listeners.iter().any(|listener| listener.port == number) {
+        let text = format!("A listener for port {port} is running on node {node}.");
+        return check_result(
+            true,
+            text,
+            json!({"result": "ok", "node": node, "port": port}),
+        );
+    }
+    let mut ports: Vec<u16> = listeners.iter().map(|listener| listener.port).collect();
+    ports.sort_unstable();
+    let shown: Vec<String> = ports.iter().map(u16::to_string).collect();
+    let all: Value = listeners
+        .iter()
+        .map(|listener| listener.json(node))
+        .collect();
+    let mut failure = CommandFailure::new(
+        exit::UNAVAILABLE,
+        format!(
+            "No listener for port {port} is active on node {node}. Found listeners that use the following ports: {}",
+            shown.join(", ")
+        ),
+    );
+    failure.json =
+        Some(json!({"result": "error", "missing": port, "ports": ports, "listeners": all}));
+    Err(failure)
+}
+
+pub fn check_protocol_listener(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let (node, protocol) = (call.node(), call.arg("protocol"));
+    call.banner(format!(
+        "Asking node {node} if there's an active listener for protocol {protocol} ..."
+    ));
+    call.check_node()?;
+    let path = super::client::api_path(&["health", "checks", "protocol-listener", protocol]);
+    if call.request("GET", &path, None)?.is_success() {
+        let text = format!("A listener for protocol {protocol} is running on node {node}.");
+        return check_result(
+            true,
+            text,
+            json!({"result": "ok", "node": node, "protocol": protocol}),
+        );
+    }
+    let listeners = listeners(call)?;
+    let mut protocols: Vec<&str> = listeners.iter().map(|one| one.protocol.as_str()).collect();
+    protocols.sort_unstable();
+    protocols.dedup();
+    let all: Value = listeners
+        .iter()
+        .map(|listener| listener.json(node))
+        .collect();
+    let text = format!(
+        "No listener for protocol {protocol} is active on node {node}. Found listeners for the following protocols: {}",
+        protocols.join(", ")
+    );
+    let value =
+        json!({"result": "error", "missing": protocol, "protocols": protocols, "listeners": all});
+    check_result(false, text, value)
+}
+
+#[cfg(test)]
+mod test {
+    use super::connect_address;
+
+    #[test]
+    fn a_listener_of_every_interface_is_reached_where_there_is_no_ipv6() {
+        let at = |text: &str| connect_address(text, 5672).unwrap().to_string();
+        assert_eq!(at("::"), "127.0.0.1:5672");
+        assert_eq!(at("0.0.0.0"), "127.0.0.1:5672");
+        assert_eq!(at("10.1.2.3"), "10.1.2.3:5672");
+        assert_eq!(connect_address("somewhere", 5672), None);
+    }
+}
