@@ -331,10 +331,12 @@ fn nodes_of_an_older_release_count_as_reachable_members() {
 }
 
 #[test]
-fn feature_level_upgrade_is_advised_only_if_all_nodes_are_reachable() {
+fn feature_level_upgrade_is_advised_only_if_it_is_held_and_all_nodes_are_reachable() {
     let healthy = || reachable("2", NEWEST, Some(1));
     let mut facts = cluster(vec![healthy(), healthy()]);
     facts.level = ClusterLevel::FIRST;
+    assert!(cluster_findings(&facts).is_empty());
+    facts.level_holders = vec!["n1".to_owned()];
     let findings = cluster_findings(&facts);
     assert_eq!(findings[0].kind, FindingKind::Release);
     assert!(findings[0].action.contains("enable_feature_flag all"));
