@@ -18,13 +18,13 @@ use tokio::time::timeout;
 const QUEUE: &str = "orders";
 
 /// More clusters of unoptimised nodes starve each other on a small host, and then never keep their leaders.
-static CLUSTERS: Semaphore = Semaphore::const_new(2);
+pub static CLUSTERS: Semaphore = Semaphore::const_new(2);
 
 async fn start_cluster() -> Option<(SemaphorePermit<'static>, TestCluster)> {
     if skip_on_external_broker("starting a cluster") {
         return None;
     }
-    let turn = CLUSTERS.acquire().await.unwrap();
+    let turn = CLUSTERS.acquire().await.expect("it is never closed");
     let cluster = TestCluster::start_with(&ClusterSpec {
         // On a host that stalls, a failover would change the order of the messages.
         settings: vec![("leveret.cluster.failover_after", "0".to_owned())],

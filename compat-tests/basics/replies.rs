@@ -32,6 +32,7 @@ async fn a_reply_published_at_any_node_finds_its_requester() {
     if skip_on_external_broker("starting a cluster") {
         return;
     }
+    let _turn = crate::guarantees::CLUSTERS.acquire().await;
     let cluster = TestCluster::start();
     let connection = connect(&cluster.url(0)).await;
     let requester = connection.create_channel().await.expect("a channel");
@@ -108,6 +109,7 @@ async fn a_change_of_policies_is_not_mistaken_for_a_batch_to_an_exclusive_queue(
     if skip_on_external_broker("starting a cluster") {
         return;
     }
+    let _turn = crate::guarantees::CLUSTERS.acquire().await;
     let cluster = TestCluster::start();
     let (requester, responder) = (
         connect(&cluster.url(2)).await,
@@ -140,6 +142,7 @@ async fn a_reply_reaches_an_exclusive_queue_on_a_node_that_has_just_restarted() 
     if skip_on_external_broker("starting a cluster") {
         return;
     }
+    let _turn = crate::guarantees::CLUSTERS.acquire().await;
     let mut cluster = TestCluster::start();
     let responder = connect(&cluster.url(0)).await;
     for restarts in 0..5 {
