@@ -60,8 +60,9 @@ pub enum Exemption {
     SkipQueueInLostSet,
     SkipSickNode,
     NoConfirmAtLengthLimit,
-    StalledDiskAfterSnapshots,
+    StalledDiskAfterEarlyWrites,
     TermAfterDecision,
+    TermAfterEarlyWrite,
     TermAfterStalledDisk,
 
     ExitAfterDiskFault,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leveret::base::SetId;
+use leveret::raft::Group;
 
 use super::{DEADLINE, Run};
 use crate::exemptions::Exemption;
@@ -100,9 +101,13 @@ impl Run<'_> {
         // Leaders may still be returning to their preferred nodes.
         self.run_until(DEADLINE, placement::settled)?;
         self.run_for(WAIT_MAX / 2)?;
-        // A write that has begun ends early. Its leader would then rightly take its own disk for the only slow one.
-        self.run_until(DEADLINE, check_no_replica_writes)?;
+        // Two kinds of write end early, so that their disk rightly looks fast: one that has begun, and the blocking sync of a snapshot,
+        // which the simulation cannot delay.
         let (began, terms_before) = (world.now(), terms(&world));
+        let writing = replicas(&world, |group| group.log().busy_for()).into_iter();
+        let mut early_writes: BTreeMap<_, _> = writing
+            .filter_map(|(replica, busy)| busy.map(|_| (replica, began)))
+            .collect();
         for at in world.present() {
             self.faults.throttle_disk(
                 at,
@@ -110,31 +115,36 @@ impl Run<'_> {
                 WAIT_MAX.as_millis() as u64,
             );
         }
-        let (mut snapshots, mut snapshot_times) = (topology_snapshots(&world), BTreeMap::new());
-        let mut excused = BTreeSet::new();
+        let snapshot_indexes = || replicas(&world, |group| group.metrics().snapshot);
+        let (mut snapshots, mut excused) = (snapshot_indexes(), BTreeSet::new());
         while world.now() < began + WAIT_MAX {
             self.round()?;
-            for (at, index) in topology_snapshots(&world) {
-                if snapshots.insert(at, index) != Some(index) {
-                    snapshot_times.insert(at, world.now());
+            for (replica, index) in snapshot_indexes() {
+                if snapshots.insert(replica, index) != Some(index) {
+                    early_writes.insert(replica, world.now());
                 }
             }
             for (at, cluster) in world.serving() {
-                // The simulation cannot delay the blocking sync of a snapshot, which completes a test write at once. A node may rightly
-                // withdraw if that has made two other disks look fast during its own write.
-                let look_fast = snapshot_times.iter().filter(|(other, time)| {
-                    **other != at && world.now() <= **time + SLOW_WRITE + Duration::from_millis(500)
+                // A node may withdraw if the test writes of two others have ended early during its own.
+                let look_fast = early_writes.iter().filter(|((other, set), time)| {
+                    *set == SetId::TOPOLOGY
+                        && *other != at
+                        && world.now() <= **time + SLOW_WRITE + Duration::from_millis(500)
                 });
                 if cluster.is_stalled()
                     && excused.insert(at)
-                    && !Exemption::StalledDiskAfterSnapshots.applies_if(look_fast.count() >= 2)
+                    && !Exemption::StalledDiskAfterEarlyWrites.applies_if(look_fast.count() >= 2)
                 {
                     return Err(format!("n{} counts as stalled", at + 1));
                 }
             }
         }
         let has_decided = world.with(|state| state.last_decision.0 + WAIT_MAX > began);
-        if terms(&world) != terms_before
+        let mut changed = terms(&world);
+        changed.retain(|set, term| terms_before.get(set) != Some(term));
+        let wrote_early = |set: &SetId| early_writes.keys().any(|(_, other)| other == set);
+        if !changed.is_empty()
+            && !Exemption::TermAfterEarlyWrite.applies_if(changed.keys().all(wrote_early))
             && !Exemption::TermAfterStalledDisk.applies_if(!excused.is_empty())
             && !Exemption::TermAfterDecision.applies_if(has_decided)
         {
@@ -176,18 +186,6 @@ fn check_progress(world: &World, nodes: &[usize], since: Duration) -> Result<(),
     }
 }
 
-fn check_no_replica_writes(world: &World) -> Result<(), String> {
-    for (at, cluster) in world.serving() {
-        let groups = cluster.sets().filter_map(|(_, handle)| handle.group());
-        if (groups.chain([cluster.topology_group().clone()]))
-            .any(|group| group.log().busy_for().is_some())
-        {
-            return Err(format!("n{} never stops writing", at + 1));
-        }
-    }
-    Ok(())
-}
-
 /// Returns the highest term of each broker set.
 fn terms(world: &World) -> BTreeMap<SetId, u64> {
     let mut terms = BTreeMap::new();
@@ -203,11 +201,16 @@ fn terms(world: &World) -> BTreeMap<SetId, u64> {
     terms
 }
 
-/// Returns the index of the topology's snapshot on each node.
-fn topology_snapshots(world: &World) -> BTreeMap<usize, Option<u64>> {
-    let serving = world.serving();
-    serving
-        .iter()
-        .map(|(at, cluster)| (*at, cluster.topology_group().metrics().snapshot))
-        .collect()
+/// Returns a value of each replica, by its node and its set.
+fn replicas<T>(world: &World, read: impl Fn(&Group) -> T) -> BTreeMap<(usize, SetId), T> {
+    let mut values = BTreeMap::new();
+    for (at, cluster) in world.serving() {
+        let sets = cluster
+            .sets()
+            .filter_map(|(set, handle)| Some((set, handle.group()?)));
+        for (set, group) in sets.chain([(SetId::TOPOLOGY, cluster.topology_group().clone())]) {
+            values.insert((at, set), read(&group));
+        }
+    }
+    values
 }
