@@ -217,10 +217,17 @@ fn a_member_that_has_left_is_not_called_back_by_the_last_one() {
     let mut cluster = start_alone(2);
     join(&cluster, 1, 0);
     await_one_cluster(&cluster);
-    for command in ["stop_app", "reset", "start_app"] {
-        run(&cluster, 0, &format!("rabbitmqctl {command}"));
-    }
+    run(
+        &cluster,
+        1,
+        &format!("leveret cluster forget {}", cluster.name(0)),
+    );
+    eventually(RESPONSE_TIMEOUT, || {
+        let status = cluster.run_tool(1, "leveret cluster status").ok();
+        status.filter(|status| !status.contains(cluster.name(0)))
+    });
     cluster.kill(0);
+    fs::remove_dir_all(cluster.data_dir(0)).unwrap();
     cluster.start_all();
     assert!(!run(&cluster, 0, "leveret cluster status").contains(cluster.name(1)));
 }
