@@ -224,7 +224,8 @@ fn a_member_that_has_left_is_not_called_back_by_the_last_one() {
     );
     eventually(RESPONSE_TIMEOUT, || {
         let status = cluster.run_tool(1, "leveret cluster status").ok();
-        status.filter(|status| !status.contains(cluster.name(0)))
+        let (nodes, _) = status.as_deref()?.split_once("Broker sets")?;
+        (!nodes.contains(cluster.name(0))).then_some(())
     });
     cluster.kill(0);
     fs::remove_dir_all(cluster.data_dir(0)).unwrap();
