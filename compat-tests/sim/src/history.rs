@@ -139,8 +139,9 @@ pub struct Delivery {
 struct Sequence {
     /// The last message number of each publisher.
     numbers: BTreeMap<(u64, Option<Placement>), u64>,
-    /// The latest time of publishing.
+    /// The latest time of publishing, and the latest on a node that cannot have missed a failover.
     newest: Duration,
+    newest_informed: Duration,
 }
 
 pub struct History {
@@ -426,10 +427,17 @@ impl History {
         let key = (delivery.consumer, id.queue, group, priority);
         let sequence = self.sequences.entry(key).or_default();
         sequence.newest = sequence.newest.max(record.published);
+        if record.failover != FailoverView::MayHaveMissed {
+            sequence.newest_informed = sequence.newest_informed.max(record.published);
+        }
         if let Some(abandoned) = record.abandoned {
+            // The old partition delivers first, with what the other side of a network partition has published to it since.
+            let is_only_overtaken = record.failover == FailoverView::Known
+                && sequence.newest_informed <= abandoned + DISCONNECTED_TIMEOUT;
             let later = sequence.newest.saturating_sub(abandoned);
             Exemption::SkipOrderOfAbandonedSend.count();
             let is_late = later > DISCONNECTED_TIMEOUT
+                && !Exemption::OrderAcrossPartition.applies_if(is_only_overtaken)
                 && !Exemption::OrderOfLateAbandonedSend.applies_if(queue.may_lose_order());
             return match is_late {
                 true => Err(format!(

@@ -3,10 +3,13 @@
 //! It gives up if the node does not answer soon. An abandoned purge or get may still remove messages that are published within
 //! [`DISCONNECTED_TIMEOUT`], but no later ones. Every request excuses the loss of earlier messages, so the client makes few.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use leveret::broker::SettleOutcome;
+use leveret::cluster::LeaseStatus;
 use serde_json::json;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::clients::{RETRY_EVERY, connect, request};
@@ -17,6 +20,9 @@ use crate::sqs;
 use crate::world::{Phase, World};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
+/// The management API's time limit, and the documented one for a request whose client has left, with room for a slow clock.
+const REQUEST_LIMIT: Duration = Duration::from_secs(30);
+const DISCONNECT_GRACE: Duration = Duration::from_millis(2300);
 
 /// Makes requests at random nodes in the first half of the load, and a last one at a node that the long outage has cut off.
 pub async fn run(world: World, queue: usize) {
@@ -112,21 +118,33 @@ async fn get(world: &World, at: usize, queue: usize) -> bool {
 async fn delete(world: &World, at: usize, queue: usize) -> bool {
     let name = world.plan.queues[queue].name.clone();
     world.note(&format!("delete {name} at n{}", at + 1));
-    let on_node = world.clone();
-    // The management API finishes a delete even if its client leaves.
-    let delete = move |services: Services| {
-        tokio::spawn(async move {
-            let direct = services.direct();
-            let (id, _) = direct.queue(&name)?;
-            on_node.with(|state| {
+    let (on_node, latest) = (world.clone(), world.now() + TIMEOUT + DISCONNECT_GRACE);
+    let handle = move |services: Services| async move {
+        // A node that was cut off learns only now which queue has that name.
+        let lease = services.node.cluster.topology_lease();
+        lease.wait_for(|status| status == LeaseStatus::Held).await;
+        let direct = services.direct();
+        let (id, _) = direct.queue(&name)?;
+        on_node.with(|state| {
+            if state.now <= latest {
                 let highest = state.history.deleted.entry(queue).or_insert(id);
                 *highest = id.max(*highest);
-            });
-            direct.delete_queue(&name, false, false).await.ok()
-        })
+            }
+        });
+        direct.delete_queue(&name, false, false).await.ok()
     };
-    matches!(
-        request(world, at, TIMEOUT, delete).await,
-        Some(Ok(Some(())))
-    )
+    // As in the management API, the request has a task in which it outlives its client for a short time.
+    let delete = move |services: Services| async move {
+        let (node, (_connected, left)) = (Arc::clone(&services.node), oneshot::channel::<()>());
+        let disconnected = async { _ = left.await };
+        let run = async move {
+            node.run_request(REQUEST_LIMIT, disconnected, handle(services))
+                .await
+        };
+        tokio::spawn(run).await.ok()?.ok()?
+    };
+    request(world, at, TIMEOUT, delete)
+        .await
+        .flatten()
+        .is_some()
 }

@@ -103,7 +103,7 @@ impl Run<'_> {
         self.run_for(WAIT_MAX / 2)?;
         // Two kinds of write end early, so that their disk rightly looks fast: one that has begun, and the blocking sync of a snapshot,
         // which the simulation cannot delay.
-        let (began, terms_before) = (world.now(), terms(&world));
+        let (began, mut known_terms) = (world.now(), terms(&world));
         let writing = replicas(&world, |group| group.log().busy_for()).into_iter();
         let mut early_writes: BTreeMap<_, _> = writing
             .filter_map(|(replica, busy)| busy.map(|_| (replica, began)))
@@ -117,6 +117,7 @@ impl Run<'_> {
         }
         let snapshot_indexes = || replicas(&world, |group| group.metrics().snapshot);
         let (mut snapshots, mut excused) = (snapshot_indexes(), BTreeSet::new());
+        let mut elected = BTreeSet::new();
         while world.now() < began + WAIT_MAX {
             self.round()?;
             for (replica, index) in snapshot_indexes() {
@@ -138,20 +139,22 @@ impl Run<'_> {
                     return Err(format!("n{} counts as stalled", at + 1));
                 }
             }
+            for (set, term) in terms(&world) {
+                // The leader of a set may resign if a member has looked fast before.
+                let wrote_early = || early_writes.keys().any(|(_, other)| *other == set);
+                if known_terms.insert(set, term) != Some(term)
+                    && !Exemption::TermAfterEarlyWrite.applies_if(wrote_early())
+                {
+                    elected.insert(set);
+                }
+            }
         }
         let has_decided = world.with(|state| state.last_decision.0 + WAIT_MAX > began);
-        let mut changed = terms(&world);
-        changed.retain(|set, term| terms_before.get(set) != Some(term));
-        let wrote_early = |set: &SetId| early_writes.keys().any(|(_, other)| other == set);
-        if !changed.is_empty()
-            && !Exemption::TermAfterEarlyWrite.applies_if(changed.keys().all(wrote_early))
+        if !elected.is_empty()
             && !Exemption::TermAfterStalledDisk.applies_if(!excused.is_empty())
             && !Exemption::TermAfterDecision.applies_if(has_decided)
         {
-            return Err(format!(
-                "the terms have changed from {terms_before:?} to {:?}",
-                terms(&world)
-            ));
+            return Err(format!("the sets {elected:?} have held an election"));
         }
         self.await_progress(DEADLINE)
     }
@@ -189,15 +192,11 @@ fn check_progress(world: &World, nodes: &[usize], since: Duration) -> Result<(),
 /// Returns the highest term of each broker set.
 fn terms(world: &World) -> BTreeMap<SetId, u64> {
     let mut terms = BTreeMap::new();
-    for (_, cluster) in world.serving() {
-        for (set, group) in cluster
-            .sets()
-            .filter_map(|(set, handle)| Some((set, handle.group()?)))
-        {
-            let term = terms.entry(set).or_default();
-            *term = group.metrics().term.max(*term);
-        }
+    for ((_, set), term) in replicas(world, |group| group.metrics().term) {
+        let highest = terms.entry(set).or_default();
+        *highest = term.max(*highest);
     }
+    terms.remove(&SetId::TOPOLOGY);
     terms
 }
 
