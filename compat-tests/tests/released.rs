@@ -12,10 +12,11 @@
 //! | --- | --- |
 //! | `released::data::` | The data and backups of every release |
 //! | `released::data::v0_5_0::` | Those of one release |
-//! | `released::rolling_upgrade::latest::` | The rolling upgrade from the latest release |
-//! | `released::rolling_upgrade::earlier::` | The rolling upgrades from the other releases |
+//! | `released::upgrades::latest::` | The rolling upgrade from the latest release |
+//! | `released::upgrades::earlier::` | The full stops with which the other releases upgrade |
 
 mod archive;
+mod conversion;
 mod forwarding;
 mod later_features;
 mod upgrade;
@@ -32,13 +33,11 @@ use self::forwarding::{
 };
 use crate::common::{RESPONSE_TIMEOUT, channel_with_queue, cmq, connect, persistent, sqs, web};
 use crate::durability::backup::{download, restore_and_start};
-use compat_tests::{
-    Broker, Settings, eventually_async, free_port, skip_on_external_broker, workspace_dir,
-};
+use compat_tests::{Broker, Settings, free_port, skip_on_external_broker, workspace_dir};
 use lapin::BasicProperties;
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicNackOptions, BasicPublishOptions,
-    BasicQosOptions, ConfirmSelectOptions, QueueDeclareOptions,
+    BasicQosOptions, ConfirmSelectOptions,
 };
 use lapin::types::{AMQPValue, FieldTable};
 use serde_json::{Value, json};
@@ -52,7 +51,7 @@ macro_rules! releases {
             $(releases!(@data $version $commit $checks);)*
         }
 
-        mod rolling_upgrade {
+        mod upgrades {
             releases!(@upgrades $($version $commit)*);
         }
     };
@@ -67,14 +66,14 @@ macro_rules! releases {
         }
     };
     (@upgrades $latest:ident $commit:literal $($earlier:tt)*) => {
-        releases!(@upgrade latest $latest $commit);
-        releases!(@upgrade earlier $($earlier)*);
+        releases!(@upgrade latest upgrade::upgrade_node_by_node_and_back_under_load, $latest $commit);
+        releases!(@upgrade earlier conversion::convert_after_a_full_stop, $($earlier)*);
     };
-    (@upgrade $group:ident $($version:ident $commit:literal)*) => {
+    (@upgrade $group:ident $module:ident::$test:ident, $($version:ident $commit:literal)*) => {
         mod $group {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn $version() {
-                crate::released::upgrade::upgrade_node_by_node_and_back_under_load($commit).await;
+                crate::released::$module::$test($commit).await;
             })*
         }
     };
@@ -563,71 +562,15 @@ fn table(name: &str, value: AMQPValue) -> FieldTable {
     table
 }
 
-#[tokio::test]
-async fn message_groups_work_from_the_start_or_the_declaration_is_refused() {
+#[test]
+fn old_data_is_converted_before_the_first_request() {
     if skip_on_external_broker("a released data directory") {
         return;
     }
     let broker = start_from_fixture(&fixture("6b25ac8"));
-    let connection = connect(broker.url()).await;
-    let declare = async || {
-        let channel = connection.create_channel().await.unwrap();
-        let options = QueueDeclareOptions::durable();
-        let groups = table("x-message-groups", AMQPValue::Boolean(true));
-        let declared = channel.queue_declare("groups".into(), options, groups);
-        declared.await.map(|_| channel)
-    };
-    // The old feature level, which lacks message groups, is kept for a day to allow a downgrade.
-    if let Err(refused) = declare().await {
-        let text = refused.to_string();
-        assert!(text.contains("cannot have x-message-groups yet"), "{text}");
-        api(&broker, "PUT", "/api/feature-flags/all/enable", &json!({}));
-    }
-    let channel = declare().await.unwrap();
-    for (group, body) in [("a", b"a1"), ("a", b"a2"), ("b", b"b1")] {
-        let group = table("x-group-id", AMQPValue::LongString(group.into()));
-        let (properties, options) = (persistent().with_headers(group), Default::default());
-        let sent = channel.basic_publish("".into(), "groups".into(), options, body, properties);
-        sent.await.unwrap();
-    }
-    for body in [b"a1", b"b1"] {
-        let get = || async {
-            let got = channel.basic_get("groups".into(), Default::default());
-            got.await.unwrap()
-        };
-        let got = eventually_async(RESPONSE_TIMEOUT, get).await;
-        assert_eq!(got.delivery.data, body);
-    }
-}
-
-#[test]
-fn a_queue_can_be_paused_only_after_the_upgrade_is_complete() {
-    if skip_on_external_broker("a released data directory") {
-        return;
-    }
-    let mut broker = start_from_fixture(&fixture("6e4279c"));
-    api(
-        &broker,
-        "PUT",
-        "/api/queues/%2F/to-pause",
-        &json!({"durable": true}),
+    let flags = api(&broker, "GET", "/api/feature-flags", &json!({}));
+    assert!(
+        flags.contains("leveret_level_9") && !flags.contains("disabled"),
+        "{flags}"
     );
-    let pause = "/api/queues/%2F/to-pause/pause";
-    let stream =
-        std::net::TcpStream::connect(broker.management_url().trim_start_matches("http://"));
-    let (status, text) = web::request(stream.unwrap(), "PUT", pause, Some("guest:guest"));
-    // On a slow host, the minute for which the old feature level is kept may be over.
-    if status == 204 {
-        let flags = api(&broker, "GET", "/api/feature-flags", &json!({}));
-        assert!(!flags.contains(r#""state":"disabled""#), "{flags}");
-    } else {
-        assert_eq!(status, 400);
-        assert!(text.contains("needs feature level 6"), "{text}");
-    }
-    api(&broker, "PUT", "/api/feature-flags/all/enable", &json!({}));
-    api(&broker, "PUT", pause, &json!({}));
-    broker.stop();
-    broker.restart();
-    let queue = api(&broker, "GET", "/api/queues/%2F/to-pause", &json!({}));
-    assert!(queue.contains(r#""paused":true"#), "{queue}");
 }

@@ -173,10 +173,34 @@ fn only_the_legacy_modules_and_encodings_of_the_state_machines_name_a_feature_le
                 let line = line
                     .replace("ClusterLevel::NEWEST", "")
                     .replace("ClusterLevel::FIRST", "")
+                    .replace("ClusterLevel::OLDEST_SERVED", "")
                     .replace("ClusterLevel::ALL", "");
                 assert!(
                     !line.contains("ClusterLevel::"),
                     "{name} must ask for a `Feature`: {line}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn only_the_state_machines_ask_for_a_feature_of_an_earlier_level() {
+    let levels = include_str!("../foundation/base/level.rs");
+    let (_, newest) = levels.rsplit_once("\" {\n").unwrap();
+    let (newest, _) = newest.split_once("\n    }").unwrap();
+    for (name, text) in sources() {
+        let is_exempt = is_test(&name) || name.starts_with("state/");
+        for line in code(&text).filter(|_| !is_exempt) {
+            for rest in line
+                .split("(Feature::")
+                .chain(line.split("::Feature::"))
+                .filter(|rest| !line.starts_with(rest))
+            {
+                let feature = rest.split(|c: char| !c.is_alphanumeric()).next().unwrap();
+                assert!(
+                    newest.contains(&format!(" {feature},")),
+                    "{name}: every node that serves has {feature}"
                 );
             }
         }

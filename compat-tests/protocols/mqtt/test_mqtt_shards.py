@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from mqtt_wire import PUBLISH, V311, Clients, connect_packet, payloads, publish_packet, will
-from nodes import Leveret, cluster, is_replicated
+from nodes import Leveret, cluster
 from processes import wait_for
-from test_mqtt_faults import clients_of_cluster
+from test_mqtt_faults import clients_of_cluster, start_all
 
 SHARDS = [f"amq.mqtt.{number}" for number in range(8)]
 
@@ -89,31 +89,23 @@ def test_shards_move_with_their_state_and_serve_nodes_without_a_replica(tmp_path
 
 @pytest.mark.long
 @pytest.mark.skipif("COMPAT_RELEASED" not in os.environ, reason="needs the binary of release 0.3.0")
-def test_a_rolling_upgrade_keeps_sessions_wills_and_retained_messages(tmp_path, topic, monkeypatch):
+def test_a_conversion_keeps_sessions_wills_and_retained_messages(tmp_path, topic, monkeypatch):
     old = tmp_path / "leveret"
     subprocess.run(["zstd", "-qd", Path(os.environ["COMPAT_RELEASED"]) / "a8fbceeb/leveret.zst", "-o", old], check=True)
     old.chmod(0o755)
     monkeypatch.setenv("LEVERET_BIN", str(old))
-    with cluster(tmp_path, 3) as nodes, Clients(nodes[0]) as upgraded, Clients(nodes[2]) as last:
+    with cluster(tmp_path, 3) as nodes, Clients(nodes[0]) as first, Clients(nodes[2]) as last:
         monkeypatch.undo()
-
-        def upgrade(node):
-            node.stop()
-            node.start()
-            wait_for(lambda: is_replicated(node, 3), "the node to be back")
-
-        upgrade(nodes[0])
-        upgrade(nodes[1])
         last.subscriber(topic, f"$share/g/{topic}", client_id=topic, session_expiry=3600).disconnect()
-        device = upgraded.connect(will=will(topic), session_expiry=3600)
+        device = first.connect(will=will(topic), session_expiry=3600)
         retain_numbers(device, topic, 1500)
         assert_numbers(last, topic, 1500)
-        assert_numbers(upgraded, topic, 1500)
-        upgrade(nodes[2])
-        nodes[0].api("PUT", "feature-flags/all/enable", {})
-        wait_for(lambda: nodes[0].cli("cluster", "move", SHARDS[0], "1")[0] == 0, "the shards to exist")
+        for node in nodes:
+            node.process.kill()
+        for node in nodes:
+            node.stop()
+        start_all(nodes)
         assert_numbers(last, topic, 1500)
-        device.close()
         client = last.resume(topic)
         assert client.connack.session_present and payloads([client.receive(), client.receive()]) == ["gone"] * 2
 

@@ -185,9 +185,7 @@ impl Consumer {
             if let Err(violation) = checked {
                 world.violation(violation);
             }
-            // Below feature level 7, a cancellation hides the unsent messages.
-            if world.phase() == Phase::Load && !world.plan.upgrades() && world.random_in(0..50) == 0
-            {
+            if world.phase() == Phase::Load && world.random_in(0..50) == 0 {
                 self.client.cancel();
             }
             return world.consumed(id, world.now());

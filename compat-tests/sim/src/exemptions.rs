@@ -12,7 +12,6 @@ const LABEL: &str = "exemptions [";
 /// given where it applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exemption {
-    LossAtFirstLevel,
     LossInMissingQueue,
     LossInPurge,
     LossWithoutAcks,
@@ -20,9 +19,7 @@ pub enum Exemption {
     RepeatAfterPurge,
     RepeatAfterRewind,
     RepeatInMissingQueue,
-    RepeatInUpgrade,
     RepeatThroughLink,
-    ConfirmedDuplicateKey,
 
     OrderAcrossPartition,
     OrderFromLeasePool,
@@ -69,7 +66,6 @@ pub enum Exemption {
     ExitNotAdmitted,
     SpreadByOperator,
     UnfinishedMoveOfBank,
-    UnnamedMemberInUpgrade,
     SkipForgettingSources,
 }
 

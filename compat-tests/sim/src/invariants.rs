@@ -67,14 +67,11 @@ impl InvariantChecker {
                 let seen = handle.with(|replica| {
                     let machine = replica.machine();
                     machine.check();
-                    (machine.applied_index(), machine.digest(), machine.level())
+                    (machine.applied_index(), machine.digest())
                 });
-                let Some((index, digest, level)) = seen else {
+                let Some((index, digest)) = seen else {
                     continue;
                 };
-                if level >= ClusterLevel::SECOND {
-                    world.with(|state| state.keeping_sets.insert(set));
-                }
                 let (first, before) = *self.digests.entry((set, index)).or_insert((at, digest));
                 if first != at {
                     world.with(|state| state.counts.compared += 1);
@@ -114,11 +111,8 @@ impl InvariantChecker {
                 let unnamed = nodes.filter(|node| node.name.is_empty() || node.address.is_empty());
                 unnamed.map(|node| node.id).collect()
             });
-            // Below level 6 the replicated rules allow such a member.
             for node in unnamed {
-                if self.unnamed.insert(node)
-                    && !Exemption::UnnamedMemberInUpgrade.applies_if(world.plan.upgrades())
-                {
+                if self.unnamed.insert(node) {
                     let text = format!(
                         "n{} knows member {node} without a name or an address",
                         at + 1

@@ -203,8 +203,6 @@ async fn check_one_key(world: World) -> Option<()> {
         let Incoming::Confirm { acked, .. } = client.receive().await? else {
             return None;
         };
-        // Below feature level 8, that queue confirms a duplicate too.
-        Exemption::ConfirmedDuplicateKey.applies_if(acked && is_duplicate && queue == REFUSING);
         (acked || (is_duplicate && queue == REFUSING)).then_some(())?;
         pause(&world, 0..1000).await;
     }

@@ -235,8 +235,7 @@ impl Publisher {
     }
 
     fn retry_later(&mut self, message: Message, attempts: u32) {
-        // Below level 6 a queue may remember a refused message as a duplicate.
-        if attempts < ATTEMPTS_MAX && !self.world.plan.upgrades() {
+        if attempts < ATTEMPTS_MAX {
             let due = Instant::now() + RETRY_AFTER;
             self.retries.push_back((message, attempts, due));
         }

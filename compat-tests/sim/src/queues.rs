@@ -186,20 +186,18 @@ impl Queue {
     }
 }
 
-/// Chooses the queues of a run. The first has no arguments. With `first_level`, none has a feature of a later level.
-pub fn choose(rng: &mut StdRng, first_level: bool) -> Vec<Queue> {
+/// Chooses the queues of a run. The first has no arguments. With `is_plain`, none needs a policy or an access key.
+pub fn choose(rng: &mut StdRng, is_plain: bool) -> Vec<Queue> {
     let mut queues = vec![Queue {
         name: "q1".to_owned(),
-        sqs: !first_level,
-        spread: first_level || rng.random(),
+        sqs: !is_plain,
+        spread: rng.random(),
         ..Queue::default()
     }];
-    queues.extend((2..=LIVE).map(|number| combine(rng, number, first_level)));
+    queues.extend((2..=LIVE).map(|number| combine(rng, number, is_plain)));
     queues.push(Queue {
         name: "jobs".to_owned(),
         pooled: true,
-        // Below feature level 6, a move does not keep the order.
-        spread: first_level,
         ..Queue::default()
     });
     queues.push(Queue {
@@ -208,7 +206,7 @@ pub fn choose(rng: &mut StdRng, first_level: bool) -> Vec<Queue> {
         pace: [Pace::Fast, Pace::Idle][rng.random_range(0..2_usize)],
         ..Queue::default()
     });
-    for queue in queues.iter_mut().filter(|_| !first_level) {
+    for queue in queues.iter_mut().filter(|_| !is_plain) {
         choose_policy(rng, queue);
     }
     queues
@@ -262,7 +260,7 @@ fn choose_policy(rng: &mut StdRng, queue: &mut Queue) {
     };
 }
 
-fn combine(rng: &mut StdRng, number: usize, first_level: bool) -> Queue {
+fn combine(rng: &mut StdRng, number: usize, is_plain: bool) -> Queue {
     let limit = match rng.random_range(0..6) {
         0 => Some(Limit::DropHead(rng.random_range(0..50))),
         1 | 2 => Some(Limit::RejectPublish(rng.random_range(1..30))),
@@ -281,7 +279,7 @@ fn combine(rng: &mut StdRng, number: usize, first_level: bool) -> Queue {
     };
     queue.at_least_once =
         queue.dead_letters() && !matches!(limit, Some(Limit::DropHead(_))) && rng.random();
-    if !first_level {
+    if !is_plain {
         queue.deduplication = rng.random_bool(0.5);
         queue.groups = rng.random_bool(0.25);
         // The broker allows neither of these together with message groups.

@@ -191,7 +191,7 @@ impl Run<'_> {
             invariants::drained(world).and_then(|()| invariants::consumed(world))
         })?;
         self.run_until(DEADLINE, bank::audited)?;
-        // Below feature level 6, a reassigned replica runs until its node stops. So only an upgraded cluster settles.
+        // The controller balances the load only in an upgraded cluster.
         while self.operator.upgrade(&mut self.sim, &mut self.faults) {
             let recovered = self.run_until(DEADLINE, invariants::drained);
             recovered.map_err(|reason| format!("not recovered from an upgrade: {reason}"))?;

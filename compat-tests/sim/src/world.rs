@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use leveret::base::{ClusterLevel, Digest, NodeId, QueueId, SetId};
+use leveret::base::{ClusterLevel, Digest, NodeId, QueueId};
 use leveret::cluster::{Cluster, Membership};
 use leveret::log::faulty_disk::FaultyDisk;
 use leveret::model::topology::Topology;
@@ -175,8 +175,6 @@ pub struct State {
     pub nodes: Vec<Node>,
     pub phase: Phase,
     pub history: History,
-    /// Broker sets that keep the unsent messages of no-ack consumers.
-    pub keeping_sets: BTreeSet<SetId>,
     /// A node that the long outage has just cut off from the majority.
     pub cut_off: Option<usize>,
     /// All nodes that an outage may have cut off from the topology's quorum.
@@ -232,13 +230,6 @@ impl World {
     pub fn new(seed: u64, load: Duration) -> Self {
         let plan = Arc::new(Plan::new(seed, load));
         let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed);
-        // The feature levels of the older releases.
-        let old = [
-            ClusterLevel::FIRST,
-            ClusterLevel::FIFTH,
-            ClusterLevel::SIXTH,
-        ];
-        let old = old[rng.random_range(0..old.len())];
         let slot = |at: usize| Node {
             disk: FaultyDisk::new(seed ^ ((at as u64 + 1) << 56)),
             present: at < plan.founders,
@@ -248,7 +239,7 @@ impl World {
             disk_used: 0,
             disk_fault: false,
             max_level: match plan.upgrades() && at < plan.founders && rng.random_range(0..3) > 0 {
-                true => old,
+                true => ClusterLevel::OLDEST_SERVED,
                 false => ClusterLevel::NEWEST,
             },
             incarnation: 0,
@@ -270,7 +261,6 @@ impl World {
             nodes,
             phase: Phase::Forming,
             history: History::new(Arc::clone(&plan)),
-            keeping_sets: BTreeSet::new(),
             cut_off: None,
             were_cut_off: BTreeSet::new(),
             backups: Vec::new(),
@@ -492,17 +482,6 @@ impl World {
     pub fn published(&self, at: usize, message: Message) {
         let id = message.id;
         self.note(&format!("publish {id} at n{}", at + 1));
-        let all_sets_keep = |cluster: Arc<Cluster>| {
-            let all = |topology: &Topology| {
-                topology
-                    .members()
-                    .sets()
-                    .map(|set| set.id)
-                    .collect::<Vec<_>>()
-            };
-            let sets = cluster.topology().read(all);
-            self.with(|state| sets.iter().all(|set| state.keeping_sets.contains(set)))
-        };
         // A dead letter is dropped while its target queue does not exist.
         let is_declared = |queue| self.with(|state| state.history.declared.contains(&queue));
         let has_target = !self.plan.queues[id.queue].dead_letters()
@@ -513,7 +492,6 @@ impl World {
             failover: self.failover_view(at, id.queue),
             queue: self.queue_id(at, id.queue).filter(|_| has_target),
             placement: self.place(at, id.queue),
-            protected: !self.plan.upgrades() || self.cluster(at).is_some_and(all_sets_keep),
         };
         self.with(|state| state.history.published(message, &attempt, state.now));
     }

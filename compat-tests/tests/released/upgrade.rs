@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,19 @@ use super::archive;
 use crate::common::RESPONSE_TIMEOUT;
 use crate::common::load::{Load, LoadPlan, declare, drain};
 use crate::durability::backup::download;
+
+/// Waits until all queues have confirmed further messages.
+pub async fn await_confirms(load: &Load) {
+    let from = load.now_ms();
+    let confirms = async {
+        while load.min_confirms_since(from) < 20 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(RESPONSE_TIMEOUT, confirms)
+        .await
+        .expect("a queue confirms nothing");
+}
 
 /// Replaces these nodes one after the other; all queues confirm again after each.
 async fn rolling_replace(
@@ -28,14 +40,7 @@ async fn rolling_replace(
         cluster.set_binary(node, binary.to_owned());
         cluster.spawn(node);
         cluster.wait_ready(node);
-        let from = load.now_ms();
-        let confirms = async {
-            while load.min_confirms_since(from) < 20 {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        let confirms = tokio::time::timeout(RESPONSE_TIMEOUT, confirms).await;
-        confirms.unwrap_or_else(|_| panic!("no confirms after node {node}"));
+        await_confirms(load).await;
     }
 }
 
@@ -61,24 +66,12 @@ pub async fn upgrade_node_by_node_and_back_under_load(commit: &str) {
     rolling_replace(&mut cluster, &load, 0..3, binary()).await;
     rolling_replace(&mut cluster, &load, 0..3, &old).await;
     rolling_replace(&mut cluster, &load, 0..2, binary()).await;
-    // The first release has no backups. With any later one, both an upgraded node and an old one take them.
-    let help = Command::new(&old).args(["backup", "--help"]).output();
-    if help.unwrap().status.success() {
-        for node in [0, 2] {
-            download(cluster.data_dir(node), 0, || ());
-        }
+    for node in [0, 2] {
+        download(cluster.data_dir(node), 0, || ());
     }
     let finish = "rabbitmqctl enable_feature_flag all";
-    let levels = |node| {
-        let flags = cluster.run_tool(node, "rabbitmqctl list_feature_flags");
-        flags.unwrap_or_default().matches("leveret_level_").count()
-    };
-    assert!(levels(0) > 0);
-    // The old node prevents the increase, unless this build adds no feature level to its release.
-    if levels(2) != levels(0) {
-        let refused = cluster.run_tool(0, finish).unwrap_err();
-        assert!(refused.contains("upgrade it first"), "{refused}");
-    }
+    let refused = cluster.run_tool(0, finish).unwrap_err();
+    assert!(refused.contains("upgrade it first"), "{refused}");
     rolling_replace(&mut cluster, &load, 2..3, binary()).await;
     cluster.run_tool(0, finish).unwrap();
     let flags = cluster.run_tool(0, "rabbitmqctl list_feature_flags");

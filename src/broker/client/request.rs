@@ -303,7 +303,7 @@ pub struct ConsumeRequest {
     /// A channel-wide limit (qos global=true) is in force.
     pub channel_limited: bool,
     /// The number of deliveries that may be sent before the front end grants more, for protocols with link credit. With `None`, only the
-    /// prefetch limits them. With credit and no prefetch, the queue leases only as many messages as there is credit (feature level 6).
+    /// prefetch limits them. With credit and no prefetch, the queue leases only as many messages as there is credit.
     pub credit: Option<u32>,
 }
 

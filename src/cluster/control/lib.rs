@@ -34,7 +34,7 @@ pub use run::membership::rejoin::{
     JoinRequest, MembershipError, fetch_formation, leave, request_join,
 };
 pub use run::membership::startup::{
-    KnownToPeers, StartPlan, known_to_peers, mark_all_stale, prepare_start,
+    KnownToPeers, StartPlan, find_older_member, known_to_peers, mark_all_stale, prepare_start,
 };
 pub use run::membership::unannounced::{last_announced, note_unannounced};
 pub use run::options::ClusterOptions;

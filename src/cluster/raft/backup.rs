@@ -331,16 +331,4 @@ impl Group {
         });
         Box::pin(answers.flatten())
     }
-
-    /// Returns the frames of this set alone, with everything that is committed by now.
-    ///
-    /// # Errors
-    /// This replica does not lead the set, or cannot reach a quorum.
-    pub async fn backup(&self) -> Result<BackupFrames, SetBackupError> {
-        let mut backup = LeaderBackup::new(self.clone());
-        backup.prepare().await.map_err(SetBackupError::Failed)?;
-        backup.capture().await.map_err(SetBackupError::Failed)?;
-        backup.resume().await.map_err(SetBackupError::Failed)?;
-        Ok(backup.frames())
-    }
 }

@@ -144,7 +144,7 @@ pub trait Machine: Send + 'static {
         |parts, _| parts.first().cloned()
     }
 
-    /// Returns whether old messages may move to block files, which the releases before feature level 7 cannot read.
+    /// Returns whether old messages may move to block files.
     fn allows_blocks(&self) -> bool {
         false
     }

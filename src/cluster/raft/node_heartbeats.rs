@@ -26,9 +26,6 @@ use super::{Group, Peer, TransportError};
 use leveret_base::coding::{Reader, Truncated, Writer};
 use leveret_base::{NodeId, SetId};
 
-/// The sets of a node that does not support node heartbeats stay awake for this long. It may have been upgraded by then.
-const UNSUPPORTED_RETRY_AFTER: Duration = Duration::from_secs(30);
-
 /// The heartbeats that one node sends for its quiet replicas. See [`super::Transport::node_heartbeats`].
 #[derive(Default)]
 pub struct NodeHeartbeats(Mutex<HeartbeatState>);
@@ -38,8 +35,6 @@ struct HeartbeatState {
     /// The quiet replicas. One that has woken is removed in the next round.
     replicas: BTreeMap<SetId, Arc<Quiet>>,
     task_running: bool,
-    /// The nodes that run an older release, and when that was found.
-    unsupported: BTreeMap<NodeId, Instant>,
     /// The nodes that were sent a heartbeat within the interval for learners, and when.
     recently_sent: BTreeMap<NodeId, Instant>,
 }
@@ -52,13 +47,6 @@ struct NodeHeartbeat {
 }
 
 impl NodeHeartbeats {
-    /// Whether `node` may support node heartbeats. A node that has not been tried yet is assumed to.
-    pub(super) fn may_support(&self, node: NodeId) -> bool {
-        let unsupported = &mut self.0.lock().unsupported;
-        unsupported.retain(|_, found| found.elapsed() < UNSUPPORTED_RETRY_AFTER);
-        !unsupported.contains_key(&node)
-    }
-
     /// Takes over the heartbeats and time limits of a replica until it wakes.
     pub(super) fn add(self: &Arc<Self>, set: SetId, replica: &Arc<Quiet>) {
         let mut state = self.0.lock();
@@ -126,10 +114,7 @@ impl NodeHeartbeats {
         let Ok(Ok(response)) = timeout(first.timing.lease, response).await else {
             return;
         };
-        if response.is_none() {
-            self.0.lock().unsupported.insert(to.node, sent);
-        }
-        let answers = response.as_deref().and_then(decode_response);
+        let answers = decode_response(&response);
         for (at, (claim, replica)) in claims.iter().enumerate() {
             if answers.and_then(|answers| answers.get(at)) == Some(&1) {
                 replica.record_accepted(*claim, to.node, sent);

@@ -37,7 +37,7 @@ pub(super) type BackupState = (Vec<u8>, super::BackupAppendix);
 
 /// The receiver of a snapshot.
 pub(super) enum SnapshotRecipient {
-    /// A replica, with what it has already. A replica of a release before 0.5.0 does not report that.
+    /// A replica, with what it has already, if it could tell.
     Replica(Option<Holdings>),
     /// A backup. The snapshot has no file: this is its state, and the caller has held a [`SnapshotPin`] since before it took that.
     Backup(BackupState),

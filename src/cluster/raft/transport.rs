@@ -96,14 +96,13 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// Sends a node heartbeat, and waits for the answer of the peer's [`NodeHeartbeats::handle`]. The answer is `None` if the peer does not
-    /// support node heartbeats.
+    /// Sends a node heartbeat, and waits for the answer of the peer's [`NodeHeartbeats::handle`].
     fn node_heartbeat(
         &self,
         _to: &Peer,
         _request: Bytes,
-    ) -> BoxFuture<Result<Option<Bytes>, TransportError>> {
-        Box::pin(async { Ok(None) })
+    ) -> BoxFuture<Result<Bytes, TransportError>> {
+        Box::pin(std::future::pending())
     }
 }
 

@@ -151,14 +151,14 @@ pub(super) fn decode_records_response(bytes: &Bytes) -> Result<PeerRecords, Raft
     })
 }
 
-/// Encodes the request that precedes a snapshot. Releases before 0.5.0 respond with a failure.
+/// Encodes the request that precedes a snapshot.
 pub(super) fn put_holdings_request(term: u64) -> PeerFrame {
     let mut out = start_frame(HOLDINGS);
     out.put_u64_le(term);
     vec![out.into()]
 }
 
-/// Encodes the request of a replica that compares itself with its peers. Releases before 0.5.0 respond with a failure.
+/// Encodes the request of a replica that compares itself with its peers.
 pub(super) fn put_comparison_request(index: u64) -> PeerFrame {
     let mut out = start_frame(COMPARISON);
     out.put_u64_le(index);
@@ -204,7 +204,7 @@ pub(super) fn put_append(request: AppendEntriesRequest<RaftTypes>) -> PeerFrame 
     frame
 }
 
-/// Marks a request that only advances the commit index, and needs no response if it succeeds. Releases before 0.4.0 ignore the mark.
+/// Marks a request that only advances the commit index, and needs no response if it succeeds.
 pub(super) fn mark_commit_notice(frame: &mut PeerFrame) {
     frame[0] = [&frame[0][..], &[COMMIT_NOTICE]].concat().into();
 }

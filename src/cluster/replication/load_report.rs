@@ -78,9 +78,9 @@ pub struct LoadReport {
     pub sample: Option<LoadSample>,
     /// The time of the newest decision that the sender knows.
     pub last_decision: Timestamp,
-    /// The share of time in which each busy replica writes and syncs its log, in percent. It is empty below feature level 7.
+    /// The share of time in which each busy replica writes and syncs its log, in percent.
     pub disk_times: Vec<(SetId, u64)>,
-    /// The sets whose pipes are full, so that the node's publishers wait. It is empty below feature level 7.
+    /// The sets whose pipes are full, so that the node's publishers wait.
     pub blocked_by: Vec<SetId>,
 }
 

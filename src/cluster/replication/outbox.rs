@@ -198,33 +198,6 @@ impl<R> Outbox<R> {
         self.lock_for(from).publish(queues, options, parts)
     }
 
-    /// Like [`Self::publish`], but puts requests first. All are in one batch, so the replies describe the state that the publish finds.
-    pub fn request_and_publish(
-        &self,
-        from: &Arc<Mailbox>,
-        requests: &[Command],
-        queues: &[QueueId],
-        options: PublishOptions,
-        parts: &MessageParts<'_, impl AsRef<[u8]>>,
-    ) -> (Vec<oneshot::Receiver<R>>, Pushed) {
-        let inner = &mut *self.inner.lock();
-        let is_full =
-            inner.builder.commands() as usize + requests.len() >= limits::ENTRY_COMMANDS_MAX.get();
-        if is_full || inner.builder.should_close_before(parts) {
-            inner.close(self.pipe);
-        }
-        let mut replies = Vec::with_capacity(requests.len());
-        for request in requests {
-            let (caller, reply) = oneshot::channel();
-            inner.builder.command(request);
-            inner.replies.push_back((inner.next_seq, caller));
-            inner.next_seq += 1;
-            replies.push(reply);
-        }
-        inner.builder.publish(queues, options, parts);
-        (replies, self.pushed(inner, Some(from)))
-    }
-
     /// Locks the pipe, so that a connection can append many publishes.
     #[inline]
     pub fn lock_for<'a>(&'a self, from: &'a Arc<Mailbox>) -> LockedOutbox<'a, R> {

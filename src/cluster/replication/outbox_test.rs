@@ -269,35 +269,3 @@ async fn timer_releases_deferred_commands_as_a_deferrable_batch() {
         outbox.applied(seq);
     }
 }
-
-#[test]
-fn request_is_in_the_batch_of_its_publish_whatever_their_sizes() {
-    let (outbox, from) = (
-        Outbox::<()>::new(SetId(1), PIPE),
-        Arc::new(Mailbox::default()),
-    );
-    outbox.push(&Command::Tick);
-    let sizes = std::iter::repeat_n(0, limits::ENTRY_COMMANDS_MAX.get()).chain([800_000; 5]);
-    for size in sizes.chain([limits::BATCH_SPLIT_BYTES.get(), 1]) {
-        let parts = MessageParts {
-            flags: MessageFlags::default(),
-            exchange: b"",
-            routing_key: b"q",
-            bcc_keys: &[],
-            properties: &[],
-            body: &[vec![0; size]],
-        };
-        let options = PublishOptions::default();
-        outbox.request_and_publish(&from, &[Command::Tick], &[QueueId(1)], options, &parts);
-    }
-    let payloads: Vec<_> = std::iter::from_fn(|| outbox.seal(Timestamp(7))).collect();
-    assert!(payloads.len() > 4);
-    for payload in &payloads {
-        let (chunk, _) = Batch::new(payload).unwrap().next_chunk().unwrap().unwrap();
-        assert_eq!(
-            (chunk.first_seq + u64::from(chunk.commands)) % 2,
-            0,
-            "it ends with a publish"
-        );
-    }
-}

@@ -83,16 +83,6 @@ impl PeerReplicas {
         })
     }
 
-    /// Returns the cluster's feature level.
-    pub(crate) fn level(&self) -> ClusterLevel {
-        self.topology.read(|topology| topology.level())
-    }
-
-    /// Returns whether the other nodes serve single runs, also of their local sets. Earlier releases serve only whole entries.
-    pub(crate) fn serve_runs(&self) -> bool {
-        self.level().has(Feature::FetchingRuns)
-    }
-
     /// Fetches a payload for the first of `runs`, and for some of the next ones, from the first node with an intact copy. `owner` is the
     /// incarnation of a local set. The `watched` member is known to be current, and is asked first if it is in this node's zone. The
     /// `leader` is next, because only it reads tiered messages.
@@ -109,10 +99,7 @@ impl PeerReplicas {
         let Some(position) = runs.first().map(|run| run.first) else {
             return Ok(Vec::new());
         };
-        let request = match set.is_local() || self.serve_runs() {
-            true => EntryRequest::runs(runs, owner),
-            false => EntryRequest::Whole(position.index()),
-        };
+        let request = EntryRequest::runs(runs, owner);
         let mut members = self.by_distance(set);
         members.sort_by_key(|(distance, node)| {
             (

@@ -56,8 +56,8 @@ pub struct Proposer<R> {
     pub clock: Arc<SharedLeaderClock>,
     /// The batches of other nodes, while this node leads.
     pub forwarded: Arc<ForwardedBatches>,
-    /// Returns whether an entry may have several batches. It is asked until it does.
-    pub may_merge: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Whether an entry may have several batches.
+    pub may_merge: bool,
     /// Returns the commands with which a new leader must begin, before it takes any from the pipes.
     pub first_commands: Option<FirstCommands>,
     /// The turns of this node's replicas.
@@ -187,7 +187,6 @@ impl<R: Send + 'static> Proposer<R> {
         let mut timer = LazyTimer::default();
         let mut last_turn = Instant::now();
         let mut proposals = TenureProposals::begin(tenure.term, &self.forwarded, &self.turns);
-        let mut may_merge = false;
         outbox.resend();
         loop {
             outbox.gather_commands().await;
@@ -203,9 +202,8 @@ impl<R: Send + 'static> Proposer<R> {
             }
             timer.expire_by(now + SUSPENSION_CHECK_INTERVAL);
             resend_timer.resend_if_overdue(outbox, now);
-            may_merge = may_merge || (self.may_merge)();
             if proposals
-                .propose(&self.group, outbox, may_merge, (stamp, now))
+                .propose(&self.group, outbox, self.may_merge, (stamp, now))
                 .is_none()
             {
                 proposals = TenureProposals::begin(tenure.term, &self.forwarded, &self.turns);

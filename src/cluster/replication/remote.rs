@@ -324,7 +324,7 @@ impl RemoteSet {
             self.last_received.store(events.index, Ordering::Release);
             progress
                 .acknowledger
-                .acknowledge_if_due(&self.outbox, events.index, || self.peers.level());
+                .acknowledge_if_due(&self.outbox, events.index);
             progress.after = Some(events.index);
             progress.last_received = Instant::now();
         }
@@ -397,9 +397,7 @@ impl RemoteSet {
             }
             PipeEvent::Deliver(delivery) => {
                 if let Some(mailbox) = self.registry.mailbox(delivery.consumer) {
-                    let is_kept = |body: &Bytes| {
-                        !body.is_empty() && (mailbox.bodies.has_room() || !self.peers.serve_runs())
-                    };
+                    let is_kept = |body: &Bytes| !body.is_empty() && mailbox.bodies.has_room();
                     let body = body.filter(is_kept).map(|body| mailbox.bodies.hold(&body));
                     mailbox.post(Event::Deliver(self.set(), delivery, body));
                 }

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use leveret_base::{ConsumerId, Feature, NodeId, PipeId, Position, QueueId, SetId, Timestamp};
+use leveret_base::{ConsumerId, NodeId, PipeId, Position, QueueId, SetId, Timestamp};
 use leveret_queue::Meta;
 use leveret_queue::batch::{self, Batch, BatchError, BatchItem, PublishItem};
 use leveret_queue::set::{
@@ -330,8 +330,7 @@ impl SetReplica {
         }
         self.run_effects(index);
         self.wake_last_consumer();
-        self.ring
-            .applied(index, self.machine.clock(), self.machine.level());
+        self.ring.applied(index, self.machine.clock());
         self.acknowledge_own_results(index);
         if self.machine.tier().windows.requests().next().is_some()
             && let Some(tier) = &self.tier
@@ -584,7 +583,7 @@ impl Machine for SetReplica {
     }
 
     fn allows_blocks(&self) -> bool {
-        self.machine.level().has(Feature::BlockFiles)
+        self.machine.level().is_served()
     }
 
     fn leadership(&mut self, leading: bool, _term: u64) {

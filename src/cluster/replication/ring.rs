@@ -4,7 +4,7 @@
 //! the same entries, so all buffer the same events, identified by entry index. [`super::peer`] adds the message bodies and sends them.
 //!
 //! A node [acknowledges](Acknowledger) its events through the log, so that every member learns of it. A member keeps each event until
-//! then. Below feature level 8, it keeps the last [`RECENT_EVENTS`] instead. The node's own flow control bounds the unacknowledged events,
+//! then. The node's own flow control bounds the unacknowledged events,
 //! as it bounds a [mailbox](super::mailbox): the node returns a consumer's credit only after it has received the deliveries, and it sends
 //! only a few batches before it has received their results. A slow node therefore slows only its own deliveries.
 //!
@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -22,12 +22,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::outbox::Outbox;
-use leveret_base::{
-    ClusterLevel, ConsumerId, Feature, HashSet, Limit, Millis, NodeId, PipeId, QueueId, Timestamp,
-};
+use leveret_base::{ConsumerId, HashSet, Limit, Millis, NodeId, PipeId, QueueId, Timestamp};
 use leveret_queue::set::{Command, Delivery, OriginalPublish, Refusal, Reply, TimedOut};
 
-/// A node's newest events, up to this number, are recent and have no time limit. Below feature level 8, a member keeps only these.
+/// A node's newest events, up to this number, are recent and have no time limit.
 pub(crate) const RECENT_EVENTS: usize = 64 * 1024;
 /// A node acknowledges its events when it has received this many. They stay in every member's memory until then.
 const UNACKNOWLEDGED_MAX: Limit<usize> = Limit::new(1024, 4);
@@ -117,15 +115,8 @@ impl Acknowledger {
     /// Acknowledges the events of all entries up to `index`, if enough have been counted. Those that remain unacknowledged when a burst
     /// ends are few enough to have no time limit.
     #[inline]
-    pub fn acknowledge_if_due(
-        &mut self,
-        outbox: &Outbox<Reply>,
-        index: u64,
-        level: impl FnOnce() -> ClusterLevel,
-    ) {
-        if self.unacknowledged >= (recent_events() / 4).min(UNACKNOWLEDGED_MAX.get())
-            && level().has(Feature::WatchFlowControl)
-        {
+    pub fn acknowledge_if_due(&mut self, outbox: &Outbox<Reply>, index: u64) {
+        if self.unacknowledged >= (recent_events() / 4).min(UNACKNOWLEDGED_MAX.get()) {
             self.unacknowledged = 0;
             outbox.push(&Command::AcknowledgeResults { index });
             outbox.kick();
@@ -172,7 +163,6 @@ pub struct EventRing {
     /// The last applied entry. It is changed under the lock of `nodes`.
     applied: AtomicU64,
     /// The feature level after that entry.
-    level: AtomicU8,
     /// Whether the replica has stopped or lags.
     is_closed: AtomicBool,
     nodes: Mutex<BTreeMap<NodeId, NodeBuffer>>,
@@ -186,7 +176,6 @@ impl EventRing {
             own,
             buffers_own: AtomicBool::new(false),
             applied: AtomicU64::new(0),
-            level: AtomicU8::new(ClusterLevel::FIRST.0),
             is_closed: AtomicBool::new(false),
             remote_nodes: ArcSwap::from_pointee(RemoteNodes::Only(HashSet::default())),
             nodes: Mutex::default(),
@@ -280,27 +269,17 @@ impl EventRing {
         }
     }
 
-    /// Marks the entry at `index` as applied, wakes the readers of its events, and drops the events that are no longer needed. `now` and
-    /// `level` are those of the state machine.
-    pub fn applied(&self, index: u64, now: Timestamp, level: ClusterLevel) {
+    /// Marks the entry at `index` as applied, wakes the readers of its events, and drops the events that are no longer needed. `now` is
+    /// the time of the state machine.
+    pub fn applied(&self, index: u64, now: Timestamp) {
         let mut nodes = self.nodes.lock();
         self.applied.store(index, Ordering::Relaxed);
-        self.level.store(level.0, Ordering::Relaxed);
         for buffer in nodes.values_mut() {
-            match level.has(Feature::WatchFlowControl) {
-                true => buffer.drop_acknowledged(index, now),
-                false => buffer.drop_oldest(buffer.older_count()),
-            }
+            buffer.drop_acknowledged(index, now);
             if buffer.events.back().is_some_and(|(at, ..)| *at == index) {
                 buffer.last.send_replace(index);
             }
         }
-    }
-
-    /// Returns the feature level of the last applied entry, without the state machine's lock.
-    #[must_use]
-    pub fn level(&self) -> ClusterLevel {
-        ClusterLevel(self.level.load(Ordering::Relaxed))
     }
 
     /// Advances all watches to the last applied entry, including those without events. A watch can then resume at a new member, which has

@@ -18,7 +18,7 @@ use leveret_base::{Feature, NodeId, PipeId, QueueId, SetId, Timestamp};
 use leveret_queue::Meta;
 use leveret_queue::batch::{Batch, BatchError, BatchItem};
 use leveret_raft::{Machine, MachineError, epoch_of};
-use leveret_topology::{MembersCommand, MqttProgress, Topology, TopologyCommand, TopologyReply};
+use leveret_topology::{MembersCommand, Topology, TopologyCommand, TopologyReply};
 
 use super::outbox::Outbox;
 
@@ -34,7 +34,6 @@ pub struct SharedTopology {
     policies_version: AtomicU64,
     access_version: AtomicU64,
     changes: watch::Sender<u64>,
-    mqtt_progress: watch::Sender<MqttProgress>,
     /// The state machine's clock, in milliseconds.
     clock: AtomicU64,
     last_change: Mutex<Option<(u64, Instant)>>,
@@ -145,12 +144,6 @@ impl SharedTopology {
         self.closed_at.lock().get(&node).copied()
     }
 
-    /// Subscribes to changes of [`leveret_topology::MqttState::progress`], which do not change the version.
-    #[must_use]
-    pub fn mqtt_progress(&self) -> watch::Receiver<MqttProgress> {
-        self.mqtt_progress.subscribe()
-    }
-
     /// Changes whenever a queue's placement changes.
     #[must_use]
     pub fn parts_version(&self) -> u64 {
@@ -175,7 +168,7 @@ impl SharedTopology {
         *self.last_change.lock()
     }
 
-    /// Returns whether this copy is known to be current only under a lease. A single node needs none, and earlier releases grant none.
+    /// Returns whether this copy is known to be current only under a lease. A single node needs none.
     #[must_use]
     #[inline]
     pub fn needs_lease(&self) -> bool {
@@ -197,10 +190,7 @@ impl SharedTopology {
     /// Updates the version counters that are read without the lock.
     fn publish(&self, topology: &Topology) {
         let has_peers = topology.members().nodes().nth(1).is_some();
-        self.needs_lease.store(
-            has_peers && topology.has(Feature::TopologyLeases),
-            Ordering::Release,
-        );
+        self.needs_lease.store(has_peers, Ordering::Release);
         let pairs = [
             (&self.parts_version, topology.parts_version()),
             (&self.policies_version, topology.policies_version()),
@@ -210,13 +200,6 @@ impl SharedTopology {
             shared.store(version, Ordering::Release);
         }
         self.set_version(topology.version());
-        self.publish_mqtt_progress(topology);
-    }
-
-    fn publish_mqtt_progress(&self, topology: &Topology) {
-        let progress = topology.mqtt().progress();
-        self.mqtt_progress
-            .send_if_modified(|known| std::mem::replace(known, progress) != progress);
     }
 
     fn set_version(&self, version: u64) {
@@ -351,11 +334,11 @@ impl TopologyReplica {
     }
 
     fn has_epochs(&self) -> bool {
-        self.shared.has(Feature::PipeEpochs)
+        self.shared.read(Topology::has_pipe_epochs)
     }
 
     fn records_failures(&self) -> bool {
-        self.shared.has(Feature::NodeFailures)
+        self.shared.read(Topology::records_failures)
     }
 
     fn advance_epoch(&mut self, pipe: PipeId) {

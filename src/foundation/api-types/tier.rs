@@ -18,8 +18,6 @@ pub const UNUSED_ADVICE: &str = "They are from before a recovery, a change of a 
 pub struct TierReport {
     /// Whether an operator has recalled the objects.
     pub recalling: bool,
-    /// Whether the feature level lets a claim apply to earlier objects.
-    pub may_claim: bool,
     /// The nodes that have responded.
     pub nodes: Vec<NodeTierStatus>,
     /// The broker sets for which no leader has reported.

@@ -77,12 +77,11 @@ fn problems(report: &TierReport) -> String {
 
 fn claim(config: &Config) -> Result<String, String> {
     let report = report(config, "POST", &["claim"])?;
-    match (report.unknown_sets.first(), report.may_claim) {
-        (Some(set), _) => Err(format!("broker set {set} has no leader; repeat the command later")),
-        (None, true) => Ok("this cluster now owns its objects, and deletes the unused ones\n".to_owned()),
-        (None, false) => Ok(
-            "uploads continue, but earlier objects cannot be deleted before feature level 8; run this command again then\n".to_owned(),
-        ),
+    match report.unknown_sets.first() {
+        Some(set) => Err(format!(
+            "broker set {set} has no leader; repeat the command later"
+        )),
+        None => Ok("this cluster now owns its objects, and deletes the unused ones\n".to_owned()),
     }
 }
 

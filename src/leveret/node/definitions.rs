@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::NodeError;
 use crate::config::Config;
-use leveret_base::Feature;
 use leveret_core::Broker;
 use leveret_management::api::{self, Api};
 use leveret_sqs::QueueApi;
@@ -46,7 +45,7 @@ pub(super) fn start_event_exchange(
     let node = Arc::clone(node);
     tasks.spawn_cancellable("event exchange", async move {
         node.topology()
-            .until(|topology| topology.has_vhost(&vhost) && topology.has(Feature::EventExchange))
+            .until(|topology| topology.has_vhost(&vhost))
             .await;
         if let Err(error) = node.set_event_exchange(true).await {
             tracing::error!(vhost, %error, "could not create the event exchange");
@@ -122,15 +121,6 @@ impl HttpObjects {
         let (keys, declared) = (&self.config.access_keys, &self.config.declarations);
         if keys.is_empty() && declared.queues.is_empty() && declared.topics.is_empty() {
             return Ok(Attempt::Done);
-        }
-        if !self
-            .node
-            .await_feature(Feature::MessageGroups, Duration::ZERO)
-            .await
-        {
-            return Ok(Attempt::Postponed(
-                "not every node has started or been upgraded".to_owned(),
-            ));
         }
         for key in keys {
             let Ok(stored) =

@@ -27,6 +27,9 @@ pub(super) async fn enter_cluster(
     let links = PeerLinks::new(Arc::clone(&own), security.clone());
     if let Some(membership) = &identity.membership {
         own.set(membership, identity.incarnation);
+        if !identity.level.is_served() {
+            super::legacy::check_conversion(config, &links, membership).await?;
+        }
         *hub.startup_stage.lock() = StartupStage::Disk;
     }
     if let Some((socket, address)) = socket.zip(config.cluster.listener) {

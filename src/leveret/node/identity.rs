@@ -187,7 +187,7 @@ impl StoredIdentity {
                 incarnation: 0,
                 token: rand::random(),
                 membership: None,
-                level: ClusterLevel::FIRST,
+                level: ClusterLevel::OLDEST_SERVED,
             },
             Err(error) => return Err(io_error(&path)(error)),
         };
@@ -331,7 +331,7 @@ impl StoredIdentity {
     pub fn forget(&mut self) -> Result<(), IdentityError> {
         self.membership = None;
         self.token = rand::random();
-        self.level = ClusterLevel::FIRST;
+        self.level = ClusterLevel::OLDEST_SERVED;
         self.write()
     }
 

@@ -17,6 +17,7 @@ mod enter;
 #[cfg(test)]
 mod high_ids_test;
 pub mod identity;
+mod legacy;
 #[cfg(test)]
 mod limits_test;
 mod listeners;
@@ -65,6 +66,7 @@ use leveret_trace::{self as trace};
 pub use about::about;
 use definitions::{HttpObjects, configure_default_vhost, import_definitions, start_event_exchange};
 use identity::{DataDirectory, IdentityError, StoredIdentity};
+pub use legacy::ConversionError;
 use listeners::{BoundListeners, HttpServices, TlsServers};
 pub use membership::{join, leave};
 use options::{names, push_options, trace_options};
@@ -85,6 +87,9 @@ pub enum NodeError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
+    /// The data directory is from an early release, and cannot be converted now.
+    #[error(transparent)]
+    Conversion(#[from] ConversionError),
     /// A broker set failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
@@ -270,6 +275,9 @@ impl Running {
             config.static_shovels.clone(),
         );
         let mqtt = leveret_mqtt::MqttServer::new(Arc::clone(&node), config.protocols.mqtt.clone());
+        // Sessions and wills are maintained even if this node has no MQTT listener.
+        front.spawn_cancellable("MQTT sessions", Arc::clone(&mqtt).maintain_sessions());
+        mqtt.await_conversion().await;
         let api = Api::new(
             (Arc::clone(&node), authentication),
             names.clone(),

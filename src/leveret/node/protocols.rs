@@ -89,7 +89,7 @@ pub struct ProtocolServers {
 }
 
 impl ProtocolServers {
-    /// Starts accepting connections on the bound sockets. Sessions and wills are maintained even if no listener is open on this node.
+    /// Starts accepting connections on the bound sockets.
     pub fn start(
         broker: &Arc<Broker>,
         api: &Arc<Api>,
@@ -97,9 +97,6 @@ impl ProtocolServers {
         bound: Vec<BoundPlugin>,
     ) -> Result<Self, NodeError> {
         let mqtt = Arc::clone(&api.mqtt);
-        broker
-            .supervisor
-            .spawn_cancellable("MQTT sessions", Arc::clone(&mqtt).maintain_sessions());
         let mut stomp = config.protocols.stomp.clone();
         stomp.server = stomp.server.map(|_| {
             format!(

@@ -12,7 +12,7 @@ use leveret_amqp10_codec::frame::{IncomingFrame, put_frame};
 use leveret_amqp10_codec::message::MessageOverrides;
 use leveret_amqp10_codec::types::Value::{self, Null, UByte, UInt};
 use leveret_amqp10_codec::types::descriptor;
-use leveret_base::{ConsumerId, Feature};
+use leveret_base::ConsumerId;
 use leveret_client::{ChannelAnswer, ChannelRequest};
 use leveret_core::{Broker, Publication};
 
@@ -53,9 +53,6 @@ impl Amqp10Endpoint {
         name: &str,
         terminus: Terminus,
     ) -> Result<Self, EndpointError> {
-        if !node.has(Feature::Amqp10) {
-            return Err(EndpointError::Other("AMQP 1.0 needs feature level 6"));
-        }
         let (mut sender, mut receiver) = (SendingLink::default(), ReceivingLink::default());
         let (is_source, source, target) = match terminus {
             Terminus::Source(address, total) => {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::as_text;
-use leveret_base::{Digest, Feature, SetId};
+use leveret_base::{Digest, SetId};
 use leveret_topology::{EffectivePolicy, Pattern, QueueKind, Topology};
 
 use super::upstream::{UPSTREAM_SETS, UPSTREAMS, Upstream, set_members};
@@ -158,16 +158,15 @@ pub fn upstreams_of(topology: &Topology, vhost: &str, definition: &FieldTable) -
     }
 }
 
-/// Returns all links of the cluster. There are none until every node supports federation.
+/// Returns all links of the cluster.
 #[must_use]
 pub fn defined_links(topology: &Topology) -> BTreeMap<LinkKey, Arc<LinkDefinition>> {
     let mut links = BTreeMap::new();
-    if !topology.has(Feature::Federation)
-        || topology
-            .parameter_table()
-            .parameters_of(UPSTREAMS)
-            .next()
-            .is_none()
+    if topology
+        .parameter_table()
+        .parameters_of(UPSTREAMS)
+        .next()
+        .is_none()
     {
         return links;
     }

@@ -24,7 +24,7 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 
 use leveret_api_types::migration::{MigrationCheck, MigrationRequest};
-use leveret_base::{Clock, Feature, WallClock};
+use leveret_base::{Clock, WallClock};
 use leveret_core::{Broker, QueueStats};
 use leveret_runtime::BoxedTask;
 use leveret_topology::QueueRecord;
@@ -76,18 +76,6 @@ pub async fn start(
     host: &dyn MigrationHost,
     request: MigrationRequest,
 ) -> Result<MigrationCheck, String> {
-    if !node.has(Feature::Migration) {
-        return Err(
-            "a migration cannot start until every node has started and has been upgraded"
-                .to_owned(),
-        );
-    }
-    if request.no_delayed_messages && !node.has(Feature::ConfirmationOfDelayedMessages) {
-        return Err(
-            "--no-delayed-messages needs feature level 8; finish the upgrade of all nodes first"
-                .to_owned(),
-        );
-    }
     let source = Source::new(node, &request)?;
     let running = status(node).filter(|status| !status.phase.has_ended() && !request.dry_run);
     if let Some(running) = running
@@ -126,12 +114,9 @@ pub async fn abort(node: &Arc<Broker>) -> Result<(), String> {
 /// Ends the running migration without moving any further message between the two sides, as an aborted or a finished one.
 ///
 /// # Errors
-/// No migration is running, or a node has an earlier release.
+/// No migration is running.
 pub async fn end_now(node: &Arc<Broker>, is_aborted: bool) -> Result<(), String> {
     let mut record = running_job(node).ok_or("no migration is running")?;
-    if !node.has(Feature::ForcedEndOfMigration) {
-        return Err("this needs feature level 7; finish the upgrade of all nodes first".to_owned());
-    }
     (record.is_aborted, record.is_forced) = (is_aborted, true);
     record.store(node).await
 }

@@ -26,7 +26,7 @@ pub(crate) struct JobRecord {
     /// The source's URL, without credentials.
     pub source: String,
     pub is_aborted: bool,
-    /// Whether it must end now, whatever is left (feature level 7).
+    /// Whether it must end now, whatever is left.
     #[serde(default)]
     pub is_forced: bool,
     /// The request, encrypted with the cluster's key.

@@ -16,11 +16,8 @@ use leveret_base::{Clock, SetId, SystemClock};
 
 /// The key of the share in a node's lengths.
 pub const SHARE: &str = "led_share";
-/// The key of a node's [`LengthSample`]s in its response. Releases before 0.5.0 send none.
+/// The key of a node's [`LengthSample`]s in its response.
 pub const SAMPLES: &str = "length_samples";
-/// Release 0.4.0 adds these keys to its lengths: samples of the share, and a count of the nodes that report one.
-const OLD_SAMPLES: &str = "led_share_details";
-const OLD_REPORTS: &str = "led_share_reports";
 
 /// The share of all broker sets.
 const WHOLE: u64 = 1 << 32;
@@ -102,15 +99,12 @@ fn totals(samples: impl Iterator<Item = SentSample>) -> Vec<(u64, [u64; 3])> {
 }
 
 /// Corrects the sum of the nodes' lengths, given each node's value of [`SAMPLES`]. It removes the lengths if they lack a broker set, and
-/// replaces the samples with complete ones. Release 0.4.0 sends no such samples, and earlier ones no share either.
+/// replaces the samples with complete ones.
 pub fn complete<'a>(sum: &mut Map<String, Value>, samples: impl Iterator<Item = &'a Value>) {
-    let [share, _, old_reports] = [SHARE, OLD_SAMPLES, OLD_REPORTS]
-        .map(|key| sum.remove(key).and_then(|value| value.as_u64()));
-    let samples =
-        Vec::from_iter(samples.map(|of_node| Vec::<SentSample>::deserialize(of_node).ok()));
-    let old_nodes = samples.iter().filter(|of_node| of_node.is_none()).count() as u64;
-    let is_partial = old_reports.unwrap_or(0) == old_nodes && share < Some(WHOLE);
-    let totals = totals(samples.into_iter().flatten().flatten());
+    let is_partial = sum.remove(SHARE).and_then(|share| share.as_u64()) < Some(WHOLE);
+    let totals = totals(
+        samples.flat_map(|of_node| Vec::<SentSample>::deserialize(of_node).unwrap_or_default()),
+    );
     for (column, name) in LENGTHS.into_iter().enumerate() {
         let key = format!("{name}_details");
         let has_window = sum
@@ -127,7 +121,7 @@ pub fn complete<'a>(sum: &mut Map<String, Value>, samples: impl Iterator<Item = 
                 sum.get(name).and_then(Value::as_u64).unwrap_or(0),
             ));
         }
-        if has_window && old_nodes == 0 && !points.is_empty() {
+        if has_window && !points.is_empty() {
             history::set_samples(
                 sum.entry(key).or_insert_with(|| json!({"rate": 0.0})),
                 &points,
@@ -154,15 +148,15 @@ mod test {
     }
 
     /// Returns the completed lengths of two nodes. The third has failed, after it led set 2 at time 1.
-    fn completed(share: u64, old_reports: u64, second_node: &Value) -> Value {
+    fn completed(share: u64, second_node: &Value) -> Value {
         let first_node = sent(&[
             (3, &[2, local(1), 1, 1, 0]),
             (2, &[2, 1, 30, 30, 0]),
             (1, &[2, 1, 10, 10, 0, local(1), 1, 1, 0]),
         ]);
-        // The samples of virtual hosts pass through this, also on a node of release 0.4.0.
+        // The samples of virtual hosts pass through this.
         history::add(&mut first_node.clone(), second_node);
-        let mut sum = json!({"messages": 300, "messages_details": {"rate": 2.0, "samples": []}, SHARE: share, OLD_REPORTS: old_reports});
+        let mut sum = json!({"messages": 300, "messages_details": {"rate": 2.0, "samples": []}, SHARE: share});
         complete(
             sum.as_object_mut().unwrap(),
             [&first_node, second_node].into_iter(),
@@ -174,12 +168,12 @@ mod test {
     fn past_totals_count_each_set_once_and_leave_out_the_times_that_lack_one() {
         let second_node = sent(&[(1, &[2, 1, 10, 10, 0, 2, 200, 200, 0, local(2), 2, 2, 0])]);
         let samples = json!([{"timestamp": 1, "sample": 213}]);
-        let whole = completed(WHOLE, 0, &second_node);
+        let whole = completed(WHOLE, &second_node);
         assert_eq!(
             (&whole["messages"], &whole["messages_details"]["samples"]),
             (&json!(300), &samples)
         );
-        let partial = completed(WHOLE / 2, 0, &second_node);
+        let partial = completed(WHOLE / 2, &second_node);
         assert_eq!(
             (
                 partial.get("messages"),
@@ -187,12 +181,6 @@ mod test {
             ),
             (None, &samples)
         );
-        assert_eq!(completed(WHOLE / 2, 0, &json!([])), json!({}));
-    }
-
-    #[test]
-    fn lengths_stay_only_while_a_node_without_a_share_responds() {
-        assert_eq!(completed(WHOLE / 2, 0, &Value::Null)["messages"], 300);
-        assert_eq!(completed(WHOLE / 2, 1, &Value::Null), json!({}));
+        assert_eq!(completed(WHOLE / 2, &json!([])), json!({}));
     }
 }

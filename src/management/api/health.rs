@@ -281,7 +281,7 @@ pub async fn below_limit(context: &Context) -> HandlerResult {
     }
 }
 
-/// Returns the broker sets whose replica on this node keeps up with its leader, for the quorum check of a release before 0.5.0.
+/// Returns the broker sets whose replica on this node keeps up with its leader.
 pub fn running_sets(api: &Api) -> Vec<u32> {
     api.node
         .cluster

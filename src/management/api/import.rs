@@ -26,15 +26,13 @@ use super::error::ApiError;
 use super::internal::context;
 use super::request::JsonBody;
 use super::{Api, ApiOptions, ApiResponse, Context, HandlerResult, policies, queue_pause};
-use leveret_base::{BrokerError, ClusterLevel, Feature};
+use leveret_base::{BrokerError, ClusterLevel};
 use leveret_core::DirectClient;
 use leveret_core::deadline::{allow_wait, has_timed_out};
 use leveret_topology::{MembersCommand, Topology, TopologyCommand};
 
 /// The number of steps that are submitted concurrently, so that many share one entry of the topology's log.
 const CONCURRENCY: usize = 64;
-/// Longer than an upgrade takes once the last node runs the new release. An import waits this long because definitions are not sent twice.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Planning restarts the request's time limit this often. It does no I/O, so it cannot stall.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -164,12 +162,6 @@ async fn import(context: &Context, documents: Vec<Document>) -> Result<(), ApiEr
 /// Plans an import against the cluster's current topology.
 async fn prepare(context: &Context, documents: Vec<Document>) -> Result<Plan, ApiError> {
     let node = context.node();
-    // A new cluster raises its feature level shortly after it has started.
-    if !node.has(Feature::MessageGroups) {
-        allow_wait(UPGRADE_TIMEOUT);
-        node.await_feature(Feature::MessageGroups, UPGRADE_TIMEOUT)
-            .await;
-    }
     let synced = node.cluster.sync_topology().await;
     synced.map_err(BrokerError::from)?;
     let (api, vhost) = (Arc::clone(&context.api), context.vhost.clone());

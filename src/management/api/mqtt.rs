@@ -107,7 +107,7 @@ pub async fn get_session(context: &Context, vhost: &str, client_id: &str) -> Han
 pub async fn delete_session(context: &Context, vhost: &str, client_id: &str) -> HandlerResult {
     check_quorum(context, vhost, client_id)?;
     let (mqtt, key) = (&context.api.mqtt, (vhost.to_owned(), client_id.to_owned()));
-    // At feature level 6, this node's copy of the session may be outdated.
+    // This node may not know the vhost's shards yet.
     context.node().sync_topology().await?;
     mqtt.session(&key).await?.ok_or_else(ApiError::not_found)?;
     mqtt.delete_session(&context.caller.principal, &key).await?;
@@ -175,7 +175,6 @@ pub async fn delete_retained(context: &Context, vhost: &str, topic: &str) -> Han
     mqtt.retained(vhost, topic)
         .await?
         .ok_or_else(ApiError::not_found)?;
-    mqtt.delete_retained(&context.caller.principal, vhost, topic)
-        .await?;
+    mqtt.delete_retained(vhost, topic).await?;
     Ok(ApiResponse::NoContent)
 }

@@ -5,7 +5,6 @@ use serde_json::Value;
 
 use super::json as values;
 use leveret_amqp::AMQPValue;
-use leveret_base::Feature;
 use leveret_endpoint::BrokerUri;
 use leveret_federation::{
     POLICY_KEYS, UPSTREAM_SETS, UPSTREAMS, Upstream, set_members, upstreams_of,
@@ -58,9 +57,6 @@ pub fn policy_warnings(topology: &Topology, policy: &Policy) -> Vec<String> {
                 && upstreams_of(topology, &policy.vhost, &policy.definition).is_empty() =>
             {
                 Some("it selects no upstream")
-            }
-            _ if is_federation && !topology.has(Feature::Federation) => {
-                Some("links start only when every node has been upgraded")
             }
             _ => policy_key(key, topology.members().layout().has_zones()),
         }

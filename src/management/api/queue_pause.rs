@@ -45,7 +45,6 @@ pub async fn set_paused(
     let action = if paused { "pause" } else { "resume" };
     let reason = format!("cannot {action} {}: {error}", queue.title());
     Err(match error {
-        PauseError::NotUpgraded => ApiError::bad_request(reason),
         PauseError::Deleted => ApiError::not_found(),
         PauseError::NoTopology | PauseError::SetUnavailable(_) => ApiError::unavailable(&reason),
     })

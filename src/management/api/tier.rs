@@ -76,7 +76,6 @@ async fn report(context: &Context, request: TierRequest) -> HandlerResult {
         )
     });
     Ok(ApiResponse::Json(json!(TierReport {
-        may_claim: context.api.node.has(leveret_base::Feature::BucketOwnership),
         recalling,
         nodes,
         unknown_sets

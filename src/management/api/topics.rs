@@ -179,7 +179,6 @@ async fn merged_stats(context: &Context, all: &[ListedSubscription]) -> Vec<Deli
         rows: rows.collect(),
     };
     for (_, _, response) in peers::query_all(context, &request).await {
-        // A node of an older release responds with null.
         let rows: Vec<Option<DeliveryStats>> = serde_json::from_value(response).unwrap_or_default();
         for (total, stats) in merged.iter_mut().zip(rows) {
             total.merge(stats.unwrap_or_default());

@@ -144,11 +144,7 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
         ));
     }
     let count = count(DEFAULT_MESSAGES, MESSAGES_MAX);
-    let mut published = gather(context, vhost, &query, (criteria.since, count, deadline)).await;
-    if let Some(lease) = query.get("lease") {
-        // Nodes of an older release ignore the `lease` parameter.
-        published.events.retain(|event| event["lease"] == **lease);
-    }
+    let published = gather(context, vhost, &query, (criteria.since, count, deadline)).await;
     let mut timeline_query = TraceParameters::new();
     let (mut uids, mut queues) = (BTreeSet::new(), BTreeSet::new());
     for event in &published.events {

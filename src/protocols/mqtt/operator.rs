@@ -220,17 +220,12 @@ impl MqttServer {
     ///
     /// # Errors
     /// The vhost no longer exists, or the node is stopping.
-    pub async fn delete_retained(
-        &self,
-        user: &Principal,
-        vhost: &str,
-        topic: &str,
-    ) -> Result<(), BrokerError> {
+    pub async fn delete_retained(&self, vhost: &str, topic: &str) -> Result<(), BrokerError> {
         let empty = MqttMessage {
             topic: topic.to_owned(),
             ..MqttMessage::default()
         };
-        with_store_timeout(self.retain(user, vhost, &[empty]))
+        with_store_timeout(self.retain(vhost, &[empty]))
             .await
             .map(drop)
     }

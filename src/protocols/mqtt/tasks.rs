@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use leveret_base::{BrokerError, ErrorCode, Feature};
+use leveret_base::BrokerError;
 use leveret_core::mqtt::MqttMessage;
 use leveret_core::{BindingChange, ClientHandle};
 use leveret_runtime::BoxedTask;
@@ -116,12 +116,6 @@ impl SessionOwner {
 
     async fn open(&self, mut terms: SessionTerms) -> Result<Box<OpenedSession>, BrokerError> {
         let (broker, (vhost, client_id)) = (&self.server.broker, &self.key);
-        if !broker.await_feature(Feature::Mqtt, Duration::ZERO).await {
-            return Err(BrokerError::new(
-                ErrorCode::InternalError,
-                "MQTT is unavailable until every node has been upgraded",
-            ));
-        }
         let own_queues = mqtt_queue_names(client_id);
         let permission = if terms.clean_start {
             Permission::Configure
@@ -142,11 +136,7 @@ impl SessionOwner {
         broker.authorized_change(&self.user, check).await?;
         let lacks_client_id =
             |topology: &Topology| Ok(!topology.queues_without_client_id(&self.key).is_empty());
-        if broker.authorized(&self.user, lacks_client_id).await?
-            && broker
-                .await_feature(Feature::MqttShards, Duration::ZERO)
-                .await
-        {
+        if broker.authorized(&self.user, lacks_client_id).await? {
             self.server
                 .change_topology(&self.user, MqttCommand::AddClientId(self.key.clone()))
                 .await?;
@@ -213,7 +203,7 @@ impl SessionOwner {
         }
         self.server.wait_for_alarms(&self.key.0, &messages).await;
         let is_within_limits =
-            with_store_timeout(self.server.retain(&self.user, &self.key.0, &messages)).await?;
+            with_store_timeout(self.server.retain(&self.key.0, &messages)).await?;
         Ok(RetainOutcome {
             count,
             is_within_limits,
@@ -301,10 +291,7 @@ pub(crate) fn give_up_session(
     server: &Arc<MqttServer>,
     client: &mut ClientHandle<MqttSession>,
 ) -> Option<BoxedTask> {
-    let last = client
-        .frontend()
-        .last_state()
-        .filter(|_| server.broker.has(Feature::Mqtt))?;
+    let last = client.frontend().last_state()?;
     let owner = SessionOwner::of(server, client);
     Some(Box::pin(async move {
         let stopped = async {

@@ -140,9 +140,6 @@ pub trait ProtocolSession: Frontend + Sized + 'static {
     /// The protocol's name for the log.
     const NAME: &'static str;
 
-    /// The feature that the protocol needs.
-    const FEATURE: Option<Feature> = None;
-
     /// Returns the name that the client has given itself, for the log. It may be empty.
     fn client_id(&self) -> &str {
         ""

@@ -58,8 +58,8 @@ pub use members::zones::{QuorumPlacement, ZONES_MIN, ZoneGoal, ZoneSettings};
 pub use members::{Formation, MembersCommand, NodeRecord, NodeState, SetRecord};
 pub use migration::{MIGRATION, MIGRATION_HOLDS, PublishHold};
 pub use mqtt::{
-    MqttCommand, MqttProgress, MqttSessionChange, MqttSessionKey, MqttShards, MqttState,
-    mqtt_client_id_argument, mqtt_queue_names, mqtt_shared_queue_name,
+    MqttCommand, MqttSessionChange, MqttSessionKey, MqttShards, MqttState, mqtt_client_id_argument,
+    mqtt_queue_names, mqtt_shared_queue_name,
 };
 pub use parameters::ParameterTable;
 pub use parameters::runners::{ParameterKey, Runners};

@@ -104,7 +104,6 @@ fn an_existing_exchange_gets_its_holding_queue_when_the_upgrade_is_complete() {
         .unwrap_or_else(|refused| panic!("{}", refused.stderr));
     let site = Site::of(&broker);
     declare_exchange(&site);
-    request(&site, "PUT", "feature-flags/all/enable", &json!({}));
     request(&site, "GET", HOLDING_QUEUE, &json!({}));
     // The queue is listed shortly before the exchange uses it.
     eventually(RECOVERY_TIMEOUT, || {

@@ -56,8 +56,6 @@ pub(super) struct Gate {
     waits_for_disk: bool,
     /// The outbox that was full when the front end last asked.
     full_outbox: Option<Arc<Outbox<Reply>>>,
-    /// Whether the current request has been paused for this node's topology to catch up.
-    has_awaited_topology: bool,
 }
 
 impl Gate {
@@ -118,16 +116,6 @@ impl Gate {
             (_, ResumeWhen::Leased(_, at)) => Some(*at),
             _ => None,
         }
-    }
-
-    /// Returns whether the current request may wait for the topology to catch up. It may do so once.
-    pub fn take_topology_wait(&mut self) -> bool {
-        !std::mem::replace(&mut self.has_awaited_topology, true)
-    }
-
-    /// Notes that a resumed request has run. Unless it is paused again, the next one may wait for the topology.
-    pub fn end_retry(&mut self) {
-        self.has_awaited_topology &= self.is_paused();
     }
 
     pub fn pause(&mut self, request: PausedRequest, when: ResumeWhen) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use leveret_base::{BrokerError, ChannelId, ErrorCode, Feature};
+use leveret_base::{BrokerError, ChannelId};
 use leveret_client::{
     ChannelAnswer, ChannelRequest, ConsumeRequest, FailedOperation, PublishRequest, Settlement,
 };
@@ -322,12 +322,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Answers a request with its error. If the cause may be a missing decision or an outdated topology, waits and runs it again instead.
+    /// Answers a request with its error. If the cause may be a missing decision, waits and runs it again instead.
     fn fail_or_retry(&mut self, channel: ChannelId, error: BrokerError, request: ChannelRequest) {
-        match self
-            .wait_after(error)
-            .or_else(|error| self.catch_up_for(error))
-        {
+        match self.wait_after(error) {
             Ok(when) => self.retry(channel, request, when),
             Err(error) => self
                 .io
@@ -385,20 +382,6 @@ impl Connection {
         )
     }
 
-    /// Returns a wait for the topology, if a node of an earlier release may just have declared the missing resource.
-    fn catch_up_for(&mut self, error: BrokerError) -> Result<ResumeWhen, BrokerError> {
-        if error.code != ErrorCode::NotFound
-            || self.io.node.has(Feature::TopologyLeases)
-            || !self.gate.take_topology_wait()
-        {
-            return Err(error);
-        }
-        let node = Arc::clone(&self.io.node);
-        Ok(ResumeWhen::Fetched(Box::pin(async move {
-            _ = node.cluster.try_sync_topology().await
-        })))
-    }
-
     /// Retries the paused request if the topology has changed, and then starts those that were queued behind it.
     pub(super) fn resume(&mut self) {
         if !self.gate.is_paused() {
@@ -433,7 +416,6 @@ impl Connection {
         drop(publishing);
         for (channel, request) in paused.later {
             self.request(&node, channel, request);
-            self.gate.end_retry();
         }
         if self.gate.end_wait_for_disk() {
             self.update_blocked();

@@ -19,7 +19,7 @@ mod pool_access;
 mod replies;
 
 use leveret_amqp::FieldTable;
-use leveret_base::{ChannelId, ConsumerId, Feature, QueueId, SetId};
+use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
 use leveret_client::{ChannelAnswer, Lease, SettleOutcome, Settlement};
 use leveret_cluster::{PendingReply, SkippedEntries};
 use leveret_queue::set::{Command, LeaseSettlement, TimedOut};
@@ -243,10 +243,7 @@ impl Receivers {
     pub fn begin_close(&mut self, io: &mut ClientIo, scope: ChannelScope) -> Vec<PendingReply> {
         self.consumers.return_unsent(io, scope);
         self.gets.stop_waiting(io, scope);
-        if matches!(scope, ChannelScope::All)
-            && io.node.supervisor.is_stopping()
-            && io.node.has(Feature::ExpiryIgnoresOutages)
-        {
+        if matches!(scope, ChannelScope::All) && io.node.supervisor.is_stopping() {
             self.consumers.keep_auto_delete_queues(io);
         }
         let is_closing = |leases: &HeldLeases| scope.includes(leases.channel());

@@ -2,7 +2,7 @@
 
 use futures_util::future::try_join_all;
 
-use leveret_base::{BrokerError, ErrorCode, Feature, QueueId, SetId};
+use leveret_base::{BrokerError, ErrorCode, QueueId, SetId};
 use leveret_cluster::{LeaseStatus, SetHandle, SetUnavailable};
 use leveret_queue::set::LateReason;
 use leveret_queue::set::{Command, Reply};
@@ -155,8 +155,7 @@ impl Caller {
                 Reply::NotEmpty => return Err(refusal("not empty")),
                 Reply::Count(count) => {
                     (messages, done) = (messages + count, record.sets().collect());
-                    self.change_topology(record.removal(done.clone(), self.node.level()))
-                        .await?;
+                    self.change_topology(record.removal(done.clone())).await?;
                 }
                 _ => self.node.cluster.topology_barrier().await?,
             }
@@ -176,11 +175,7 @@ impl Caller {
         if_empty: bool,
     ) -> Result<Reply, BrokerError> {
         let several = record.parts.len() > 1;
-        if if_empty && self.node.has(Feature::DelayedMessagesCount) {
-            // A broker set that is still at a lower feature level would ignore delayed messages.
-            for set in record.sets() {
-                self.node.send_feature_level(self.set(set)?);
-            }
+        if if_empty {
             let holding = self.holding_queue_of(record);
             for queue in holding.iter().chain(several.then_some(record)) {
                 if self.has_waiting_messages(queue).await? {
@@ -269,7 +264,7 @@ impl Caller {
     /// Completes the deletion of a queue that its home has deleted, unless the queue continues after a failover.
     pub(crate) async fn complete_deletion(&self, id: QueueId) -> Result<(), BrokerError> {
         let (cluster, record) = (&self.node.cluster, self.node.record_of(id));
-        let removal = record.map(|record| record.removal(vec![record.home], self.node.level()));
+        let removal = record.map(|record| record.removal(vec![record.home]));
         let mut removed = std::pin::pin!(
             self.change_topology(removal.unwrap_or(TopologyCommand::DeleteQueue { id }))
         );

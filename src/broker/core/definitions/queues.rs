@@ -160,12 +160,6 @@ impl Caller {
         record: &QueueRecord,
     ) -> Result<bool, BrokerError> {
         let (queue, config) = (record.id, Box::new(self.node.queue_config(record)));
-        if config.groups || config.fair || config.limits.is_set() || config.keys.is_some() {
-            // A broker set that is still at a lower feature level would create the queue without these features.
-            for set in record.sets() {
-                self.node.send_feature_level(self.set(set)?);
-            }
-        }
         let creation = |set| self.node.cluster.creation_of(record, set);
         if self
             .send_configurations(record, creation)
@@ -180,7 +174,7 @@ impl Caller {
                 }
                 // Its active partition was missing too, so a client has begun to delete it.
                 Some(current) if !current.ends_with_home() && current.parts == record.parts => self
-                    .change_topology(record.removal(record.sets().collect(), self.node.level()))
+                    .change_topology(record.removal(record.sets().collect()))
                     .await
                     .map(|_| false),
                 _ => self.complete_deletion(queue).await.map(|()| false),
@@ -228,12 +222,6 @@ impl Caller {
         self.node.stats.queues_declared.inc();
         if let Some(record) = repeated {
             return Ok((record, false));
-        }
-        if QueueRecord::requests_groups(&declare.arguments) {
-            // A new cluster enables the feature shortly after it has started.
-            self.node
-                .await_feature(Feature::MessageGroups, Duration::ZERO)
-                .await;
         }
         declare.is_client_local = declare.durable && cluster.is_client_local(&declare);
         cluster.place_new(&mut declare).await;
@@ -357,11 +345,8 @@ impl Caller {
             .await
     }
 
-    /// Removes a queue's messages in every state. Below feature level 6, it does the same as `queue.purge`.
+    /// Removes a queue's messages in every state.
     pub async fn purge_all(&self, queue: &str) -> Result<ChannelAnswer, BrokerError> {
-        if !self.node.has(Feature::FullPurge) {
-            return self.purge(queue).await;
-        }
         let record = self.await_queue(queue, Permission::Read).await?;
         self.send_purge_all(&record).await
     }
@@ -372,13 +357,6 @@ impl Caller {
         if record.is_delayed_queue() {
             return self.send_purge_all(&record).await;
         }
-        if !self.node.has(Feature::DelayedMessagesCount) {
-            let text = "purging delayed messages needs feature level 7; finish the upgrade of all nodes first";
-            return Err(BrokerError::new(ErrorCode::PreconditionFailed, text));
-        }
-        for queue in self.holding_queue_of(&record).iter().chain([&*record]) {
-            self.send_level_to_partitions(queue)?;
-        }
         self.send_purge(&record, |queue| Command::PurgeWaiting { queue })
             .await
     }
@@ -387,14 +365,6 @@ impl Caller {
         self.send_level_to_partitions(record)?;
         self.send_purge(record, |queue| Command::PurgeAll { queue })
             .await
-    }
-
-    /// Makes sure that the broker sets of a queue apply the next command at the cluster's feature level.
-    fn send_level_to_partitions(&self, record: &QueueRecord) -> Result<(), BrokerError> {
-        for set in record.sets() {
-            self.node.send_feature_level(self.set(set)?);
-        }
-        Ok(())
     }
 
     /// Sends a purge to every partition, also of the queue's holding queue, and records it in the message trace.

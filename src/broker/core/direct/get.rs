@@ -14,7 +14,7 @@ use crate::observe::stats::QueueType;
 use crate::rules::answers::{channel_error, no_queue, saturating_count};
 use crate::rules::headers::{with_annotations, with_count_headers};
 
-/// Returns messages to their queue as if they had not been delivered. It needs feature level 7, as tiered storage does.
+/// Returns messages to their queue as if they had not been delivered.
 pub(super) fn return_unread(handle: &SetHandle, delivery: &Delivery, no_ack: bool) {
     let (consumer, first, last) = (delivery.consumer, delivery.first_no, delivery.last_no());
     let settle = |outcome| Command::Settle {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use leveret_base::{BrokerError, ErrorCode, Feature, Position};
+use leveret_base::{BrokerError, ErrorCode, Position};
 use leveret_queue::set::{Command, KeyChange, MessageKey, Reply};
 use leveret_topology::{Permission, QueueRecord};
 
@@ -53,11 +53,7 @@ impl DirectClient {
     ) -> Result<KeyOutcome, BrokerError> {
         let mut record = self.0.find_keyed_queue(queue)?;
         let key = MessageKey::new(key_digest(key.as_bytes()));
-        let start = self
-            .0
-            .node
-            .has(Feature::ChangesByKeyInSteps)
-            .then_some(Position(0));
+        let start = Some(Position(0));
         let (mut from, mut changed, mut is_delivered) = (start, 0, false);
         loop {
             let command = Command::ChangeByKey(record.id, key, change, from);

@@ -147,7 +147,7 @@ impl DirectClient {
     /// Like [`Self::purge`], but also removes the delayed messages.
     ///
     /// # Errors
-    /// The same as for [`Self::purge`], or the cluster is below feature level 7.
+    /// The same as for [`Self::purge`].
     pub async fn purge_waiting(&self, queue: &str) -> Result<(), BrokerError> {
         self.0.purge_waiting(queue).await.map(drop)
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, RawProperties};
-use leveret_base::{BrokerError, ErrorCode, Feature, Limit, Position, SetId};
+use leveret_base::{BrokerError, ErrorCode, Limit, Position, SetId};
 use leveret_cluster::SetHandle;
 use leveret_queue::batch;
 use leveret_queue::batch::Message;
@@ -78,13 +78,6 @@ impl DirectClient {
         let record = self.0.find_any_queue(queue, Permission::Read)?;
         check_not_stream(&record, "actions on individual messages")?;
         let node = &self.0.node;
-        if !node.has(Feature::MessageSelection) {
-            let text = "actions on individual messages are not available until every node has been upgraded";
-            return Err(channel_error(
-                ErrorCode::PreconditionFailed,
-                text.to_owned(),
-            ));
-        }
         if matches!(action, PickAction::DeadLetter) && !node.cluster.config_of(&record).dead_letters
         {
             let text = format!("{} has no dead-letter exchange", record.title());
@@ -150,11 +143,7 @@ impl DirectClient {
             take,
             positions: locations,
         };
-        let mut reply = handle.send_request(&pick).reply_without_retry().await;
-        if let Ok(Reply::Late(_)) = reply {
-            self.0.node.send_feature_level(&handle);
-            reply = handle.send_request(&pick).reply_without_retry().await;
-        }
+        let reply = handle.send_request(&pick).reply_without_retry().await;
         let done = match reply {
             Ok(Reply::Picked(picked)) => self.settle_picked(&handle, &picked, action).await,
             Ok(Reply::Full) => {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use leveret_amqp::RawProperties;
 use leveret_amqp::value::as_int;
 use leveret_base::uuid::uuid_from_bytes;
-use leveret_base::{BrokerError, ErrorCode, Feature, Millis, Position, QueueId, SetId, Timestamp};
+use leveret_base::{BrokerError, ErrorCode, Millis, Position, QueueId, SetId, Timestamp};
 use leveret_client::Lease;
 use leveret_cluster::{PendingReply, SetHandle, SetUnavailable};
 use leveret_queue::batch;
@@ -307,13 +307,6 @@ impl DirectClient {
     fn find_receivable_queue(&self, queue: &str) -> Result<Arc<QueueRecord>, BrokerError> {
         let record = self.0.find_queue(queue, Permission::Read)?;
         check_not_stream(&record, "receiving")?;
-        if !self.0.node.has(Feature::ReceivingOverHttp) {
-            let text = "receiving messages without a connection is unavailable until every node has been upgraded";
-            return Err(channel_error(
-                ErrorCode::PreconditionFailed,
-                text.to_owned(),
-            ));
-        }
         if record.has_single_active() {
             let text = format!(
                 "{} has a single active consumer: nothing is received beside it",
@@ -363,15 +356,9 @@ impl DirectClient {
                 },
             };
             let reply = PendingReceive::new(node, handle, record.id, &receive).answer();
-            let Some(mut reply) = node.unless_skipped(record.id, set, reply).await else {
+            let Some(reply) = node.unless_skipped(record.id, set, reply).await else {
                 continue;
             };
-            if let Ok(Reply::Late(_)) = reply {
-                node.send_feature_level(handle);
-                reply = PendingReceive::new(node, handle, record.id, &receive)
-                    .answer()
-                    .await;
-            }
             let (runs, at, ready) = match reply {
                 Ok(Reply::Received { runs, at, ready }) => (runs, at, ready),
                 Ok(_) => {

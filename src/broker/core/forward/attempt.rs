@@ -1,6 +1,6 @@
 //! Sends a routed batch to its queues, and reports the results to the broker set that has its list.
 //!
-//! From feature level 8 on, a dead letter that a queue does not store in time moves to the list for that queue, and so do the later ones
+//! A dead letter that a queue does not store in time moves to the list for that queue, and so do the later ones
 //! for it. Any other message that is not stored stays in its list.
 //!
 //! Invariant: no message is sent to a queue, or moves to its list, past an earlier one that the queue holds up. From level 9 on, each
@@ -96,6 +96,8 @@ pub(super) struct Attempt<'a> {
     pub handle: &'a SetHandle,
     pub list: OutgoingList,
     pub batch: &'a OutgoingBatch,
+    /// The name under which targets know the batch's IDs.
+    pub source: u128,
     pub lists: &'a TargetLists,
     /// A message up to this ID that can be neither routed nor read gives up its place, because it would hold its targets' floor down.
     pub left_behind_id: u64,
@@ -143,7 +145,7 @@ impl Attempt<'_> {
 
     /// Whether a message can move to the list of a target.
     fn may_set_aside(&self) -> bool {
-        self.batch.source.is_some() && self.list.target.is_none() && !self.list.is_committed()
+        self.list.target.is_none() && !self.list.is_committed()
     }
 
     /// Whether earlier messages wait for this queue, so that a new one must follow them.
@@ -256,7 +258,7 @@ impl Attempt<'_> {
         (outcomes, sent)
     }
 
-    /// Returns the queues that an earlier attempt has reached. Below feature level 8, they could not recognise a repeat.
+    /// Returns the queues that an earlier attempt has reached.
     fn stored_by(&self, letter: &DeadLetter) -> Vec<QueueId> {
         if self.list.target.is_some() {
             return Vec::new();
@@ -291,9 +293,7 @@ impl Attempt<'_> {
                 .keys
                 .select_cache(&mut options.identity, &message.properties, queues);
         }
-        let Some(source) = self.batch.source else {
-            return sender.send(set, queues, options, &message.parts());
-        };
+        let source = self.source;
         let (sequence, floor) = (SourceSequence { source, number }, self.lists.floor(queues));
         if !self.node.has(Feature::OrderedForwarding) {
             let is_committed = when_full == WhenFull::Store;
@@ -384,7 +384,7 @@ impl Attempt<'_> {
                     Obstacle::DiskAlarm(queue)
                 } else if congested.contains(&set) {
                     Obstacle::Unresponsive(queue)
-                } else if held_up.contains(&queue) && self.batch.source.is_some() {
+                } else if held_up.contains(&queue) {
                     Obstacle::Paused(queue)
                 } else {
                     return true;
@@ -403,10 +403,7 @@ impl Attempt<'_> {
             return sets;
         }
         let is_retried = routed.retains && routed.preferred_set.is_none();
-        let is_alone = |queue| {
-            !self.node.has(Feature::ReportsOfMissedQueues)
-                || (is_retried && may_refuse(self.node, queue))
-        };
+        let is_alone = |queue| is_retried && may_refuse(self.node, queue);
         split_by(&sets, |queue| {
             (
                 routed.keys.caches.get(queue),
@@ -449,10 +446,6 @@ impl Attempt<'_> {
             self.node
                 .forwarding
                 .report((self.handle.outbox().set(), self.list), obstacle);
-            if self.batch.source.is_none() {
-                // The target could not recognise a repeat.
-                return sender.await_results().await;
-            }
             let has_moved = |topology: &Topology| {
                 sent.iter()
                     .any(|publish| has_failed_over(topology, publish.set, &publish.queues))
@@ -511,7 +504,7 @@ impl Attempt<'_> {
             outcome
                 .result
                 .get_or_insert(discarded.map_or(ForwardResult::Finished, ForwardResult::Discarded));
-        } else if is_left_behind && self.batch.source.is_some() {
+        } else if is_left_behind {
             outcome.result = match self.list.target {
                 None => Some(ForwardResult::Waits {
                     targets: vec![(TargetName::UNKNOWN, TargetName::UNKNOWN)],
@@ -535,44 +528,21 @@ impl Attempt<'_> {
 
     /// Sends the outcomes to the list's set. No client waits for those of a transaction.
     fn report(&self, outcomes: &[MessageOutcome]) {
-        let (all, queue): (Vec<_>, _) = (
-            self.batch
-                .messages
-                .iter()
-                .map(|letter| letter.id)
-                .zip(outcomes)
-                .collect(),
-            self.list.queue,
-        );
+        let ids = self.batch.messages.iter().map(|letter| letter.id);
+        let all = Vec::from_iter(ids.zip(outcomes));
         let mut commands = Vec::new();
         for run in
             all.chunk_by(|(id, one), (next, other)| id + 1 == *next && one.result == other.result)
         {
-            match (self.batch.source, run[0].1.result.clone()) {
-                (Some(source), Some(result)) => {
-                    let report = ForwardReport {
-                        list: self.list,
-                        source,
-                        first: run[0].0,
-                        count: run.len() as u16,
-                        result,
-                    };
-                    commands.push(Command::Forwarded(Box::new(report)));
-                }
-                (None, Some(_)) => commands.extend(
-                    run.iter()
-                        .map(|&(id, _)| Command::DeadLettered { queue, id }),
-                ),
-                // Another leader or broker set may retry the message.
-                (None, None) if self.node.has(Feature::DeadLetterAcceptances) => {
-                    commands.extend(run.iter().flat_map(|&(id, outcome)| {
-                        let known = self.retried.get(&id).map_or(0, Vec::len);
-                        outcome.stored_by[known..]
-                            .iter()
-                            .map(move |&target| Command::DeadLetterAccepted { queue, id, target })
-                    }))
-                }
-                (_, None) => {}
+            if let Some(result) = run[0].1.result.clone() {
+                let report = ForwardReport {
+                    list: self.list,
+                    source: self.source,
+                    first: run[0].0,
+                    count: run.len() as u16,
+                    result,
+                };
+                commands.push(Command::Forwarded(Box::new(report)));
             }
         }
         let (outbox, is_committed) = (self.handle.outbox(), self.list.is_committed());

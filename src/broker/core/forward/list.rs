@@ -29,8 +29,6 @@ const REPORT_WAIT: Duration = Duration::from_millis(100);
 
 /// While this many of a queue's dead letters are being retried, its later ones wait. RabbitMQ's `at-least-once` has the same limit.
 const RETRIED_MAX: Limit<usize> = Limit::new(32, 1);
-/// The same limit for a delayed exchange. It is reached only below feature level 8, where no target has a list of its own.
-const RETRIED_DELAYED_MAX: usize = 65_536;
 
 /// The pause before a retry doubles within this range.
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(20);
@@ -151,18 +149,6 @@ impl ListForwarder {
         std::mem::replace(&mut self.retry_pause, longer)
     }
 
-    fn may_pass_retried(&self) -> bool {
-        let is_delayed = || {
-            self.node.topology().read(|topology| {
-                topology
-                    .queue_by_id(self.list.queue)
-                    .is_some_and(|record| record.is_delayed_queue())
-            })
-        };
-        self.retried.len() < RETRIED_MAX.get()
-            || (self.retried.len() < RETRIED_DELAYED_MAX && is_delayed())
-    }
-
     /// Returns the ID after which the next batch begins, and whether it is a retry. Returns `None` if the list must wait for a retry.
     fn next_start(&mut self, version: u64) -> Option<(u64, bool)> {
         // A later message must not take a new route before the earlier ones.
@@ -177,7 +163,7 @@ impl ListForwarder {
         let after = match self.retried.last_key_value() {
             None => self.finished.map_or(0, |(_, id)| id),
             Some(_) if is_retry => self.retry_after_id,
-            Some((last, _)) if self.may_pass_retried() => *last,
+            Some((last, _)) if self.retried.len() < RETRIED_MAX.get() => *last,
             Some(_) => return None,
         };
         Some((after, is_retry))
@@ -211,6 +197,11 @@ impl ListForwarder {
             drop(queue_use);
             return self.await_messages(after, is_retry).await;
         }
+        // The set has yet to apply the conversion of its data, which precedes the barrier in this node's pipe.
+        let Some(source) = batch.source else {
+            drop(queue_use);
+            return self.await_reports(handle).await;
+        };
         let bytes = limit_size(&mut batch);
         let memory = node
             .forwarding
@@ -243,13 +234,13 @@ impl ListForwarder {
         let Some(lists) = router.target_lists(&batch, &routed) else {
             return;
         };
-        // A report that names no source could reach the list of another partition.
-        let queue_use = batch.source.is_none().then_some(queue_use);
+        drop(queue_use);
         let attempt = Attempt {
             node: &node,
             handle,
             list: self.list,
             batch: &batch,
+            source,
             lists: &lists,
             left_behind_id: self.left_behind_id(),
             retried: &self.retried,
@@ -258,7 +249,6 @@ impl ListForwarder {
         if !self.runs_ahead(&batch, &outcomes) {
             self.await_reports(handle).await;
         }
-        drop(queue_use);
         if let Some(pause) = self.record(&batch, outcomes, (after, is_retry), version) {
             sleep(pause).await;
         }
@@ -307,9 +297,7 @@ impl ListForwarder {
                 self.finished = Some((source, last.id));
                 true
             }
-            _ => {
-                self.finished.is_none() && batch.source.is_some() && results().all(Option::is_none)
-            }
+            _ => self.finished.is_none() && results().all(Option::is_none),
         }
     }
 
@@ -357,11 +345,9 @@ impl ListForwarder {
     ) -> Option<Duration> {
         let left_by =
             |outcome: &MessageOutcome| outcome.obstacle.filter(|_| outcome.result.is_none());
-        // Below feature level 8, the messages for other targets can pass only in the same list.
-        let is_held = |outcome: &MessageOutcome| {
-            batch.source.is_some() && outcome.target_obstacle().is_some()
-        };
-        let held_at = outcomes.iter().position(is_held);
+        let held_at = outcomes
+            .iter()
+            .position(|outcome| outcome.target_obstacle().is_some());
         // The next batch begins with that message again.
         let held_by = held_at.and_then(|at| left_by(&outcomes.split_off(at)[0]));
         let is_full = matches!(held_by, Some(Obstacle::Full(_))) && self.list.target.is_some();
@@ -381,7 +367,7 @@ impl ListForwarder {
                 self.unroutable_in = self
                     .unroutable_in
                     .or((why == Obstacle::NoRoute).then_some(version));
-            } else if batch.source.is_some() {
+            } else {
                 self.passed_id = self.passed_id.max(message.id);
             }
         }

@@ -24,7 +24,6 @@ mod list;
 mod routing;
 mod sender;
 mod sources;
-mod target_check;
 mod warnings;
 
 use std::collections::BTreeMap;
@@ -35,7 +34,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use leveret_base::{Feature, QueueId, SetId};
+use leveret_base::{QueueId, SetId};
 use leveret_queue::set::{OutgoingList, Overflow};
 use leveret_runtime::BoxedTask;
 use leveret_topology::{Principal, Topology};
@@ -117,10 +116,10 @@ async fn forget_deleted_queues(node: &Arc<Broker>) {
         for (set, queue) in node.cluster.effects().deleted.take().await {
             // An interrupted move or a recovery may have left a partition behind. Its expiry says nothing about the queue.
             let record = node.record_of(queue);
-            if record.as_ref().is_some_and(|record| {
-                !record.has_part_in(set)
-                    || (node.has(Feature::HomeSetDeletesQueue) && record.home != set)
-            }) {
+            if record
+                .as_ref()
+                .is_some_and(|record| !record.has_part_in(set) || record.home != set)
+            {
                 continue;
             }
             let may_have_expired = record.is_some_and(|record| {

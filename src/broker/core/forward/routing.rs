@@ -2,12 +2,12 @@
 //!
 //! Messages are routed under the topology's lease, like publishes. That covers only the changes that have been answered, and a queue can
 //! have dead letters before its declaration or policy has been. A message is therefore dropped only with a *proof* that this node's copy of
-//! the topology is newer than the message. Below feature level 7, every message needs that proof.
+//! the topology is newer than the message.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
-use leveret_base::{Feature, Limit, PositionRun, QueueId, SetId};
+use leveret_base::{Limit, PositionRun, QueueId, SetId};
 use leveret_cluster::{ReadError, SetHandle};
 use leveret_queue::batch::{self, Message, PublishOptions};
 use leveret_queue::set::{
@@ -130,9 +130,6 @@ impl BatchRouter<'_> {
                 }),
             };
             let routed = match payload {
-                _ if !self.has_proof(letter) && !self.node.has(Feature::TopologyLeases) => {
-                    Routed::Wait(Obstacle::Topology)
-                }
                 Ok(payload) => match batch::view(&payload, letter.position.slot())
                     .map(|view| copy_message(&view))
                 {

@@ -2,16 +2,13 @@
 
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
-
-use leveret_base::{ChannelId, Feature, QueueId, SetId};
+use leveret_base::{ChannelId, QueueId, SetId};
 use leveret_cluster::{Mailbox, Pushed, SetHandle};
 use leveret_queue::batch::{MessageParts, PublishOptions};
-use leveret_queue::set::{Command, ForwardedPublish, PublishIdentity, Reply};
+use leveret_queue::set::{Command, ForwardedPublish, PublishIdentity};
 use leveret_topology::Topology;
 use leveret_topology::route::QueueTarget;
 
-use super::target_check;
 use crate::node::Broker;
 use crate::publish::confirms::PublishResult;
 use crate::publish::own_messages::choose_partitions;
@@ -55,8 +52,6 @@ pub(super) fn place(
 struct SentPublish {
     set: SetId,
     result: Option<PublishResult>,
-    /// The reply to its [check](target_check).
-    check: Option<oneshot::Receiver<Reply>>,
 }
 
 /// The publishes of one attempt.
@@ -94,17 +89,8 @@ impl<'a> Sender<'a> {
         options: PublishOptions,
         parts: &MessageParts<'_>,
     ) -> usize {
-        let check = match queues {
-            [queue] if !self.node.has(Feature::ReportsOfMissedQueues) => {
-                Some(target_check::request(self.node.level(), *queue))
-            }
-            _ => None,
-        };
         self.append(set, |handle, mailbox| {
-            let outbox = handle.outbox();
-            let (mut checks, pushed) =
-                outbox.request_and_publish(mailbox, check.as_slice(), queues, options, parts);
-            (pushed, checks.pop())
+            handle.outbox().publish(mailbox, queues, options, parts)
         })
     }
 
@@ -118,20 +104,19 @@ impl<'a> Sender<'a> {
         let command = Command::Forward(Box::new(publish));
         self.append(set, |handle, mailbox| {
             let mut outbox = handle.outbox().lock_for(mailbox);
-            (outbox.push_with_message(&command, parts), None)
+            outbox.push_with_message(&command, parts)
         })
     }
 
     fn append(
         &mut self,
         set: SetId,
-        push: impl FnOnce(&SetHandle, &Arc<Mailbox>) -> (Pushed, Option<oneshot::Receiver<Reply>>),
+        push: impl FnOnce(&SetHandle, &Arc<Mailbox>) -> Pushed,
     ) -> usize {
-        let (index, mut result, mut check) =
-            (self.sent.len(), Some(PublishResult::Misrouted), None);
+        let (index, mut result) = (self.sent.len(), Some(PublishResult::Misrouted));
         if let Some(handle) = self.node.cluster.set(set) {
-            let pushed;
-            ((pushed, check), result) = (push(handle, &self.mailbox), None);
+            let pushed = push(handle, &self.mailbox);
+            result = None;
             let ticket = ConfirmTicket::new(ChannelId(0), index as u64);
             self.publisher.track(set, pushed, Some(ticket));
             self.unanswered += 1;
@@ -139,7 +124,7 @@ impl<'a> Sender<'a> {
                 self.sets.push(set);
             }
         }
-        self.sent.push(SentPublish { set, result, check });
+        self.sent.push(SentPublish { set, result });
         index
     }
 
@@ -161,15 +146,7 @@ impl<'a> Sender<'a> {
                 self.publisher
                     .handle(&self.node.cluster, &event, |outcome| {
                         for index in outcome.numbers {
-                            let publish = &mut self.sent[index as usize];
-                            let is_misrouted = publish.check.take().is_some_and(|reply| {
-                                target_check::is_misrouted(outcome.result, reply)
-                            });
-                            publish.result = Some(outcome.result.max(if is_misrouted {
-                                PublishResult::Misrouted
-                            } else {
-                                outcome.result
-                            }));
+                            self.sent[index as usize].result = Some(outcome.result);
                             self.unanswered -= 1;
                         }
                     });

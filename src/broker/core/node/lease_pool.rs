@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 use leveret_base::limits::POOLED_MESSAGES_MAX;
-use leveret_base::{ConsumerId, Feature, HashMap, QueueId, SetId};
+use leveret_base::{ConsumerId, HashMap, QueueId, SetId};
 use leveret_cluster::{Event, Mailbox, Outbox};
 use leveret_queue::set::{Command, Delivery, Reply};
 use leveret_topology::QueueRecord;
@@ -97,8 +97,7 @@ impl Broker {
                 .can_open_pool(queue, self.cluster.pipe(), backlog_for)
         });
         // A node without a replica can only try.
-        let is_shared = self.level().has(Feature::SharedLeasePools);
-        if !accepts.unwrap_or(is_shared && prefetch.is_some()) {
+        if !accepts.unwrap_or(prefetch.is_some()) {
             return;
         }
         let size = wanted.clamp(SIZE_MIN, POOLED_MESSAGES_MAX.get());
@@ -112,7 +111,6 @@ impl Broker {
             queue,
             outbox: Arc::clone(handle.outbox()),
             mailbox,
-            claims_runs: is_shared,
             state: Mutex::new(PoolState {
                 size,
                 checked_at: Some(Instant::now()),
@@ -147,8 +145,6 @@ pub(crate) struct LeasePool {
     queue: QueueId,
     outbox: Arc<Outbox<Reply>>,
     mailbox: Arc<Mailbox>,
-    /// Whether every node can decode a claim of several messages.
-    claims_runs: bool,
     state: Mutex<PoolState>,
 }
 
@@ -283,11 +279,7 @@ impl LeasePool {
         let Some((run, body)) = (next < end).then(|| state.messages.pop_front()).flatten() else {
             return ClaimOutcome::Empty(next);
         };
-        let count = if self.claims_runs {
-            max.min(run.count.into()) as u32
-        } else {
-            1
-        };
+        let count = max.min(run.count.into()) as u32;
         if let Some(rest) = run.from_no(run.first_no + u64::from(count)) {
             state.messages.push_front((rest, body.clone()));
         }

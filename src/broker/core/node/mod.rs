@@ -25,19 +25,17 @@ pub(crate) mod turns;
 pub(crate) mod visibility;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::sync::watch;
-use tokio::time::timeout;
 
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Feature, QueueId, SessionId, SetId};
+use leveret_base::{BrokerError, ErrorCode, Feature, QueueId, SessionId, SetId};
 use leveret_client::MessageInterceptors;
-use leveret_cluster::{Cluster, DecryptedAccessKey, SetHandle, SharedTopology};
+use leveret_cluster::{Cluster, DecryptedAccessKey, SharedTopology};
 use leveret_net::tls::{NameFrom, TlsClientOptions};
-use leveret_queue::set::{Command, QueueConfig};
+use leveret_queue::set::QueueConfig;
 use leveret_runtime::Supervisor;
 use leveret_topology::{QueueDefaults, QueueRecord};
 use leveret_trace::Trace;
@@ -57,9 +55,6 @@ use crate::node::replies::ReplyRegistry;
 use crate::observe::log_limit::LogLimit;
 use crate::observe::meters::Meters;
 use crate::observe::stats::Stats;
-
-/// Longer than a newly formed cluster needs to agree on its feature level.
-const INITIAL_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Limits on the number of channels, queues and exchanges. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -148,8 +143,6 @@ pub struct Broker {
     pub supervisor: Supervisor,
     /// The file descriptors that client connections may use.
     pub(crate) descriptors: DescriptorBudget,
-    /// The topology version that the other nodes were last asked to reach. It is locked while they are asked.
-    pub(crate) version_on_peers: tokio::sync::Mutex<u64>,
     /// Publishers without a connection that wait for outbox space.
     pub(crate) back_pressure: BackPressure,
     /// Limits the log lines about requests that time out.
@@ -171,41 +164,10 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Returns the cluster's feature level.
-    #[must_use]
-    pub fn level(&self) -> ClusterLevel {
-        self.cluster.topology().read(|topology| topology.level())
-    }
-
     /// Returns whether the cluster's feature level enables a feature.
     #[must_use]
     pub fn has(&self, feature: Feature) -> bool {
-        self.level().has(feature)
-    }
-
-    /// Waits up to `upgrade_timeout` for a feature, and returns whether it was enabled. A newly formed cluster is given at least
-    /// [`INITIAL_LEVEL_TIMEOUT`].
-    pub async fn await_feature(&self, feature: Feature, upgrade_timeout: Duration) -> bool {
-        let limit = match self.cluster.is_new() {
-            true => INITIAL_LEVEL_TIMEOUT.max(upgrade_timeout),
-            false => upgrade_timeout,
-        };
-        let mut changes = self.cluster.topology().changes();
-        let enabled = async {
-            while !self.has(feature) {
-                if changes.changed().await.is_err() {
-                    return false;
-                }
-            }
-            true
-        };
-        timeout(limit, enabled).await.unwrap_or(false)
-    }
-
-    /// Sends the cluster's feature level to a broker set that is still at a lower one.
-    pub(crate) fn send_feature_level(&self, set: &SetHandle) {
-        let level = self.level();
-        set.push(&Command::EnableLevel { level });
+        self.cluster.topology().has(feature)
     }
 
     /// Creates the broker on top of the node's started broker sets.
@@ -242,7 +204,6 @@ impl Broker {
             trace,
             supervisor,
             descriptors: DescriptorBudget::default(),
-            version_on_peers: tokio::sync::Mutex::default(),
             back_pressure: BackPressure::default(),
             timeouts_logged: LogLimit::default(),
             oversized_logged: LogLimit::default(),

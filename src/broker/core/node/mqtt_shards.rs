@@ -199,7 +199,6 @@ impl Broker {
         self.await_lease().await?;
         let access = self.use_shard(shard).await?;
         let record = self.record_of(shard).ok_or_else(unavailable)?;
-        self.send_feature_level(&access.handle);
         let reply = access
             .handle
             .request(&self.cluster.creation_of(&record, record.set()))

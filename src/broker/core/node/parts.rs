@@ -66,7 +66,7 @@ impl Broker {
     }
 
     /// Restarts the `x-expires` timer of every partition of a queue that a client reads. The client may need only one of them, but the
-    /// whole queue is deleted when its home expires, or below feature level 7 when any partition does.
+    /// whole queue is deleted when its home expires.
     ///
     /// The client must wait for the returned future. Otherwise the home could expire a queue that is in use behind a network partition.
     pub(crate) fn touch_parts(

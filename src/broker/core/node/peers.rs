@@ -14,9 +14,6 @@ use leveret_base::{NodeId, QueueId, SessionId, SetId};
 
 use crate::node::Broker;
 
-/// The longest wait for another node's topology version. It is shorter than that node's wait for the response.
-const TOPOLOGY_TIMEOUT: Duration = Duration::from_millis(1500);
-
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "what")]
 pub(super) enum CoreQuery {
@@ -26,9 +23,6 @@ pub(super) enum CoreQuery {
     /// Asks for the host and the port at which stream clients reach the node.
     #[serde(rename = "stream address")]
     StreamAddress { tls: bool },
-    /// Waits for a version of the topology. The response says whether the node has reached it.
-    #[serde(rename = "topology version")]
-    TopologyVersion { version: u64 },
     /// Stores the result of a receive, in base64, for a client that retries it on another node.
     #[serde(rename = "attempt")]
     Attempt {
@@ -36,7 +30,7 @@ pub(super) enum CoreQuery {
         name: String,
         given: String,
     },
-    /// Closes a client's connection (from feature level 7 on).
+    /// Closes a client's connection.
     #[serde(rename = "close client")]
     CloseClient { session: u64, reason: String },
 }
@@ -70,16 +64,6 @@ impl Broker {
             CoreQuery::CloseClient { session, reason } => {
                 self.close_own_client(SessionId(session), &reason);
                 Some(Bytes::from_static(b"true"))
-            }
-            CoreQuery::TopologyVersion { version } => {
-                let (topology, mut changes) = (self.topology(), self.topology().changes());
-                let reached = async {
-                    while topology.version() < version && changes.changed().await.is_ok() {}
-                };
-                let has_reached = tokio::time::timeout(TOPOLOGY_TIMEOUT, reached)
-                    .await
-                    .is_ok();
-                Some(has_reached.to_string().into())
             }
             CoreQuery::Attempt { queue, name, given } => {
                 self.attempts.insert_from_peer(
@@ -148,30 +132,6 @@ impl Broker {
             .is_some_and(|answer| answer == "true")
     }
 
-    /// Waits until every reachable node has applied this node's version of the topology, or has failed to answer in time. Concurrent
-    /// callers share one request. This stands in for topology leases below feature level 7.
-    pub(super) async fn await_topology_on_peers(&self) {
-        let (cluster, wanted) = (&self.cluster, self.topology().version());
-        let mut reached = self.version_on_peers.lock().await;
-        let unreachable = cluster.unreachable_nodes();
-        let peers: Vec<_> = cluster
-            .other_nodes()
-            .into_iter()
-            .map(|(node, ..)| node)
-            .filter(|node| !unreachable.contains_key(node))
-            .collect();
-        if *reached < wanted && !peers.is_empty() {
-            let version = self.topology().version();
-            cluster
-                .request_stats(
-                    CoreQuery::TopologyVersion { version }.encode(),
-                    Some(&peers),
-                )
-                .await;
-            *reached = version;
-        }
-    }
-
     /// Sends the encoded result of a receive to the other nodes, in the background.
     pub fn broadcast_attempt(self: &Arc<Self>, queue: QueueId, attempt: &str, received: Vec<u8>) {
         if self.cluster.other_nodes().is_empty() {
@@ -196,7 +156,7 @@ mod test {
     #[test]
     fn requests_have_the_released_encoding() {
         for text in [
-            r#"{"what":"topology version","version":7}"#,
+            r#"{"what":"close client","session":7,"reason":"x"}"#,
             r#"{"what":"attempt","queue":1,"name":"a","given":"AA=="}"#,
         ] {
             assert_eq!(

@@ -17,7 +17,7 @@ use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::limits::VISIBILITY_TIMEOUT_MS_MAX;
 use leveret_base::{
-    BrokerError, ConsumerId, ErrorCode, Feature, Millis, Position, QueueId, SetId, Timestamp,
+    BrokerError, ConsumerId, ErrorCode, Millis, Position, QueueId, SetId, Timestamp,
 };
 use leveret_client::Lease;
 use leveret_cluster::Cluster;
@@ -85,9 +85,7 @@ impl Receipt {
             .topology()
             .read(|topology| Some(topology.queue_by_id(queue)?.keys.set_of(key)));
         match node.present_set(queue, present.unwrap_or(set)) {
-            present if present != set && node.has(Feature::Transfers) => {
-                (present, command.after_move_from(set, queue))
-            }
+            present if present != set => (present, command.after_move_from(set, queue)),
             _ => (set, command),
         }
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use leveret_base::{ChannelId, Feature, QueueId, SetId};
+use leveret_base::{ChannelId, QueueId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::QueueRecord;
 
@@ -79,9 +79,6 @@ impl PendingDeadLetters {
 
     /// Completes when the queues have no dead letters waiting to be published, or the deadlines have passed.
     pub async fn published(&self, node: &Broker) {
-        if !node.has(Feature::OrderedMoves) {
-            return;
-        }
         for &(set, queue, deadline) in &self.0 {
             let Some(handle) = node.cluster.set(set) else {
                 continue;

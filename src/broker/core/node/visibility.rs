@@ -3,7 +3,7 @@
 //!
 //! While the topology has no quorum, an operation may start without the lease. If it does not find what it needs, it waits for the lease.
 
-use leveret_base::{BrokerError, ErrorCode, Feature, QueueId};
+use leveret_base::{BrokerError, ErrorCode, QueueId};
 use leveret_cluster::LeaseStatus;
 use leveret_topology::QueueRecord;
 
@@ -72,9 +72,6 @@ impl Broker {
     /// Completes when operations on all nodes see the changes that this node has applied, or wait for them. Call it before answering a
     /// request that may have changed the topology.
     pub async fn await_visible_changes(&self) {
-        match self.level().has(Feature::TopologyLeases) {
-            true => self.cluster.topology_lease().await_visible().await,
-            false => Box::pin(self.await_topology_on_peers()).await,
-        }
+        self.cluster.topology_lease().await_visible().await;
     }
 }

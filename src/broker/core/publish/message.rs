@@ -225,9 +225,7 @@ impl ClientContext {
             if link.is_migrated {
                 (options.identity.key, key_role) = (None, KeyRole::Returning);
             }
-            options.identity = link_identity(options.identity.key, link.sequence, || {
-                self.caller.node.level()
-            });
+            options.identity = link_identity(options.identity.key, link.sequence);
         }
         route
             .keys

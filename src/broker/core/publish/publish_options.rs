@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::limits::MESSAGE_DELAY_MS_MAX;
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Feature, Millis, Timestamp};
+use leveret_base::{BrokerError, ErrorCode, Millis, Timestamp};
 use leveret_client::SourceSequence;
 use leveret_client::admission::read_stored;
 use leveret_queue::batch::PublishOptions;
@@ -253,11 +253,8 @@ fn deduplication_key(
 pub(super) fn link_identity(
     key: Option<DeduplicationKey>,
     sequence: Option<SourceSequence>,
-    level: impl FnOnce() -> ClusterLevel,
 ) -> PublishIdentity {
     let key = key.filter(|key| key.number == 0);
-    // Earlier releases cannot read a publish that has both.
-    let sequence = sequence.filter(|_| key.is_none() || level().has(Feature::KeysWithSequences));
     PublishIdentity {
         key,
         sequence,

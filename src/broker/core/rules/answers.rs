@@ -37,12 +37,6 @@ pub(crate) fn saturating_count(value: u64) -> u32 {
     u32::try_from(value).unwrap_or(u32::MAX)
 }
 
-/// Returns the error for consumer arguments that the cluster's feature level does not support yet.
-pub(crate) fn consumer_features_unavailable() -> BrokerError {
-    let text = "x-rewind-to and x-lease-mode are unavailable until every node has been upgraded to a release that supports them";
-    channel_error(ErrorCode::PreconditionFailed, text.to_owned())
-}
-
 /// Converts a result into a channel answer.
 pub(crate) fn answer_or_failure(result: Result<ChannelAnswer, BrokerError>) -> ChannelAnswer {
     result.unwrap_or_else(ChannelAnswer::Failed)

@@ -55,7 +55,7 @@ pub enum SubscriptionProtocol {
     Http,
     /// By e-mail to an address: as text if the format is plain, and otherwise as JSON.
     Mail,
-    /// As a text message to a phone number, through the configured gateway. Available from feature level 6.
+    /// As a text message to a phone number, through the configured gateway.
     Sms,
 }
 words!(

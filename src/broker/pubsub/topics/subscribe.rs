@@ -3,12 +3,10 @@
 //! A subscription needs the permissions of a binding: read on the topic's exchange, and write on the endpoint queue and on the dead-letter
 //! queue.
 
-use std::time::Duration;
-
 use super::record::{SUBSCRIPTIONS, Subscription, SubscriptionProtocol};
 use super::service::TopicService;
 use super::{TopicError, wiring};
-use leveret_base::{BrokerError, Clock, ErrorCode, Feature, WallClock};
+use leveret_base::{BrokerError, Clock, WallClock};
 use leveret_core::DirectClient;
 use leveret_topology::{Permission, Resource};
 
@@ -40,19 +38,6 @@ impl TopicService {
         Ok(())
     }
 
-    /// Checks that every node can deliver SMS, because any of them may serve the subscription.
-    async fn check_sms_level(&self) -> Result<(), BrokerError> {
-        if self
-            .node()
-            .await_feature(Feature::Sms, Duration::ZERO)
-            .await
-        {
-            return Ok(());
-        }
-        let text = "SMS subscriptions are available after every node has been upgraded";
-        Err(BrokerError::new(ErrorCode::PreconditionFailed, text))
-    }
-
     /// Creates a subscription. Fills in its owner and times, and gives it its own queue if it needs one.
     ///
     /// # Errors
@@ -61,9 +46,6 @@ impl TopicService {
         &self,
         mut subscription: Subscription,
     ) -> Result<Subscription, TopicError> {
-        if subscription.protocol == SubscriptionProtocol::Sms {
-            self.check_sms_level().await?;
-        }
         let _guard = self
             .topics
             .lock_topic(&self.vhost, &subscription.topic)

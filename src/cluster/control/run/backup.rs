@@ -26,7 +26,6 @@
 //!
 //! Publishers wait for one commit and two round trips to the slowest leader. The states are sent afterwards, one set at a time, while
 //! the sets work on. Until its set is sent, a leader deletes no segment.
-//! A leader of release 0.2.0 cannot pause. During an upgrade, its set is saved when its turn comes, and a warning is logged.
 //!
 //! Only a few frames of 1 MiB are in memory, however slow the reader is. Exclusive and transient queues are not saved.
 //! [`crate::run::backup::restore`] restores a backup.
@@ -90,7 +89,7 @@ enum BackupError {
 }
 
 /// A set, and its backup on the leader. There is none if the leader's release cannot pause.
-type Source = (SetId, Option<SetBackup>);
+type Source = (SetId, SetBackup);
 
 fn with_set_context<E: std::fmt::Display>(set: SetId) -> impl Fn(E) -> String {
     move |why| format!("set {set}: {why}")
@@ -232,7 +231,7 @@ impl BackupWriter {
         let indexes = try_join_all(sources.iter_mut().map(capture)).await?;
         try_join_all(sources.iter_mut().map(resume)).await?;
         // The list of sets came from this node's topology, which may have been behind the captured one.
-        let captured = indexes.first().copied().flatten();
+        let captured = indexes.first().copied();
         let topology = self.hosted_group(SetId::TOPOLOGY);
         let caught_up = async {
             while topology.as_ref().and_then(|group| group.metrics().applied) < captured {
@@ -279,9 +278,9 @@ impl BackupWriter {
     async fn prepare_set(&self, set: SetId) -> Result<Source, String> {
         if let Some(group) = self.hosted_group(set).filter(Group::is_leader) {
             let backup = SetBackup::prepare(|steps| ready(Ok(group.handle_backup(steps)))).await;
-            return Ok((set, Some(backup.map_err(with_set_context(set))?)));
+            return Ok((set, backup.map_err(with_set_context(set))?));
         }
-        let mut result = Err(format!("set {set} has no leader"));
+        let mut reason = format!("set {set} has no leader");
         for node in self.possible_leaders(set) {
             let connect = |steps| async move {
                 let answers = self
@@ -293,47 +292,17 @@ impl BackupWriter {
                 answers.map(into_backup_frames).map_err(|error| error.0)
             };
             match SetBackup::prepare(connect).await {
-                Ok(backup) => return Ok((set, Some(backup))),
-                Err(SetBackupError::Transport(why)) if why == NO_SUCH_METHOD => {
-                    result = Ok((set, None))
-                }
-                Err(why) => result = result.map_err(|_| format!("set {set}: node {node}: {why}")),
+                Ok(backup) => return Ok((set, backup)),
+                Err(why) => reason = format!("set {set}: node {node}: {why}"),
             }
         }
-        result
-    }
-
-    /// Asks a leader of release 0.2.0 for the present state of its set.
-    async fn unpaused_frames(&self, set: SetId) -> Result<BackupFrames, String> {
-        tracing::warn!(
-            %set,
-            "an older release leads this set, so the backup may miss messages that move between broker sets while it runs; \
-             take another backup after the upgrade"
-        );
-        let mut why = "it has no leader".to_owned();
-        for node in self.possible_leaders(set) {
-            match timeout(
-                FRAME_WAIT_MAX,
-                self.cluster.options().links.backup(node, set),
-            )
-            .await
-            {
-                Ok(Ok(messages)) => return Ok(into_backup_frames(messages)),
-                Ok(Err(error)) => why = format!("node {node}: {error}"),
-                Err(_) => why = format!("node {node} did not answer"),
-            }
-        }
-        Err(why)
+        Err(reason)
     }
 
     async fn send_sets(&self, sources: Vec<Source>, out: &BackupSender) -> Result<(), BackupError> {
         for (set, backup) in sources {
             let failed = |why: String| BackupError::Set(with_set_context(set)(why));
-            let frames = match backup {
-                Some(backup) => backup.frames().map_err(|error| error.to_string()),
-                None => self.unpaused_frames(set).await,
-            };
-            let mut frames = frames.map_err(failed)?;
+            let mut frames = backup.frames().map_err(|error| failed(error.to_string()))?;
             write_head(out, BEGIN, set, 0).await?;
             loop {
                 let next = timeout(FRAME_WAIT_MAX, frames.next()).await;
@@ -352,20 +321,10 @@ impl BackupWriter {
     }
 }
 
-async fn capture((set, backup): &mut Source) -> Result<Option<u64>, String> {
-    match backup {
-        Some(backup) => backup
-            .capture()
-            .await
-            .map(Some)
-            .map_err(with_set_context(*set)),
-        None => Ok(None),
-    }
+async fn capture((set, backup): &mut Source) -> Result<u64, String> {
+    backup.capture().await.map_err(with_set_context(*set))
 }
 
 async fn resume((set, backup): &mut Source) -> Result<(), String> {
-    match backup {
-        Some(backup) => backup.resume().await.map_err(with_set_context(*set)),
-        None => Ok(()),
-    }
+    backup.resume().await.map_err(with_set_context(*set))
 }

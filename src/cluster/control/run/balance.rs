@@ -169,7 +169,6 @@ impl Balancer {
         }
         let mut view = View {
             nodes: busy_nodes,
-            allows_return: self.mover.holds_only_new_messages(),
             knows_load: summary.waiting.is_empty(),
             ..View::default()
         };

@@ -82,7 +82,6 @@ impl ControlPlane {
             PeerRequest::Usage => Ok(PeerResponse::Usage(self.cluster.usage())),
             PeerRequest::CheckIn { node } => Ok(self.cluster.handle_check_in(node)),
             PeerRequest::Lease(request) => Ok(self.cluster.handle_lease_request(request).await),
-            PeerRequest::Follow { set, node } => Ok(self.reconciler.handle_follow(set, node)),
             PeerRequest::ReleaseReplica(request) => {
                 Ok(self.reconciler.handle_release(request).await)
             }
@@ -111,9 +110,7 @@ impl ControlPlane {
                 self.members.set_node_state(&node, NodeState::Leaving).await
             }
             // The hub passes the steps of a recovery to `SetRecovery`.
-            PeerRequest::Recover(_) | PeerRequest::Fingerprint(_) => {
-                Ok(PeerResponse::Refused(UNSUPPORTED.to_owned()))
-            }
+            PeerRequest::Recover(_) => Ok(PeerResponse::Refused(UNSUPPORTED.to_owned())),
             PeerRequest::Place { .. } => Ok(self.mover.place_queue(request).await),
             PeerRequest::ReadBucket(set) => Ok(self.cluster.read_bucket(set).await),
             PeerRequest::Transfer(request) => Ok(self.mover.handle_transfer_request(request).await),

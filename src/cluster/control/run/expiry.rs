@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use crate::LeaseStatus;
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
-use leveret_base::{Feature, NodeId};
+use leveret_base::NodeId;
 use leveret_queue::batch::resumption;
 use leveret_queue::set::Command;
 
@@ -99,8 +99,7 @@ async fn restart_timers(cluster: &Cluster, disruption: &Mutex<Disruption>) {
     loop {
         sleep(INTERVAL).await;
         let earlier = std::mem::replace(&mut silent, cluster.health().cut_off());
-        if !cluster.topology().has(Feature::ExpiryIgnoresOutages) || !may_be_split(cluster, &silent)
-        {
+        if !may_be_split(cluster, &silent) {
             continue;
         }
         let (mut disruption, now) = (disruption.lock(), Instant::now());

@@ -55,7 +55,7 @@ pub(crate) struct NodeView {
     pub probe_age: Option<Duration>,
     /// Whether its host has refused the last probe, which was for this incarnation.
     pub is_refused: bool,
-    /// Its response to the last probe. Releases before 0.5.0 report none.
+    /// Its response to the last probe.
     pub condition: Option<NodeCondition>,
     /// On the topology's leader, the time since it has answered a heartbeat.
     pub heartbeat_age: Option<Duration>,
@@ -84,8 +84,6 @@ impl NodeView {
 pub struct ClusterHealth {
     pub(crate) nodes: BTreeMap<NodeId, NodeView>,
     pub(crate) timeouts: FailureTimeouts,
-    /// Below feature level 7, no member counts as dead or silent, because earlier releases cannot tell their clients what these have lost.
-    pub(crate) detects_failures: bool,
     /// The time for which this node has been the controller.
     pub(crate) led_for: Option<Duration>,
     /// The time since more than a third of the nodes were unreachable.
@@ -151,17 +149,15 @@ impl ClusterHealth {
 
     /// Returns the members that are dead or silent, each with its incarnation.
     pub(crate) fn failed(&self) -> BTreeMap<NodeId, (u64, NodeFailure)> {
-        let nodes = self.nodes.iter().filter(|_| self.detects_failures);
-        nodes
+        self.nodes
+            .iter()
             .filter_map(|(node, view)| Some((*node, (view.incarnation, view.failure()?))))
             .collect()
     }
 
     /// Returns the members that certainly serve no clients.
     pub(crate) fn stopped(&self) -> BTreeSet<NodeId> {
-        self.nodes_where(|view| {
-            view.is_excluded || (self.detects_failures && view.failure() == Some(NodeFailure::Dead))
-        })
+        self.nodes_where(|view| view.is_excluded || view.failure() == Some(NodeFailure::Dead))
     }
 
     /// Returns the unreachable members that may serve clients behind a network partition.

@@ -8,6 +8,8 @@
 //! Each member measures the delay itself. The note `upgraded` beside the topology's log has its supported level, its incarnation and the
 //! end of the delay. If the topology has recorded a later incarnation, the node was rolled back, so the delay begins again.
 //!
+//! A node serves only at [`ClusterLevel::OLDEST_SERVED`] or above. A new cluster, and one with older data, is raised while its nodes start.
+//!
 //! Every member must respond, even one that is unreachable or leaving, because it could come back and find entries that it cannot apply.
 
 use std::sync::Arc;
@@ -27,7 +29,7 @@ use leveret_topology::{MembersCommand, NodeRecord, TopologyCommand};
 
 const UPGRADED_NOTE: &str = "upgraded";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A node of a new cluster waits this long for the other members to report their levels.
+/// A founder waits this long for the others to report their levels. Its cluster then starts at the oldest served level.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -63,7 +65,7 @@ fn log_level_raised(level: ClusterLevel) {
 }
 
 /// The reason why the feature level cannot be raised.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LevelError {
     /// The node with this name did not report its level.
     #[error("node {0} is unreachable")]
@@ -95,40 +97,55 @@ impl FeatureLevels {
         }
     }
 
-    /// Raises a new cluster to the highest level that all its members support. A node calls this before it serves clients.
-    pub(super) async fn raise_new_cluster(&self) -> Result<(), SetUnavailable> {
-        let deadline = Instant::now() + FORMATION_TIMEOUT;
-        let is_first =
-            || self.cluster.topology().read(|topology| topology.level()) == ClusterLevel::FIRST;
-        while is_first()
-            && self.cluster.is_new()
-            && self.cluster.options().upgrades.supported > ClusterLevel::FIRST
+    /// Raises a new cluster, or one with the data of an early release, to a level at which its nodes serve. A starting node calls this
+    /// before it announces itself or opens a broker set. Its pipes then pass the level on to the sets, ahead of all other commands.
+    pub(super) async fn raise_to_served_level(&self) -> Result<(), SetUnavailable> {
+        let (options, began) = (self.cluster.options(), Instant::now());
+        let is_founder = self.is_founder();
+        let needed = match is_founder {
+            true => ClusterLevel::OLDEST_SERVED,
+            false => options.upgrades.supported,
+        };
+        let mut logged = None;
+        while !self
+            .cluster
+            .topology()
+            .read(|topology| topology.level().is_served())
         {
-            match self.lowest_supported_level(&self.members()).await {
-                Ok((ClusterLevel::FIRST, _)) => break,
-                Ok((supported, _)) => return self.raise_to(supported).await,
-                Err(reason) if Instant::now() >= deadline => {
-                    tracing::warn!(
-                        "the new cluster starts at feature level 1, because {reason}; newer features are off until all nodes answer"
-                    );
+            // The controller does not run yet, so a member that was replaced or forgotten would be awaited for ever.
+            let mut members = self.members();
+            members.retain(|node| !node.is_leaving());
+            let reason = match self.lowest_supported_level(&members).await {
+                Ok((supported, _)) if supported >= needed => {
+                    self.raise_to(supported).await?;
+                    if !is_founder {
+                        log_level_raised(supported);
+                    }
                     break;
                 }
-                Err(_) => {
-                    // A founder that is not one of the topology's voters cannot start before the leader has added it as a learner.
-                    self.voters
-                        .align_topology(&self.members(), &mut LeadingSince::default())
-                        .await;
-                    tokio::time::sleep(RETRY_AFTER).await;
+                Ok((_, node)) => LevelError::OlderRelease(node),
+                Err(_) if is_founder && began.elapsed() >= FORMATION_TIMEOUT => {
+                    return self.raise_to(needed).await;
                 }
+                Err(reason) => reason,
+            };
+            if (!is_founder || began.elapsed() >= FORMATION_TIMEOUT)
+                && logged.replace(reason.clone()).as_ref() != Some(&reason)
+            {
+                tracing::warn!("the start continues when all members run this release: {reason}");
             }
+            // A member that is not one of the topology's voters cannot start before the leader has added it as a learner.
+            self.voters
+                .align_topology(&self.members(), &mut LeadingSince::default())
+                .await;
+            tokio::time::sleep(RETRY_AFTER).await;
         }
         Ok(())
     }
 
     async fn raise_if_supported(&self, level: ClusterLevel) {
         let is_new = self.cluster.is_new();
-        let is_forming = is_new && level == ClusterLevel::FIRST;
-        if (is_forming || !self.cluster.is_level_held().await)
+        if !self.cluster.is_level_held().await
             && let Ok((next, _)) = self.lowest_supported_level(&self.members()).await
             && next > level
             && self.raise_to(next).await.is_ok()
@@ -152,15 +169,10 @@ impl FeatureLevels {
         let note = read_note(&*files.disk, &files.dir, UPGRADED_NOTE)
             .ok()
             .flatten();
-        let (node, incarnation) = (options.pipe.node, options.pipe.incarnation);
-        let registered = self.cluster.topology().read(|topology| {
-            topology
-                .members()
-                .node(node)
-                .map_or(0, |own| own.incarnation)
-        });
+        let incarnation = options.pipe.incarnation;
+        let registered = self.registered_incarnation();
         // A founder has no earlier release to return to.
-        let new_end = match registered == 0 && is_initial_formation(&options.membership.formation) {
+        let new_end = match self.is_founder() {
             true => now,
             false => now.plus(Millis(delay.as_millis() as u64)),
         };
@@ -207,6 +219,23 @@ impl FeatureLevels {
         self.cluster.submit_topology_command(&raise).await.map(drop)
     }
 
+    /// Returns the latest start that this node has announced, or 0.
+    fn registered_incarnation(&self) -> u64 {
+        let node = self.cluster.node();
+        self.cluster.topology().read(|topology| {
+            topology
+                .members()
+                .node(node)
+                .map_or(0, |own| own.incarnation)
+        })
+    }
+
+    /// Returns whether this node has formed the cluster, and has never completed a start.
+    fn is_founder(&self) -> bool {
+        self.registered_incarnation() == 0
+            && is_initial_formation(&self.cluster.options().membership.formation)
+    }
+
     fn members(&self) -> Vec<NodeRecord> {
         self.cluster.records().0
     }
@@ -219,7 +248,7 @@ impl FeatureLevels {
         let supported = members.iter().map(|node| async {
             let supported = match node.id == self.cluster.pipe().node {
                 true => Some(self.cluster.options().upgrades.supported),
-                false => self.cluster.level_at(node.id.into()).await,
+                false => self.cluster.options().links.level_at(node.id).await,
             };
             let unreachable = || LevelError::Unreachable(node.name.clone());
             supported

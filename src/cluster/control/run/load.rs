@@ -1,5 +1,5 @@
 //! Load reports. Each node reports its resources and the load of the sets that it leads to the controller, and gets a summary of the whole
-//! cluster in return. Reports bypass the topology's log, and are sent from feature level 6 on.
+//! cluster in return. Reports bypass the topology's log.
 //!
 //! The controller schedules by the reports ([`crate::run::balance`], [`crate::run::planner`]). Every node places new queues by the summary,
 //! learns the other nodes' alarms from it, and keeps a copy of the controller's recent decisions.
@@ -20,7 +20,7 @@ use self::history::{LoadHistory, REPORT_VALID};
 use crate::run::options::ClusterOptions;
 use crate::run::options::{BalanceMode, BalanceOptions};
 use leveret_base::limits::disk_check_interval;
-use leveret_base::{Clock, ClusterLevel, Feature, NodeId, QueueId, SetId, Timestamp, WallClock};
+use leveret_base::{Clock, ClusterLevel, NodeId, QueueId, SetId, Timestamp, WallClock};
 use leveret_raft::Group;
 use leveret_replication::load_report::{ClusterLoad, Decision, LoadReport, NodeResources};
 use leveret_replication::peer::PeerLinks;
@@ -216,9 +216,8 @@ impl LoadMonitor {
         let sets: Vec<SetId> = self
             .topology
             .read(|topology| topology.members().sets().map(|set| set.id).collect());
-        let supported = self.topology.has(Feature::Scheduling);
         let (mut history, now) = (self.history.lock(), Instant::now());
-        if !supported || !self.topology_group.is_leader() {
+        if !self.topology_group.is_leader() {
             *history = None;
             return;
         }

@@ -5,7 +5,6 @@ mod sampler;
 use self::sampler::Sampler;
 use crate::run::load::SAMPLES_PER_WINDOW;
 use crate::run::sets::Cluster;
-use leveret_base::Feature;
 use leveret_replication::load_report::LoadReport;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -18,28 +17,20 @@ pub async fn run(cluster: Arc<Cluster>) {
     loop {
         let next = Instant::now() + monitor.time_to_next_report();
         monitor.advance_history();
-        let level = cluster.topology().read(|topology| topology.level());
-        if level.has(Feature::Scheduling) {
-            let mut report = LoadReport {
-                node: cluster.node(),
-                resources: monitor.resources(),
-                leads: cluster.led_sets(),
-                sample: sampler.sample_if_due(&cluster, sample_interval),
-                last_decision: monitor.last_decision(),
-                ..LoadReport::default()
-            };
-            if level.has(Feature::DiskLoadReports) {
-                report.disk_times.clone_from(&sampler.disk_times);
-                report.blocked_by.extend(
-                    cluster
-                        .table()
-                        .outboxes()
-                        .filter(|(_, outbox)| !outbox.has_room())
-                        .map(|(set, _)| set),
-                );
-            }
-            monitor.send_report(report).await;
-        }
+        let blocked = cluster
+            .table()
+            .outboxes()
+            .filter(|(_, outbox)| !outbox.has_room());
+        let report = LoadReport {
+            node: cluster.node(),
+            resources: monitor.resources(),
+            leads: cluster.led_sets(),
+            sample: sampler.sample_if_due(&cluster, sample_interval),
+            last_decision: monitor.last_decision(),
+            disk_times: sampler.disk_times.clone(),
+            blocked_by: blocked.map(|(set, _)| set).collect(),
+        };
+        monitor.send_report(report).await;
         drop(tokio::time::timeout_at(next, monitor.alarms_changed()).await);
     }
 }

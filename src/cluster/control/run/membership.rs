@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::run::sets::Cluster;
-use leveret_base::{ClusterLevel, SetId};
+use leveret_base::SetId;
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::{Formation, MembersCommand, NodeState, TopologyCommand, TopologyReply};
@@ -90,8 +90,8 @@ impl MemberRegistry {
         }
         let mut admissible = self.check_reachable(&address, token).await;
         let level = self.cluster.topology().read(|topology| topology.level());
-        if admissible.is_ok() && level > ClusterLevel::FIRST {
-            let theirs = self.cluster.level_at((&address).into()).await;
+        if admissible.is_ok() {
+            let theirs = self.cluster.options().links.level_at(&address).await;
             if theirs.is_none_or(|theirs| theirs < level) {
                 admissible = Err(format!(
                     "the cluster is at feature level {level}, which the joining node does not support; upgrade that node first"

@@ -3,7 +3,7 @@
 //! A [`transfer`] moves one partition with its messages. All other changes leave them where they are, and only redirect new messages.
 //!
 //! The topology's leader coordinates those, with one change per queue at a time. Each step starts from the queue's record, so a new leader
-//! resumes where the old one stopped. From feature level 6 on, a redirection from one broker set to another keeps the message order:
+//! resumes where the old one stopped. A redirection from one broker set to another keeps the message order:
 //!
 //! 1. [`place`] checks the request, creates the new partition and marks it *incoming*. Publishers to the queue now wait.
 //! 2. [`switch`] holds the new partition, waits until every node's earlier publishes are stored, seals the old partition and copies the
@@ -35,9 +35,9 @@ use crate::run::rules::MoveError;
 use crate::run::rules::STEP_TIMEOUT;
 use crate::run::rules::replacement_of_parts;
 use crate::run::sets::Cluster;
-use leveret_base::{ClusterLevel, Feature, HashMap, QueueId, SetId};
+use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, PartStatus, PartSurvey, Reply};
-use leveret_topology::{MembersCommand, Part, QueueRecord, TopologyCommand, TopologyReply};
+use leveret_topology::{Part, QueueRecord, TopologyCommand, TopologyReply};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -114,20 +114,6 @@ impl Mover {
         }
     }
 
-    /// Returns whether the feature level supports sealing and holding partitions.
-    fn supports_ordered_moves(&self) -> bool {
-        self.level().has(Feature::OrderedMoves)
-    }
-
-    /// Returns whether the feature level lets publishers switch to a partition that is not empty.
-    pub(super) fn holds_only_new_messages(&self) -> bool {
-        self.level().has(Feature::CooperatingPartitions)
-    }
-
-    fn level(&self) -> ClusterLevel {
-        self.cluster.topology().read(|topology| topology.level())
-    }
-
     fn queue_snapshot(&self, queue: QueueId) -> Result<QueueSnapshot, MoveError> {
         let (record, epoch) = self
             .cluster
@@ -178,12 +164,6 @@ impl Mover {
         queue: &QueueSnapshot,
         set: SetId,
     ) -> Result<Option<PartSurvey>, MoveError> {
-        if !self.holds_only_new_messages() {
-            return Ok(self
-                .inspect_part(set, queue.record.id)
-                .await?
-                .map(PartSurvey::from));
-        }
         let survey = PartChange::Survey {
             set: queue.record.keys.key_in(set),
             active: queue.record.active_keys(),
@@ -203,12 +183,7 @@ impl Mover {
 
     /// Lets a partition store publishes, but not deliver them yet.
     async fn hold_part(&self, queue: &QueueSnapshot, set: SetId) -> Result<PartStatus, MoveError> {
-        let change = if self.holds_only_new_messages() {
-            PartChange::HoldNew
-        } else {
-            PartChange::Hold
-        };
-        self.change_part(queue, set, change).await
+        self.change_part(queue, set, PartChange::HoldNew).await
     }
 
     async fn command_part(
@@ -223,11 +198,6 @@ impl Mover {
             .read(|topology| topology.scheduling().is_unavailable(set))
         {
             return Err(MoveError::SetUnavailable(set));
-        }
-        if let Some(handle) = self.cluster.set(set) {
-            // The broker set's leader may not have raised its feature level yet.
-            let level = self.level();
-            handle.push(&Command::EnableLevel { level });
         }
         let command = Command::ChangePart {
             queue: queue.record.id,
@@ -253,13 +223,7 @@ impl Mover {
 
     /// Replaces a queue's partitions, if they are still those of `record`.
     async fn replace_parts(&self, record: &QueueRecord, parts: Vec<Part>) -> Result<(), MoveError> {
-        let queue = record.id;
-        let command = if self.supports_ordered_moves() {
-            replacement_of_parts(record, parts)
-        } else {
-            MembersCommand::SetParts { queue, parts }
-        };
-        let command = TopologyCommand::Members(command);
+        let command = TopologyCommand::Members(replacement_of_parts(record, parts));
         match tokio::time::timeout(STEP_TIMEOUT, self.cluster.submit_topology_command(&command))
             .await
         {

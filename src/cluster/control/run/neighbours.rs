@@ -6,7 +6,7 @@
 //! its shutdown, so that it is not reported as lost.
 //!
 //! A problem is logged only after two consecutive probes have found it, because a single probe may catch a node in transition. Each change
-//! is logged once. With an older release that does not support the request, a probe only shows that the node is reachable.
+//! is logged once.
 //!
 //! [`crate::run::health`] decides what the results mean, and [`crate::run::elections`] logs leader changes.
 

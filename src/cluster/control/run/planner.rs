@@ -58,8 +58,6 @@ pub(super) struct ClusterState {
     pub load: PlannerInput,
     /// The number of broker sets for each active storage node.
     pub sets_per_node: usize,
-    /// Whether the feature level lets a set have a home zone, and a rank above 0.
-    pub has_ranks: bool,
     /// The sets that hold queues of their own home zone.
     pub sets_with_home_queues: BTreeSet<SetId>,
     /// The sets without queues. Their replicas cost little to move, so the limits on concurrent moves do not apply.

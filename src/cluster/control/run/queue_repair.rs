@@ -17,7 +17,7 @@ use crate::run::moves::with_active;
 use crate::run::rules::replacement_of_parts;
 use crate::run::sets::Cluster;
 use crate::run::sets::deletion::remove_record;
-use leveret_base::{Feature, HashMap, QueueId, SetId};
+use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply, TransferAction};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::set_handle::SetHandle;
@@ -57,10 +57,7 @@ fn differences(topology: &Topology, set: SetId, queues: &Queues) -> Repairs {
         .filter(|id| topology.queue_by_id(**id).is_none());
     let mut repairs: Repairs = deleted.map(|id| (*id, QueueRepair::Delete)).collect();
     for record in topology.queues() {
-        if topology.has(Feature::Transfers)
-            && !record.has_part_in(set)
-            && queues.contains_key(&record.id)
-        {
+        if !record.has_part_in(set) && queues.contains_key(&record.id) {
             repairs.insert((record.id, QueueRepair::Attach));
         }
         if !record.is_active_in(set) {

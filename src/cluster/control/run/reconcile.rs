@@ -3,21 +3,18 @@
 //! One task compares the records with the Raft groups whenever the topology changes and every [`CHECK_INTERVAL`], and takes the next step
 //! for each group. A step that fails is repeated, so any leader can finish a change that another one began.
 //!
-//! [`crate::run::reconcile::release`] stops and deletes a replica that was reassigned. Below feature level 6, such a replica instead keeps
-//! serving this node's clients as a learner until the node stops. If the leader dropped it while the node was unreachable, the node then
-//! asks to become a learner again ([`PeerRequest::Follow`]). [`crate::run::planner`] decides the contents of the records.
+//! [`crate::run::reconcile::release`] stops and deletes a replica that was reassigned. [`crate::run::planner`] decides the contents of the records.
 
 pub(crate) mod leftovers;
 pub(crate) mod release;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
 
-use leveret_base::{Feature, HashSet, NodeId, SetId};
+use leveret_base::{HashSet, NodeId, SetId};
 use leveret_runtime::Supervisor;
 use leveret_topology::{NodeRecord, SetRecord};
 
@@ -25,30 +22,11 @@ use crate::run::reconcile::leftovers::Leftovers;
 use crate::run::reconcile::release::Releases;
 use crate::run::sets::lifecycle::LeaveReason;
 use crate::run::sets::{Cluster, StartError};
-use crate::run::voter_changes::{
-    DesiredMembership, LEARNER_SILENCE_MAX, LeadingSince, VoterChanges,
-};
+use crate::run::voter_changes::{DesiredMembership, LeadingSince, VoterChanges};
 use leveret_replication::peer::HostedSet;
-use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::set_handle::SetHandle;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval and time limit of [`PeerRequest::Follow`].
-const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Nodes that recently asked to be learners of a set, and when they last asked.
-#[derive(Debug, Default)]
-struct FollowRequests(Mutex<BTreeMap<(SetId, NodeId), Instant>>);
-
-impl FollowRequests {
-    fn learners_of(&self, set: &SetRecord, nodes: &[NodeRecord]) -> BTreeSet<NodeId> {
-        let mut requests = self.0.lock();
-        requests.retain(|_, requested_at| requested_at.elapsed() < LEARNER_SILENCE_MAX);
-        let ids = nodes.iter().map(|node| node.id);
-        ids.filter(|node| requests.contains_key(&(set.id, *node)))
-            .collect()
-    }
-}
 
 /// Runs until the node stops.
 pub async fn run(reconciler: Arc<Reconciler>, supervisor: Supervisor) {
@@ -78,36 +56,10 @@ pub async fn run(reconciler: Arc<Reconciler>, supervisor: Supervisor) {
     }
 }
 
-/// Requests learner status for each replica here that was reassigned and has no leader, until the cluster reaches feature level 6.
-pub async fn follow_reassigned(reconciler: Arc<Reconciler>) {
-    let cluster = &reconciler.cluster;
-    let node = cluster.node();
-    while !cluster.topology().has(Feature::ReplicaRelease) {
-        tokio::time::sleep(FOLLOW_INTERVAL).await;
-        let mut requests = Vec::new();
-        for (set, group) in cluster.broker_groups() {
-            if group.leader().is_some() {
-                continue;
-            }
-            let members = cluster.topology().read(|topology| {
-                let record = topology.members().set(set)?;
-                (!record.members.contains(&node)).then(|| record.members.clone())
-            });
-            let links = &cluster.options().links;
-            for member in members.into_iter().flatten() {
-                requests.push(links.control(member, PeerRequest::Follow { set, node }.encode()));
-            }
-        }
-        // Only the leader acts on a request. One that fails is sent again in the next round.
-        drop(timeout(FOLLOW_INTERVAL, futures_util::future::join_all(requests)).await);
-    }
-}
-
 /// Makes this node's replicas match the records.
 pub(crate) struct Reconciler {
     cluster: Arc<Cluster>,
     voters: VoterChanges,
-    follow_requests: FollowRequests,
     /// The sets whose replicas must restart.
     restarts: Mutex<BTreeSet<SetId>>,
 }
@@ -117,7 +69,6 @@ impl Reconciler {
         Self {
             cluster: Arc::clone(cluster),
             voters: VoterChanges::new(cluster),
-            follow_requests: FollowRequests::default(),
             restarts: Mutex::default(),
         }
     }
@@ -125,24 +76,6 @@ impl Reconciler {
     /// Has the replica here stopped and started again. Its clients use a watch meanwhile.
     pub(super) fn restart_replica(&self, set: SetId) {
         self.restarts.lock().insert(set);
-    }
-
-    /// Handles [`PeerRequest::Follow`].
-    pub(super) fn handle_follow(&self, set: SetId, node: NodeId) -> PeerResponse {
-        let is_member = self
-            .cluster
-            .topology()
-            .read(|topology| topology.members().node(node).is_some());
-        if is_member
-            && self
-                .cluster
-                .group_of(set)
-                .is_some_and(|group| group.is_leader())
-        {
-            let mut requests = self.follow_requests.0.lock();
-            requests.insert((set, node), Instant::now());
-        }
-        PeerResponse::Acknowledged
     }
 
     async fn reconcile(&self, leading: &mut LeadingSince) {
@@ -170,7 +103,7 @@ impl Reconciler {
             let _lock = remote.membership_change.lock().await;
             let desired = |_| DesiredMembership {
                 voters: set.members.iter().copied().collect(),
-                learners: self.follow_requests.learners_of(set, &nodes),
+                learners: BTreeSet::new(),
                 leaders: self.voters.leaders_of(set),
             };
             self.voters.align(set.id, &group, desired, leading).await;
@@ -178,12 +111,11 @@ impl Reconciler {
         self.voters.align_topology(&nodes, leading).await;
     }
 
-    /// Makes the replica here buffer results for the nodes that get them from a watch. A new member is one of them until it has caught up.
-    /// From feature level 8 on, it buffers results for every member, because any replica may lag.
+    /// Makes the replica here buffer results for every other node. Even a member may get them from a watch, because any replica may lag.
     fn buffer_for_watchers(&self, set: &SetRecord, nodes: &[NodeRecord]) {
         let Some(HostedSet {
             handle: Some(handle),
-            group: Some(group),
+            group: Some(_),
             ring,
             ..
         }) = self.cluster.options().hub.hosted(set.id)
@@ -195,20 +127,9 @@ impl Reconciler {
         if set.members.iter().any(was_watcher) {
             ring.announce_progress();
         }
-        let may_fall_back = self
-            .cluster
-            .topology()
-            .has(Feature::WatchesForLaggingReplicas);
-        let is_catching_up = |node: &NodeId| match may_fall_back {
-            true => *node != self.cluster.pipe().node,
-            false => {
-                was_watcher(node)
-                    && (ring.is_watched_by(*node) || !group.members().voters.contains_key(node))
-            }
-        };
         let ids = nodes.iter().map(|node| node.id);
         let watchers: HashSet<NodeId> = ids
-            .filter(|node| !set.members.contains(node) || is_catching_up(node))
+            .filter(|node| !set.members.contains(node) || *node != self.cluster.pipe().node)
             .collect();
         if !ring.has_remote_nodes(&watchers) {
             handle
@@ -242,7 +163,7 @@ impl Reconciler {
                 lags || cluster.is_stalled() || (was_closed && !cluster.has_caught_up(&group)),
             );
         }
-        if is_serving && lags && cluster.topology().has(Feature::WatchesForLaggingReplicas) {
+        if is_serving && lags {
             tracing::info!(%set, "this node's replica is behind; its clients use the other replicas until it has caught up");
             table.mark_not_hosted(set);
             remote.fall_back().await;

@@ -1,6 +1,6 @@
 //! Spreads the work that runtime parameters define, such as shovels, over the nodes.
 //!
-//! From feature level 6 on, the topology's leader assigns each parameter to the active node that runs the fewest. The assignment changes
+//! The topology's leader assigns each parameter to the active node that runs the fewest. The assignment changes
 //! only when that node is drained, removed or unreachable. Below that level, the topology's leader runs everything.
 //!
 //! A node with assignments checks in with the leader every second, and stops its work after [`CHECK_IN_VALIDITY`] without a response. The
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use leveret_base::{Feature, Limit, NodeId};
+use leveret_base::{Limit, NodeId};
 use leveret_topology::{
     MembersCommand, NodeRecord, NodeState, ParameterKey, Runners, Topology, TopologyCommand,
 };
@@ -89,13 +89,8 @@ impl RunnerAssignments {
     /// Returns whether this node should run a parameter now.
     #[must_use]
     pub fn runs_here(&self, topology: &Topology, parameter: &ParameterKey) -> bool {
-        match topology.has(Feature::AssignedRunners) {
-            true => {
-                topology.parameter_table().runner_of(parameter) == Some(self.cluster.node())
-                    && self.is_valid()
-            }
-            false => self.cluster.topology_group().is_leader(),
-        }
+        topology.parameter_table().runner_of(parameter) == Some(self.cluster.node())
+            && self.is_valid()
     }
 
     /// Returns a receiver that is notified when this node's assignments become valid.
@@ -115,14 +110,10 @@ impl RunnerAssignments {
         tokio::join!(self.confirm_own(), self.assign_as_leader());
     }
 
-    /// Returns each parameter with its node. Returns none below feature level 6.
+    /// Returns each parameter with its node.
     fn current(&self) -> Vec<(ParameterKey, Option<NodeId>)> {
         self.cluster.topology().read(|topology| {
-            let is_supported = topology.has(Feature::AssignedRunners);
-            let keys = topology
-                .parameter_table()
-                .parameters_of(self.component)
-                .filter(|_| is_supported);
+            let keys = topology.parameter_table().parameters_of(self.component);
             keys.map(|(key, _)| (key.clone(), topology.parameter_table().runner_of(key)))
                 .collect()
         })

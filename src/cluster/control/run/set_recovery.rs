@@ -29,7 +29,7 @@ use crate::run::sets::Cluster;
 use crate::run::sets::exclusion;
 use crate::run::sets::lifecycle::LeaveReason;
 use crate::run::sets::placement::has_quorum;
-use leveret_base::{Feature, NodeId, SetId};
+use leveret_base::{NodeId, SetId};
 use leveret_replication::peer::control::{
     PeerRequest, PeerResponse, RecoveryRequest, RecoveryStep, ReplicaSurvey,
 };
@@ -217,13 +217,6 @@ impl SetRecovery {
 
     async fn plan(&self, set: SetId) -> Result<RecoveryPlan, String> {
         let (cluster, title) = (&self.cluster, set.title());
-        // A node that is starting may have applied nothing yet. Nodes of earlier releases refuse the survey in any case.
-        if cluster.lifecycle().is_serving() && !cluster.topology().has(Feature::OnlineRecovery) {
-            return Err(
-                "the cluster is not at feature level 7; stop all nodes, and use `leveret rescue`"
-                    .to_owned(),
-            );
-        }
         if set != SetId::TOPOLOGY && !cluster.try_sync_topology().await {
             return Err("the topology has no quorum; if its voters are lost too, run `leveret cluster recover 0` first".to_owned());
         }

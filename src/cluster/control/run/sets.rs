@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 
 use crate::run::health::Absences;
 use crate::run::options::{ClusterOptions, TierOptions};
-use leveret_base::{ClusterLevel, NodeId, PipeId, SetId};
+use leveret_base::{NodeId, PipeId, SetId};
 use leveret_log::LogError;
 use leveret_queue::set::{Command, Reply};
 use leveret_raft::{Group, RaftError};
@@ -292,9 +292,7 @@ impl Cluster {
         outbox.mark_lapses_checked(self.presence.lapses());
         outbox.push(&Command::OpenPipe);
         let level = self.topology.read(|topology| topology.level());
-        if level > ClusterLevel::FIRST {
-            outbox.push(&Command::EnableLevel { level });
-        }
+        outbox.push(&Command::EnableLevel { level });
         Arc::new(outbox)
     }
 

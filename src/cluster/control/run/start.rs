@@ -1,6 +1,6 @@
 //! Starts a node's sets.
 //!
-//! The topology starts first, and the node registers with it. A new cluster is then raised to its highest feature level.
+//! The topology starts first, and the node registers with it. A new cluster, or old data, is then raised to a served feature level.
 //! The broker sets start last, and [`crate::run::start::recovery`] waits until they have caught up.
 
 pub(crate) mod recovery;
@@ -121,11 +121,12 @@ async fn start_groups(
     ControlPlane::install(&cluster, &mover, &reconciler);
     let topology = || startup.topology_status();
     waits::log_slow_wait(topology, startup.register()).await?;
+    waits::log_slow_wait(topology, levels.raise_to_served_level()).await?;
+    waits::log_slow_wait(topology, startup.announce()).await?;
     supervisor.spawn_cancellable(
         "topology lease",
         crate::run::sets::topology_lease::renewal::run(Arc::clone(&cluster)),
     );
-    waits::log_slow_wait(topology, levels.raise_new_cluster()).await?;
     waits::log_slow_wait(topology, crate::run::membership::profile::store(&cluster)).await?;
     supervisor.spawn_cancellable(
         "disk test",
@@ -143,11 +144,7 @@ async fn start_groups(
     }
     let (timeouts, shared) = (cluster.options().timeouts, || Arc::clone(&cluster));
     // These run before the wait below: other nodes may need this one to add them to a set before they can start.
-    supervisor.spawn(
-        "reconcile",
-        reconcile::run(Arc::clone(&reconciler), supervisor.clone()),
-    );
-    supervisor.spawn_cancellable("follow", reconcile::follow_reassigned(reconciler));
+    supervisor.spawn("reconcile", reconcile::run(reconciler, supervisor.clone()));
     let sets = sets.iter().map(|set| set.id).collect();
     enter(StartupStage::Sets);
     startup.recover(sets).await?;
@@ -272,7 +269,7 @@ async fn start_topology(
         group: group.clone(),
         clock: stamp,
         forwarded,
-        may_merge: Box::new(|| false),
+        may_merge: false,
         first_commands: None,
         turns: Arc::default(),
         deadline: Arc::default(),

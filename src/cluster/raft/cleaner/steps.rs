@@ -159,8 +159,7 @@ impl Steps<'_> {
         Ok(())
     }
 
-    /// Replaces a segment with one that holds only its live messages. Unlike a move to blocks, this works below feature level 7,
-    /// and takes no space unless it frees more.
+    /// Replaces a segment with one that holds only its live messages. Unlike a move to blocks, this takes no space unless it frees more.
     pub(super) fn compact(&mut self, segment: OldFile) -> Result<(), CleanerError> {
         let Some(finding) = self.measure_segment(segment)? else {
             return Ok(delete_file(self.host, segment)?);

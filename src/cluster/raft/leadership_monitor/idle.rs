@@ -54,10 +54,6 @@ impl LeadershipMonitor {
         else {
             return false;
         };
-        let mut members = leader.members.iter();
-        if !members.all(|(peer, _)| heartbeats.may_support(peer.node)) {
-            return false;
-        }
         let (claim, alone) = (leader.claim, leader.members.is_empty());
         let Some(awake_lock) = quiet.lead(leader, quorum) else {
             return false;

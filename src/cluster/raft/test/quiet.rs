@@ -33,8 +33,6 @@ struct QuietNetwork {
     sets: Arc<Mutex<BTreeMap<SetId, TestNetwork>>>,
     heartbeats: Arc<Mutex<BTreeMap<NodeId, Arc<NodeHeartbeats>>>>,
     traffic: Arc<Mutex<Traffic>>,
-    /// A node that does not support node heartbeats.
-    older_release: Option<NodeId>,
     /// The time that a node heartbeat takes.
     round_trip: Duration,
 }
@@ -128,11 +126,12 @@ impl Transport for NodeTransport {
     }
 
     fn node_heartbeats(&self) -> Option<Arc<NodeHeartbeats>> {
-        let heartbeats = Arc::clone(self.0.heartbeats.lock().entry(self.1).or_default());
-        (self.0.older_release != Some(self.1)).then_some(heartbeats)
+        Some(Arc::clone(
+            self.0.heartbeats.lock().entry(self.1).or_default(),
+        ))
     }
 
-    fn node_heartbeat(&self, to: &Peer, request: Bytes) -> Reply<Option<Bytes>> {
+    fn node_heartbeat(&self, to: &Peer, request: Bytes) -> Reply<Bytes> {
         let (network, set, node) = (self.0.clone(), to.set, to.node);
         let call = async move {
             if !network.round_trip.is_zero() {
@@ -141,10 +140,7 @@ impl Transport for NodeTransport {
             let traffic = &network.traffic;
             *traffic.lock().node_heartbeats.entry(node).or_default() += 1;
             network.replica(set, node)?;
-            if network.older_release == Some(node) {
-                return Ok(None);
-            }
-            NodeHeartbeats::handle(&request, |set| network.replica(set, node).ok()).map(Some)
+            NodeHeartbeats::handle(&request, |set| network.replica(set, node).ok())
         };
         self.if_connected(to, Box::pin(call))
     }
@@ -334,32 +330,6 @@ async fn follower_that_is_cut_off_is_reported_and_cannot_depose_a_quiet_leader()
         }
         network.of(SET).connect(lost.node(), lost);
         refused && quiet_leader(&nodes).await == at && leader.metrics().term == term
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn set_with_a_member_of_an_older_release_keeps_its_raft_heartbeats() {
-    let older = NodeId(4);
-    let network = QuietNetwork {
-        older_release: Some(older),
-        ..QuietNetwork::default()
-    };
-    let mut nodes = network.start_three(SET).await;
-    nodes.push(network.start_node(SET, older.0).await);
-    undisturbed(async || {
-        let leader = &nodes[quiet_leader(&nodes[..3]).await].group;
-        leader.add_learner(older, "node 4".into()).await.is_ok()
-    })
-    .await;
-    until(|| network.traffic().node_heartbeats.contains_key(&older)).await;
-    let appends = |node| network.traffic().appends.get(&node).copied().unwrap_or(0);
-    undisturbed(async || {
-        let voters = || (1..=3).map(|id| appends(NodeId(id))).sum::<usize>();
-        let before = (appends(older), voters());
-        until(|| appends(older) >= before.0 + 6).await;
-        // The older member is a learner, so each of the two followers gets several heartbeats for one of its own.
-        voters() - before.1 > 2 * 6 * 2 && !nodes.iter().any(|node| node.group.is_quiet())
     })
     .await;
 }

@@ -6,7 +6,7 @@
 //! applied, the set ignores the copy as a repeat.
 //!
 //! A copy that is already on the wire cannot be changed. The set's state machine fences those: when the cluster gives a node up, the
-//! epoch of its pipe advances, and batches of earlier epochs are not applied (from feature level 6 on). The node then sends them
+//! epoch of its pipe advances, and batches of earlier epochs are not applied. The node then sends them
 //! again in the new epoch, so the commands of clients that still wait are neither lost nor reordered.
 
 use std::collections::BTreeSet;

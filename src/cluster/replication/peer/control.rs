@@ -67,25 +67,18 @@ pub enum PeerRequest {
         /// The sender.
         node: NodeId,
     },
-    /// Asks a set's leader to add a node as a learner. Releases up to 0.2.0 refuse it.
-    Follow {
-        /// The set of which the node runs a replica that was reassigned.
-        set: SetId,
-        /// The sender.
-        node: NodeId,
-    },
-    /// Asks a set's leader to release a replica (from feature level 6 on). The response is `Acknowledged` once it has.
+    /// Asks a set's leader to release a replica. The response is `Acknowledged` once it has.
     ReleaseReplica(ReleaseRequest),
-    /// Requests the highest feature level that the node's release supports. The first release rejects this request.
+    /// Requests the highest feature level that the node's release supports.
     Level,
-    /// Asks whether the node holds the feature level. The response is `Acknowledged` if it does. Releases before 0.5.0 reject this request.
+    /// Asks whether the node holds the feature level. The response is `Acknowledged` if it does.
     HoldsLevel,
     /// Requests the last known state of a node that is starting. See `run::membership::startup`.
     LastSeen {
         /// The sender.
         node: NodeId,
     },
-    /// Presents the sender's identity for verification. See `run::neighbours`. Older releases reject this request.
+    /// Presents the sender's identity for verification. See `run::neighbours`.
     Identify(NodeIdentity),
     /// Drains a node by moving its replicas and leaderships to other nodes, or undrains it.
     Drain {
@@ -111,26 +104,23 @@ pub enum PeerRequest {
         sets: Vec<SetId>,
         /// The number of partitions, if `sets` is empty.
         parts: u32,
-        /// Whether the stored messages stay in their broker set. Releases up to 0.3.0 ignore this, and always leave them.
+        /// Whether the stored messages stay in their broker set.
         leaves_messages: bool,
-        /// The broker set of the only partition to move (feature level 7).
+        /// The broker set of the only partition to move.
         from: Option<SetId>,
     },
     /// See `run::moves::transfer`.
     Transfer(TransferRequest),
     /// Asks a member to read a set's token from the bucket. The response is `Text`, or `Acknowledged` if the set has no directory there.
     ReadBucket(SetId),
-    /// Only release 0.4.0 sends this. A refusal postpones its deletions in the bucket, and changes nothing else.
-    Fingerprint(SetId),
     /// From the coordinator of a queue move: catch up with the topology, then with this broker set. The response is `Acknowledged`.
     Flush {
         /// The set that the queue leaves.
         set: SetId,
     },
-    /// Asks a set's leader for the counts of a queue. See `run::sets::counts`. Releases up to 0.4.0 refuse it.
+    /// Asks a set's leader for the counts of a queue. See `run::sets::counts`.
     Count(SetId, QueueId),
     /// Catch up with the topology, and wait until the queues of the sets that this node leads follow its policies.
-    /// Releases up to 0.3.0 refuse it.
     AwaitPolicies,
     /// See `run::sets::topology_lease`.
     Lease(LeaseRequest),
@@ -167,7 +157,7 @@ pub enum PeerResponse {
     Joined(NodeId, Formation),
     /// The successful response to `CheckIn`, `Identify` and `Flush`.
     Acknowledged,
-    /// The successful response to `Identify` from release 0.5.0 on. Earlier releases take any unknown response as success.
+    /// The successful response to `Identify`.
     Condition(NodeCondition),
     /// The response to `AwaitPolicies`: the sets whose queues follow them.
     Sets(Vec<SetId>),
@@ -214,6 +204,7 @@ pub enum NodeUsage {
 }
 
 variants!(NodeUsage { 0 => Unused, 1 => Apart, 2 => Definitions, 3 => Queues(count), 4 => Messages(count) });
+// Earlier releases have used the tags 20 and 48.
 variants!(PeerRequest {
     1 => Hello,
     2 => Join { name, address, token as Fixed },
@@ -230,7 +221,6 @@ variants!(PeerRequest {
     13 => HoldsLevel,
     14 => Recall { name, token as Fixed, member },
     15 => Usage,
-    20 => Follow { set as Fixed, node },
     32 => Stats(request),
     40 => Flush { set as Fixed },
     41 => AwaitPolicies,
@@ -238,7 +228,6 @@ variants!(PeerRequest {
     43 => Recover(request),
     44 => Transfer(request),
     47 => ReadBucket(set as Fixed),
-    48 => Fingerprint(set as Fixed),
     49 => Count(set as Fixed, queue),
     70 => ReleaseReplica(request),
     80 => Load(report),
@@ -271,7 +260,7 @@ fields!(NodeCondition {
 variants!(BucketAccess { 0 => Unknown, 1 => Working, 2 => Lacking });
 fields!(NodeIdentity { node, name, incarnation, announced, stopping, reached as IfPresent });
 
-/// A last field that is written only if it has news for the recipient. Releases before 0.4.0 neither send nor read it.
+/// A last field that is written only if it has news for the recipient.
 struct IfPresent;
 
 impl Format<Option<SetId>> for IfPresent {

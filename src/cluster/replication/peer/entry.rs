@@ -2,11 +2,9 @@
 //!
 //! | Message | Fields |
 //! | --- | --- |
-//! | request | entry index; for runs also the first slot, the count, the owner's incarnation, and each further index, slot and count |
+//! | request | entry index, first slot, count, the owner's incarnation, and each further index, slot and count |
 //! | first response | a payload with the first run |
 //! | second response, if further runs were read | their [`RunBodies`] |
-//!
-//! Release 0.4.0 neither sends nor reads further runs.
 
 use bytes::{BufMut, Bytes};
 use tonic::Status;
@@ -20,25 +18,20 @@ use leveret_base::{Limit, Position, PositionRun};
 /// The most runs in one request.
 const RUNS_MAX: Limit<usize> = Limit::new(1024, 1);
 
-/// The messages that a node wants.
+/// A request for the first of these runs, and for as many of the next ones as the other node sends.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum EntryRequest {
-    /// The entry with this index. Releases before 0.4.0 know no other request.
-    Whole(u64),
-    /// The first of these runs, and as many of the next ones as the other node sends.
-    Runs {
-        /// At least one.
-        runs: Vec<PositionRun>,
-        /// For a local set, its owner's incarnation, because each one reuses the indexes. Otherwise 0.
-        owner: u64,
-    },
+pub struct EntryRequest {
+    /// At least one.
+    runs: Vec<PositionRun>,
+    /// For a local set, its owner's incarnation, because each one reuses the indexes. Otherwise 0.
+    owner: u64,
 }
 
 impl EntryRequest {
     /// Creates a request for the first of `runs`, which must not be empty.
     #[must_use]
     pub fn runs(runs: &[PositionRun], owner: Option<u64>) -> Self {
-        Self::Runs {
+        Self {
             runs: runs[..runs.len().min(RUNS_MAX.get())].to_vec(),
             owner: owner.unwrap_or(0),
         }
@@ -46,17 +39,12 @@ impl EntryRequest {
 
     pub(super) fn encode(&self) -> Bytes {
         let mut out = Vec::new();
-        match self {
-            Self::Whole(index) => out.put_u64_le(*index),
-            Self::Runs { runs, owner } => {
-                for (at, run) in runs.iter().enumerate() {
-                    out.put_u64_le(run.first.index());
-                    out.put_u32_le(run.first.slot());
-                    out.put_u32_le(run.count);
-                    if at == 0 {
-                        out.put_u64_le(*owner);
-                    }
-                }
+        for (at, run) in self.runs.iter().enumerate() {
+            out.put_u64_le(run.first.index());
+            out.put_u32_le(run.first.slot());
+            out.put_u32_le(run.count);
+            if at == 0 {
+                out.put_u64_le(self.owner);
             }
         }
         out.into()
@@ -64,16 +52,12 @@ impl EntryRequest {
 
     fn decode(request: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(request);
-        if request.len() == size_of::<u64>() {
-            return get_index(&mut reader).map(Self::Whole);
-        }
         let mut runs = vec![get_run(&mut reader)?];
-        // Release 0.4.0 names no owner for a broker set.
-        let owner = reader.u64().unwrap_or(0);
+        let owner = reader.u64().ok()?;
         while !reader.is_empty() && runs.len() < RUNS_MAX.get() {
             runs.push(get_run(&mut reader)?);
         }
-        Some(Self::Runs { runs, owner })
+        Some(Self { runs, owner })
     }
 }
 
@@ -100,15 +84,9 @@ pub(super) async fn serve(
         .ok_or_else(|| Status::invalid_argument("invalid request for an entry"))?;
     let handle = hosted.handle.as_ref();
     let handle = handle.ok_or_else(|| Status::invalid_argument("the topology has no messages"))?;
-    let is_replicated = hosted.group.is_some();
-    let payloads = match request {
-        EntryRequest::Whole(index) if is_replicated => {
-            handle.load_entry(index).await.map(|entry| vec![entry])
-        }
-        EntryRequest::Runs { runs, owner } if is_replicated || owner == incarnation => {
-            handle.load_from_this_node(&runs).await
-        }
-        _ => Err(ReadError::Gone),
+    let payloads = match hosted.group.is_some() || request.owner == incarnation {
+        true => handle.load_from_this_node(&request.runs).await,
+        false => Err(ReadError::Gone),
     };
     let mut messages =
         payloads.map_err(|error| Status::data_loss(format!("{}{error}", super::UNREADABLE)))?;
@@ -124,7 +102,7 @@ mod test {
     use super::*;
 
     #[test]
-    fn request_begins_as_release_0_4_0_writes_and_reads_it() {
+    fn request_has_the_released_encoding() {
         let runs = [(7, 1, 2), (9, 0, 1)].map(|(index, slot, count)| PositionRun {
             first: Position::new(index, slot),
             count,
@@ -139,9 +117,8 @@ mod test {
             ]
         );
         for (length, expected) in [
-            (8, Some(EntryRequest::Whole(7))),
             (12, None),
-            (16, Some(EntryRequest::runs(&runs[..1], None))),
+            (16, None),
             (24, Some(EntryRequest::runs(&runs[..1], Some(5)))),
             (36, None),
         ] {

@@ -26,7 +26,7 @@ pub struct WatchRequest {
     /// For a node's local set, the owner's incarnation as the watcher knows it, where 0 matches any. For a replicated set, the epoch of
     /// `after`.
     pub owner: u64,
-    /// Whether the watcher can decode the refusal of a misrouted publish. Releases before 0.4.0 cannot, and neither send nor read this.
+    /// Always true. Without it, a node of release 0.5.0 reports a misrouted publish as refused by its queue.
     pub knows_misrouted: bool,
 }
 
@@ -57,17 +57,7 @@ pub struct PipeEvents {
     pub events: Vec<(PipeEvent, Bytes)>,
 }
 
-impl WatchRequest {
-    /// Returns an event in the form that the watcher can decode.
-    pub(super) fn adapt(&self, event: PipeEvent) -> PipeEvent {
-        match event {
-            PipeEvent::Refused(seq, _) if !self.knows_misrouted => {
-                PipeEvent::Refused(seq, Refusal::ByQueue)
-            }
-            event => event,
-        }
-    }
-}
+impl WatchRequest {}
 
 fields!(WatchRequest { pipe as Fixed, after as WatchField, owner as Fixed, knows_misrouted as Trailing });
 fields!(WatchHeader { owner as Fixed, resumed, index as Fixed, applied as Fixed, leader as LeaderFormat });
@@ -368,14 +358,6 @@ mod test {
             };
             let bytes = request.to_bytes();
             assert_eq!(WatchRequest::from_bytes(&bytes), Ok(request));
-
-            let of_earlier_release = WatchRequest::from_bytes(&bytes[..33]).unwrap();
-            let misrouted = || PipeEvent::Refused(9, Refusal::Misrouted);
-            assert_eq!(request.adapt(misrouted()), misrouted());
-            assert_eq!(
-                of_earlier_release.adapt(misrouted()),
-                PipeEvent::Refused(9, Refusal::ByQueue)
-            );
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Passes the batches that other nodes forward to a leader on to its [proposer](crate::proposer).
 //!
-//! From feature level 7 on, a pipe also carries the epoch of the policies that its node knows, as a message of eight bytes. The batches
+//! A pipe also carries the epoch of the policies that its node knows, as a message of eight bytes. The batches
 //! behind it wait until the set follows those policies. The leader may have missed them during a network partition.
 
 use std::time::Duration;

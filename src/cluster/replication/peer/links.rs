@@ -515,23 +515,6 @@ impl PeerLinks {
         Ok(payloads)
     }
 
-    /// Streams a snapshot of everything in `set` from its leader `node`.
-    ///
-    /// # Errors
-    /// The node cannot be reached, or does not lead the set.
-    pub async fn backup(&self, node: NodeId, set: SetId) -> Result<Messages, TransportError> {
-        let to = self.node_target(node)?;
-        let empty = futures_util::stream::empty::<Result<PeerFrame, tonic::Status>>();
-        self.call(
-            &to,
-            ChannelKind::Snapshot,
-            super::BACKUP,
-            set,
-            frame::body(empty),
-        )
-        .await
-    }
-
     /// Sends the steps of a backup of `set` to `node`, which should lead it, and returns the answers.
     ///
     /// # Errors

@@ -8,7 +8,6 @@
 //! | `Entry` | runs of messages | those messages, for a node that has no readable copy; see [`entry`] |
 //! | `Pipe` | one node's sealed batches for a set that this node leads | progress reports; the stream ends when this node stops leading |
 //! | `Watch` | a pipe and the last entry seen | a stream of the set's results for that pipe |
-//! | `Backup` | empty; used by release 0.2.0 | snapshot frames of a set that this node leads |
 //! | `BackupSteps` | the steps of a backup of a set that this node leads | one response per step, then snapshot frames |
 //! | `Control` | one control request | one response |
 //! | `Heartbeat` | the quiet sets that the sender leads | whether this node agrees, for each set |
@@ -61,16 +60,12 @@ const SNAPSHOT: &str = "/leveret.Peer/Snapshot";
 const ENTRY: &str = "/leveret.Peer/Entry";
 const PIPE: &str = "/leveret.Peer/Pipe";
 const WATCH: &str = "/leveret.Peer/Watch";
-const BACKUP: &str = "/leveret.Peer/Backup";
 const BACKUP_STEPS: &str = "/leveret.Peer/BackupSteps";
 const CONTROL: &str = "/leveret.Peer/Control";
 const HEARTBEAT: &str = "/leveret.Peer/Heartbeat";
 const RELAY: &str = "/leveret.Peer/Relay";
 const NODE_SUSPECTED: &str = "/leveret.Peer/NodeSuspected";
 const CALL_BACK: &str = "/leveret.Peer/CallBack";
-
-/// The error text with which every release rejects an unknown method.
-pub const NO_SUCH_METHOD: &str = "no such method";
 
 /// The start of the error text with which a node reports that it cannot read an entry.
 pub(crate) const UNREADABLE: &str = "cannot read the entry: ";

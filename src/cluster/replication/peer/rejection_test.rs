@@ -71,7 +71,7 @@ async fn leader_retries_its_proposal_and_ends_the_pipes_of_peers_after_a_rejecti
     let forwarded = Arc::new(ForwardedBatches::default());
     let proposer = Proposer {
         forwarded: Arc::clone(&forwarded),
-        may_merge: Box::new(|| true),
+        may_merge: true,
         first_commands: None,
         turns: Arc::default(),
         outbox: Arc::clone(&outbox),

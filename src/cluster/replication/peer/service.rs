@@ -447,14 +447,6 @@ impl PeerService {
                 let events = watch(hosted, own.node, own.incarnation, request)?;
                 Ok(Box::pin(events))
             }
-            super::BACKUP => {
-                let hosted = self.hosted(&head.headers)?;
-                let frames = group(&hosted)?.backup().await;
-                let frames = frames.map_err(|error| Status::unavailable(error.to_string()))?;
-                Ok(Box::pin(
-                    frames.map(|frame| frame.map_err(Status::data_loss)),
-                ))
-            }
             super::BACKUP_STEPS => {
                 let hosted = self.hosted(&head.headers)?;
                 let responses =
@@ -506,7 +498,7 @@ impl PeerService {
                 }
                 Ok(single_response(Bytes::new()))
             }
-            _ => Err(Status::unimplemented(super::NO_SUCH_METHOD)),
+            _ => Err(Status::unimplemented("no such method")),
         }
     }
 }

@@ -11,11 +11,10 @@ use tonic::Status;
 
 use super::events::{PipeEvents, RunBodies, WatchHeader, WatchRequest};
 use super::hub::HostedSet;
-use crate::remote::held_bodies::HELD_BYTES_MAX;
 use crate::ring::{EVENT_BYTES, PipeEvent};
 use crate::set_handle::SetHandle;
 use leveret_base::coding::Stored;
-use leveret_base::{ClusterLevel, Feature, Limit, NodeId, PositionRun};
+use leveret_base::{Limit, NodeId, PositionRun};
 use leveret_queue::batch;
 use leveret_queue::set::Reply;
 use leveret_raft::{Group, Leadership, PeerFrame};
@@ -25,32 +24,10 @@ const READ_RUNS_MAX: Limit<usize> = Limit::new(4096, 1);
 
 const CLOSED: &str = "the replica here has stopped or lags";
 
-/// The limits of one message.
-#[derive(Clone, Copy)]
-struct MessageLimits {
-    /// The events of one entry are never split, and may exceed this.
-    events: usize,
-    /// The size of the messages that are sent with deliveries.
-    delivered_bytes: usize,
-}
-
-impl MessageLimits {
-    fn at(level: ClusterLevel) -> Self {
-        let (events, delivered_bytes) = if level.has(Feature::WatchFlowControl) {
-            (64 * 1024, 8 << 20)
-        } else if level.has(Feature::FetchingRuns) {
-            // The watcher may need a request for each run.
-            (256, HELD_BYTES_MAX.get())
-        } else {
-            // The watcher may be unable to fetch messages.
-            (256, usize::MAX)
-        };
-        Self {
-            events,
-            delivered_bytes,
-        }
-    }
-}
+/// The most events in one message. Those of one entry are never split, and may exceed this.
+const EVENTS_MAX: usize = 64 * 1024;
+/// The size of the messages that are sent with its deliveries.
+const DELIVERED_BYTES_MAX: usize = 8 << 20;
 
 struct Watch {
     hosted: HostedSet,
@@ -142,11 +119,10 @@ impl Watch {
         loop {
             self.new_events.borrow_and_update();
             let is_closed = self.hosted.ring.is_closed();
-            let events_max = MessageLimits::at(self.hosted.ring.level()).events;
             let found = self
                 .hosted
                 .ring
-                .read(self.request.pipe, self.after, events_max);
+                .read(self.request.pipe, self.after, EVENTS_MAX);
             if let Some((group, epoch)) = &self.epoch
                 && group.epoch() != *epoch
             {
@@ -172,11 +148,9 @@ impl Watch {
     }
 
     async fn events(&self, found: Vec<PipeEvent>) -> PeerFrame {
-        // The level is read after the events, because the ring learns it with the first entry.
-        let limits = MessageLimits::at(self.hosted.ring.level());
         let (chosen, delivered): (Vec<usize>, Vec<PositionRun>) =
-            deliveries_within(&found, limits.delivered_bytes).unzip();
-        let delivered = self.messages(&delivered, limits.delivered_bytes).await;
+            deliveries_within(&found, DELIVERED_BYTES_MAX).unzip();
+        let delivered = self.messages(&delivered, DELIVERED_BYTES_MAX).await;
         let mut delivered = chosen.into_iter().zip(delivered).peekable();
         let replied: Vec<PositionRun> = found
             .iter()
@@ -208,7 +182,7 @@ impl Watch {
                 }
                 _ => Bytes::new(),
             };
-            events.push((self.request.adapt(event), body));
+            events.push((event, body));
         }
         let leader = self.leadership.as_ref().map(|one| one.borrow().leader);
         let events = PipeEvents {

@@ -4,17 +4,11 @@
 //! dropped, like any publish to a deleted queue, and a request finds no queue. Until then the commands wait, so that no subscriber misses a
 //! message unnoticed.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
 use super::{RemoteSet, WatchProgress};
-use leveret_base::Feature;
 use leveret_queue::set::Reply;
 use leveret_topology::Topology;
-
-/// Below feature level 7, a failed node keeps its queues for much longer. Commands fail after it has been unreachable for this long.
-const OWNER_UNREACHABLE_MAX: Duration = Duration::from_secs(10);
 
 impl RemoteSet {
     /// Returns the incarnation of this local set's owner.
@@ -71,11 +65,7 @@ impl RemoteSet {
     /// Ends the pending commands and the consumers of a local set that cannot be watched, if they have nothing to wait for.
     pub(super) fn handle_unreachable_owner(&self, progress: &mut WatchProgress) {
         let is_used = progress.after.is_some() || self.outbox.has_commands_since_reopening();
-        let is_overdue =
-            progress.last_received.elapsed() >= OWNER_UNREACHABLE_MAX && self.outbox.is_busy();
-        let has_ended = |now: &Topology| {
-            !self.has_queues(now) || (is_overdue && !now.has(Feature::NodeFailures))
-        };
+        let has_ended = |now: &Topology| !self.has_queues(now);
         if self.set().is_local() && is_used && self.peers.topology().read(has_ended) {
             self.reopen_pipe();
             (progress.after, progress.last_received) = (None, Instant::now());

@@ -38,8 +38,7 @@ impl SetReplica {
         // An entry may also report the progress of the pipe.
         self.acknowledger.count(1);
         if !self.is_muted && !self.set.is_local() && self.outbox.applied_seq() > 0 {
-            self.acknowledger
-                .acknowledge_if_due(&self.outbox, index, || self.machine.level());
+            self.acknowledger.acknowledge_if_due(&self.outbox, index);
         }
     }
 

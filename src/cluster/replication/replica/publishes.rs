@@ -1,6 +1,5 @@
 //! Applies the publishes of an entry. Consecutive ones to the same queue are one step of the state machine.
 
-use leveret_base::Feature;
 use leveret_queue::set::Refusal;
 
 use super::*;
@@ -119,9 +118,7 @@ impl SetReplica {
         count: u32,
         mut queues: impl Iterator<Item = QueueId>,
     ) {
-        if queues.all(|queue| self.machine.drops_publishes_to(queue))
-            && self.machine.level().has(Feature::ReportsOfMissedQueues)
-        {
+        if queues.all(|queue| self.machine.drops_publishes_to(queue)) {
             let sources =
                 (first.seq..first.seq + u64::from(count)).map(|seq| Source { seq, ..first });
             self.effects

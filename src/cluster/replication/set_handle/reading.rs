@@ -102,16 +102,6 @@ impl SetHandle {
         }
     }
 
-    /// Returns a whole entry of this node's replica, for a peer of an earlier release.
-    pub(crate) async fn load_entry(&self, index: u64) -> Result<Bytes, ReadError> {
-        let is_applied = self.with(|replica| replica.machine().applied_index()) >= Some(index);
-        let messages = self
-            .reader()
-            .filter(|_| is_applied)
-            .ok_or(ReadError::Gone)?;
-        read_blocking(messages, move |messages| messages.read_entry(index)).await
-    }
-
     /// Returns a payload with only its messages for the first of `runs`, and for the next ones up to about [`PEER_READ_BYTES`]. It asks no
     /// other node.
     ///

@@ -497,13 +497,7 @@ fn resume_listeners(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
         "Will resume client connection listeners on node {} ...",
         call.node()
     ));
-    match maintenance(call, "resume") {
-        // A node of release 0.3.0 or earlier knows only `revive`.
-        Err(failure) if failure.text.contains("unknown maintenance action") => {
-            maintenance(call, "revive")
-        }
-        result => result,
-    }
+    maintenance(call, "resume")
 }
 
 fn post_upgrade(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use leveret_base::{BrokerError, ChannelId, ConsumerId, Feature, HashMap};
+use leveret_base::{BrokerError, ChannelId, ConsumerId, HashMap};
 use leveret_client::{ChannelRequest, Settlement};
 use leveret_core::AppendToRun;
 use leveret_transport::{CloseCode, LoginFailure, ProtocolSession, SessionIo, SessionRequest};
@@ -200,7 +200,6 @@ impl ProtocolSession for Amqp10Connection {
     type TaskResult = Amqp10Lookup;
 
     const NAME: &'static str = "AMQP 1.0";
-    const FEATURE: Option<Feature> = Some(Feature::Amqp10);
 
     fn io(&mut self) -> &mut SessionIo {
         &mut self.io

@@ -4,8 +4,6 @@
 //! use to keep each group in order and to drop duplicates. A subscription created after a message was published may therefore receive that
 //! message's duplicate.
 
-use std::time::Duration;
-
 use serde_json::{Map, Value, json};
 
 use super::SnsCall;
@@ -15,7 +13,6 @@ use crate::settings::parse_switch;
 use crate::sqs;
 use leveret_amqp::attributes::string_header;
 use leveret_amqp::{AMQPValue, FieldTable, LongString};
-use leveret_base::Feature;
 use leveret_core::fifo::{self, DEDUPLICATION, GROUP, SEQUENCE};
 use leveret_pubsub::topics::{Topic, TopicMessage};
 use leveret_queue::set::OriginalPublish;
@@ -160,32 +157,14 @@ impl PublishedIds {
 }
 
 impl SnsCall {
-    /// Checks that a new FIFO topic is allowed: its name and attribute agree, and the cluster supports message groups.
-    pub async fn check_fifo(
-        &self,
-        topic: &Topic,
-        attributes: &[(String, String)],
-    ) -> Result<(), SnsError> {
-        if !topic.is_fifo() {
-            return Ok(());
-        }
-        if !attributes.iter().any(|(name, _)| name == FIFO_TOPIC) {
+    /// Checks that the name and the attribute of a new FIFO topic agree.
+    pub fn check_fifo(topic: &Topic, attributes: &[(String, String)]) -> Result<(), SnsError> {
+        if topic.is_fifo() && !attributes.iter().any(|(name, _)| name == FIFO_TOPIC) {
             let text =
                 "Topic Name Reason: a name that ends in .fifo needs the attribute FifoTopic=true";
             return Err(SnsError::invalid(text));
         }
-        match self
-            .queues
-            .node
-            .await_feature(Feature::MessageGroups, Duration::ZERO)
-            .await
-        {
-            true => Ok(()),
-            // This happens during an upgrade. SDKs retry on this error.
-            false => Err(SnsError::unavailable(
-                "FIFO topics are available after every node has been upgraded.".to_owned(),
-            )),
-        }
+        Ok(())
     }
 }
 

@@ -137,7 +137,7 @@ impl SnsCall {
             self.check_protection(name, value)?;
             set_attribute(&mut topic, name, value)?;
         }
-        self.check_fifo(&topic, &attributes).await?;
+        Self::check_fifo(&topic, &attributes)?;
         let requested = topic.clone();
         let topic = match self.topic_service(&self.vhost).create(topic).await {
             Ok(created) => created,

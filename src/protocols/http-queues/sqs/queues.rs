@@ -1,7 +1,7 @@
 //! Creating, finding, listing, purging and deleting queues.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -16,7 +16,6 @@ use crate::purges::PURGE_COOLDOWN;
 use crate::settings::parse_switch;
 use crate::visibility::may_see;
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::Feature;
 use leveret_base::limits::PARTS_MAX;
 use leveret_topology::QueueRecord;
 
@@ -64,15 +63,12 @@ impl SqsCall {
                 "A queue name must end in .fifo if and only if the attribute FifoQueue is true.";
             return Err(SqsError::new(error::VALUE, text));
         }
-        if fifo {
-            self.check_groups().await?;
-        }
         let requested = self.settings((&self.vhost, name), fifo, &attributes)?;
         let mut settings = defaults(&self.region);
         for (setting, value) in &requested {
             settings.insert(setting.clone(), value.clone());
         }
-        if !fifo && self.queues.node.has(Feature::Scheduling) {
+        if !fifo {
             // A standard queue promises no order, so the controller may spread it.
             settings.insert("max-parts".into(), AMQPValue::LongLongInt(PARTS_MAX as i64));
         }
@@ -81,22 +77,6 @@ impl SqsCall {
             .queues
             .create_queue(&direct, name, arguments, settings, tags);
         respond_with(json!({"QueueUrl": self.url(&created.await?)}))
-    }
-
-    /// Checks that the cluster supports message groups, which it may not during an upgrade. SDKs retry on this error.
-    async fn check_groups(&self) -> Result<(), SqsError> {
-        match self
-            .queues
-            .node
-            .await_feature(Feature::MessageGroups, Duration::ZERO)
-            .await
-        {
-            true => Ok(()),
-            false => Err(SqsError::new(
-                error::UNAVAILABLE,
-                "FIFO queues are available after every node has been upgraded.",
-            )),
-        }
     }
 
     pub fn get_url(&self) -> ActionResult {

@@ -5,8 +5,8 @@
 //! | `sessions`, `retained` | The operations of connections and operators |
 //! | `leader`, `duties` | The work of a shard's leader |
 //! | `owners` | Closes the connections that have lost their session unnoticed |
-//! | `opening` | Creates the shards, and moves the state of feature level 6 into them |
-//! | `legacy` | That state, for as long as a node of release 0.3 is a member |
+//! | `opening` | Creates the shards |
+//! | `legacy` | Fills them with the data of release 0.3.0 |
 
 mod duties;
 mod leader;
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use leveret_base::{BrokerError, ErrorCode, Feature, QueueId};
+use leveret_base::{BrokerError, ErrorCode, QueueId};
 use leveret_core::Reply;
 use leveret_core::mqtt::{MqttAction, MqttQuery, MqttTotals};
 use leveret_topology::{MqttCommand, MqttShards, Principal, TopologyCommand};
@@ -51,15 +51,7 @@ pub async fn with_store_timeout<T>(
 impl MqttServer {
     /// Runs for as long as the node does. Every node must run it, because a leader need not have an MQTT listener.
     pub async fn maintain_sessions(self: Arc<Self>) {
-        let maintain = async {
-            self.maintain_level_6().await;
-            tokio::join!(biased; self.open_shards(), self.lead_shards(), self.compare_owners());
-        };
-        tokio::join!(biased; maintain, self.close_released_connections());
-    }
-
-    fn uses_shards(&self) -> bool {
-        self.broker.has(Feature::MqttShards)
+        tokio::join!(biased; self.open_shards(), self.lead_shards(), self.compare_owners(), self.close_released_connections());
     }
 
     fn all_open_shards(&self) -> Vec<QueueId> {
@@ -109,19 +101,11 @@ impl MqttServer {
     /// Returns the numbers of the cluster's sessions, of its retained messages, and of their bytes.
     #[must_use]
     pub fn totals(&self) -> [u64; 3] {
-        let [sessions, messages, bytes] = self
-            .broker
-            .topology()
-            .read(|topology| topology.mqtt().legacy().totals());
         let sum: MqttTotals = self
             .all_open_shards()
             .into_iter()
             .map(|shard| self.totals_of(shard))
             .sum();
-        [
-            sessions + sum.sessions,
-            messages + sum.messages,
-            bytes + sum.bytes,
-        ]
+        [sum.sessions, sum.messages, sum.bytes]
     }
 }

@@ -1,12 +1,11 @@
-//! Creates a vhost's shards when it first needs them. The topology's leader fills them with the vhost's state from feature level 6, and
-//! then opens them. That state no longer changes, so a new leader starts again. Clients wait meanwhile, and stay connected.
+//! Creates a vhost's shards when it first needs them. The topology's leader prepares and opens them, and a new leader starts again.
+//! Clients wait meanwhile, and stay connected.
 
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::timeout;
 
-use leveret_base::{BrokerError, Clock, SystemClock};
-use leveret_core::mqtt::{MqttAction, MqttMessage, RetainedWriter};
-use leveret_topology::{MqttCommand, MqttShards, Principal, Topology};
+use leveret_base::BrokerError;
+use leveret_topology::{MqttCommand, MqttShards, Principal};
 
 use super::{CHECK_INTERVAL, with_store_timeout};
 use crate::MqttServer;
@@ -14,22 +13,22 @@ use crate::MqttServer;
 /// A vhost gets one shard for each broker set, within these bounds. A subscription with a wildcard searches all of them.
 const SHARDS_MIN: usize = 8;
 const SHARDS_MAX: usize = 64;
-const IMPORTS_AT_A_TIME: usize = 1024;
 
 impl MqttServer {
-    /// Returns a vhost's shards if they are open. Otherwise the topology has all of its state.
-    pub(super) fn shards_if_open(topology: &Topology, vhost: &str) -> Option<MqttShards> {
-        topology
-            .mqtt()
-            .shards(vhost)
-            .filter(|shards| shards.is_open)
+    /// Returns a vhost's shards if they are open. Otherwise it has no sessions and no retained messages.
+    pub(super) fn shards_if_open(&self, vhost: &str) -> Option<MqttShards> {
+        let shards = self
+            .broker
+            .topology()
+            .read(|topology| topology.mqtt().shards(vhost));
+        shards.filter(|shards| shards.is_open)
     }
 
     /// Waits until a vhost has open shards. It fails if the vhost has been deleted.
     pub(super) async fn shards(&self, vhost: &str) -> Result<MqttShards, BrokerError> {
         let topology = self.broker.topology();
         loop {
-            if let Some(shards) = topology.read(|topology| Self::shards_if_open(topology, vhost)) {
+            if let Some(shards) = self.shards_if_open(vhost) {
                 return Ok(shards);
             }
             Box::pin(self.declare_shards(vhost)).await?;
@@ -71,7 +70,7 @@ impl MqttServer {
     /// Runs until the node stops.
     pub(super) async fn open_shards(&self) {
         let topology = self.broker.topology();
-        let mut progress = topology.mqtt_progress();
+        let mut progress = topology.changes();
         loop {
             let vhosts: Vec<String> = topology.read(|topology| {
                 topology
@@ -112,72 +111,5 @@ impl MqttServer {
             MqttCommand::OpenShards(vhost.to_owned(), shards.first),
         ))
         .await
-    }
-
-    async fn import_sessions(&self, vhost: &str, shards: MqttShards) -> Result<(), BrokerError> {
-        let shared = self.broker.topology();
-        let imports: Vec<_> = shared.read(|topology| {
-            let sessions =
-                topology
-                    .mqtt()
-                    .legacy()
-                    .sessions_of(vhost)
-                    .map(|(client_id, record)| {
-                        let mut record = record.clone();
-                        if let Some((_, node)) = &mut record.owner {
-                            node.closings = shared.closings_of(node.pipe);
-                        }
-                        (
-                            shards.of(client_id),
-                            MqttAction::ImportSession(client_id.to_owned(), record),
-                        )
-                    });
-            let wills = topology
-                .mqtt()
-                .legacy()
-                .due_wills()
-                .filter(|(_, of, _)| *of == vhost);
-            sessions
-                .chain(wills.map(|(number, _, will)| {
-                    (
-                        shards.first,
-                        MqttAction::ImportWill(number, Box::new(will.clone())),
-                    )
-                }))
-                .collect()
-        });
-        for imports in imports.chunks(IMPORTS_AT_A_TIME) {
-            with_store_timeout(try_join_all(
-                imports
-                    .iter()
-                    .map(|(shard, import)| self.change_shard(*shard, import.clone())),
-            ))
-            .await?;
-        }
-        Ok(())
-    }
-
-    async fn import_retained(&self, vhost: &str, shards: MqttShards) -> Result<(), BrokerError> {
-        let mut first = String::new();
-        loop {
-            let messages: Vec<_> = self.broker.topology().read(|topology| {
-                let page = topology
-                    .mqtt()
-                    .legacy()
-                    .retained_from(vhost, &first)
-                    .take(IMPORTS_AT_A_TIME);
-                page.map(|(message, end)| MqttMessage {
-                    ttl: end.map(|end| end.since(SystemClock.now())),
-                    ..message.clone()
-                })
-                .collect()
-            });
-            let Some(last) = messages.last() else {
-                return Ok(());
-            };
-            first = format!("{}\0", last.topic);
-            with_store_timeout(self.retain_in_shards(shards, &messages, RetainedWriter::Import))
-                .await?;
-        }
     }
 }

@@ -10,7 +10,7 @@ use leveret_core::mqtt::{
     MqttMessage, MqttQuery, MqttRetain, MqttTotals, RetainedLimits, RetainedTopics, RetainedWriter,
 };
 use leveret_core::{Reply, ShardAccess};
-use leveret_topology::{MqttShards, Principal};
+use leveret_topology::MqttShards;
 
 use super::CHECK_INTERVAL;
 use crate::message::{NativeSection, qos_of};
@@ -77,16 +77,9 @@ impl MqttServer {
     /// Retains messages in order. Returns whether all of them were within the vhost's limits.
     pub(crate) async fn retain(
         &self,
-        user: &Principal,
         vhost: &str,
         messages: &[MqttMessage],
     ) -> Result<bool, BrokerError> {
-        if let Some(result) = self
-            .at_level_6(|| self.retain_in_topology(user, vhost, messages))
-            .await
-        {
-            return result;
-        }
         let replies = self
             .retain_in_shards(self.shards(vhost).await?, messages, RetainedWriter::Client)
             .await?;
@@ -176,17 +169,8 @@ impl MqttServer {
         vhost: &str,
         searches: &[(String, String)],
     ) -> Result<Vec<RetainedPage>, BrokerError> {
-        let found = self.broker.topology().read(|topology| {
-            let from_topology = || {
-                Vec::from_iter(searches.first().map(|(filter, first)| {
-                    super::legacy::read_retained(topology, vhost, filter, first)
-                }))
-            };
-            Self::shards_if_open(topology, vhost).ok_or_else(from_topology)
-        });
-        let shards = match found {
-            Ok(shards) => shards,
-            Err(pages) => return Ok(pages),
+        let Some(shards) = self.shards_if_open(vhost) else {
+            return Ok(searches.iter().map(|_| RetainedPage::default()).collect());
         };
         let mut wanted = BTreeMap::<QueueId, Vec<usize>>::new();
         for (at, (filter, _)) in searches.iter().enumerate() {
@@ -252,14 +236,7 @@ impl MqttServer {
     /// # Errors
     /// No replica of a shard has responded.
     pub async fn retained_topics(&self, vhost: &str) -> Result<Vec<RetainedView>, BrokerError> {
-        let (shards, mut all): (_, Vec<_>) = self.broker.topology().read(|topology| {
-            let messages = topology
-                .mqtt()
-                .legacy()
-                .retained_from(vhost, "")
-                .map(|(message, end)| RetainedView::of(message, end));
-            (Self::shards_if_open(topology, vhost), messages.collect())
-        });
+        let (shards, mut all) = (self.shards_if_open(vhost), Vec::new());
         for shard in shards.into_iter().flat_map(MqttShards::all) {
             let mut next = Some(String::new());
             while let Some(first) = next {

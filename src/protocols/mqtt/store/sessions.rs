@@ -11,7 +11,7 @@ use leveret_core::mqtt::{
     MqttAction, MqttConnect, MqttDisconnect, MqttQuery, MqttSessionRecord, MqttWill, OwnerNode,
 };
 use leveret_core::{Reply, ShardAccess};
-use leveret_topology::{MqttCommand, MqttSessionChange, MqttSessionKey, Principal, Topology};
+use leveret_topology::{MqttCommand, MqttSessionKey, Principal, Topology};
 
 use super::CHECK_INTERVAL;
 use crate::MqttServer;
@@ -20,9 +20,9 @@ use crate::session::{LEAVE_TIME_MAX, TAKEN_OVER};
 pub(super) const NODE_WAS_UNREACHABLE: &str =
     "the cluster could not reach this node, and has ended its connections; connect again";
 /// The time that a connection has to give its session up, before the next one takes it.
-pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_millis(LEAVE_TIME_MAX.0 + 1000);
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(LEAVE_TIME_MAX.0 + 1000);
 /// The longest time for which a connection waits for its client's earlier wills to be published.
-pub(super) const WILLS_TIMEOUT: Duration = Duration::from_secs(5);
+const WILLS_TIMEOUT: Duration = Duration::from_secs(5);
 const SESSIONS_PER_QUERY: u32 = 128;
 
 /// What a CONNECT asks of its session.
@@ -45,7 +45,7 @@ pub struct SessionOwner {
 }
 
 /// Pauses between two checks of a condition, for longer as the wait goes on.
-pub(super) async fn back_off(start: Instant) {
+async fn back_off(start: Instant) {
     sleep(CHECK_INTERVAL.min(Duration::from_millis(1) + start.elapsed() / 2)).await;
 }
 
@@ -73,14 +73,7 @@ impl SessionOwner {
         terms: SessionTerms,
         check: impl Fn(&Topology) -> Result<(), BrokerError> + Sync,
     ) -> Result<MqttSessionRecord, BrokerError> {
-        let record = match self
-            .server
-            .at_level_6(|| self.take_in_topology(terms.clone(), &check))
-            .await
-        {
-            Some(record) => record?,
-            None => self.take_in_shard(terms, &check).await?,
-        };
+        let record = self.take_in_shard(terms, &check).await?;
         self.set_key(Some(self.key.clone()));
         record
             .filter(|record| record.is_owned_by(self.session))
@@ -144,7 +137,7 @@ impl SessionOwner {
     }
 
     /// Lets the connection be closed when the cluster next declares its node failed.
-    pub(super) fn register(&self) -> OwnerNode {
+    fn register(&self) -> OwnerNode {
         let (broker, mut owners) = (&self.server.broker, self.server.owners.lock());
         let closings = *broker.topology().closings().borrow();
         let closings = owners
@@ -160,18 +153,7 @@ impl SessionOwner {
         }
     }
 
-    async fn change(
-        &self,
-        at_level_6: MqttSessionChange,
-        action: MqttAction,
-    ) -> Result<(), BrokerError> {
-        if let Some(result) = self
-            .server
-            .at_level_6(|| self.change_in_topology(at_level_6))
-            .await
-        {
-            return result;
-        }
+    async fn change(&self, action: MqttAction) -> Result<(), BrokerError> {
         let shard = self.server.shards(&self.key.0).await?.of(&self.key.1);
         match self.server.change_shard(shard, action).await? {
             Reply::Done => Ok(()),
@@ -180,24 +162,20 @@ impl SessionOwner {
     }
 
     pub async fn save_flows(&self, flows: Bytes) -> Result<(), BrokerError> {
-        self.change(
-            MqttSessionChange::SaveFlows(flows.clone()),
-            MqttAction::SaveFlows(self.key.1.clone(), self.session, flows),
-        )
+        self.change(MqttAction::SaveFlows(
+            self.key.1.clone(),
+            self.session,
+            flows,
+        ))
         .await
     }
 
     /// Gives the session up, unless another connection has it. It waits for a quorum, because the session would otherwise stay online.
     pub async fn give_up(&self, last: MqttDisconnect) {
         self.set_key(None);
-        let at_level_6 = MqttSessionChange::Disconnect {
-            expiry: last.expiry,
-            discards_will: last.discards_will,
-            flows: last.flows.clone(),
-        };
         let action = MqttAction::Disconnect(self.key.1.clone(), self.session, last);
         while self
-            .change(at_level_6.clone(), action.clone())
+            .change(action.clone())
             .await
             .is_err_and(|error| error.code == ErrorCode::InternalError)
         {
@@ -212,20 +190,8 @@ impl SessionOwner {
         queue: String,
         subscription: Option<Bytes>,
     ) -> Result<(), BrokerError> {
-        let command = MqttCommand::Share(self.key.clone(), queue.clone(), subscription.clone());
-        match self
-            .server
-            .at_level_6(|| {
-                self.change_in_topology(MqttSessionChange::Share {
-                    queue,
-                    subscription,
-                })
-            })
-            .await
-        {
-            Some(result) => result,
-            None => self.server.change_topology(&self.user, command).await,
-        }
+        let command = MqttCommand::Share(self.key.clone(), queue, subscription);
+        self.server.change_topology(&self.user, command).await
     }
 }
 
@@ -255,19 +221,12 @@ impl MqttServer {
         &self,
         key: &MqttSessionKey,
     ) -> Result<Option<MqttSessionRecord>, BrokerError> {
-        match self.broker.topology().read(|topology| {
-            (
-                Self::shards_if_open(topology, &key.0),
-                topology.mqtt().legacy().session(key).cloned(),
-            )
-        }) {
-            (Some(shards), _) => {
-                let mut access = self.broker.use_shard(shards.of(&key.1)).await?;
-                access.sync().await?;
-                read_record(&access, &key.1).await
-            }
-            (None, record) => Ok(record),
-        }
+        let Some(shards) = self.shards_if_open(&key.0) else {
+            return Ok(None);
+        };
+        let mut access = self.broker.use_shard(shards.of(&key.1)).await?;
+        access.sync().await?;
+        read_record(&access, &key.1).await
     }
 
     /// Returns a vhost's sessions by client ID, from replicas that may lag.
@@ -275,14 +234,7 @@ impl MqttServer {
         &self,
         vhost: &str,
     ) -> Result<Vec<(String, MqttSessionRecord)>, BrokerError> {
-        let (shards, mut all): (_, Vec<_>) = self.broker.topology().read(|topology| {
-            let sessions = topology
-                .mqtt()
-                .legacy()
-                .sessions_of(vhost)
-                .map(|(client_id, record)| (client_id.to_owned(), record.clone()));
-            (Self::shards_if_open(topology, vhost), sessions.collect())
-        });
+        let (shards, mut all) = (self.shards_if_open(vhost), Vec::new());
         for shard in shards
             .into_iter()
             .flat_map(leveret_topology::MqttShards::all)

@@ -427,7 +427,9 @@ impl StreamSession {
         if self.updating(correlation).is_some() {
             leveret_client::Frontend::shut_down(
                 self,
-                "the client did not answer a ConsumerUpdate within 60 seconds",
+                &leveret_base::BrokerError::forced(
+                    "the client did not answer a ConsumerUpdate within 60 seconds",
+                ),
             );
         }
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 
-use leveret_base::{BrokerError, ChannelId, ConsumerId, Feature, QueueId};
+use leveret_base::{BrokerError, ChannelId, ConsumerId, QueueId};
 use leveret_client::{ChannelRequest, Settlement};
 use leveret_core::{StreamErrorCounters, StreamView};
 use leveret_topology::QueueRecord;
@@ -321,7 +321,6 @@ impl ProtocolSession for StreamSession {
     type TaskResult = StreamTaskResult;
 
     const NAME: &'static str = "stream";
-    const FEATURE: Option<Feature> = Some(Feature::StreamProtocol);
 
     fn io(&mut self) -> &mut SessionIo {
         &mut self.io

@@ -164,10 +164,6 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             self.client.endpoints(),
             S::NAME,
         );
-        if S::FEATURE.is_some_and(|feature| !broker.has(feature)) {
-            let text = format!("{name} is unavailable until every node has been upgraded");
-            return Err((LoginFailure::Limit(text.clone()), text));
-        }
         info.tls.clone_from(&self.tls);
         self.client
             .open(user.clone(), vhost, info)

@@ -5,7 +5,6 @@
 //! [`Feature`]. Only the encodings of commands and snapshots compare levels themselves.
 
 pub(crate) mod mqtt;
-mod restart;
 
 use super::Topology;
 use leveret_base::{ClusterLevel, Feature, Millis};
@@ -16,6 +15,18 @@ impl Topology {
     #[must_use]
     pub fn has(&self, feature: Feature) -> bool {
         self.level.has(feature)
+    }
+
+    /// Returns whether a replica keeps the epochs of pipes.
+    #[must_use]
+    pub fn has_pipe_epochs(&self) -> bool {
+        self.has(Feature::PipeEpochs)
+    }
+
+    /// Returns whether a replica keeps the failed nodes, and counts recoveries.
+    #[must_use]
+    pub fn records_failures(&self) -> bool {
+        self.has(Feature::NodeFailures)
     }
 
     /// Switches to the rules of a feature level.

@@ -28,8 +28,6 @@ const QUEUE_NAME_BYTES_MAX: usize = 255;
 
 /// A vhost and a client ID.
 pub type MqttSessionKey = (String, String);
-/// The numbers of displaced owners and of wills so far, the next deadline, and the number of vhosts with shards.
-pub type MqttProgress = (u64, u64, Option<Timestamp>, usize);
 
 /// A change that an owner makes to its session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -165,18 +163,6 @@ impl MqttState {
     #[must_use]
     pub fn legacy(&self) -> &LegacyMqttState {
         &self.legacy
-    }
-
-    /// Returns a value that changes whenever the nodes may have new work.
-    #[must_use]
-    pub fn progress(&self) -> MqttProgress {
-        let (displaced, wills) = self.legacy.event_counts();
-        (
-            displaced,
-            wills,
-            self.legacy.next_deadline(),
-            self.shards.len(),
-        )
     }
 
     /// Forgets a deleted vhost. Its connections are closed elsewhere, and their wills have nowhere to go.

@@ -4,7 +4,7 @@ use crate::{Topology, TopologyReply};
 use leveret_base::ClusterLevel;
 use leveret_base::SetId;
 use leveret_base::coding::Reader;
-use leveret_base::{ErrorCode, NodeId};
+use leveret_base::{ErrorCode, NodeId, Timestamp};
 use leveret_queue::Meta;
 
 const NODE: PipeId = PipeId {
@@ -131,7 +131,6 @@ fn owner_that_is_asked_to_leave_can_still_discard_its_will() {
     replica
         .change(1, "c", 2, MqttSessionChange::AskOwnerToLeave)
         .unwrap();
-    assert_eq!(replica.0.mqtt().legacy().displaced_since(0).0, 1);
     replica.change(2, "c", 1, disconnect(100, true)).unwrap();
     replica
         .change(3, "c", 2, connect(false, 100, None))
@@ -153,17 +152,8 @@ fn takeover_keeps_the_flows_and_fences_the_old_owner() {
         .change(5, "c", 2, connect(false, 100, None))
         .unwrap();
     assert_eq!(
-        replica.0.mqtt().legacy().displaced_since(0),
-        (1, Some(vec![SessionId(1)]))
-    );
-    assert_eq!(
         replica.change(6, "c", 1, disconnect(0, true)),
         Err(ErrorCode::ResourceLocked)
-    );
-    assert_eq!(
-        replica.0.mqtt().legacy().displaced_since(0),
-        (1, None),
-        "a restored replica knows only the count"
     );
     let record = replica
         .0

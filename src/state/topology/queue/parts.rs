@@ -57,12 +57,8 @@ impl QueueRecord {
 
     /// Returns the command that removes this record after these broker sets have deleted the queue.
     #[must_use]
-    pub fn removal(&self, sets: Vec<SetId>, level: ClusterLevel) -> TopologyCommand {
-        let id = self.id;
-        match level.has(Feature::HomeSetDeletesQueue) {
-            true => TopologyCommand::CompleteDeletion { id, sets },
-            false => TopologyCommand::DeleteQueue { id },
-        }
+    pub fn removal(&self, sets: Vec<SetId>) -> TopologyCommand {
+        TopologyCommand::CompleteDeletion { id: self.id, sets }
     }
 }
 

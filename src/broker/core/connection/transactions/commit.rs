@@ -59,7 +59,7 @@ impl Connection {
         settlements: Vec<Settlement>,
     ) {
         let (node, io) = (Arc::clone(&self.io.node), &mut self.io);
-        let (is_link, is_atomic) = (self.publisher.is_link, node.has(Feature::Forwarding));
+        let is_link = self.publisher.is_link;
         // A link's message is settled by its other queues.
         if routes
             .iter()
@@ -77,10 +77,10 @@ impl Connection {
                     parts.of(set).settlements.push(leases);
                     Some((set, removes_messages(&leases)))
                 }
-                LeasePlace::Ended if is_atomic => {
+                LeasePlace::Ended => {
                     return self.answer_commit(channel, Err(lease_ended(None)));
                 }
-                LeasePlace::Ended | LeasePlace::Nowhere => None,
+                LeasePlace::Nowhere => None,
             });
         }
         if is_link {
@@ -101,7 +101,7 @@ impl Connection {
         }
         let needs_queues = self.lease != LeaseStatus::Held;
         parts.require_queues(needs_queues);
-        let deciding = parts.take_deciding().filter(|_| is_atomic);
+        let deciding = parts.take_deciding();
         let settled_later: BTreeSet<QueueId> = parts.settlements().map(|one| one.queue).collect();
         let further = match node.has(Feature::PreparedSettlements) {
             true => parts.take_prepared(),
@@ -112,10 +112,7 @@ impl Connection {
             .commits
             .get(&channel)
             .is_some_and(|commit| matches!(commit.stage, CommitStage::Checked));
-        if is_atomic
-            && !is_checked
-            && let Some(check) = parts.check(&node)
-        {
+        if !is_checked && let Some(check) = parts.check(&node) {
             drop(plans);
             return self.transactions.run_step(
                 io,

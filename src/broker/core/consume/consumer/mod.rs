@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use leveret_base::{ConsumerId, Feature, Limit};
+use leveret_base::{ConsumerId, Limit};
 use leveret_client::{CreditReport, Settlement};
 use leveret_cluster::{PendingReply, SetHandle};
 use leveret_queue::set::{Command, Delivery, StreamStart, StreamView};
@@ -293,7 +293,7 @@ impl LocalConsumer {
         self.report_sent(io);
         self.mark_unread(io);
         // The broker set itself takes back what a no-ack consumer was not sent.
-        if self.settings.config.until_sent && io.node.has(Feature::AtMostOnceDelivery) {
+        if self.settings.config.until_sent {
             let consumer = self.leases.id();
             io.context
                 .push(self.leases.set(), &Command::Detach { consumer });
@@ -442,7 +442,6 @@ impl LocalConsumer {
             && self.leases.set().local_node() != Some(io.node.cluster.pipe().node)
             && self.leases.queue_type() != QueueType::Stream
             && self.stage != ConsumerStage::Cancelled
-            && io.node.has(Feature::AtMostOnceDelivery)
     }
 
     /// Holds the deliveries, and announces those at the front that are in memory. The first has this payload.

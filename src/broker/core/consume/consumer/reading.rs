@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::task::AbortOnDropHandle;
 
-use leveret_base::{Feature, Limit, PositionRun};
+use leveret_base::{Limit, PositionRun};
 use leveret_queue::set::Delivery;
 
 use super::LocalConsumer;
@@ -52,18 +52,9 @@ impl LocalConsumer {
         self.unsent.payload_bytes() + self.reads.as_ref().map_or(0, |reads| reads.pooled.bytes())
     }
 
-    /// Returns whether its messages can be read from their broker set. A node of an early release provides them only with the delivery.
-    fn can_read_again(&self, io: &ClientIo) -> bool {
-        let is_here = |run: &Delivery| {
-            let handle = io.node.cluster.set(self.leases.set());
-            handle.is_some_and(|handle| handle.has_on_this_node([run.run()]))
-        };
-        io.node.has(Feature::FetchingRuns) || self.unsent.all().next().is_none_or(is_here)
-    }
-
     /// Frees its payloads. They are read again when the client has room for them.
-    pub(in crate::consume) fn drop_payloads(&mut self, io: &ClientIo) {
-        if self.payload_bytes() > 0 && self.can_read_again(io) {
+    pub(in crate::consume) fn drop_payloads(&mut self) {
+        if self.payload_bytes() > 0 {
             self.unsent.drop_payloads();
         }
         if let Some(reads) = &mut self.reads {
@@ -115,8 +106,7 @@ impl LocalConsumer {
         };
         // Sending copies the message, so even one from a cache must wait its turn while the budget is overdrawn.
         let must_wait = io.node.memory.transit(message_bytes).is_overdrawn()
-            && !self.reads.as_ref().is_some_and(|reads| reads.is_sending)
-            && self.can_read_again(io);
+            && !self.reads.as_ref().is_some_and(|reads| reads.is_sending);
         if payload.is_none() || must_wait {
             self.await_read(io, delivery, message_bytes);
             return None;

@@ -3,13 +3,12 @@
 use leveret_amqp::value::as_text;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::limits::WINDOW_MESSAGES;
-use leveret_base::{BrokerError, ChannelId, ClusterLevel, Feature};
+use leveret_base::{BrokerError, ChannelId};
 use leveret_client::ConsumeRequest;
 use leveret_queue::set::{ConsumerConfig, Credit};
 use leveret_topology::{ConsumerArguments, QueueKind, QueueRecord, StreamFilter, UNLIMITED_LEASE};
 
 use crate::node::caller::Caller;
-use crate::rules::answers::consumer_features_unavailable;
 use crate::rules::headers::{IGNORE_LIMITS_ARGUMENT, SEQUENCE_HEADER_ARGUMENT};
 use crate::rules::stream::check_consume;
 
@@ -27,13 +26,8 @@ pub(in crate::consume) enum FlowKind {
 }
 
 impl FlowKind {
-    fn of(
-        request: &ConsumeRequest,
-        kind: QueueKind,
-        partitions: usize,
-        level: ClusterLevel,
-    ) -> Self {
-        if level.has(Feature::StreamCursors) && kind == QueueKind::Stream {
+    fn of(request: &ConsumeRequest, kind: QueueKind, partitions: usize) -> Self {
+        if kind == QueueKind::Stream {
             Self::Cursor
         } else if request.no_ack {
             Self::Window
@@ -41,7 +35,7 @@ impl FlowKind {
             // The partitions share the prefetch, and each gets at least one.
             let partitions = u32::try_from(partitions.max(1)).unwrap_or(u32::MAX);
             Self::Prefetch(u32::from(request.prefetch).div_ceil(partitions))
-        } else if level.has(Feature::LinkCredit) && request.credit.is_some() {
+        } else if request.credit.is_some() {
             Self::Link
         } else {
             Self::Window
@@ -80,7 +74,7 @@ pub(in crate::consume) struct ConsumerSettings {
 
 impl ConsumerSettings {
     /// # Errors
-    /// The queue or the cluster's feature level does not support the request's arguments.
+    /// The queue does not support the request's arguments.
     pub fn new(
         caller: &Caller,
         channel: ChannelId,
@@ -90,14 +84,11 @@ impl ConsumerSettings {
         let mut arguments = ConsumerArguments::parse(record, &request.arguments)?;
         arguments.apply_defaults(record, &caller.node.options.queue_defaults);
         check_consume(record, request)?;
-        let (level, reads) = (caller.node.level(), arguments.reads_retained(record));
-        if (reads || arguments.keep_leases) && !level.has(Feature::ConsumerModes) {
-            return Err(consumer_features_unavailable());
-        }
+        let reads = arguments.reads_retained(record);
         if reads {
             caller.check_retains_messages(record)?;
         }
-        let flow = FlowKind::of(request, record.kind, record.active_sets().count(), level);
+        let flow = FlowKind::of(request, record.kind, record.active_sets().count());
         let is_settled_on_send = request.sends_settled && flow == FlowKind::Link;
         // A user with this tag could also start a shovel that ignores the limits.
         let may_move = caller.user.is_administrator()
@@ -105,7 +96,7 @@ impl ConsumerSettings {
         let ignores_limits = request.arguments.inner().get(IGNORE_LIMITS_ARGUMENT)
             == Some(&AMQPValue::Boolean(true));
         let config = ConsumerConfig {
-            is_mover: ignores_limits && may_move && level.has(Feature::Movers),
+            is_mover: ignores_limits && may_move,
             session: caller.session,
             channel: channel.0,
             no_ack: request.no_ack,
@@ -129,10 +120,7 @@ impl ConsumerSettings {
             prefetch: request.prefetch,
             has_credit: request.credit.is_some(),
             is_settled_on_send,
-            has_receipts: arguments.receipts
-                && !request.no_ack
-                && !reads
-                && level.has(Feature::Receipts),
+            has_receipts: arguments.receipts && !request.no_ack && !reads,
             has_groups: record.has_groups(),
             sequence_header: sequence_header.and_then(as_text).map(str::to_owned),
             filter: arguments.filter,
@@ -146,18 +134,15 @@ mod test {
     use super::*;
 
     #[test]
-    fn request_queue_type_and_feature_level_select_the_flow_control() {
+    fn request_and_queue_type_select_the_flow_control() {
         use QueueKind::{Quorum, Stream};
-        let (old, new) = (ClusterLevel::FIFTH, ClusterLevel::SIXTH);
-        for ((no_ack, prefetch, credit), kind, level, expected) in [
-            ((false, 10, None), Quorum, new, FlowKind::Prefetch(4)),
-            ((false, 1, Some(5)), Quorum, new, FlowKind::Prefetch(1)),
-            ((false, 0, None), Quorum, new, FlowKind::Window),
-            ((true, 10, Some(5)), Quorum, new, FlowKind::Window),
-            ((false, 0, Some(5)), Quorum, new, FlowKind::Link),
-            ((false, 0, Some(5)), Quorum, old, FlowKind::Window),
-            ((false, 9, None), Stream, new, FlowKind::Cursor),
-            ((false, 9, None), Stream, old, FlowKind::Prefetch(3)),
+        for ((no_ack, prefetch, credit), kind, expected) in [
+            ((false, 10, None), Quorum, FlowKind::Prefetch(4)),
+            ((false, 1, Some(5)), Quorum, FlowKind::Prefetch(1)),
+            ((false, 0, None), Quorum, FlowKind::Window),
+            ((true, 10, Some(5)), Quorum, FlowKind::Window),
+            ((false, 0, Some(5)), Quorum, FlowKind::Link),
+            ((false, 9, None), Stream, FlowKind::Cursor),
         ] {
             let request = ConsumeRequest {
                 queue: String::new(),
@@ -170,11 +155,7 @@ mod test {
                 channel_limited: false,
                 credit,
             };
-            assert_eq!(
-                FlowKind::of(&request, kind, 3, level),
-                expected,
-                "{request:?}"
-            );
+            assert_eq!(FlowKind::of(&request, kind, 3), expected, "{request:?}");
         }
     }
 }

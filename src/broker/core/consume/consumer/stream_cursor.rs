@@ -1,4 +1,4 @@
-//! A stream consumer that reads a replica by its own cursor (feature level 6). Only attaching and cancelling it write to the log.
+//! A stream consumer that reads a replica by its own cursor. Only attaching and cancelling it write to the log.
 //!
 //! The broker set knows the consumer, but gives it no credit. The connection reads runs of positions and queues them as deliveries,
 //! followed by [`Work::ReadStream`], which starts the next read. A delivery's number is its offset plus one, and settling it is local.

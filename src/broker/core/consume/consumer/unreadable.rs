@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use leveret_base::{Feature, Millis};
+use leveret_base::Millis;
 use leveret_cluster::ReadError;
 use leveret_queue::set::{Command, Delivery, Outcome, SendState};
 
@@ -110,8 +110,7 @@ impl LocalConsumer {
     }
 
     fn mark_from(&self, io: &mut ClientIo, first: u64, state: SendState) {
-        if self.leases.queue_type() != QueueType::Stream && io.node.has(Feature::AtMostOnceDelivery)
-        {
+        if self.leases.queue_type() != QueueType::Stream {
             let command = Command::Settle {
                 consumer: self.leases.id(),
                 first,

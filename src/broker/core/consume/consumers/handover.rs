@@ -4,7 +4,6 @@ use leveret_base::{ConsumerId, QueueId};
 use leveret_topology::QueueTransfer;
 
 use crate::consume::consumers::Consumers;
-use crate::observe::stats::QueueType;
 use crate::work::ClientIo;
 
 impl Consumers {
@@ -39,15 +38,8 @@ impl Consumers {
     pub fn continue_after(&mut self, io: &mut ClientIo, queue: QueueId, moved: Vec<ConsumerId>) {
         self.handovers = self.handovers.wrapping_add(1);
         for id in moved {
-            match self.all.get_mut(&id) {
-                // It has subscribed below feature level 6, and its leases do not record their offsets.
-                Some(one)
-                    if one.leases().queue_type() == QueueType::Stream && !one.has_cursor() =>
-                {
-                    self.stop(io, id)
-                }
-                Some(one) => one.repeat_unsent(io),
-                None => {}
+            if let Some(one) = self.all.get_mut(&id) {
+                one.repeat_unsent(io);
             }
         }
         // A front end may have granted credit while the queue was frozen.

@@ -16,7 +16,7 @@ use crate::consume::consumers::subscriber::Subscriber;
 use crate::consume::leases::HeldLeases;
 use crate::consume::{ChannelScope, count_consumers, tag_or_generated};
 use crate::node::parts::TOPOLOGY_UPDATE_TIMEOUT;
-use crate::rules::answers::{channel_error, consumer_features_unavailable, no_queue};
+use crate::rules::answers::{channel_error, no_queue};
 use crate::work::{ClientIo, ConsumerResult, Posted};
 
 /// The most cancelled consumers whose partitions a connection remembers.
@@ -108,7 +108,6 @@ impl Consumers {
                     let text = format!("{} in exclusive use", record.title());
                     ChannelAnswer::Failed(channel_error(ErrorCode::AccessRefused, text))
                 }
-                Ok(Reply::Late(_)) => ChannelAnswer::Failed(consumer_features_unavailable()),
                 Ok(_) => ChannelAnswer::Failed(no_queue(&record.name, &record.vhost)),
                 Err(_) => ChannelAnswer::Failed(BrokerError::shutdown()),
             };

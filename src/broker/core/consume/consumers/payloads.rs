@@ -89,7 +89,7 @@ impl Consumers {
             (account.check_at).get_or_insert_with(|| Instant::now() + STALLED_AFTER);
         } else {
             (account.charge, account.bytes) = (None, 0);
-            self.all.values_mut().for_each(|one| one.drop_payloads(io));
+            self.all.values_mut().for_each(|one| one.drop_payloads());
         }
     }
 

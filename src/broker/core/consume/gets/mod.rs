@@ -9,9 +9,7 @@ mod partitions;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use leveret_base::{
-    BrokerError, ChannelId, ConsumerId, ErrorCode, Feature, HashMap, QueueId, SetId,
-};
+use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, HashMap, QueueId, SetId};
 use leveret_client::{ChannelAnswer, SettleOutcome, Settlement};
 use leveret_queue::batch::{Message, MessageFlags};
 use leveret_queue::set::{Command, Reply};
@@ -186,8 +184,7 @@ impl Gets {
             .ids
             .entry((channel, record.id, set))
             .or_insert_with(|| {
-                let has_receipts = record.has_receipts() && io.node.has(Feature::Receipts);
-                let leases = HeldLeases::register(io, channel, record, set, has_receipts);
+                let leases = HeldLeases::register(io, channel, record, set, record.has_receipts());
                 let id = leases.id();
                 self.holders.insert(id, Box::new(GetHolder::new(leases)));
                 id

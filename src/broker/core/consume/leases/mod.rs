@@ -174,7 +174,7 @@ impl HeldLeases {
             .get(leveret_client::DELIVERY_TIME)
             .and_then(leveret_amqp::value::as_int)
             .and_then(|due| u64::try_from(due).ok());
-        if let Some(due) = due.filter(|_| io.node.has(Feature::DelayedRequeue)) {
+        if let Some(due) = due {
             io.context.push(
                 self.set,
                 &Command::DelayRequeue {

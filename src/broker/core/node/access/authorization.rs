@@ -1,6 +1,6 @@
 //! Runs a permission check, and waits for the decisions that a remote backend has yet to make.
 
-use leveret_base::{BrokerError, Feature};
+use leveret_base::BrokerError;
 use leveret_cluster::LeaseStatus;
 use leveret_topology::{Permission, Principal, Resource, Topology};
 
@@ -96,10 +96,9 @@ impl Caller {
         check: impl Fn(&Topology) -> Result<(), BrokerError>,
         find_repeated: impl Fn(&Topology) -> Option<T>,
     ) -> Result<Option<T>, BrokerError> {
-        if self.node.has(Feature::TopologyLeases)
-            && let Some(found) = self
-                .authorized(|topology| check(topology).map(|()| find_repeated(topology)))
-                .await?
+        if let Some(found) = self
+            .authorized(|topology| check(topology).map(|()| find_repeated(topology)))
+            .await?
         {
             // Another client's change may have created the object just now, and not be visible on all nodes yet.
             crate::node::deadline::record_topology_change();

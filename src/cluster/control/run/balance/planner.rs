@@ -192,7 +192,7 @@ impl<'a> Planner<'a> {
     ) -> Option<Vec<(QueueId, Vec<SetId>)>> {
         let change = |id: &QueueId| {
             let queue = self.queue(*id, from.id)?;
-            let may_return = self.view.allows_return && queue.draining.contains(&to.id);
+            let may_return = queue.draining.contains(&to.id);
             let fits =
                 queue.can_move(from.load_of(*id)) && (may_return || !queue.has_part_in(to.id));
             (fits && suits(queue)).then(|| (*id, queue.replaced(from.id, to.id)))
@@ -299,8 +299,7 @@ impl<'a> Planner<'a> {
             self.queue(load.queue, from.id).is_some_and(|queue| {
                 // A spread queue first gets all the partitions that it may have.
                 let parts = queue.active.len();
-                (parts == 1
-                    || (self.view.allows_return && parts == queue.max_parts.max(queue.min_parts)))
+                (parts == 1 || (parts == queue.max_parts.max(queue.min_parts)))
                     && queue.draining.is_empty()
                     && !queue.has_part_in(to.id)
                     && queue.is_at_home_in(to)

@@ -170,7 +170,6 @@ impl Model {
             }
         });
         View {
-            allows_return: true,
             sets: sets.collect(),
             nodes: self.history.busy_nodes(self.now),
             queues: self

@@ -68,8 +68,6 @@ pub struct View {
     pub queues: BTreeMap<QueueId, QueueView>,
     /// Whether the reports are complete enough for decisions by load. Decisions by disk space do not need them all.
     pub knows_load: bool,
-    /// Whether a queue may return to a set that holds its older messages.
-    pub allows_return: bool,
 }
 
 impl SetView {

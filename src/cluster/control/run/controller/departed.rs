@@ -3,7 +3,7 @@
 //! A node that was forgotten, or that rejoined with an empty data directory and a new ID, cannot return its messages, and the controller no
 //! longer tracks it. So each broker set's leader compares its lease holders with the topology. It ends a former member's leases after
 //! `consumer_disconnected_timeout`, by which time a node that was removed during a network partition no longer relies on them
-//! ([`crate::run::sets::presence`]). From feature level 6 on, the set then forgets the node, so its state does not grow as nodes are
+//! ([`crate::run::sets::presence`]). The set then forgets the node, so its state does not grow as nodes are
 //! replaced.
 //!
 //! A restarted node releases its earlier incarnation's leases when it opens its pipe to a broker set. It may never do that for a set of
@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::run::controller::Controller;
-use leveret_base::{Feature, HashMap, NodeId, QueueId, SetId};
+use leveret_base::{HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, NodeFailure};
 use leveret_replication::set_handle::SetHandle;
 use leveret_topology::Topology;
@@ -59,11 +59,7 @@ impl Controller {
             if !handle.group().is_some_and(|group| group.is_leader()) {
                 continue;
             }
-            let moved = handle.with(|replica| {
-                let machine = replica.machine();
-                let prunes = machine.level().has(Feature::PruningOfMovedQueues);
-                machine.moved().filter(|_| prunes).collect::<Vec<_>>()
-            });
+            let moved = handle.with(|replica| Vec::from_iter(replica.machine().moved()));
             let is_unknown = |queue: &QueueId| {
                 let exists = |topology: &Topology| topology.queue_by_id(*queue).is_some();
                 !self.cluster.topology().read(exists)
@@ -96,8 +92,7 @@ impl Controller {
     fn nodes_to_check(&self, handle: &SetHandle) -> BTreeMap<NodeId, u64> {
         let found = handle.with(|replica| {
             let machine = replica.machine();
-            let forgets = machine.level().has(Feature::FencingOfLostNodes);
-            (machine.holders(), forgets.then(|| machine.known_nodes()))
+            (machine.holders(), machine.known_nodes())
         });
         let (holders, known) = found.unwrap_or_default();
         let has_left = |node: &NodeId| {
@@ -105,7 +100,7 @@ impl Controller {
                 .topology()
                 .read(|topology| topology.members().has_left(*node))
         };
-        let former = known.into_iter().flatten().filter(has_left);
+        let former = known.into_iter().filter(has_left);
         let former = former.map(|node| (node, Command::ALL_INCARNATIONS));
         holders.into_iter().chain(former).collect()
     }
@@ -186,7 +181,7 @@ impl Controller {
                     continue;
                 }
                 // A node that has restarted is not lost, so its auto-delete queues stay.
-                if restarted && self.cluster.topology().has(Feature::NodeFailures) {
+                if restarted {
                     handle.push(&Command::NodeFailed {
                         node,
                         incarnation,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use leveret_base::{Feature, SetId};
+use leveret_base::SetId;
 use leveret_topology::{MembersCommand, SetRecord, TopologyCommand, TopologyReply};
 
 use super::damping::PlanHistory;
@@ -62,7 +62,6 @@ impl Controller {
                 nodes: topology.members().nodes().cloned().collect(),
                 sets: topology.members().sets().cloned().collect(),
                 layout: topology.members().layout().clone(),
-                has_ranks: topology.has(Feature::HomeZones),
                 sets_with_home_queues: topology
                     .queues_by_home_zone()
                     .filter(|queues| queues.is_at_home)

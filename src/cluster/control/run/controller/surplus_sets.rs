@@ -1,4 +1,4 @@
-//! Retires the broker sets that exceed the number that the cluster should have (feature level 6).
+//! Retires the broker sets that exceed the number that the cluster should have.
 //!
 //! The topology's leader marks a surplus set as retiring, so that it takes no new queues. It removes the set once that has had no queue for
 //! a while, and each node then deletes its replica ([`crate::run::reconcile::release`]). If the cluster grows again first, the set takes
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use leveret_base::{Feature, SetId};
+use leveret_base::SetId;
 use leveret_topology::{
     Layout, MembersCommand, NodeRecord, NodeRole, RetireSet, RetirementStep, TopologyCommand,
     TopologyReply,
@@ -105,11 +105,8 @@ fn plan(
 
 /// Returns whether a set is known to have no outgoing messages. Those of a transaction stay when its queues move away.
 async fn has_forwarded_all(cluster: &Cluster, set: SetId) -> bool {
-    let has_forwarding = cluster
-        .topology()
-        .read(|topology| topology.has(Feature::Forwarding));
-    let Some(handle) = cluster.set(set).filter(|_| has_forwarding) else {
-        return !has_forwarding;
+    let Some(handle) = cluster.set(set) else {
+        return false;
     };
     let count = tokio::time::timeout(COUNT_TIMEOUT, handle.request(&Command::CountOutgoing)).await;
     matches!(count, Ok(Ok(Reply::Count(0))))
@@ -166,8 +163,7 @@ impl Controller {
         }
         self.cluster.topology().read(|topology| {
             let nodes: Vec<NodeRecord> = topology.members().nodes().cloned().collect();
-            let keep = sets_to_keep(&nodes, topology.members().layout())
-                .filter(|_| topology.has(Feature::Layout))?;
+            let keep = sets_to_keep(&nodes, topology.members().layout())?;
             let sets = topology.members().sets().map(|record| SetUsage {
                 set: record.id,
                 queues: topology.queue_table().partitions_in(record.id),

@@ -15,7 +15,6 @@ const fn seconds(count: u64) -> Duration {
 fn health(view: NodeView) -> ClusterHealth {
     ClusterHealth {
         nodes: [(NODE, view)].into(),
-        detects_failures: true,
         ..ClusterHealth::default()
     }
 }

@@ -59,6 +59,9 @@ pub enum FormationError {
     /// A member rejected the join request.
     #[error("the cluster refused to let this node join: {0}")]
     Refused(String),
+    /// The member at this address has a release that cannot serve beside this one.
+    #[error("the cluster of {0} runs a release before 0.5.0; upgrade it before you add this node")]
+    EarlyRelease(String),
     /// A peer is configured with a different peer list.
     #[error(
         "{peer} is configured to form a cluster with {theirs:?}, but this node with {ours:?}; \
@@ -317,6 +320,13 @@ async fn join(
         .iter()
         .filter(|(_, cluster, _)| Some(cluster) == chosen)
     {
+        if links
+            .level_at(&peer.address)
+            .await
+            .is_some_and(|level| !level.is_served())
+        {
+            return Err(FormationError::EarlyRelease(peer.address.clone()));
+        }
         let request = PeerRequest::Join {
             name: candidate.name.clone(),
             address: candidate.address.clone(),

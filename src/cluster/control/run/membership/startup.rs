@@ -19,12 +19,15 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+
 use crate::run::membership::formation::Membership;
+use crate::run::membership::noted_peers::NotedPeer;
 use crate::run::membership::unannounced::{last_announced, note_unannounced};
 use crate::run::membership::{MemberRegistry, noted_peers};
 use crate::run::options::replica_dir;
 use crate::run::sets::{StartError, exclusion};
-use leveret_base::{HashMap, NodeId, SetId};
+use leveret_base::{ClusterLevel, HashMap, NodeId, SetId};
 use leveret_log::Disk;
 use leveret_raft::mark_for_rebuild;
 use leveret_replication::peer::PeerLinks;
@@ -165,6 +168,41 @@ pub fn mark_all_stale(disk: &dyn Disk, data_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the other members that a data directory knows of, and tells `links` their addresses.
+fn other_members(
+    disk: &dyn Disk,
+    links: &PeerLinks,
+    membership: &Membership,
+    data_dir: &Path,
+) -> Vec<NotedPeer> {
+    let topology_dir = replica_dir(data_dir, SetId::TOPOLOGY);
+    // The start of the topology reports an unreadable list.
+    drop(exclusion::load(disk, &topology_dir, links));
+    let mut skipped = links.excluded_nodes();
+    skipped.insert(membership.node);
+    let mut others = noted_peers::load(disk, &topology_dir, &membership.formation);
+    others.retain(|peer| !skipped.contains(&peer.node) && !peer.address.is_empty());
+    others
+        .iter()
+        .for_each(|peer| links.set_address(peer.node, &peer.address));
+    others
+}
+
+/// Returns the address of a running member that has an earlier release. This changes nothing.
+pub async fn find_older_member(
+    disk: &dyn Disk,
+    links: &PeerLinks,
+    membership: &Membership,
+    data_dir: &Path,
+) -> Option<String> {
+    let requests = other_members(disk, links, membership, data_dir)
+        .into_iter()
+        .map(|peer| async move {
+            (links.level_at(peer.node).await? < ClusterLevel::NEWEST).then_some(peer.address)
+        });
+    join_all(requests).await.into_iter().flatten().next()
+}
+
 /// Asks all other members for their knowledge of this node.
 pub async fn known_to_peers(
     disk: &dyn Disk,
@@ -172,27 +210,19 @@ pub async fn known_to_peers(
     membership: &Membership,
     data_dir: &Path,
 ) -> KnownToPeers {
-    let own = membership.node;
-    let topology_dir = replica_dir(data_dir, SetId::TOPOLOGY);
-    // The start of the topology reports an unreadable list.
-    drop(exclusion::load(disk, &topology_dir, links));
-    let mut skipped = links.excluded_nodes();
-    skipped.insert(own);
-    let others = noted_peers::load(disk, &topology_dir, &membership.formation);
-    let others = others
-        .iter()
-        .filter(|node| !skipped.contains(&node.node) && !node.address.is_empty());
-    let requests = others.map(|node| async {
-        links.set_address(node.node, &node.address);
-        let request = PeerRequest::LastSeen { node: own };
-        match links.ask(node.node, request, RESPONSE_TIMEOUT).await {
-            Ok(PeerResponse::LastSeen { incarnation, held }) => Some((incarnation, held)),
-            // An older release does not support the request.
-            _ => None,
-        }
-    });
+    let requests = other_members(disk, links, membership, data_dir)
+        .into_iter()
+        .map(|node| async move {
+            let request = PeerRequest::LastSeen {
+                node: membership.node,
+            };
+            match links.ask(node.node, request, RESPONSE_TIMEOUT).await {
+                Ok(PeerResponse::LastSeen { incarnation, held }) => Some((incarnation, held)),
+                _ => None,
+            }
+        });
     let mut known_to_peers = KnownToPeers::default();
-    let responses = futures_util::future::join_all(requests).await;
+    let responses = join_all(requests).await;
     for (incarnation, held) in responses.into_iter().flatten() {
         known_to_peers.incarnation = known_to_peers.incarnation.max(incarnation);
         for (set, index) in held {

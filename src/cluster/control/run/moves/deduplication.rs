@@ -59,9 +59,7 @@ impl Mover {
     ) -> Result<(), MoveError> {
         self.copy_keys(queue, targets, &mut copied).await?;
         for (source, targets) in successors(queue, targets) {
-            if !self.holds_only_new_messages() {
-                self.copy_window(queue, source, &targets).await?;
-            } else if queue.record.active_sets().count() > 1 {
+            if queue.record.active_sets().count() > 1 {
                 self.change_parts(
                     queue,
                     &targets,
@@ -86,12 +84,11 @@ impl Mover {
         targets: &[SetId],
         copied: &mut KeyCursors,
     ) -> Result<(), MoveError> {
-        if !self.holds_only_new_messages()
-            || self
-                .cluster
-                .config_of(&queue.record)
-                .deduplication
-                .is_none()
+        if self
+            .cluster
+            .config_of(&queue.record)
+            .deduplication
+            .is_none()
         {
             return Ok(());
         }
@@ -132,28 +129,6 @@ impl Mover {
         )
         .await
         .map(drop)
-    }
-
-    /// Copies the whole window, below feature level 7.
-    async fn copy_window(
-        &self,
-        queue: &QueueSnapshot,
-        source: SetId,
-        targets: &[SetId],
-    ) -> Result<(), MoveError> {
-        let (id, mut after) = (queue.record.id, None);
-        loop {
-            let export = Command::ExportWindow { queue: id, after };
-            let Reply::Window(entries) = self.command_set(source, &export).await? else {
-                return Err(MoveError::Deleted);
-            };
-            let Some(last) = entries.last() else {
-                return Ok(());
-            };
-            after = Some(last.name);
-            self.change_parts(queue, targets, PartChange::Import(entries))
-                .await?;
-        }
     }
 
     /// Lets the new partition recognise the repeats of MQTT publishers and federation links.

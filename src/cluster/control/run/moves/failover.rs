@@ -20,7 +20,7 @@ use super::place::with_active;
 use crate::run::moves::Mover;
 use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::rules::{MoveError, QueueRules, STEP_TIMEOUT};
-use leveret_base::{Feature, Limit, NodeId, QueueId, SetId};
+use leveret_base::{Limit, NodeId, QueueId, SetId};
 use leveret_topology::{FailoverMode, QueueRecord, SchedulingCommand, Topology, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -85,8 +85,7 @@ pub(super) async fn reroute(mover: &Arc<Mover>) {
 
 /// Returns whether clients wait for a draining partition in an unavailable set, because it could still expire or auto-delete their queue.
 fn has_lost_old_home(topology: &Topology, record: &QueueRecord) -> bool {
-    topology.has(Feature::HomeSetDeletesQueue)
-        && topology.scheduling().is_unavailable(record.home)
+    topology.scheduling().is_unavailable(record.home)
         && !record.is_active_in(record.home)
         && record.ends_with_home()
 }
@@ -308,7 +307,7 @@ impl Mover {
         let mut free = healthy.to_vec();
         free.retain(|set| !active.contains(set) && !unavailable.contains(set));
         // A set that holds older messages of the queue is the last resort.
-        if !self.holds_only_new_messages() || free.iter().any(|set| !record.has_part_in(*set)) {
+        if free.iter().any(|set| !record.has_part_in(*set)) {
             free.retain(|set| !record.has_part_in(*set));
         }
         let home_zone = self

@@ -5,7 +5,7 @@
 
 use super::{Mover, QueueSnapshot};
 use crate::run::rules::MoveError;
-use leveret_base::{Feature, SetId};
+use leveret_base::SetId;
 use leveret_queue::set::{Overflow, PartChange};
 use leveret_replication::peer::control::TransferCall;
 use leveret_topology::QueueRecord;
@@ -25,7 +25,6 @@ impl Mover {
 
     fn shares_length_limit(&self, record: &QueueRecord) -> bool {
         self.cluster.config_of(record).has_length_limit()
-            && self.level().has(Feature::CooperatingPartitions)
     }
 
     /// Shares the limit again if the sizes are no longer `shared`. An idle queue therefore causes no log writes.

@@ -10,7 +10,7 @@ use super::QueueSnapshot;
 use crate::run::moves::Mover;
 use crate::run::rules::{Movable, MoveError, QueueRules};
 use leveret_base::{QueueId, SetId};
-use leveret_queue::set::{PartChange, PartStatus, Reply};
+use leveret_queue::set::{PartChange, Reply};
 use leveret_replication::outbox::SetUnavailable;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_topology::{Part, PartState, QueueRecord, SchedulingCommand, TopologyCommand};
@@ -19,9 +19,6 @@ use leveret_topology::{Part, PartState, QueueRecord, SchedulingCommand, Topology
 const PLACE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Extra time for the response of the topology's leader.
 const FORWARD_MARGIN: Duration = Duration::from_secs(3);
-/// Below feature level 7, a move back to a draining partition waits this long for the last acknowledgements there.
-const TARGET_DRAINS_WITHIN: Duration = Duration::from_secs(5);
-const TARGET_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An operator waits this long for a transfer, which then continues in the background.
 const TRANSFER_WAIT: Duration = Duration::from_secs(20);
@@ -77,9 +74,6 @@ impl Mover {
         };
         let refused =
             |error: MoveError| PeerResponse::Refused(format!("cannot {verb} {title}: {error}"));
-        if from.is_some() && !self.holds_only_new_messages() {
-            return refused(MoveError::NoTransfers);
-        }
         match tokio::time::timeout(
             PLACE_TIMEOUT + FORWARD_MARGIN,
             self.forward_to_leader(&request),
@@ -170,11 +164,11 @@ impl Mover {
     }
 
     async fn pin(&self, queue: QueueId, pinned: bool) -> Result<(), SetUnavailable> {
-        if self.supports_ordered_moves() {
-            let command = TopologyCommand::Scheduling(SchedulingCommand::Pin { queue, pinned });
-            self.cluster.submit_topology_command(&command).await?;
-        }
-        Ok(())
+        let command = TopologyCommand::Scheduling(SchedulingCommand::Pin { queue, pinned });
+        self.cluster
+            .submit_topology_command(&command)
+            .await
+            .map(drop)
     }
 
     /// Returns the response of the topology's leader, or `None` if that is this node or cannot be reached.
@@ -381,10 +375,7 @@ impl Mover {
             return Err(error);
         }
         match (&active[..], sets, rules.one_part) {
-            ([_], [_], _) if self.supports_ordered_moves() => {
-                self.move_in_order(record, sets).await
-            }
-            ([_], [_], Some(feature)) => Err(MoveError::NotUpgraded(feature)),
+            ([_], [_], _) => self.move_in_order(record, sets).await,
             // Gathering only breaks deduplication, because each key belongs to one of the partitions.
             (_, _, Some(feature))
                 if sets.len() > 1 || (config.deduplication.is_some() && !config.groups) =>
@@ -439,9 +430,7 @@ impl Mover {
         let queue = self.queue_snapshot(record.id)?;
         for set in sets {
             self.create_part(record, *set).await?;
-            if self.supports_ordered_moves() {
-                self.open_part(&queue, *set).await?;
-            }
+            self.open_part(&queue, *set).await?;
         }
         self.replace_parts(record, with_active(record, sets)).await
     }
@@ -463,9 +452,6 @@ impl Mover {
         let mut parts = record.parts.clone();
         parts.retain(|part| !targets.contains(&part.set));
         for &set in targets {
-            if !self.holds_only_new_messages() {
-                self.await_empty_part(record, set).await?;
-            }
             self.create_part(record, set).await?;
             let stays = record.is_active_in(set);
             parts.push(Part {
@@ -482,22 +468,6 @@ impl Mover {
             .await?;
         self.replace_parts(record, parts).await?;
         self.switch_after_copy(record.id, copied).await
-    }
-
-    async fn await_empty_part(&self, record: &QueueRecord, target: SetId) -> Result<(), MoveError> {
-        let deadline = Instant::now() + TARGET_DRAINS_WITHIN;
-        let is_busy = |part: PartStatus| part.undelivered + part.leased > 0;
-        while self
-            .inspect_part(target, record.id)
-            .await?
-            .is_some_and(is_busy)
-        {
-            if Instant::now() >= deadline {
-                return Err(MoveError::TargetNotEmpty(target));
-            }
-            tokio::time::sleep(TARGET_CHECK_INTERVAL).await;
-        }
-        Ok(())
     }
 
     /// Fails if leaving the messages of the active partitions behind would break one of the queue's guarantees.

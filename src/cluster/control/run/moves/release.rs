@@ -50,7 +50,7 @@ pub(super) async fn run(mover: &Arc<Mover>) {
     let mut tasks: HashMap<QueueId, (u64, JoinHandle<Option<()>>)> = HashMap::default();
     let mut changes = cluster.topology().changes();
     loop {
-        let coordinates = cluster.topology_group().is_leader() && mover.supports_ordered_moves();
+        let coordinates = cluster.topology_group().is_leader();
         let version = cluster.topology().parts_version();
         tasks.retain(|_, (started, task)| {
             !task.is_finished() || (coordinates && *started == version)
@@ -214,10 +214,7 @@ impl Mover {
         }
         let delivering = parts.iter().max_by_key(|(_, part)| part.last_release);
         let active = delivering.and_then(|(_, part)| part.status.active);
-        let release = match self.holds_only_new_messages() {
-            true => PartChange::ReleaseUpTo { hold, active },
-            false => PartChange::Release { active },
-        };
+        let release = PartChange::ReleaseUpTo { hold, active };
         self.change_part(queue, next, release).await?;
         Ok(true)
     }

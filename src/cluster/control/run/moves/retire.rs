@@ -12,7 +12,7 @@ use crate::run::moves::Mover;
 use crate::run::rules::MoveError;
 use crate::run::sets::deletion::remove_record;
 use crate::run::sets::node_report::NodeReport;
-use leveret_base::{Feature, HashMap, NodeId, QueueId, SetId};
+use leveret_base::{HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::set_handle::SetHandle;
@@ -165,12 +165,10 @@ impl Mover {
         queue: &QueueSnapshot,
         set: SetId,
     ) -> Result<Option<Reply>, MoveError> {
-        if self.supports_ordered_moves() {
-            match self.change_part(queue, set, PartChange::Seal).await {
-                // An earlier attempt removed it from the set.
-                Ok(_) | Err(MoveError::Deleted) => {}
-                Err(error) => return Err(error),
-            }
+        match self.change_part(queue, set, PartChange::Seal).await {
+            // An earlier attempt removed it from the set.
+            Ok(_) | Err(MoveError::Deleted) => {}
+            Err(error) => return Err(error),
         }
         let retired = self
             .command_set(
@@ -186,8 +184,7 @@ impl Mover {
     /// Returns whether a draining home has deleted the queue, and not merely retired its partition.
     async fn is_deleted_in_home(&self, record: &QueueRecord) -> Result<bool, MoveError> {
         let report = self.cluster.creation_of(record, record.home);
-        Ok(self.level().has(Feature::HomeSetDeletesQueue)
-            && self.command_set(record.home, &report).await? == Reply::NoQueue)
+        Ok(self.command_set(record.home, &report).await? == Reply::NoQueue)
     }
 
     /// Returns whether a queue that is missing in its draining home has been deleted as a whole.

@@ -67,9 +67,7 @@ impl Neighbours {
         round: usize,
         is_suspected: bool,
     ) -> BTreeSet<NodeId> {
-        // Nodes of older releases do not report the members that they suspect.
-        if !self.topology.has(Feature::SharedSuspicions) || members.len() <= schedule::PROBE_ALL_MAX
-        {
+        if members.len() <= schedule::PROBE_ALL_MAX {
             return BTreeSet::new();
         }
         let (healthy, failed) = (self.healthy_ids(), self.links.take_failed_addresses());

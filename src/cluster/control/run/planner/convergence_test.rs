@@ -20,7 +20,7 @@ fn random_cluster(random: &mut StdRng, nodes: u64) -> ClusterState {
     });
     let mut state = cluster(&zones.collect::<String>());
     state.layout.replicas = [3, 3, 5, 7][random.random_range(0..4)];
-    (state.has_ranks, state.sets_per_node) = (true, 1 + usize::from(nodes % 4 == 1));
+    state.sets_per_node = 1 + usize::from(nodes % 4 == 1);
     if random.random() {
         state.layout.zones.quorum =
             [QuorumPlacement::Spread, QuorumPlacement::Home][random.random_range(0..2)];

@@ -80,9 +80,6 @@ impl<'a> Planner<'a> {
 
     /// Returns the home zone and the rank of the next new set.
     pub fn next_home_and_rank(&self) -> (Option<String>, usize) {
-        if !self.state.has_ranks {
-            return (None, 0);
-        }
         let zone = self.neediest_zone();
         (
             zone.map(str::to_owned),
@@ -96,7 +93,7 @@ impl<'a> Planner<'a> {
         let mut sets: Vec<&SetRecord> = state
             .sets
             .iter()
-            .filter(|set| state.has_ranks && !self.is_changed(set.id))
+            .filter(|set| !self.is_changed(set.id))
             .collect();
         sets.sort_by_key(|set| {
             (

@@ -8,7 +8,7 @@ use leveret_topology::QuorumPlacement::{self, Home, Spread};
 
 fn settled(zones: &str, quorum: QuorumPlacement) -> ClusterState {
     let mut state = cluster(zones);
-    (state.has_ranks, state.layout.zones.quorum) = (true, quorum);
+    state.layout.zones.quorum = quorum;
     settle(&mut state);
     state.sets_with_home_queues = state.sets.iter().map(|set| set.id).collect();
     settle(&mut state);

@@ -282,7 +282,6 @@ fn every_node_leads_a_set_of_rank_0_after_an_upgrade_a_drain_and_growth() {
         state.sets_per_node = 4;
         settle(&mut state);
         assert_eq!(first_sets_led(&state), vec![4; nodes]);
-        state.has_ranks = true;
         let changes = settle(&mut state);
         assert_eq!(first_sets_led(&state), vec![1; nodes]);
         assert_eq!(
@@ -316,8 +315,7 @@ fn the_sets_with_queues_have_rank_0_after_a_replacement_and_after_a_restore() {
         settle(state);
     };
     let mut state = cluster("---");
-    (state.has_ranks, state.sets_per_node, state.empty_sets) =
-        (true, 4, (4..=16).map(SetId).collect());
+    (state.sets_per_node, state.empty_sets) = (4, (4..=16).map(SetId).collect());
     settle(&mut state);
     resize(&mut state, 4);
     state.nodes[1].state = NodeState::Leaving;
@@ -348,7 +346,6 @@ fn an_upgrade_copies_no_replica_to_balance_the_ranks() {
     let members =
         |state: &ClusterState| Vec::from_iter(state.sets.iter().map(|set| set.members.clone()));
     let before = members(&state);
-    state.has_ranks = true;
     settle(&mut state);
     assert_eq!(members(&state), before);
 }

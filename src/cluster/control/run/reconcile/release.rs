@@ -1,4 +1,4 @@
-//! Stops and deletes the replicas that this node no longer needs, while it runs (feature level 6).
+//! Stops and deletes the replicas that this node no longer needs, while it runs.
 //!
 //! A replica that was reassigned becomes a learner, and keeps serving this node's clients. The node then asks the set's leader to release
 //! it. The leader agrees once it has buffered this node's results from the replica's last entry on, and removes the learner. The node
@@ -16,7 +16,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 
-use leveret_base::{Feature, SetId};
+use leveret_base::SetId;
 use leveret_raft::Group;
 use leveret_topology::SetRecord;
 
@@ -43,9 +43,6 @@ impl Reconciler {
         releases: &mut Releases,
         leftovers: &mut Leftovers,
     ) {
-        if !self.cluster.topology().has(Feature::ReplicaRelease) {
-            return;
-        }
         let before = std::mem::take(&mut releases.0);
         for set in self.cluster.table().used() {
             if self

@@ -21,8 +21,6 @@ pub(crate) enum MoveError {
         "its partition in broker set {0} is moving; try again when `leveret cluster status` no longer shows that"
     )]
     OtherPartitionMoves(SetId),
-    #[error("only feature level 7 moves stored messages; finish the upgrade of all nodes first")]
-    NoTransfers,
     #[error("this node is still starting; try again")]
     Starting,
     #[error("exclusive and transient queues stay on the node that declared them")]
@@ -31,12 +29,8 @@ pub(crate) enum MoveError {
     Stream,
     #[error("a shard of MQTT keeps its sessions and retained messages in one broker set")]
     MqttShard,
-    #[error("a queue with message groups stays in its broker set until all nodes are upgraded")]
-    Groups,
     #[error("it has {0}, which cannot be guaranteed across several broker sets")]
     NotSpreadable(&'static str),
-    #[error("it has {0}, which only an ordered move keeps; finish the upgrade of all nodes first")]
-    NotUpgraded(&'static str),
     #[error("it has {0}, so it cannot leave its stored messages behind")]
     NotEmpty(&'static str),
     #[error("it has {0} and delayed messages; try again when they are delivered")]

@@ -3,7 +3,6 @@
 //! A [transfer](crate::run::moves) keeps a partition in one piece, so no feature limits it. The other changes add a partition.
 
 use super::move_error::MoveError;
-use leveret_base::Feature;
 use leveret_queue::set::{KeyMode, QueueConfig};
 use leveret_topology::FailoverMode::{self, Available, Ordered, Wait};
 use leveret_topology::{QueueKind, QueueRecord, Topology};
@@ -34,12 +33,10 @@ struct FeatureRule {
     name: &'static str,
     is_used: fn(&QueueRecord, &QueueConfig, &Topology) -> bool,
     allows: Allowance,
-    below_level_7: Option<Allowance>,
 }
 
 /// The feature's state cannot be divided between broker sets.
 const ONE_SET: Allowance = Allowance(Movable::Never, Spreading::Refused, Wait);
-const ONE_BACKLOG: Allowance = Allowance(Movable::WhenEmpty, Spreading::Refused, Wait);
 
 /// An SQS FIFO queue promises deduplication across its groups, unless its scope says otherwise.
 fn may_deduplicate_by_group(record: &QueueRecord) -> bool {
@@ -56,43 +53,36 @@ const FEATURES: [FeatureRule; 13] = [
         name: "a shard of MQTT",
         is_used: |record, _, _| record.is_mqtt_shard(),
         allows: ONE_SET,
-        below_level_7: None,
     },
     FeatureRule {
         name: "stream offsets",
         is_used: |record, _, _| record.kind == QueueKind::Stream,
         allows: ONE_SET,
-        below_level_7: None,
     },
     FeatureRule {
         name: "message groups",
         is_used: |record, _, _| record.has_groups(),
         allows: Allowance(Movable::Always, Spreading::Allowed, Wait),
-        below_level_7: Some(ONE_SET),
     },
     FeatureRule {
         name: "rewind",
         is_used: |_, config, _| config.retain.is_some(),
         allows: ONE_SET,
-        below_level_7: None,
     },
     FeatureRule {
         name: "limits on concurrency or rate",
         is_used: |_, config, _| config.limits.is_set(),
         allows: ONE_SET,
-        below_level_7: None,
     },
     FeatureRule {
         name: "message keys",
         is_used: |_, config, _| config.keys.is_some_and(|mode| mode != KeyMode::KeepAll),
         allows: ONE_SET,
-        below_level_7: None,
     },
     FeatureRule {
         name: "a deduplicating exchange",
         is_used: |record, _, topology| topology.bindings().deduplicates_for(record),
         allows: ONE_SET,
-        below_level_7: None,
     },
     FeatureRule {
         name: "deduplication within message groups",
@@ -100,7 +90,6 @@ const FEATURES: [FeatureRule; 13] = [
             config.deduplication.is_some() && may_deduplicate_by_group(record)
         },
         allows: Allowance(Movable::Always, Spreading::OnRequest, Wait),
-        below_level_7: None,
     },
     FeatureRule {
         name: "deduplication",
@@ -108,13 +97,11 @@ const FEATURES: [FeatureRule; 13] = [
             config.deduplication.is_some() && !may_deduplicate_by_group(record)
         },
         allows: Allowance(Movable::Always, Spreading::Refused, Wait),
-        below_level_7: None,
     },
     FeatureRule {
         name: "a single active consumer",
         is_used: |_, config, _| config.single_active,
         allows: Allowance(Movable::Always, Spreading::Refused, Ordered),
-        below_level_7: None,
     },
     FeatureRule {
         name: "priorities",
@@ -122,19 +109,16 @@ const FEATURES: [FeatureRule; 13] = [
             record.kind == QueueKind::Classic && config.max_priority.is_some()
         },
         allows: Allowance(Movable::WhenEmpty, Spreading::Refused, Available),
-        below_level_7: Some(ONE_BACKLOG),
     },
     FeatureRule {
         name: "a length limit",
         is_used: |_, config, _| config.has_length_limit(),
         allows: Allowance(Movable::Always, Spreading::OnRequest, Available),
-        below_level_7: Some(ONE_BACKLOG),
     },
     FeatureRule {
         name: "auto-delete or an expiry",
         is_used: |_, config, _| config.deletes_itself(),
         allows: Allowance(Movable::Always, Spreading::Allowed, Available),
-        below_level_7: Some(Allowance(Movable::Always, Spreading::Allowed, Wait)),
     },
 ];
 
@@ -158,19 +142,10 @@ pub(crate) struct QueueRules {
 
 impl QueueRules {
     pub fn of(record: &QueueRecord, config: &QueueConfig, topology: &Topology) -> Self {
-        let can_cooperate = topology.has(Feature::CooperatingPartitions);
         let used = FEATURES
             .iter()
             .filter(|feature| (feature.is_used)(record, config, topology));
-        let used = used.map(|feature| {
-            (
-                feature.name,
-                feature
-                    .below_level_7
-                    .filter(|_| !can_cooperate)
-                    .unwrap_or(feature.allows),
-            )
-        });
+        let used = used.map(|feature| (feature.name, feature.allows));
         let used: Vec<_> = used
             .chain(record.is_local().then_some(("no broker set", ONE_SET)))
             .collect();
@@ -202,9 +177,9 @@ impl QueueRules {
                 _ if record.is_local() => Some(MoveError::Local),
                 _ if record.is_mqtt_shard() => Some(MoveError::MqttShard),
                 QueueKind::Stream => Some(MoveError::Stream),
-                _ => (record.has_groups() && !can_cooperate).then_some(MoveError::Groups),
+                _ => None,
             },
-            can_transfer: can_cooperate && !record.is_local(),
+            can_transfer: !record.is_local(),
             redirectable: movables.max().unwrap_or(Movable::Always),
             one_backlog: first(&|Allowance(movable, ..)| movable != Movable::Always),
             one_part,

@@ -5,7 +5,7 @@ use crate::run::rules::has_room_at_home;
 use crate::run::rules::{DISK_ALARM, DISK_FULL};
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
-use leveret_base::{Feature, SetId};
+use leveret_base::SetId;
 use leveret_replication::load_report::SetLoad;
 use leveret_topology::{FailoverMode, QueueRecord, Topology};
 
@@ -126,11 +126,7 @@ impl Cluster {
     #[must_use]
     pub fn balance_status(&self) -> (Option<String>, Option<String>) {
         let Some(load) = self.load().summary() else {
-            let level = self.topology.read(|topology| topology.level());
-            let reason = match !level.has(Feature::Scheduling) {
-                true => "scheduling needs feature level 6",
-                false => "this node has no recent answer from the controller",
-            };
+            let reason = "this node has no recent answer from the controller";
             return (None, Some(reason.to_owned()));
         };
         let waiting = Some(load.waiting.clone()).filter(|reason| !reason.is_empty());

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::run::sets::Cluster;
 use crate::run::sets::placement::has_quorum;
-use leveret_base::{BrokerError, ErrorCode, Feature, QueueId, SetId};
+use leveret_base::{BrokerError, ErrorCode, QueueId, SetId};
 use leveret_queue::set::Command;
 
 /// The interval at which a waiting deletion checks whether the members of its set have died.
@@ -21,14 +21,11 @@ const PARTITIONS_AT_A_TIME: usize = 512;
 
 impl Cluster {
     /// Returns whether a set could have a quorum among nodes that have none of the topology. A dead member does not count, because it
-    /// needs the topology to start. Below feature level 7, no member is known to be dead, and deletions do not wait.
+    /// needs the topology to start.
     fn may_serve_apart(&self, set: SetId) -> bool {
-        let members = self.topology.read(|topology| {
-            let record = topology.members().set(set)?;
-            topology
-                .has(Feature::TopologyLeases)
-                .then(|| record.members.clone())
-        });
+        let members = self
+            .topology
+            .read(|topology| Some(topology.members().set(set)?.members.clone()));
         let Some(members) = members else {
             return false;
         };
@@ -129,7 +126,7 @@ pub(crate) async fn remove_record(cluster: &Cluster, sets: &[SetId], id: QueueId
         let record = topology
             .queue_by_id(id)
             .filter(|record| sets.contains(&record.home))?;
-        Some(record.removal(sets.to_vec(), topology.level()))
+        Some(record.removal(sets.to_vec()))
     });
     if let Some(removal) = removal {
         drop(cluster.submit_topology_command(&removal).await);

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::run::health::{Absences, ClusterHealth, STALL_MIN, is_disk_stalled, is_disk_still_slow};
 use crate::run::planner::NodeHealth;
 use crate::run::sets::Cluster;
-use leveret_base::{Feature, NodeId, SetId};
+use leveret_base::{NodeId, SetId};
 use leveret_raft::Group;
 use leveret_replication::peer::NodeCondition;
 use leveret_topology::NodeState;
@@ -65,7 +65,6 @@ impl Cluster {
         ClusterHealth {
             nodes,
             timeouts: self.options.timeouts,
-            detects_failures: self.topology.has(Feature::NodeFailures),
             led_for,
             since_outage,
         }

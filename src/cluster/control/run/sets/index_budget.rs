@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leveret_base::{Feature, NodeId, SetId};
+use leveret_base::{NodeId, SetId};
 use leveret_queue::set::{Command, IndexBudget};
 
 use crate::run::sets::Cluster;
@@ -46,11 +46,8 @@ pub async fn run(cluster: Arc<Cluster>) {
                 .copied()
                 .unwrap_or(0)
                 .max(IndexBudget::SHARES_MIN);
-            let must_change = handle.with(|replica| {
-                replica.is_leader()
-                    && replica.machine().level().has(Feature::IndexBudget)
-                    && replica.machine().budget_shares() != shares
-            });
+            let must_change = handle
+                .with(|replica| replica.is_leader() && replica.machine().budget_shares() != shares);
             if must_change == Some(true) {
                 handle.push(&Command::ShareIndexBudget { shares });
                 handle.kick();

@@ -19,9 +19,6 @@ const POLL_MAX: Duration = Duration::from_millis(250);
 /// The reason for which a pause or a resume is not in effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PauseError {
-    /// The cluster's feature level is too low.
-    #[error("this needs feature level 6; finish the upgrade of all nodes first")]
-    NotUpgraded,
     /// The queue no longer exists.
     #[error("the queue was deleted")]
     Deleted,
@@ -44,9 +41,6 @@ impl Cluster {
     /// See [`PauseError`].
     pub async fn pause_queue(&self, queue: QueueId, paused: bool) -> Result<(), PauseError> {
         let command = TopologyCommand::PauseQueue(PauseQueue { queue, paused });
-        if command.required_level() > self.topology.read(|topology| topology.level()) {
-            return Err(PauseError::NotUpgraded);
-        }
         let reply = tokio::time::timeout(STEP_TIMEOUT, self.submit_topology_command(&command));
         let record = match reply.await {
             Ok(Ok(TopologyReply::Queue { record, .. })) => record,

@@ -21,7 +21,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use leveret_base::{ClusterLevel, Feature, Limit, QueueId, SetId};
+use leveret_base::{ClusterLevel, Limit, QueueId, SetId};
 use leveret_queue::set::{Command, IfMissing, QueueConfig};
 use leveret_topology::{NodeRecord, QueueRecord};
 
@@ -155,9 +155,7 @@ async fn find_missed_changes(
     handle: &SetHandle,
     first_version: &AtomicU64,
 ) -> Vec<Command> {
-    if handle.with(|replica| replica.machine().level().has(Feature::ConfigurationEpochs))
-        != Some(true)
-    {
+    if handle.with(|replica| replica.machine().level().is_served()) != Some(true) {
         return Vec::new();
     }
     drop(
@@ -223,16 +221,14 @@ async fn synchronise(
         (settings_version, only)
     });
     // The node's lease covers its local set, so this happens before the change is answered.
-    if set.is_local() && before.version != version && cluster.topology.has(Feature::TopologyLeases)
-    {
+    if set.is_local() && before.version != version {
         cluster
             .options
             .links
             .policies_epoch()
             .store(epoch, Ordering::Release);
     }
-    if level.has(Feature::ConfigurationEpochs) && only.as_ref().is_none_or(|only| !only.is_empty())
-    {
+    if only.as_ref().is_none_or(|only| !only.is_empty()) {
         // A queue may look right now, although an older configuration is on its way.
         handle
             .request(&Command::RequireEpoch { epoch, replaces })
@@ -317,22 +313,13 @@ impl Cluster {
         record.config(&self.options.queue_defaults, level)
     }
 
-    /// Returns the current configuration of a queue's partition and, from feature level 7 on, its epoch.
+    /// Returns the current configuration of a queue's partition, and its epoch.
     fn dated_config(&self, record: &QueueRecord, set: SetId) -> (Box<QueueConfig>, Option<u64>) {
-        let ((config, level), epoch) = self.topology.read_with_epoch(|topology| {
-            let (current, level) = (
-                topology.queue_by_id(record.id).unwrap_or(record),
-                topology.level(),
-            );
-            (
-                current.config_in(set, &self.options.queue_defaults, level),
-                level,
-            )
+        let (config, epoch) = self.topology.read_with_epoch(|topology| {
+            let current = topology.queue_by_id(record.id).unwrap_or(record);
+            current.config_in(set, &self.options.queue_defaults, topology.level())
         });
-        (
-            Box::new(config),
-            level.has(Feature::ConfigurationEpochs).then_some(epoch),
-        )
+        (Box::new(config), Some(epoch))
     }
 
     /// Returns the command that gives a queue's partition in `set` its current configuration.
@@ -376,17 +363,6 @@ impl Cluster {
         let (mut nodes, sets) = self.records();
         let unreachable = self.health().unreachable();
         nodes.retain(|node| !unreachable.contains(&node.id));
-        if !self.topology.has(Feature::TopologyLeases) {
-            // There are no topology leases, and a node of an earlier release confirms no set.
-            drop(
-                timeout(
-                    Self::POLICY_TIMEOUT,
-                    join_all(nodes.iter().map(|node| self.ask_for_policies(node))),
-                )
-                .await,
-            );
-            return Vec::new();
-        }
         let (late, mut changes) = watch::channel(sets);
         let ask_all = join_all(nodes.iter().map(|node| async {
             loop {

@@ -10,7 +10,7 @@
 //!
 //! While the controller does not respond, for example because the topology has no quorum, the node sends the same command to each broker
 //! set at intervals. Each such renewal is valid in that set for the same time, because [`crate::run::controller`] waits that long after it
-//! learns of one. Controllers wait from feature level 6 on.
+//! learns of one.
 //!
 //! Deliveries that are already in a connection's output buffer are sent in any case. Local sets need no presence.
 
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::run::sets::Cluster;
-use leveret_base::{Feature, NodeId, SetId};
+use leveret_base::{NodeId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_replication::outbox::Outbox;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
@@ -203,7 +203,7 @@ pub async fn renew_in_sets(cluster: Arc<Cluster>) {
     let interval = cluster.presence.validity / (2 * CHECK_INS_PER_VALIDITY);
     loop {
         tokio::time::sleep(interval.clamp(CHECK_IN_INTERVAL_MIN, RENEW_CHECK_MAX)).await;
-        if cluster.is_stalled() || !cluster.topology.has(Feature::FencingOfLostNodes) {
+        if cluster.is_stalled() {
             continue;
         }
         for (set, outbox) in cluster.table.outboxes() {

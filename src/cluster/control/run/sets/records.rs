@@ -6,11 +6,10 @@ use futures_util::future::join_all;
 
 use crate::run::planner::{self, ClusterState, NodeHealth};
 use crate::run::sets::Cluster;
-use leveret_base::{ClusterLevel, NodeId, QueueId, SetId};
+use leveret_base::{NodeId, QueueId, SetId};
 use leveret_queue::set::Command;
 use leveret_replication::outbox::SetUnavailable;
-use leveret_replication::peer::Addressee;
-use leveret_replication::peer::control::{ControlError, PeerRequest, PeerResponse};
+use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::set_handle::SetHandle;
 use leveret_topology::{NodeRecord, SetRecord};
 
@@ -70,17 +69,6 @@ impl Cluster {
     pub fn is_new(&self) -> bool {
         self.topology
             .read(|topology| topology.members().nodes().all(|node| node.incarnation <= 1))
-    }
-
-    /// Returns the level that a node supports, or `None` if it does not respond. The first release rejects the request,
-    /// which means level 1.
-    pub(crate) async fn level_at(&self, node: Addressee<'_>) -> Option<ClusterLevel> {
-        let links = &self.options.links;
-        match links.ask(node, PeerRequest::Level, RESPONSE_TIMEOUT).await {
-            Ok(PeerResponse::Level(level)) => Some(level),
-            Ok(_) | Err(ControlError::UnknownResponse) => Some(ClusterLevel::FIRST),
-            Err(_) => None,
-        }
     }
 
     /// Returns whether this node's configuration holds the feature level.

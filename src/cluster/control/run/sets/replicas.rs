@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use leveret_base::{Feature, NodeId, SetId, Timestamp};
+use leveret_base::{NodeId, SetId, Timestamp};
 use leveret_log::PageFiles;
 use leveret_queue::set::{Reply, SetMachine};
 use leveret_raft::{Group, StateChecksum};
@@ -132,14 +132,12 @@ async fn start_set(
         ring,
     };
     options.hub.host(set, hosted);
-    let replica = Arc::clone(&clock);
-    let may_merge = move || replica.lock().machine().level().has(Feature::MergedBatches);
     let proposer = Proposer {
         outbox: Arc::clone(&outbox),
         group: group.clone(),
         clock: stamp,
         forwarded,
-        may_merge: Box::new(may_merge),
+        may_merge: true,
         first_commands: Some(first_commands),
         turns: Arc::clone(&cluster.turns),
         deadline,

@@ -164,10 +164,9 @@ impl Startup {
 }
 
 impl Startup {
-    /// Registers this incarnation and its address in the topology.
+    /// Registers this node's name and address in the topology.
     pub(crate) async fn register(&self) -> Result<(), StartError> {
-        let PipeId { node, incarnation } = self.cluster.pipe();
-        let options = self.cluster.options();
+        let (node, options) = (self.cluster.node(), self.cluster.options());
         let form = MembersCommand::Form(options.membership.formation.clone());
         self.cluster
             .submit_topology_command(&TopologyCommand::Members(form))
@@ -196,6 +195,12 @@ impl Startup {
                 .submit_topology_command(&TopologyCommand::Members(add_node))
                 .await?;
         }
+        Ok(())
+    }
+
+    /// Announces this incarnation, which ends the previous one.
+    pub(crate) async fn announce(&self) -> Result<(), StartError> {
+        let (PipeId { node, incarnation }, options) = (self.cluster.pipe(), self.cluster.options());
         let empty = self
             .cluster
             .topology()
@@ -214,13 +219,7 @@ impl Startup {
             StartError::Replica { set, error }
         })?;
         options.links.mark_announced();
-        let redeclarations = self
-            .cluster
-            .topology()
-            .read(|topology| topology.redeclarations_after_restart(node));
-        // The commands are sent together, so that other nodes do not route without the exchanges.
-        let commands = std::iter::once(&open).chain(&redeclarations);
-        try_join_all(commands.map(|command| self.cluster.submit_topology_command(command))).await?;
+        self.cluster.submit_topology_command(&open).await?;
         Ok(())
     }
 

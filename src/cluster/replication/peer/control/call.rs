@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use super::{PeerRequest, PeerResponse};
 use crate::peer::{Addressee, CONNECTION_REFUSED, PeerLinks};
+use leveret_base::ClusterLevel;
 use leveret_raft::TransportError;
+
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason that a control request has no usable response.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -42,5 +45,14 @@ impl PeerLinks {
         let response = tokio::time::timeout(limit, self.control(to, request.encode())).await;
         let response = response.map_err(|_| ControlError::TimedOut)??;
         PeerResponse::decode(&response).map_err(|_| ControlError::UnknownResponse)
+    }
+
+    /// Returns the highest feature level that a node supports, if it responds. Release 0.1.0 rejects the request.
+    pub async fn level_at<'a>(&self, node: impl Into<Addressee<'a>>) -> Option<ClusterLevel> {
+        match self.ask(node, PeerRequest::Level, LEVEL_TIMEOUT).await {
+            Ok(PeerResponse::Level(level)) => Some(level),
+            Ok(_) | Err(ControlError::UnknownResponse) => Some(ClusterLevel::FIRST),
+            Err(_) => None,
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! The messages of topology leases (from feature level 7 on). All indexes are those of the topology's log.
+//! The messages of topology leases. All indexes are those of the topology's log.
 
 use std::time::Duration;
 

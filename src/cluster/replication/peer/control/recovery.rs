@@ -1,4 +1,4 @@
-//! The requests by which an operator recovers a set that has permanently lost its quorum (from feature level 7 on).
+//! The requests by which an operator recovers a set that has permanently lost its quorum.
 
 use leveret_base::coding::Fixed;
 use leveret_base::{NodeId, SetId};

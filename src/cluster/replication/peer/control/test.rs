@@ -48,12 +48,7 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
         PeerRequest::Lease(LeaseRequest::Poll { applied: 9 }),
         PeerRequest::Lease(LeaseRequest::ConfirmService),
         PeerRequest::CheckIn { node: NodeId(3) },
-        PeerRequest::Follow {
-            set: SetId(2),
-            node: NodeId(3),
-        },
         PeerRequest::Level,
-        PeerRequest::Fingerprint(SetId(7)),
         PeerRequest::LastSeen { node: NodeId(3) },
         PeerRequest::Identify(NodeIdentity {
             node: NodeId(3),

@@ -82,7 +82,7 @@ impl Transport for PeerLinks {
         &self,
         to: &Peer,
         request: Bytes,
-    ) -> BoxFuture<Result<Option<Bytes>, TransportError>> {
+    ) -> BoxFuture<Result<Bytes, TransportError>> {
         let (links, set, to) = (self.clone(), SetId::TOPOLOGY, self.peer_target(to));
         Box::pin(async move {
             let call = links.call_unary(
@@ -92,10 +92,7 @@ impl Transport for PeerLinks {
                 set,
                 vec![request],
             );
-            match call.await {
-                Err(error) if error.0.contains(peer::NO_SUCH_METHOD) => Ok(None),
-                response => response.map(Some),
-            }
+            call.await
         })
     }
 }

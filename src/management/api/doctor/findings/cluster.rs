@@ -21,7 +21,7 @@ pub enum MemberFacts {
         max_level: ClusterLevel,
         /// Its replicas, each with the leader that it knows of.
         leaders: BTreeMap<SetId, Option<NodeId>>,
-        /// Those of its replicas that are catching up. A node of a release before 0.5.0 responds only once it has caught up.
+        /// Those of its replicas that are catching up.
         lagging: BTreeSet<SetId>,
     },
 }

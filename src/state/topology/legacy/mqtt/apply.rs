@@ -44,13 +44,8 @@ impl LegacyMqttState {
         match command {
             MqttCommand::Session(key, session, MqttSessionChange::AskOwnerToLeave) => {
                 vhosts.require(&key.0)?;
-                if let Some((owner, _)) = self
-                    .session(&key)
-                    .and_then(|record| record.owner)
-                    .filter(|(owner, _)| *owner != session)
-                {
-                    self.displace(owner);
-                }
+                let owner = self.session(&key).and_then(|record| record.owner);
+                self.displaced_count += u64::from(owner.is_some_and(|(owner, _)| owner != session));
             }
             MqttCommand::Session(key, session, change) => {
                 let vhost = vhosts.require(&key.0)?;

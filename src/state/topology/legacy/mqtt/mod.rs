@@ -19,8 +19,6 @@ use crate::MqttSessionKey;
 use leveret_base::{SessionId, Timestamp};
 use leveret_queue::set::mqtt::{MqttMessage, MqttSessionRecord, MqttWill};
 
-/// The number of displaced owners that nodes can look up. A node that falls further behind checks all its connections.
-const DISPLACED_MAX: usize = 4096;
 /// The most deadlines that one command handles.
 const DEADLINES_PER_COMMAND_MAX: usize = 512;
 
@@ -34,8 +32,7 @@ pub struct LegacyMqttState {
     next_will: u64,
     deadlines: BTreeSet<(Timestamp, MqttSessionKey)>,
 
-    /// The most recent owners that lost their session, and the number of all.
-    displaced: VecDeque<SessionId>,
+    /// The number of owners that have lost their session. It is only part of the stored format.
     displaced_count: u64,
 }
 
@@ -97,27 +94,8 @@ impl LegacyMqttState {
             .min()
     }
 
-    /// Returns the number of owners that have been displaced so far, and those after the first `seen`, if all of them are still known.
-    #[must_use]
-    pub fn displaced_since(&self, seen: u64) -> (u64, Option<Vec<SessionId>>) {
-        let new = self
-            .displaced_count
-            .checked_sub(seen)
-            .and_then(|new| usize::try_from(new).ok());
-        let skipped = new.and_then(|new| self.displaced.len().checked_sub(new));
-        (
-            self.displaced_count,
-            skipped.map(|skipped| self.displaced.range(skipped..).copied().collect()),
-        )
-    }
-
-    /// Returns the numbers of displaced owners and of wills so far.
-    pub(crate) fn event_counts(&self) -> (u64, u64) {
-        (self.displaced_count, self.next_will)
-    }
-
     /// Returns the vhosts that have any state here. Some may be repeated.
-    pub(crate) fn vhosts(&self) -> impl Iterator<Item = &String> {
+    pub fn vhosts(&self) -> impl Iterator<Item = &String> {
         let sessions = self.sessions.keys().map(|(vhost, _)| vhost);
         sessions
             .chain(self.due_wills.values().map(|(vhost, _)| vhost))
@@ -146,18 +124,9 @@ impl LegacyMqttState {
         }
     }
 
-    /// Takes a session from its owner. If the owner is displaced, its node closes the connection.
+    /// Takes a session from its owner.
     fn release(&mut self, record: &mut MqttSessionRecord, is_displaced: bool, now: Timestamp) {
-        if let Some(owner) = record.release(now).filter(|_| is_displaced) {
-            self.displace(owner);
-        }
-    }
-
-    fn displace(&mut self, owner: SessionId) {
-        self.displaced_count += 1;
-        self.displaced.push_back(owner);
-        self.displaced
-            .drain(..self.displaced.len().saturating_sub(DISPLACED_MAX));
+        self.displaced_count += u64::from(record.release(now).is_some() && is_displaced);
     }
 
     pub(crate) fn remove_vhost(&mut self, name: &str) {

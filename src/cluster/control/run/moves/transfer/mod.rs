@@ -1,4 +1,4 @@
-//! Moves a partition of a queue with its messages and consumers to another broker set (feature level 7).
+//! Moves a partition of a queue with its messages and consumers to another broker set.
 //!
 //! | Who | Job |
 //! | --- | --- |

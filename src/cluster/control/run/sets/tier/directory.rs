@@ -113,7 +113,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Handles [`PeerRequest::ReadBucket`]. Only a leader of release 0.4.0 looks at the token.
+    /// Handles [`PeerRequest::ReadBucket`].
     pub(in crate::run) async fn read_bucket(&self, set: SetId) -> PeerResponse {
         let Some(home) = self.read_tier(set, |tier| tier.home().cloned()).flatten() else {
             return PeerResponse::Acknowledged;

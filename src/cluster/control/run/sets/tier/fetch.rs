@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::CHECK_INTERVAL;
 use super::leader::{TierJob, TierLeader};
 use super::window::{PORTION_BYTES_MAX, ServedQueue};
-use leveret_base::{Feature, Limit, Position, QueueId};
+use leveret_base::{Limit, Position, QueueId};
 use leveret_log::StoredRun;
 use leveret_queue::set::tier::{ObjectRuns, TierAction};
 use leveret_replication::tier::{Portion, TierError};
@@ -43,16 +43,14 @@ impl TierLeader {
                 |queue: &ServedQueue| queue.has_failed && queue.served_at.elapsed() < RETRY_DELAY;
             requests.retain(|id| !busy.contains(id) && !served.get(id).is_some_and(is_pausing));
             requests.sort_by_key(|id| served.get(id).map(|queue| queue.served_at));
-            let is_wide =
-                self.read(|machine| machine.level().has(Feature::WideFetchWindows)) == Ok(true);
             for id in requests
                 .into_iter()
                 .take(QUEUES_MAX.get() - busy.len())
                 .take_while(|_| tier.node.free_bytes() > 0)
             {
                 let (queue, free) = (served.entry(id).or_default(), tier.node.free_bytes());
-                let bytes = queue.begin_fetch(free, is_wide, Instant::now());
-                let kept = is_wide.then(|| queue.kept());
+                let bytes = queue.begin_fetch(free, Instant::now());
+                let kept = queue.kept();
                 let reserved = Portion::reserve(tier, bytes);
                 busy.insert(id);
                 fetches.push(
@@ -97,7 +95,7 @@ impl TierLeader {
         &self,
         queue: QueueId,
         bytes: u64,
-        kept: Option<Vec<Position>>,
+        kept: Vec<Position>,
         reserved: Portion,
     ) -> Result<Option<(Position, Portion)>, TierError> {
         let fetched = tokio::select! {
@@ -110,11 +108,8 @@ impl TierLeader {
             .first()
             .map(|one| (one.run.first, reserved.filled(runs)));
         let runs = runs.iter().map(|stored| stored.run).collect();
-        self.commit(match kept {
-            Some(kept) => TierAction::AddPortion(queue, runs, kept),
-            None => TierAction::Fetched(queue, runs),
-        })
-        .await?;
+        self.commit(TierAction::AddPortion(queue, runs, kept))
+            .await?;
         fetched.map(|_| portion)
     }
 

@@ -11,7 +11,7 @@ use super::note_problem;
 use crate::run::options::TierOptions;
 use crate::run::sets::Cluster;
 use leveret_api_types::tier::{RECALL_PARAMETER, SetTierStatus};
-use leveret_base::{Feature, NodeId, SetId, Timestamp};
+use leveret_base::{NodeId, SetId, Timestamp};
 use leveret_bucket::Bucket;
 use leveret_queue::batch;
 use leveret_queue::set::SetMachine;
@@ -84,8 +84,7 @@ impl TierLeader {
                 replica.machine().tier().objects().next().is_some(),
             )
         })?;
-        if !level.has(Feature::TieredStorage) || !(has_objects || cluster.tier().bucket().is_some())
-        {
+        if !level.is_served() || !(has_objects || cluster.tier().bucket().is_some()) {
             return None;
         }
         let term = group.leadership().borrow().term;

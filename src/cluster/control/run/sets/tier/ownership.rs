@@ -16,7 +16,6 @@ use tokio::time::sleep;
 
 use super::leader::{TierJob, TierLeader};
 use super::{CHECK_INTERVAL, PROBE_INTERVAL};
-use leveret_base::Feature;
 use leveret_bucket::{Bucket, BucketError};
 use leveret_queue::set::tier::{OwnerId, SetIdentity, TierAction};
 use leveret_replication::tier::TierError;
@@ -71,17 +70,13 @@ impl TierLeader {
         self.write_token(found).await?;
         let deleted = match (may_delete, found) {
             (false, _) => Err(TierError::Failed(format!(
-                "{MAY_BE_COPY}; it deletes no objects until this node has started at feature level 8"
+                "{MAY_BE_COPY}; it deletes no objects until this node has restarted"
             ))),
             (true, None) => Ok(()),
             (true, Some(_)) => self.delete_released().await,
         };
         self.note(TierJob::Deletion, deleted);
         self.check_unused_limit()
-    }
-
-    fn can_record_identity(&self) -> Result<bool, TierError> {
-        self.read(|machine| machine.level().has(Feature::BucketOwnership))
     }
 
     /// Takes a new owner ID if the set may be a copy. Returns `false` if that is due, but not yet possible.
@@ -98,14 +93,11 @@ impl TierLeader {
         let registered = SetIdentity { epoch, names };
         let mut current = registered.clone();
         current.epoch = leveret_raft::epoch_of(self.term);
-        // The topology learns a node's new name only at a start at level 8.
+        // The topology does not learn a node's new name at the start that converts its data.
         let own_name = current.names.get(&self.cluster.node());
         let has_own_name = own_name.is_none_or(|name| *name == self.cluster.options().name);
         let is_original = current.continues(recorded.as_ref().unwrap_or(&registered));
         let is_empty = !self.read(|machine| machine.tier().occupies_bucket())?;
-        if !self.can_record_identity()? {
-            return Ok((is_original && has_own_name) || is_empty);
-        }
         if !is_original {
             let owner = OwnerId(rand::random());
             self.commit(TierAction::SetOwner(owner)).await?;
@@ -174,10 +166,8 @@ impl TierLeader {
         let Ok((home, bucket)) = self.home() else {
             return Ok(());
         };
-        if self.can_record_identity()? {
-            self.record_identity().await?;
-            self.commit(TierAction::Claim).await?;
-        }
+        self.record_identity().await?;
+        self.commit(TierAction::Claim).await?;
         let token = read_token(bucket, &home.key(OWNER)).await?;
         self.is_token_due.store(true, Relaxed);
         self.write_token(token).await?;

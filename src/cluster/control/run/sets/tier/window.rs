@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use super::CHECK_INTERVAL;
 use leveret_base::{Limit, Position};
-use leveret_queue::set::tier::FetchWindows;
 use leveret_replication::tier::Portion;
 
 const PORTION_BYTES_MIN: u64 = 256 << 10;
@@ -83,16 +82,12 @@ impl ServedQueue {
             && self.portions.iter().all(|held| held.is_idle(free, now))
     }
 
-    /// Frees the portions that the queue no longer needs, and returns the size of the next one. Unless the window `is_wide`, it has only
-    /// the newest portions.
-    pub fn begin_fetch(&mut self, free: u64, is_wide: bool, now: Instant) -> u64 {
+    /// Frees the portions that the queue no longer needs, and returns the size of the next one.
+    pub fn begin_fetch(&mut self, free: u64, now: Instant) -> u64 {
         self.note_reads(now);
         self.portions
             .retain(|held| !(held.was_read || held.is_idle(free, now)));
-        self.portions.truncate(match is_wide {
-            true => PORTIONS_MAX.get() - 1,
-            false => FetchWindows::PORTIONS_AT_LEVEL_7,
-        });
+        self.portions.truncate(PORTIONS_MAX.get() - 1);
         self.portions
             .iter_mut()
             .for_each(|held| held.was_read = held.unread == 0);
