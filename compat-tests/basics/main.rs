@@ -3,7 +3,7 @@
 //! The longer suites are in `compat-tests/tests`. They select this test to make cargo build the binary.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-mod embedded;
+mod embedding;
 mod guarantees;
 mod lapin_basics;
 mod lapin_headers;

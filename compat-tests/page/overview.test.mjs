@@ -163,9 +163,9 @@ test('health check findings are shown first and link to their subject', async (t
   const finding = {
     severity: 'critical',
     kind: 'queue',
-    about: "queue 'a/b' in vhost '/'",
-    what: 'it has only grown',
-    next: 'Add consumers',
+    subject: "queue 'a/b' in vhost '/'",
+    problem: 'it has only grown',
+    action: 'Add consumers',
   };
   // Mock a broker that reports this problem.
   await page.route('**/api/leveret/doctor', (route) => route.fulfill({ json: { status: 'critical', findings: [finding] } }));

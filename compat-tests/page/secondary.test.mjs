@@ -23,7 +23,7 @@ test('the overview is shown while one request hangs, and takes its late response
     .getByText(/still loading.*health checks/)
     .waitFor();
   assert.equal(await page.locator('.attention.fine').count(), 0, 'the page does not claim health before it knows');
-  await held[0].fulfill({ json: { findings: [{ severity: 'warning', kind: 'node', about: 'a node', what: 'late finding' }] } });
+  await held[0].fulfill({ json: { findings: [{ severity: 'warning', kind: 'node', subject: 'a node', problem: 'late finding' }] } });
   await page.getByTestId('finding').getByText('late finding').waitFor();
   assert.equal(held.length, 1, 'a late response starts no further request');
 });

@@ -114,10 +114,10 @@ pub enum Command {
     /// Recover a stopped node after permanent loss of quorum or disk corruption. May lose messages
     Rescue {
         /// Make this node a cluster of its own, because the other nodes will never run again
-        #[arg(long, alias = "others-are-lost")]
+        #[arg(long)]
         force_new_cluster: bool,
         /// Discard the contents of corrupt files on a node that has no peers to repair them from
-        #[arg(long, alias = "damage-is-lost", conflicts_with = "force_new_cluster")]
+        #[arg(long, conflicts_with = "force_new_cluster")]
         discard_corrupt_data: bool,
     },
     /// Publish a message to a queue, declaring the queue if it does not exist
@@ -138,7 +138,7 @@ pub enum Command {
         #[arg(long, default_value_t = 1)]
         count: u32,
         /// Requeue the messages instead of removing them
-        #[arg(long = "requeue", alias = "keep")]
+        #[arg(long = "requeue")]
         keep: bool,
         /// Virtual host
         #[arg(short = 'p', long, default_value = "/")]

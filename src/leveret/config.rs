@@ -30,7 +30,6 @@ pub mod read;
 pub mod references;
 pub mod secret;
 pub mod source;
-pub mod terms;
 pub mod value;
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -54,11 +53,6 @@ use leveret_trace::CollectorEndpoint;
 
 pub use file::{ConfigError, ConfigErrors, ConfigLocation};
 pub use source::{ListenerOverride, Loaded, Note, Sources, load};
-#[expect(deprecated, reason = "programs of 0.2.0 use these names")]
-pub use {
-    file::{Place, Problems},
-    source::Door,
-};
 
 /// A limit, either as a fraction of memory or in bytes.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -205,7 +199,7 @@ pub struct Config {
     /// The consumer timeout (the longest lease), and which returns count towards the delivery limit.
     pub queue_defaults: QueueDefaults,
     /// Time after which an unreachable node loses its leases and its replicas. Default 60 seconds and 10 minutes.
-    pub patience: FailureTimeouts,
+    pub failure_timeouts: FailureTimeouts,
     /// Memory use at which publishers are blocked. Default 0.6 of total memory.
     pub memory_high_watermark: Threshold,
     /// Overrides the detected total memory, in bytes. Default none.
@@ -223,7 +217,7 @@ pub struct Config {
     /// Whether shovels by default expect their queues to exist instead of declaring them. Default false.
     pub shovels_predeclared: bool,
     /// The settings of each static shovel.
-    pub static_shovels: std::collections::BTreeMap<String, terms::ErlangTerm>,
+    pub static_shovels: std::collections::BTreeMap<String, leveret_base::erlang::ErlangTerm>,
     /// Whether to create `amq.rabbitmq.event` at startup. Default false.
     pub event_exchange: bool,
     /// The vhost of that exchange. Default: `default_vhost`.
@@ -266,8 +260,7 @@ impl Config {
     pub fn cluster_with_default_listener(&self) -> cluster::ClusterConfig {
         let mut cluster = self.cluster.clone();
         if let Some(default) = self
-            .auth
-            .peers
+            .cluster
             .default_listener
             .clone()
             .filter(|_| cluster.listener.is_none())
@@ -419,7 +412,7 @@ impl Default for Config {
             session: SessionConfig::default(),
             max_connections: None,
             queue_defaults: QueueDefaults::default(),
-            patience: FailureTimeouts::default(),
+            failure_timeouts: FailureTimeouts::default(),
             memory_high_watermark: Threshold::Relative(0.6),
             total_memory_bytes: None,
             disk_free_limit: Threshold::Absolute(50_000_000),

@@ -53,7 +53,7 @@ def test_copies_go_elsewhere_and_the_consumers_see_nothing(connection, channel, 
     got = []
     collect(connection.channel(), keeping, got, auto_ack=True)
     answer = copied(keeping, target=target, header="region=eu")
-    assert answer["messages_kept"] == 300
+    assert answer["messages_retained"] == 300
     assert drained(channel, target) == [b"%d" % number for number in range(1, 300, 2)]
     put(channel, keeping, b"new")
     until(connection, lambda: got)
@@ -87,7 +87,7 @@ def test_copies_keep_their_rate_say_how_far_they_are_and_are_stopped(channel, ke
     answer = done("POST", f"leveret/queues/%2F/{keeping}/rewind", 200, body={"to": "1h", "target": target, "rate": 20}).json
     title = answer["shovel"]
     row = eventually(lambda: (row := status(title)) and row.get("forwarded") and row)
-    assert row["looked_at"] + row["remaining"] == 500 and row["forwarded"] <= row["looked_at"]
+    assert row["examined"] + row["remaining"] == 500 and row["forwarded"] <= row["examined"]
     again = call("POST", f"leveret/queues/%2F/{keeping}/rewind", body={"to": "1h", "target": target})
     assert again.status == 400 and "already" in again.json["reason"], again.body
     done("DELETE", f"shovels/vhost/%2F/{quote(title)}", 204)
@@ -100,10 +100,10 @@ def test_all_that_is_kept_is_seen(channel, keeping):
     put(channel, keeping, b"acked", b"held", b"waits")
     take(channel, keeping, auto_ack=True)
     held, _, _ = take(channel, keeping)
-    page = seen(keeping, state="kept")
+    page = seen(keeping, state="retained")
     assert payloads(page) == ["acked", "held", "waits"]
     assert [item["acquired_count"] for item in page["items"]] == [1, 1, 0]
-    assert payloads(seen(keeping, state="kept", text="held")) == ["held"]
+    assert payloads(seen(keeping, state="retained", text="held")) == ["held"]
     channel.basic_ack(held.delivery_tag)
 
 

@@ -167,7 +167,7 @@ def test_purge_queue_removes_delayed_and_in_flight_messages(aws, channel, declar
     publish(channel, queue, "a2")
     assert drain(channel, queue) == "a2"
     if "x-rewind" in arguments:
-        eventually(lambda: get(f"queues/%2F/{queue}")["messages_kept"] == 1, DEADLINE_S)
+        eventually(lambda: get(f"queues/%2F/{queue}")["messages_retained"] == 1, DEADLINE_S)
 
 
 def test_amqp_purge_keeps_what_clear_queue_removes(aws, key, channel, declare):

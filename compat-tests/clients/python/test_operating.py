@@ -22,7 +22,7 @@ def test_every_set_has_a_leader_and_members_that_say_how_far_they_are(queue):
         assert row["leader"] in members and set(members) <= nodes, row
         assert row["term"] >= 1 and row["log_bytes"] > 0, row
         leader = members[row["leader"]]
-        assert leader["state"] == "leader" and leader["silent_ms"] is None, row
+        assert leader["state"] == "leader" and leader["last_contact_ms"] is None, row
         assert leader["last_applied"] <= leader["last_entry"], row
         assert all(member["entries_behind"] >= 0 for member in members.values()), row
     assert [row["id"] for row in get("leveret/sets?columns=id&sort=id&sort_reverse=true")] == [row["id"] for row in sets][::-1]

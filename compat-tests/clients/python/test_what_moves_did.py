@@ -22,7 +22,7 @@ def test_a_shovel_that_is_gone_tells_how_many_messages_went_and_stayed(channel, 
     title = shovel(src_queue=source, dest_queue=to, src_delete_after="queue-length", filter={"header": "odd=1"})
     gone(title)
     row, = ended(title)
-    assert (row["forwarded"], row["stayed"], row["stopped"]) == (2, 3, False), row
+    assert (row["forwarded"], row["skipped"], row["stopped"]) == (2, 3, False), row
     assert row["vhost"] == "/" and row["ended_at"] > 0
 
 

@@ -48,12 +48,12 @@ fn wait_for_findings(cluster: &TestCluster, expected: &[&str]) {
         let report = api(
             cluster,
             "GET",
-            "/api/leveret/doctor?patience=0",
+            "/api/leveret/doctor?threshold=0",
             &Value::Null,
         );
         let all = report["findings"].as_array()?.iter();
         let found = all.filter(|one| one["kind"] == "placement");
-        let texts = found.filter_map(|one| one["what"].as_str());
+        let texts = found.filter_map(|one| one["problem"].as_str());
         texts.eq(expected.iter().copied()).then_some(())
     });
 }

@@ -57,7 +57,7 @@ class Client:
         return channel
 
     def doctor_says(self, pattern):
-        wait_for(lambda: re.search(pattern, " ".join(self.node.cli("doctor", "--patience", "1")[1].split())), "the finding")
+        wait_for(lambda: re.search(pattern, " ".join(self.node.cli("doctor", "--threshold", "1")[1].split())), "the finding")
 
 
 @pytest.fixture

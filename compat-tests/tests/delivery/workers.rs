@@ -42,7 +42,7 @@ fn pooled_on(cluster: &TestCluster, node: usize) -> u64 {
     let stream = std::net::TcpStream::connect(cluster.metrics_address(node)).unwrap();
     metric(
         &crate::common::web::get(stream, "/metrics", None).1,
-        "leveret_messages_claimed_total",
+        "leveret_messages_delivered_from_pool_total",
     )
 }
 

@@ -38,7 +38,7 @@ fn rescue_with_secret(cluster: &TestCluster, data: &Path) -> Output {
     .unwrap();
     rescue(
         data,
-        &["--others-are-lost", "--config", config.to_str().unwrap()],
+        &["--force-new-cluster", "--config", config.to_str().unwrap()],
     )
 }
 
@@ -189,7 +189,7 @@ fn single_node_is_rescued_by_discarding_corrupt_data() {
         let got = channel.basic_get(queue.into(), BasicGetOptions { no_ack: true });
         assert_eq!(got.await.unwrap().expect("the first message").data, b"0");
     });
-    let again = rescue(&data, &["--damage-is-lost"]);
+    let again = rescue(&data, &["--discard-corrupt-data"]);
     assert!(!again.status.success(), "rescue must refuse a running node");
 }
 

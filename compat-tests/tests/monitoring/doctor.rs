@@ -43,7 +43,7 @@ fn findings(report: &str) -> Vec<(String, String, String)> {
             (
                 text(&one["severity"]),
                 text(&one["kind"]),
-                text(&one["about"]),
+                text(&one["subject"]),
             )
         })
         .collect()
@@ -103,7 +103,7 @@ fn paused_nodes_are_reported_and_a_node_without_quorum_is_not_ready() {
         eventually(TIMEOUT, || {
             (sample(&cluster, node, peers_metric) == Some(1.0)).then_some(())
         });
-        let silent = format!("leveret_node_silent_seconds{{peer=\"{paused}\"}}");
+        let silent = format!("leveret_node_unreachable_seconds{{peer=\"{paused}\"}}");
         assert!(sample(&cluster, node, &silent) >= Some(5.0));
     }
     eventually(TIMEOUT, || {
@@ -257,7 +257,7 @@ async fn a_consumer_that_acks_nothing_and_a_queue_that_only_grows_are_found() {
         assert!(std::time::Instant::now() < deadline, "{report}");
         let confirms = (0..200).map(|_| publish_confirmed(&channel, "grows", b"more"));
         futures_util::future::try_join_all(confirms).await.unwrap();
-        report = api_get(&broker, "/api/leveret/doctor?patience=10");
+        report = api_get(&broker, "/api/leveret/doctor?threshold=10");
         let found = findings(&report);
         let has = |kind: &str| found.iter().any(|(_, one, _)| one == kind);
         (grows, stuck) = (has("queue"), has("consumer"));
@@ -293,7 +293,7 @@ async fn a_consumer_that_acks_nothing_and_a_queue_that_only_grows_are_found() {
 
     held.ack(BasicAckOptions::default()).await.unwrap();
     eventually(TIMEOUT, || {
-        let found = findings(&api_get(&broker, "/api/leveret/doctor?patience=10"));
+        let found = findings(&api_get(&broker, "/api/leveret/doctor?threshold=10"));
         let stuck = found.iter().any(|(_, kind, _)| kind == "consumer");
         (!stuck).then_some(())
     });

@@ -20,6 +20,6 @@ pub use ldap::{LdapQuery, LdapText};
 pub use oauth::{BrowserLogin, BrowserLoginError};
 pub use settings::{
     AuthSettings, AuthTls, BackendKind, BackendPair, BrowserLoginSettings, CacheSettings,
-    DefaultPeerListener, HttpAuthSettings, LdapBind, LdapSettings, OAuthSettings, PeerSettings,
-    ProviderSettings, ResourceServerSettings, SecretText,
+    HttpAuthSettings, LdapBind, LdapSettings, OAuthSettings, ProviderSettings,
+    ResourceServerSettings, SecretText,
 };

@@ -94,8 +94,6 @@ pub struct AuthSettings {
     pub ldap: LdapSettings,
     /// `auth_oauth2` and `management.oauth_*`
     pub oauth: OAuthSettings,
-    /// The keys of `leveret.cluster` that decide which other nodes this one admits.
-    pub peers: PeerSettings,
 }
 
 impl Default for AuthSettings {
@@ -108,7 +106,6 @@ impl Default for AuthSettings {
             http: HttpAuthSettings::default(),
             ldap: LdapSettings::default(),
             oauth: OAuthSettings::default(),
-            peers: PeerSettings::default(),
         }
     }
 }
@@ -142,38 +139,6 @@ impl AuthSettings {
             .map(|(kind, _)| kind)
             .collect()
     }
-}
-
-/// The settings of a cluster's node that were added after 0.4.0.
-///
-/// They are not part of `ClusterConfig`, because programs construct that struct and a new field would break them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PeerSettings {
-    /// `accepted_secret`, or empty.
-    pub accepted_secret: String,
-    /// `prevent_startup_if_node_was_reset`
-    pub refuses_lost_data: bool,
-    /// `tls.mode = accept`
-    pub has_optional_certificates: bool,
-    /// `feature_level = hold`, which keeps the cluster open to nodes of the previous release.
-    pub holds_feature_level: bool,
-    /// The listener of a node that has a secret, but neither configured peers nor a configured listener.
-    pub default_listener: Option<DefaultPeerListener>,
-    /// `quorum` and `main_zone`
-    pub zones: leveret_topology::ZoneSettings,
-    /// `queue_leader_locator = client-local`
-    pub is_client_local: bool,
-}
-
-/// The inter-node listener that lets another node join with `join_cluster`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DefaultPeerListener {
-    /// The address to bind.
-    pub listener: std::net::SocketAddr,
-    /// The `host:port` that the node advertises.
-    pub address: String,
-    /// The shared secret, which may come from the cookie file.
-    pub secret: String,
 }
 
 /// The settings of the cache backend.

@@ -42,9 +42,9 @@ impl MessageInterceptors {
         self,
         properties: RawProperties,
         node: &str,
-        now: impl Into<Timestamp>,
+        now: Timestamp,
     ) -> RawProperties {
-        let now = now.into();
+        let now = now;
         if !self.rewrites_publishes() {
             return properties;
         }
@@ -77,8 +77,8 @@ impl MessageInterceptors {
 
     /// Returns the properties to send for a message that is delivered at `now`.
     #[inline]
-    pub fn on_delivery(self, properties: &[u8], now: impl Into<Timestamp>) -> Cow<'_, [u8]> {
-        let now = now.into();
+    pub fn on_delivery(self, properties: &[u8], now: Timestamp) -> Cow<'_, [u8]> {
+        let now = now;
         if !self.sent {
             return Cow::Borrowed(properties);
         }

@@ -189,40 +189,18 @@ impl FindingKind {
 }
 
 /// A problem that was detected.
-///
-/// In JSON, each text also has an alias. Readers use the aliases, because release 0.3.0 sends only those.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Finding {
     /// Its severity.
     pub severity: Severity,
     /// Its category.
     pub kind: FindingKind,
     /// The affected node, broker set or queue.
-    #[serde(rename = "about")]
     pub subject: String,
     /// A description of the problem.
-    #[serde(rename = "what")]
     pub problem: String,
     /// The recommended next step.
-    #[serde(rename = "next")]
     pub action: String,
-}
-
-impl Serialize for Finding {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut fields = serializer.serialize_struct("Finding", 8)?;
-        fields.serialize_field("severity", &self.severity)?;
-        fields.serialize_field("kind", &self.kind)?;
-        for (name, alias, text) in [
-            ("subject", "about", &self.subject),
-            ("problem", "what", &self.problem),
-            ("action", "next", &self.action),
-        ] {
-            fields.serialize_field(name, text)?;
-            fields.serialize_field(alias, text)?;
-        }
-        fields.end()
-    }
 }
 
 impl Finding {
@@ -272,7 +250,6 @@ mod test {
         let report = DoctorReport::new(vec![finding.with_action("empty it")]);
         let finding = json!({
             "severity": "critical", "kind": "disk", "subject": "n1", "problem": "full", "action": "empty it",
-            "about": "n1", "what": "full", "next": "empty it",
         });
         assert_eq!(
             json!(report),

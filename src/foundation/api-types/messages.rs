@@ -59,9 +59,6 @@ pub struct RewindCopy {
     /// The number of retained messages that it examines.
     #[serde(default)]
     pub messages_retained: u64,
-    /// An alias of `messages_retained`. Release 0.3.0 sends only this field.
-    #[serde(default)]
-    pub messages_kept: u64,
     /// The time from which it examines them.
     #[serde(default)]
     pub kept_since: u64,

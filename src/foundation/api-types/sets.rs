@@ -75,8 +75,6 @@ pub struct MemberStatus {
     pub entries_behind: Option<u64>,
     /// The time since its last response to the leader.
     pub last_contact_ms: Option<u64>,
-    /// An alias of `last_contact_ms`. Release 0.3.0 sends only this field.
-    pub silent_ms: Option<u64>,
     /// The index of its last log entry.
     pub last_entry: Option<u64>,
     /// The last index that it has applied.
@@ -123,5 +121,6 @@ pub struct ReplicationProgress {
     /// The number of log entries that it lacks.
     pub behind: u64,
     /// The time since its last response. The leader itself has none.
-    pub silent_ms: Option<u64>,
+    #[serde(rename = "silent_ms")]
+    pub last_contact_ms: Option<u64>,
 }

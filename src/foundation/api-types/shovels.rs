@@ -69,8 +69,6 @@ pub struct RunningShovel {
     pub forwarded: u64,
     /// The number of messages that it has examined, including those that its filter skipped.
     pub examined: u64,
-    /// An alias of `examined`. Release 0.3.0 sends only this field.
-    pub looked_at: u64,
 }
 
 /// The result of a shovel that has ended, in `GET /api/leveret/shovels/VHOST`.
@@ -91,8 +89,6 @@ pub struct EndedShovel {
     pub forwarded: u64,
     /// The number of messages that it examined and left in the source.
     pub skipped: u64,
-    /// An alias of `skipped`. Release 0.3.0 sends only this field.
-    pub stayed: u64,
 }
 
 /// The number of messages after which a shovel ends.

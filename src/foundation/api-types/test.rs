@@ -62,7 +62,7 @@ fn api_rows_keep_their_shape() {
         "retiring": false, "state": "normal", "disk_used": 40,
         "load": {"utilisation": 71, "rate": 900, "commit_micros": 1500, "message_bytes": 3},
         "members": [{
-            "node": "n1", "state": "away", "entries_behind": null, "last_contact_ms": null, "silent_ms": null,
+            "node": "n1", "state": "away", "entries_behind": null, "last_contact_ms": null,
             "last_entry": null, "last_applied": null, "log_bytes": null,
         }],
     }));
@@ -86,10 +86,9 @@ fn a_rewind_is_a_copy_only_if_it_names_a_shovel() {
     assert_eq!(round_trip::<RewindResult>(result.clone()).copy, None);
     (
         result["shovel"],
-        result["messages_kept"],
+        result["messages_retained"],
         result["kept_since"],
     ) = (json!("rewind q"), json!(2), json!(9));
-    result["messages_retained"] = json!(2);
     assert!(round_trip::<RewindResult>(result).copy.is_some());
 }
 
@@ -99,7 +98,7 @@ fn a_shovel_row_has_the_fields_of_its_state() {
         json!({
             "state": "running", "src_uri": "amqp://", "dest_uri": "amqp://", "src_protocol": "amqp091", "dest_protocol": "amqp091",
             "src_queue_declared": false, "dest_queue_declared": true, "blocked_status": "running", "remaining": remaining,
-            "pending": 1, "forwarded": 2, "examined": 3, "looked_at": 3,
+            "pending": 1, "forwarded": 2, "examined": 3,
         })
     };
     let terminated = json!({"state": "terminated", "reason": "r"});

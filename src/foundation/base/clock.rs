@@ -11,12 +11,6 @@ use super::limits::TIME_MS_FROM;
 pub struct Millis(pub u64);
 
 impl Millis {
-    /// The form of [`Timestamp::from_unix`] that earlier releases had.
-    #[must_use]
-    pub fn from_timestamp(number: u64) -> Self {
-        Self(Timestamp::from_unix(number).0)
-    }
-
     /// Adds two durations. Saturates.
     #[must_use]
     #[inline]
@@ -65,13 +59,6 @@ impl Timestamp {
     #[inline]
     pub fn since(self, earlier: Self) -> Millis {
         Millis(self.0.saturating_sub(earlier.0))
-    }
-}
-
-/// Programs that were written for earlier releases give a time as the duration since the Unix epoch.
-impl From<Millis> for Timestamp {
-    fn from(since_epoch: Millis) -> Self {
-        Self(since_epoch.0)
     }
 }
 

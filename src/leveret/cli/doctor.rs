@@ -22,7 +22,7 @@ pub struct DoctorArgs {
     #[arg(long)]
     json: bool,
     /// Report stuck consumers, growing queues and failing subscriptions after this many seconds [default: 600]
-    #[arg(long, value_name = "SECONDS", alias = "patience")]
+    #[arg(long, value_name = "SECONDS")]
     threshold: Option<u64>,
 }
 
@@ -46,8 +46,9 @@ fn get(data_dir: &Path, path: &str) -> Result<ControlResponse, String> {
 /// # Errors
 /// The node is unreachable.
 pub fn doctor(data_dir: &Path, args: &DoctorArgs) -> Result<(String, bool), String> {
-    // A node of an earlier release knows only this name of the parameter.
-    let query = args.threshold.map(|seconds| format!("?patience={seconds}"));
+    let query = args
+        .threshold
+        .map(|seconds| format!("?threshold={seconds}"));
     let path = format!("/api/leveret/doctor{}", query.unwrap_or_default());
     let reply = get(data_dir, &path)?;
     let body = match reply.error().not_serving() {

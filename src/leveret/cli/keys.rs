@@ -18,7 +18,6 @@ pub enum KeysCommand {
     /// List access keys without their secrets (the default)
     List,
     /// Create an access key. Its secret is shown only once
-    #[command(alias = "make")]
     Create {
         /// User whose permissions the key has
         user: String,
@@ -46,7 +45,6 @@ pub enum KeysCommand {
         vhost: String,
     },
     /// Delete an access key. Requests signed with it are refused from then on
-    #[command(alias = "end")]
     Delete {
         /// Access key id
         id: String,

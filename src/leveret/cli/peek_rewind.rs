@@ -28,7 +28,6 @@ pub enum PeekState {
     /// Consumed messages that a rewind would deliver again (requires x-rewind)
     Consumed,
     /// All retained messages, consumed or not (requires x-rewind)
-    #[value(alias = "kept")]
     Retained,
 }
 
@@ -197,7 +196,7 @@ fn summary(message: &Value) -> String {
 
 /// Describes a copy of retained messages that has started, or that a dry run would start.
 fn describe_copy(config: &Config, args: &RewindArgs, copy: &RewindCopy) -> Result<String, String> {
-    let kept = message_count(copy.messages_kept);
+    let kept = message_count(copy.messages_retained);
     let since = time(copy.kept_since);
     let queue = &args.queue;
     let to = match &args.to {

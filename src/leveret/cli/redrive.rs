@@ -16,21 +16,16 @@ use super::message::{api_call, api_request, require_queue, success_body};
 #[derive(Debug, Default, Args)]
 pub struct MessageFilterArgs {
     /// Only messages whose routing key matches this topic pattern (`*` is one word, `#` is zero or more)
-    #[arg(long, alias = "key", value_name = "PATTERN")]
+    #[arg(long, value_name = "PATTERN")]
     routing_key: Option<String>,
     /// Only messages with this header
     #[arg(long, value_name = "NAME=VALUE")]
     header: Option<String>,
     /// Only messages with this message id
-    #[arg(long, alias = "id", value_name = "ID", allow_hyphen_values = true)]
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     message_id: Option<String>,
     /// Only messages with this correlation id
-    #[arg(
-        long,
-        alias = "correlation",
-        value_name = "ID",
-        allow_hyphen_values = true
-    )]
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     correlation_id: Option<String>,
     /// Only messages whose body contains this text
     #[arg(long)]
@@ -202,7 +197,7 @@ fn last_result(config: &Config, vhost: &str, name: &str) -> Result<String, Strin
         return Ok("not running: finished or stopped\n".to_owned());
     };
     let outcome = if ended.stopped { "stopped" } else { "finished" };
-    let (sent, skipped) = (ended.forwarded, ended.stayed);
+    let (sent, skipped) = (ended.forwarded, ended.skipped);
     Ok(format!(
         "not running: {outcome}, {sent} sent, {skipped} skipped\n"
     ))
@@ -214,7 +209,7 @@ fn status(config: &Config, vhost: &str, name: &str) -> Result<String, String> {
         None => last_result(config, vhost, name)?,
         Some(ShovelRowState::Starting) => "starting\n".to_owned(),
         Some(ShovelRowState::Running(progress)) => {
-            let (sent, examined) = (progress.forwarded, progress.looked_at);
+            let (sent, examined) = (progress.forwarded, progress.examined);
             let all = examined + progress.remaining.count().unwrap_or_default();
             format!("running: {sent} sent, {examined} of {all} examined\n")
         }

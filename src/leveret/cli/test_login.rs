@@ -27,7 +27,7 @@ pub struct TestLoginArgs {
     #[arg(long, conflicts_with = "password")]
     certificate: bool,
     /// Use the backends of the HTTP API
-    #[arg(long = "http-api", alias = "management-api")]
+    #[arg(long = "http-api")]
     management_api: bool,
     /// Check only this virtual host
     #[arg(short = 'p', long)]

@@ -13,7 +13,7 @@ use super::file::{Assignment, ConfigLocation};
 use super::keys::Effect;
 use super::lookup::{find, leads_to_keys};
 use super::source::Note;
-use super::terms::{ErlangTerm, TermError, TermReader, read};
+use leveret_base::erlang::{ErlangTerm, TermError, TermReader, read};
 
 const UNKNOWN: &str =
     "this Erlang-term setting is not supported; rabbitmq.conf may have an equivalent key";
@@ -374,10 +374,6 @@ fn convert_special_form(key: &str, value: &ErlangTerm) -> Option<Vec<(String, St
         _ => None,
     }
 }
-
-/// The name of [`ClassicSettings`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `ClassicSettings`")]
-pub type Classic = ClassicSettings;
 
 #[cfg(test)]
 mod tests {

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::classic::scalar;
-use super::terms::ErlangTerm;
+use leveret_base::erlang::ErlangTerm;
 
 /// Pairs of a key's suffix and its value.
 type Assignments = Vec<(String, String)>;

@@ -10,7 +10,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leveret_auth::DefaultPeerListener;
 use leveret_topology::{NodeProfile, NodeRole, SetRecord};
 
 use super::ANY;
@@ -51,6 +50,31 @@ pub struct ClusterConfig {
     pub replicas: usize,
     /// Whether this node holds replicas. Default storage.
     pub role: NodeRole,
+    /// A second secret that the node accepts, or empty.
+    pub accepted_secret: String,
+    /// `prevent_startup_if_node_was_reset`
+    pub refuses_lost_data: bool,
+    /// `tls.mode = accept`
+    pub has_optional_certificates: bool,
+    /// `feature_level = hold`, which keeps the cluster open to nodes of the previous release.
+    pub holds_feature_level: bool,
+    /// The listener of a node that has a secret, but neither configured peers nor a configured listener.
+    pub default_listener: Option<DefaultPeerListener>,
+    /// `quorum` and `main_zone`
+    pub zones: leveret_topology::ZoneSettings,
+    /// `queue_leader_locator = client-local`
+    pub is_client_local: bool,
+}
+
+/// The inter-node listener that lets another node join with `join_cluster`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DefaultPeerListener {
+    /// The address to bind.
+    pub listener: std::net::SocketAddr,
+    /// The `host:port` that the node advertises.
+    pub address: String,
+    /// The shared secret, which may come from the cookie file.
+    pub secret: String,
 }
 
 impl Default for ClusterConfig {
@@ -71,6 +95,13 @@ impl Default for ClusterConfig {
             sets_follow_cores: true,
             replicas: SetRecord::REPLICAS,
             role: NodeRole::Storage,
+            accepted_secret: String::new(),
+            refuses_lost_data: false,
+            has_optional_certificates: false,
+            holds_feature_level: false,
+            default_listener: None,
+            zones: leveret_topology::ZoneSettings::default(),
+            is_client_local: false,
         }
     }
 }
@@ -201,7 +232,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "switch",
         "false",
         "refuse to start if the node has kept its identity but lost its data; as in RabbitMQ, an empty directory counts as a new node",
-        |d, _, v| super::keys::store(&mut d.config.auth.peers.refuses_lost_data, value::switch(v)),
+        |d, _, v| super::keys::store(&mut d.cluster.config.refuses_lost_data, value::switch(v)),
     ),
     set(
         "leveret.cluster.feature_level",
@@ -210,7 +241,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "with `hold` on any node, an upgraded cluster keeps its feature level until `enable_feature_flag`, and can be rolled back",
         |d, _, v| {
             let (_, holds) = [("auto", false), ("hold", true)].into_iter().find(|(name, _)| *name == v).ok_or("auto or hold")?;
-            d.config.auth.peers.holds_feature_level = holds;
+            d.cluster.config.holds_feature_level = holds;
             Ok(None)
         },
     ),
@@ -221,7 +252,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "time after which the replicas of an unreachable node are rebuilt on other nodes",
         |d, _, v| {
             let seconds = value::number(v, 1, u64::MAX)?;
-            d.config.patience.replicas = Duration::from_secs(seconds);
+            d.config.failure_timeouts.replicas = Duration::from_secs(seconds);
             Ok(None)
         },
     ),
@@ -394,14 +425,13 @@ impl ClusterConfig {
 }
 
 impl ClusterDraft {
-    /// Builds the options for the node `node_name`, whose AMQP port is `node_port` and whose default bind address is `any`. Also returns
-    /// the listener that the node opens if these options have none.
+    /// Builds the options for the node `node_name`, whose AMQP port is `node_port` and whose default bind address is `any`.
     pub(super) fn finish(
         self,
         node_name: &str,
         any: IpAddr,
         node_port: u16,
-    ) -> Result<(ClusterConfig, Option<DefaultPeerListener>), Expected> {
+    ) -> Result<ClusterConfig, Expected> {
         let derived_port = node_port.checked_add(PORT_OFFSET);
         let port = self.port.or(derived_port).unwrap_or(25_672);
         let mut config = self.config.clone();
@@ -426,7 +456,7 @@ impl ClusterDraft {
         }
         let is_configured = has_peers || config.listener.is_some();
         if !is_configured && (secret.is_none() || self.has_no_listener) {
-            return Ok((config, None));
+            return Ok(config);
         }
         let secret = secret.ok_or(SECRET_EXPECTED)?;
         let mut listener = config.listener.unwrap_or(SocketAddr::new(any, port));
@@ -448,17 +478,15 @@ impl ClusterDraft {
             return Err("all of cacertfile, certfile and keyfile for inter-node TLS, or no key of leveret.cluster.tls".into());
         }
         if !is_configured {
-            return Ok((
-                config,
-                address.ok().map(|address| DefaultPeerListener {
-                    listener,
-                    address,
-                    secret,
-                }),
-            ));
+            config.default_listener = address.ok().map(|address| DefaultPeerListener {
+                listener,
+                address,
+                secret,
+            });
+            return Ok(config);
         }
         (config.listener, config.address, config.secret) = (Some(listener), Some(address?), secret);
-        Ok((config, None))
+        Ok(config)
     }
 
     /// Fills in the peers that the discovery backend yields. `port` is their default inter-node port.
@@ -510,7 +538,3 @@ impl ClusterDraft {
         Ok(())
     }
 }
-
-/// The name of [`ClusterConfig`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `ClusterConfig`")]
-pub type Cluster = ClusterConfig;

@@ -176,9 +176,8 @@ impl ConfigDraft {
         }
         let (ip, port) = (self.node_ip, self.node_port);
         let cluster = self.cluster.finish(&self.config.node_name, ip, port);
-        (self.config.cluster, self.config.auth.peers.default_listener) =
-            cluster.map_err(|expected| ("leveret.cluster.secret", expected))?;
-        let accepted = &self.config.auth.peers.accepted_secret;
+        self.config.cluster = cluster.map_err(|expected| ("leveret.cluster.secret", expected))?;
+        let accepted = &self.config.cluster.accepted_secret;
         if !accepted.is_empty() && *accepted == self.config.cluster_with_default_listener().secret {
             let expected = "a secret that differs from the node's own; \
                             if RABBITMQ_ERLANG_COOKIE is set, it overrides leveret.cluster.secret";
@@ -321,11 +320,3 @@ fn check_tls_files(config: &Config) -> Result<(), InvalidKey> {
 }
 
 const _: () = assert!(AMQP == 0 && MANAGEMENT == 1 && PROMETHEUS == 2 && HTTP == 3);
-
-/// The name of [`ConfigDraft`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `ConfigDraft`")]
-pub type Draft = ConfigDraft;
-
-/// The name of [`InvalidKey`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `InvalidKey`")]
-pub type Wrong = InvalidKey;

@@ -245,14 +245,6 @@ fn parse_escaped_value(quoted: &str) -> Result<String, String> {
     expect_end_of_line(rest.as_str()).map(|()| value)
 }
 
-/// The name of [`ConfigLocation`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `ConfigLocation`")]
-pub type Place = ConfigLocation;
-
-/// The name of [`ConfigErrors`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `ConfigErrors`")]
-pub type Problems = ConfigErrors;
-
 #[cfg(test)]
 mod tests {
     use super::*;

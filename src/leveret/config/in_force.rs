@@ -317,7 +317,3 @@ impl EffectiveConfig {
         rows.collect()
     }
 }
-
-/// The name of [`EffectiveConfig`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `EffectiveConfig`")]
-pub type InForce = EffectiveConfig;

@@ -11,7 +11,7 @@ use super::environment::{Env, SERVER_ARGUMENTS};
 use super::file::{Assignment, ConfigError, ConfigLocation, Statement, statements};
 use super::references;
 use super::source::{Note, Sources};
-use super::terms::TermError;
+use leveret_base::erlang::TermError;
 use leveret_base::text;
 
 /// The default main file, without its extension.
@@ -316,10 +316,6 @@ fn conf_files_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     files.sort();
     Ok(files)
 }
-
-/// The name of [`FileSettings`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `FileSettings`")]
-pub type Said = FileSettings;
 
 #[cfg(test)]
 mod tests {

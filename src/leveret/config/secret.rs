@@ -185,10 +185,6 @@ impl SecretTerm {
     }
 }
 
-/// The name of [`SecretTerm`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `SecretTerm`")]
-pub type Term = SecretTerm;
-
 #[cfg(test)]
 mod test {
     use super::*;

@@ -316,10 +316,6 @@ pub(super) fn decrypt_value(draft: &ConfigDraft, value: String) -> Result<String
     plain.ok_or_else(|| "what `config_entry_decoder.passphrase` decrypts".to_owned())
 }
 
-/// The name of [`ListenerOverride`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `ListenerOverride`")]
-pub type Door = ListenerOverride;
-
 #[cfg(test)]
 #[path = "test/mod.rs"]
 mod tests;

@@ -237,15 +237,6 @@ pub fn one_of(value: &str, words: &[&str]) -> Result<String, Expected> {
     }
 }
 
-/// The name of [`listener_override`] before 0.3.0.
-///
-/// # Errors
-/// [`Expected`].
-#[deprecated(since = "0.3.0", note = "renamed to `listener_override`")]
-pub fn door(value: &str) -> Result<ListenerOverride, Expected> {
-    listener_override(value)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -81,10 +81,10 @@ pub(super) async fn enter_cluster(
         acknowledged: acknowledged.into(),
         seed: seed(config),
         queue_defaults: config.queue_defaults,
-        timeouts: config.patience,
+        timeouts: config.failure_timeouts,
         profile: config.cluster.profile(&config.tags[1]),
-        zones: config.auth.peers.zones.clone(),
-        is_client_local: config.auth.peers.is_client_local,
+        zones: config.cluster.zones.clone(),
+        is_client_local: config.cluster.is_client_local,
         balance: config.balance,
         bucket: config
             .bucket
@@ -93,7 +93,7 @@ pub(super) async fn enter_cluster(
             .transpose()?,
         tier: config.tier,
         upgrades: UpgradeOptions {
-            holds_level: config.auth.peers.holds_feature_level,
+            holds_level: config.cluster.holds_feature_level,
             ..UpgradeOptions::default()
         },
     })

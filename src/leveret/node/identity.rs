@@ -516,13 +516,5 @@ fn decode(bytes: &[u8]) -> Option<Meta> {
     read().ok().flatten()
 }
 
-/// The name of [`DataDirectory`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `DataDirectory`")]
-pub type Folder = DataDirectory;
-
-/// The name of [`StoredIdentity`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `StoredIdentity`")]
-pub type Identity = StoredIdentity;
-
 #[cfg(test)]
 mod test;

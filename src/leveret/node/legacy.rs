@@ -33,7 +33,7 @@ pub(super) async fn check_conversion(
     if let Some(address) = find_older_member(&OsDisk, links, membership, &config.data_dir).await {
         return Err(ConversionError::OlderMember(address));
     }
-    if config.auth.peers.holds_feature_level {
+    if config.cluster.holds_feature_level {
         return Err(ConversionError::LevelIsHeld);
     }
     tracing::info!("converting the data of an earlier release");

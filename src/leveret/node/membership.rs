@@ -26,8 +26,7 @@ pub(super) fn open_identity(
         tracing::info!(member = join_request.member, "joining another cluster");
         config.cluster.join = Some(join_request.member);
     }
-    if config.auth.peers.refuses_lost_data && identity.membership.is_some() && !data_dir.has_sets()
-    {
+    if config.cluster.refuses_lost_data && identity.membership.is_some() && !data_dir.has_sets() {
         let text = "the node has lost its data, and prevent_startup_if_node_was_reset is set. Restore it, or empty this directory";
         return Err(io_error(dir, std::io::Error::other(text)));
     }

@@ -17,11 +17,11 @@ use leveret_net::tls::{InterNodeTls, TlsError};
 /// # Errors
 /// [`NodeError::PeerTls`], [`NodeError::Tls`].
 pub fn peer_security(config: &Config) -> Result<PeerSecurity, NodeError> {
-    let (cluster, admission) = (config.cluster_with_default_listener(), &config.auth.peers);
-    let from_secret = || InterNodeTls::from_secret(&cluster.secret, &admission.accepted_secret);
+    let cluster = config.cluster_with_default_listener();
+    let from_secret = || InterNodeTls::from_secret(&cluster.secret, &cluster.accepted_secret);
     let tls = match cluster.tls.clone() {
         [Some(authorities), Some(certificate), Some(key)] => {
-            match admission.has_optional_certificates {
+            match cluster.has_optional_certificates {
                 true => from_secret(),
                 false => Ok(InterNodeTls::default()),
             }
@@ -37,7 +37,7 @@ pub fn peer_security(config: &Config) -> Result<PeerSecurity, NodeError> {
         },
     })?;
     Ok(PeerSecurity::new(&cluster.secret, tls)
-        .with_accepted_secret(&admission.accepted_secret)
+        .with_accepted_secret(&cluster.accepted_secret)
         .with_previous_secret(&cluster.former_secret))
 }
 

@@ -158,7 +158,9 @@ impl ShovelDefinition {
                 let named = named.into_iter();
                 fields.extend(named.filter_map(|(key, value)| Some((key, value.clone()?))));
             }
-            ShovelDestination::OriginalQueue => fields.push(("dest-home", "true".to_owned())),
+            ShovelDestination::OriginalQueue => {
+                fields.push(("dest-original-queue", "true".to_owned()))
+            }
             ShovelDestination::Address(address) => fields.push(("dest-address", address.clone())),
         }
         fields

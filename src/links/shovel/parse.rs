@@ -303,7 +303,7 @@ impl DefinitionParser<'_> {
         let exchange = self.short_string("dest-exchange");
         let key = self.short_string("dest-exchange-key");
         let arguments = self.table_of("dest-queue-args");
-        // The broker's own redrives use the alias, because a node of release 0.3.0 may have to run them.
+        // The redrives that earlier releases have stored use the second name.
         if self.flag(&["dest-original-queue", "dest-home"]) {
             if queue.is_some() || exchange.is_some() || key.is_some() {
                 let text = "Cannot specify 'dest-original-queue' and another destination";

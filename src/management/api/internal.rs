@@ -170,7 +170,7 @@ async fn shovel_result(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Shovel
         ended_at: Timestamp(row.ended_at),
         stopped: row.stopped,
         forwarded: row.forwarded,
-        skipped: row.stayed,
+        skipped: row.skipped,
     })
 }
 

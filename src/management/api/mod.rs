@@ -37,6 +37,7 @@ mod internal;
 mod json;
 mod keys;
 mod lease;
+mod legacy;
 mod limits;
 mod link_uris;
 mod list;

@@ -111,9 +111,10 @@ pub enum NodeQuery {
     LogLevel {
         level: Option<String>,
     },
-    /// `patience` is the number of seconds after which a queue counts as stalled.
+    /// `threshold` is the number of seconds after which a queue counts as stalled.
     Doctor {
-        patience: u64,
+        #[serde(rename = "patience")]
+        threshold: u64,
     },
     Shovels,
     #[serde(rename = "ended shovels")]

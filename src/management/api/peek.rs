@@ -47,7 +47,7 @@ fn parse_state(query: &PeekParameters, since: Timestamp) -> Result<MessageState,
         "delayed" => MessageState::Delayed,
         "dead" => MessageState::Dead,
         "consumed" => MessageState::Rewindable(since),
-        "retained" | "kept" => MessageState::Retained(since),
+        "retained" => MessageState::Retained(since),
         other => {
             return Err(ApiError::bad_request(format!(
                 "state must be ready, leased, delayed, dead, consumed or retained, not '{other}'"
@@ -366,7 +366,6 @@ pub async fn rewind(context: &Context, vhost: &str, queue: &str) -> HandlerResul
         response.copy = Some(RewindCopy {
             shovel,
             messages_retained: retained,
-            messages_kept: retained,
             kept_since: since.0,
         });
     }
@@ -394,7 +393,7 @@ async fn count_retained(
 ) -> Result<u64, ApiError> {
     // Skip all messages. The response reports how many were skipped.
     let query = [
-        ("state", "kept".to_owned()),
+        ("state", "retained".to_owned()),
         ("since", since.0.to_string()),
         ("skip", u64::MAX.to_string()),
     ];

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::auth::{ApiUser, UserOrigin};
 use super::error::ApiError;
+use super::legacy;
 use super::node_query::{ClientQuery, NodeQuery};
 use super::{
     Api, ApiResponse, Context, HandlerResult, channels, configuration, connections, exchanges,
@@ -156,7 +157,14 @@ pub fn serve(api: &Arc<Api>) {
             }
             // The response to the request of a later release is null.
             let response = match serde_json::from_slice(&request) {
-                Ok(request) => handle_request(&api, &request).await,
+                Ok(mut request) => {
+                    legacy::replace_former_names(&mut request);
+                    let mut response = handle_request(&api, &request).await;
+                    if !api.node.has(leveret_base::Feature::CurrentNames) {
+                        legacy::add_former_names(&request, &mut response);
+                    }
+                    response
+                }
                 Err(_) => Value::Null,
             };
             response.to_string().into()
@@ -217,8 +225,8 @@ async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
         NodeQuery::LogLevel { level } => {
             log::set_local_level(api, level.clone().unwrap_or_default()).await
         }
-        NodeQuery::Doctor { patience } => {
-            doctor::local_report(api, Duration::from_secs(*patience)).await
+        NodeQuery::Doctor { threshold } => {
+            doctor::local_report(api, Duration::from_secs(*threshold)).await
         }
         NodeQuery::Shovels => shovels::local_rows(api),
         NodeQuery::EndedShovels => shovels::local_ended(api),

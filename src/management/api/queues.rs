@@ -471,7 +471,6 @@ fn add_details(context: &Context, row: &mut Value, record: &QueueRecord, summary
         ("messages_dlx", stats.dead_letters),
         ("message_bytes_dlx", stats.dead_letter_bytes),
         ("messages_retained", stats.retained),
-        ("messages_kept", stats.retained),
         ("memory", 0),
         ("reductions", 0),
     ];

@@ -30,7 +30,7 @@ pub fn local_replicas(api: &Api) -> Value {
         let progress = one.progress.iter().map(|member| ReplicationProgress {
             node: member.node.0,
             behind: member.behind,
-            silent_ms: member
+            last_contact_ms: member
                 .silent
                 .and_then(|silent| u64::try_from(silent.as_millis()).ok()),
         });
@@ -153,8 +153,7 @@ fn row(
             entries_behind: progress
                 .map(|progress| progress.behind)
                 .filter(|behind| replica.is_some() || Some(*behind) != newest.last),
-            last_contact_ms: progress.and_then(|progress| progress.silent_ms),
-            silent_ms: progress.and_then(|progress| progress.silent_ms),
+            last_contact_ms: progress.and_then(|progress| progress.last_contact_ms),
             last_entry: replica.and_then(|replica| replica.last),
             last_applied: replica.and_then(|replica| replica.applied),
             log_bytes: replica.and_then(|replica| replica.log_bytes),

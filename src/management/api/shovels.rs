@@ -220,7 +220,6 @@ pub fn local_ended(api: &Api) -> Value {
             stopped: !one.completed,
             forwarded: one.forwarded,
             skipped: one.skipped,
-            stayed: one.skipped,
         })
     };
     ended.map(row).collect()
@@ -259,7 +258,6 @@ fn row(api: &Api, view: &ShovelView) -> Value {
                 pending: view.progress.pending,
                 forwarded: view.progress.forwarded,
                 examined: view.progress.examined,
-                looked_at: view.progress.examined,
             })
         }
     };

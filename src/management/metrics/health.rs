@@ -41,7 +41,6 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
             unreachable_for.unwrap_or_default().as_secs(),
         );
     }
-    text.alias("leveret_node_silent_seconds");
     let help = "1 while this node's disk has stalled, so that it takes part in no broker set";
     text.raw_family("leveret_node_disk_stalled", FamilyKind::Gauge, help);
     text.sample("", u8::from(cluster.is_stalled()));

@@ -36,7 +36,7 @@ use prometheus::TextEncoder;
 use tokio::sync::Semaphore;
 
 use self::objects::DescribedClients;
-use self::text::{FamilyKind, MetricsWriter};
+use self::text::MetricsWriter;
 use self::timeouts::ConsumerTimeouts;
 use super::api::{Api, highest_lags};
 use leveret_core::{Broker, alarm};
@@ -225,11 +225,6 @@ fn counters(text: &mut MetricsWriter, state: &MetricsState, wanted: impl Fn(&str
         Ok(encoded) => text.append(&encoded),
         Err(error) => tracing::error!(%error, "failed to encode metrics"),
     }
-    if wanted("leveret_messages_delivered_from_pool_total") {
-        let help = "Alias of leveret_messages_delivered_from_pool_total";
-        text.raw_family("leveret_messages_claimed_total", FamilyKind::Counter, help);
-        text.sample("", state.node.stats.claimed.get());
-    }
 }
 
 /// The virtual hosts and queues that a scrape includes.
@@ -332,10 +327,7 @@ fn selection(
 ) -> Result<(Vec<String>, ScrapeScope), &'static str> {
     let (mut families, mut scope) = (Vec::<String>::new(), ScrapeScope::default());
     let topology = state.node.cluster.topology();
-    for (key, mut value) in super::api::pairs(query) {
-        if key == "family" && value == "queue_past_metrics" {
-            value = "queue_retention_metrics".to_owned();
-        }
+    for (key, value) in super::api::pairs(query) {
         match key.as_str() {
             "family" if !families.contains(&value) => families.push(value),
             "vhost" => {

@@ -59,16 +59,10 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
         text.single(name, FamilyKind::Untyped, help, u8::from(active));
     }
     let help = "is 1 if another node has an alarm for this resource, which can also block publishers on this node";
-    // The second family is an alias with its own label name.
-    for (family, label) in [
-        ("leveret_peer_alarms", "peer"),
-        ("leveret_alarms_elsewhere", "on"),
-    ] {
-        text.raw_family(family, FamilyKind::Gauge, help);
-        for (node, alarm) in state.node.alarms.others() {
-            for resource in alarm.raised_names() {
-                text.sample(&labels(&[(label, &node), ("resource", resource)]), 1);
-            }
+    text.raw_family("leveret_peer_alarms", FamilyKind::Gauge, help);
+    for (node, alarm) in state.node.alarms.others() {
+        for resource in alarm.raised_names() {
+            text.sample(&labels(&[("peer", &node), ("resource", resource)]), 1);
         }
     }
     let now = WallClock.now().0 / 1000;

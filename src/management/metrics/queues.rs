@@ -322,16 +322,6 @@ const RETENTION: &[Metric<QueueMetricsRow, u64>] = &[
         "Duplicate messages discarded by deduplication",
         |row| row.flow.duplicates,
     ),
-    (
-        "queue_messages_kept",
-        "Alias of leveret_queue_messages_retained",
-        |row| row.stats.retained,
-    ),
-    (
-        "queue_messages_repeated_total",
-        "Alias of leveret_queue_messages_deduplicated_total",
-        |row| row.flow.duplicates,
-    ),
 ];
 
 const CONSUMERS: &[Metric<QueueMetricsRow, u64>] =

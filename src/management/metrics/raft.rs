@@ -271,7 +271,6 @@ fn members(text: &mut MetricsWriter, state: &MetricsState) {
             text.sample(&labels(set, member), since_last_contact.as_millis());
         }
     }
-    text.alias("leveret_set_silent_ms");
 }
 
 fn label(set: SetId) -> String {

@@ -24,8 +24,6 @@ pub struct MetricsWriter {
     prefix: &'static str,
     /// The full name of the current family.
     family: String,
-    /// The position in `out` at which the current family begins.
-    family_start: usize,
 }
 
 impl MetricsWriter {
@@ -35,7 +33,6 @@ impl MetricsWriter {
             out: String::new(),
             prefix,
             family: String::new(),
-            family_start: 0,
         }
     }
 
@@ -52,7 +49,6 @@ impl MetricsWriter {
             FamilyKind::Gauge => "gauge",
             FamilyKind::Untyped => "untyped",
         };
-        self.family_start = self.out.len();
         name.clone_into(&mut self.family);
         self.write(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
     }
@@ -66,15 +62,6 @@ impl MetricsWriter {
             self.out.push('}');
         }
         self.write(format_args!(" {value}\n"));
-    }
-
-    /// Repeats the current family under another name. Call it after the family's last sample.
-    pub fn alias(&mut self, name: &str) {
-        let lines = self.out[self.family_start..].split_inclusive('\n');
-        let copy: String = lines
-            .map(|line| line.replacen(self.family.as_str(), name, 1))
-            .collect();
-        self.out.push_str(&copy);
     }
 
     /// Writes a family that has one sample and no labels.
@@ -146,17 +133,6 @@ pub fn labels(pairs: &[(&str, &str)]) -> String {
 #[cfg(test)]
 mod test {
     use super::*;
-
-    #[test]
-    fn an_alias_repeats_only_the_current_family_and_keeps_its_labels() {
-        let mut text = MetricsWriter::new("");
-        text.single("other", FamilyKind::Gauge, "A", 1);
-        text.raw_family("new", FamilyKind::Gauge, "B");
-        text.sample("queue=\"new\"", 2);
-        text.alias("old");
-        let end = "new{queue=\"new\"} 2\n# HELP old B\n# TYPE old gauge\nold{queue=\"new\"} 2\n";
-        assert!(text.finish().ends_with(end));
-    }
 
     #[test]
     fn labels_are_escaped_and_families_have_their_help_and_type_once() {

@@ -70,11 +70,11 @@ fn diverged_replica_is_reported_until_it_is_replaced() {
     begin_term(&mut cluster);
     let advice = format!("Stop {},", cluster.name(DIVERGED));
     let findings = eventually(RESPONSE_TIMEOUT, || {
-        let has_advice = |one: &Value| one["next"].as_str().unwrap().starts_with(&advice);
+        let has_advice = |one: &Value| one["action"].as_str().unwrap().starts_with(&advice);
         divergences(&cluster).filter(|all| all.iter().any(has_advice))
     });
     assert_eq!(findings.len(), 1, "{findings:?}");
-    assert_eq!(findings[0]["about"], "the topology");
+    assert_eq!(findings[0]["subject"], "the topology");
     assert_eq!(findings[0]["severity"], "critical");
 
     cluster.kill(DIVERGED);

@@ -122,15 +122,15 @@ fn every_node_reports_a_failing_subscription_and_its_retries_are_not_consumer_ti
             let mut findings = report["findings"].as_array().into_iter().flatten();
             findings.any(|one| {
                 one["kind"] == "subscription"
-                    && one["about"] == "subscription 'hook' of topic 'news' in vhost '/'"
+                    && one["subject"] == "subscription 'hook' of topic 'news' in vhost '/'"
             })
         };
-        let report = wait_for(&cluster, node, "leveret/doctor?patience=1", is_reported);
+        let report = wait_for(&cluster, node, "leveret/doctor?threshold=1", is_reported);
         assert!(!report.to_string().contains("hunter2"), "{report}");
         assert!(!is_reported(&get(
             &cluster,
             node,
-            "leveret/doctor?patience=3600"
+            "leveret/doctor?threshold=3600"
         )));
     }
     let total = |series| cluster_metric(&cluster, "/metrics", series);

@@ -44,7 +44,7 @@ fn access_keys_are_created_listed_imported_and_deleted() {
         "the secret must be one line",
     );
     tools.assert_output("leveret keys delete x", "deleted\n");
-    tools.assert_fails("leveret keys end x", 1, "there is no access key 'x'");
+    tools.assert_fails("leveret keys delete x", 1, "there is no access key 'x'");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -25,7 +25,7 @@ pub(in crate::config) static KEYS: &[ConfigKey] = &[
         "text",
         "",
         "a second secret that this node accepts but does not use, while the shared secret is being changed",
-        |d, _, v| text(&mut d.config.auth.peers.accepted_secret, v),
+        |d, _, v| text(&mut d.cluster.config.accepted_secret, v),
     ),
     set(
         "leveret.cluster.former_secret",
@@ -70,7 +70,7 @@ pub(in crate::config) static KEYS: &[ConfigKey] = &[
         "require",
         "`accept` also admits nodes without a certificate, while certificates are being introduced or removed",
         |d, _, v| {
-            d.config.auth.peers.has_optional_certificates = match v {
+            d.cluster.config.has_optional_certificates = match v {
                 "accept" => true,
                 "require" => false,
                 _ => return Err("accept or require".into()),

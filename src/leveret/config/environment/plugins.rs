@@ -10,7 +10,7 @@ use leveret_api_types::rabbitmq::{
 use super::{Env, EnvErrors, note};
 use crate::config::read::text_of;
 use crate::config::source::Note;
-use crate::config::terms::{self, ErlangTerm};
+use leveret_base::erlang::ErlangTerm;
 
 const DEFAULT_FILE: &str = "/etc/rabbitmq/enabled_plugins";
 
@@ -128,7 +128,7 @@ impl EnabledPlugins {
 
 /// Parses the names in an Erlang list. Empty input is an empty list.
 fn parse_names(list: &str) -> Option<Vec<String>> {
-    let terms = terms::read(list).ok()?;
+    let terms = leveret_base::erlang::read(list).ok()?;
     let names = match &terms[..] {
         [] => return Some(Vec::new()),
         [ErlangTerm::List(names)] => names,

@@ -73,7 +73,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "balanced",
         "with `client-local`, the zone of this node becomes the home zone of the queues that its clients declare",
         |d, _, v| {
-            d.config.auth.peers.is_client_local = v == "client-local";
+            d.cluster.config.is_client_local = v == "client-local";
             let is_known = ["client-local", "balanced", "random", "least-leaders"].contains(&v);
             Ok((!is_known)
                 .then_some("its value is neither balanced nor client-local, so balanced applies"))
@@ -86,7 +86,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "with `home`, each broker set has its majority in its home zone, and loses its last messages if that zone is destroyed; \
          a new value takes effect when all nodes have it",
         |d, _, v| {
-            d.config.auth.peers.zones.quorum = match &*value::one_of(v, &["spread", "home"])? {
+            d.cluster.config.zones.quorum = match &*value::one_of(v, &["spread", "home"])? {
                 "home" => QuorumPlacement::Home,
                 _ => QuorumPlacement::Spread,
             };
@@ -100,7 +100,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "the zone that leads the topology and holds the internal queues; of two zones, it has the topology's majority; \
          a new value takes effect when all nodes have it",
         |d, _, v| {
-            d.config.auth.peers.zones.main_zone = zone_name(v);
+            d.cluster.config.zones.main_zone = zone_name(v);
             Ok(None)
         },
     ),

@@ -138,7 +138,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "time after which the unacknowledged deliveries of an unreachable node's clients are requeued",
         |d, _, v| {
             let timeout_ms = value::number(v, 1, u64::from(u32::MAX))?;
-            d.config.patience.leases = Duration::from_millis(timeout_ms);
+            d.config.failure_timeouts.leases = Duration::from_millis(timeout_ms);
             Ok(None)
         },
     ),

@@ -235,10 +235,6 @@ pub(super) fn text(field: &mut String, value: &str) -> Result<Remark, Expected> 
     Ok(None)
 }
 
-/// The name of [`ConfigKey`] before 0.3.0.
-#[deprecated(since = "0.3.0", note = "renamed to `ConfigKey`")]
-pub type Key = ConfigKey;
-
 #[cfg(test)]
 mod tests {
     use super::super::Config;

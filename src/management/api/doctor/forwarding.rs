@@ -9,7 +9,7 @@ use leveret_base::QueueId;
 use leveret_core::{Broker, HeldUpList, Obstacle};
 use leveret_topology::Topology;
 
-/// A target that is briefly full or elects a leader is no finding. A shorter patience of the operator lowers this.
+/// A target that is briefly full or elects a leader is no finding. A shorter threshold of the operator lowers this.
 const THRESHOLD_MAX: Duration = Duration::from_secs(10);
 
 pub(super) fn findings(node: &Broker, threshold: Duration) -> Vec<Finding> {

@@ -136,12 +136,9 @@ pub async fn run_periodic_checks(api: &Arc<Api>) {
     }
 }
 
-/// `GET /api/leveret/doctor?threshold=SECONDS`. `patience` is an alias of the parameter.
+/// `GET /api/leveret/doctor?threshold=SECONDS`.
 pub async fn get_report(context: &Context) -> HandlerResult {
-    let given = context
-        .request
-        .parameter("threshold")
-        .or_else(|| context.request.parameter("patience"));
+    let given = context.request.parameter("threshold");
     let threshold = match given.map(str::parse) {
         None => DEFAULT_STALL_THRESHOLD,
         Some(Ok(seconds)) => Duration::from_secs(seconds),

@@ -36,7 +36,7 @@ pub async fn take(api: &Arc<Api>, threshold: Duration) -> Survey {
         .filter(|node| !unreachable.contains_key(node))
         .collect();
     let request = NodeQuery::Doctor {
-        patience: threshold.as_secs(),
+        threshold: threshold.as_secs(),
     };
     let peer_requests = cluster.request_stats(request.encode(), Some(&others));
     let (local, responses) = tokio::join!(local_report(api, threshold), peer_requests);

@@ -66,7 +66,7 @@ export function filteredMove(page, { vhost, name, filters, count }) {
           if (where === 'queue') await requireQueue(page, vhost, to);
           await transfer.start({
             ...shovelDefaults(vhost, name),
-            ...(where === 'queue' ? { 'dest-queue': to } : { 'dest-home': true }),
+            ...(where === 'queue' ? { 'dest-queue': to } : { 'dest-original-queue': true }),
             ...(activeFilters.length > 0
               ? { filter: Object.fromEntries(activeFilters.map(([key, value]) => [SHOVEL_FILTER_KEYS[key], value])) }
               : {}),

@@ -56,7 +56,7 @@ const lacksLeader = (found) => found.topology || found.sets.length > 0;
 
 /** Whether the outage's entry says what a health check finding says. @param {Outage | null} found @param {any} finding */
 export const covers = (found, finding) =>
-  found !== null && (finding.kind === 'majority' ? lacksLeader(found) : finding.kind === 'node' && found.down.includes(finding.about));
+  found !== null && (finding.kind === 'majority' ? lacksLeader(found) : finding.kind === 'node' && found.down.includes(finding.subject));
 
 /** @param {Outage} found */
 function cause(found) {
@@ -119,10 +119,10 @@ function nextStep(found, doctor) {
   const findings = doctor?.findings ?? [];
   const quorums = findings.filter((finding) => finding.kind === 'majority' && covers(found, finding));
   // No broker set can be recovered before the topology.
-  const advice = (quorums.find((finding) => finding.about === 'the topology') ?? quorums[0])?.next;
+  const advice = (quorums.find((finding) => finding.subject === 'the topology') ?? quorums[0])?.action;
   if (advice) return advice;
   if (found.down.length === 0) return 'An election takes a few seconds. If this persists, read the logs of the nodes.';
-  const only = found.down.length === 1 && !lacksLeader(found) && findings.find((finding) => covers(found, finding))?.next;
+  const only = found.down.length === 1 && !lacksLeader(found) && findings.find((finding) => covers(found, finding))?.action;
   return only || 'Start the unreachable nodes, or repair the network. Their logs may show the reason.';
 }
 
@@ -135,7 +135,7 @@ const details = (findings) =>
     h(
       'ul',
       { class: 'findings' },
-      findings.map(({ about, what }) => h('li', h('p', h('strong', about), `: ${what}`))),
+      findings.map(({ subject, problem }) => h('li', h('p', h('strong', subject), `: ${problem}`))),
     ),
   );
 

@@ -55,7 +55,7 @@ export function trackTransfer(page, vhost, shovel) {
     if (summary || !ran || !page.leveret) return summary;
     const ended = await page.secondary('shovel result', () => page.api.maybe(path`leveret/shovels/${vhost}`));
     const last = ended?.find((/** @type {any} */ one) => one.name === shovel);
-    if (last) summary = `${plural(last.forwarded, 'message')} sent${last.stayed > 0 ? `; ${number(last.stayed)} left in the queue` : ''}.`;
+    if (last) summary = `${plural(last.forwarded, 'message')} sent${last.skipped > 0 ? `; ${number(last.skipped)} left in the queue` : ''}.`;
     return summary;
   }
 
@@ -100,7 +100,7 @@ export function trackTransfer(page, vhost, shovel) {
 
 /** @param {any} value what defines the shovel @param {any} row of `shovels`, which only some may read @param {() => Promise<void>} stop */
 function progressPanel(value, row, stop) {
-  const { forwarded = 0, remaining = 0, looked_at: scanned = forwarded } = row ?? {};
+  const { forwarded = 0, remaining = 0, examined: scanned = forwarded } = row ?? {};
   const all = scanned + remaining;
   const filtered = value.filter !== undefined;
   return h(

@@ -132,7 +132,7 @@ function cluster(page) {
                 'li',
                 { key: at },
                 badge(one.severity, one.severity === 'critical' ? 'bad' : 'warn'),
-                h('div', h('p', h('strong', one.about), ': ', one.what), one.next && h('p', { class: 'hint' }, one.next)),
+                h('div', h('p', h('strong', one.subject), ': ', one.problem), one.action && h('p', { class: 'hint' }, one.action)),
               ),
             ),
           ),

@@ -184,7 +184,7 @@ function nodePage(page) {
     ]);
     // RabbitMQ inspects every process for this request, so load it only once and when the user clicks “Update”.
     if (node.running && !memory) await page.secondary('memory details', async () => (memory = (await page.api.get(`${at}/memory`)).memory));
-    const findings = (doctor?.findings ?? []).filter((/** @type {any} */ finding) => finding.about === name);
+    const findings = (doctor?.findings ?? []).filter((/** @type {any} */ finding) => finding.subject === name);
     const state = !node.running
       ? badge('unreachable', 'bad')
       : node.being_drained
@@ -202,7 +202,7 @@ function nodePage(page) {
               'li',
               { key: index },
               badge(finding.severity, finding.severity === 'critical' ? 'bad' : 'warn'),
-              h('div', h('p', finding.what), h('p', { class: 'hint' }, finding.next)),
+              h('div', h('p', finding.problem), h('p', { class: 'hint' }, finding.action)),
             ),
           ),
         ),

@@ -260,7 +260,7 @@ function deadLetters(page) {
 /** Derives findings from the node list, for brokers without `leveret/doctor`. @param {any[]} nodes */
 function alarms(nodes) {
   /** @param {any} node @param {string} what @param {string} next */
-  const finding = (node, what, next) => ({ severity: 'critical', about: node.name, what, next });
+  const finding = (node, problem, action) => ({ severity: 'critical', subject: node.name, problem, action });
   return nodes.flatMap((node) =>
     [
       node.mem_alarm &&
@@ -286,13 +286,13 @@ function alarms(nodes) {
 }
 
 /** Renders the subject of a finding, as a link if it is a queue, a subscription or a node. @param {string} about @param {any[]} nodes */
-function subjectLink(about, nodes) {
-  const queue = /^queue '(.*)' in vhost '(.*)'$/s.exec(about);
+function subjectLink(subject, nodes) {
+  const queue = /^queue '(.*)' in vhost '(.*)'$/s.exec(subject);
   if (queue) return link(to.queue(queue[2], queue[1]), queue[1]);
-  const subscription = /^subscription '(.*)' of topic '(.*)' in vhost '(.*)'$/s.exec(about);
+  const subscription = /^subscription '(.*)' of topic '(.*)' in vhost '(.*)'$/s.exec(subject);
   if (subscription)
     return link(to.subscription(subscription[3], subscription[2], subscription[1]), `${subscription[2]}/${subscription[1]}`);
-  return nodes.some((node) => node.name === about) ? link(to.node(about), about) : about;
+  return nodes.some((node) => node.name === subject) ? link(to.node(subject), subject) : subject;
 }
 
 /**
@@ -340,9 +340,9 @@ function attention(findings, { fullest = [], growing = [], redelivering = [], un
         findings.map((one, at) =>
           h(
             'li',
-            { key: `${one.kind} ${one.about} ${at}`, 'data-testid': 'finding' },
+            { key: `${one.kind} ${one.subject} ${at}`, 'data-testid': 'finding' },
             badge(one.severity, one.severity === 'critical' ? 'bad' : 'warn'),
-            h('div', h('p', h('strong', subjectLink(one.about, nodes)), ': ', one.what), one.next && h('p', { class: 'hint' }, one.next)),
+            h('div', h('p', h('strong', subjectLink(one.subject, nodes)), ': ', one.problem), one.action && h('p', { class: 'hint' }, one.action)),
           ),
         ),
       ),

@@ -365,7 +365,7 @@ const details = (page, queue) =>
       ['Messages persistent', number(queue.messages_persistent)],
       [
         'Retained for rewind',
-        queue.messages_kept > 0 && number(queue.messages_kept),
+        queue.messages_retained > 0 && number(queue.messages_retained),
         'Messages that a rewind can reach, including those not yet consumed.',
       ],
       ['Message body bytes', bytes(queue.message_bytes), 'Total size of the bodies of ready and unacknowledged messages.'],

@@ -131,7 +131,7 @@ function redrive(page) {
         return;
       await transfer.start({
         ...shovelDefaults(vhost, name),
-        ...(where === 'queue' ? { 'dest-queue': destination } : { 'dest-home': true }),
+        ...(where === 'queue' ? { 'dest-queue': destination } : { 'dest-original-queue': true }),
         ...(rate === '' ? {} : { rate }),
       });
     },

@@ -111,7 +111,7 @@ function rewind(page) {
     send: async ({ since, ...values }) => {
       await requireQueue(page, vhost, values.target);
       const request = { to: toApiTime(since), ...Object.fromEntries(Object.entries(values).filter(([, value]) => value !== '')) };
-      const { messages_kept: retained } = /** @type {any} */ (await postRewind({ ...request, dry_run: true }));
+      const { messages_retained: retained } = /** @type {any} */ (await postRewind({ ...request, dry_run: true }));
       const text = [
         h(
           'p',
@@ -152,7 +152,7 @@ function rewind(page) {
     // Ignore errors here. A user without permission sees the error on trying to rewind.
     if (last === undefined)
       await page.secondary('the last rewind', async () => (last = await postRewind({ undo: true, dry_run: true }).catch(() => null)));
-    const consumed = Math.max(0, queue.messages_kept - storedMessages(queue));
+    const consumed = Math.max(0, queue.messages_retained - storedMessages(queue));
     return [
       top,
       last &&

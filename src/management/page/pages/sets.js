@@ -54,7 +54,7 @@ function lag(set) {
 const memberText = ({ node, state }) => `${node ?? '(removed node)'} (${state === 'away' ? 'unreachable' : state})`;
 
 /** @param {any} member */
-function member({ node, state, entries_behind: behind, silent_ms: unreachableMs }) {
+function member({ node, state, entries_behind: behind, last_contact_ms: unreachableMs }) {
   const bad = state === 'away';
   const lagging = behind >= HIGH_LAG;
   const unreachable = unreachableMs > 0 ? `unreachable for ${age(unreachableMs)}` : 'unreachable';

@@ -268,7 +268,7 @@ const edit = (page) =>
         'src-protocol': 'amqp091',
         'dest-protocol': 'amqp091',
         ...withoutEmpty(typed),
-        ...(where === 'home' ? { 'dest-home': true } : {}),
+        ...(where === 'home' ? { 'dest-original-queue': true } : {}),
       };
       await createParameter(page, 'Shovel', { component: 'shovel', vhost, name, value });
       page.refresh();

@@ -122,7 +122,7 @@ impl SqsCall {
         });
         match &target {
             Some(target) => shovel["dest-queue"] = json!(target.name),
-            None => shovel["dest-home"] = json!(true),
+            None => shovel["dest-original-queue"] = json!(true),
         }
         if let Some(rate) = rate {
             shovel["rate"] = json!(rate);

@@ -1,8 +1,8 @@
 //! Parses LDAP queries, which are written as Erlang terms.
 
-use crate::config::terms::{self, ErlangTerm};
 use crate::config::value::Expected;
 use leveret_auth::{LdapQuery, LdapText};
+use leveret_base::erlang::ErlangTerm;
 
 const VARIABLES: [&str; 10] = [
     "username",
@@ -18,7 +18,7 @@ const VARIABLES: [&str; 10] = [
 ];
 
 pub(in crate::config::keys) fn single_term(text: &str) -> Result<ErlangTerm, Expected> {
-    let read = terms::read(text)
+    let read = leveret_base::erlang::read(text)
         .map_err(|(line, reason)| format!("an Erlang term (line {line} of the value: {reason})"))?;
     <[ErlangTerm; 1]>::try_from(read)
         .map(|[term]| term)
