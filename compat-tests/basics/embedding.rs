@@ -34,7 +34,11 @@ async fn a_program_starts_a_node_that_confirms_a_message() {
 
     let connection = connect(&format!("amqp://{address}")).await;
     let channel = channel_with_queue(&connection, "orders", Default::default()).await;
-    assert!(publish_confirmed(&channel, "orders", b"first").await.unwrap());
+    assert!(
+        publish_confirmed(&channel, "orders", b"first")
+            .await
+            .unwrap()
+    );
 
     running.stop().await;
 }

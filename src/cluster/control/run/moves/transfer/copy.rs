@@ -332,6 +332,7 @@ impl<'a> QueueCopy<'a> {
             QueueTransfer {
                 queue,
                 from,
+                to,
                 handover,
                 ..
             },
@@ -349,18 +350,27 @@ impl<'a> QueueCopy<'a> {
                 _ => return Err(MoveError::InUse),
             }
         }
-        let has_state = |machine: &SetMachine| {
-            machine
-                .pending_transfers()
-                .any(|one| (one.queue, one.handover) == (queue, Some(handover)))
+        let frozen_at = |machine: &SetMachine| {
+            let mut pending = machine.pending_transfers();
+            pending
+                .find(|one| (one.queue, one.handover) == (queue, Some(handover)))?
+                .frozen_at
         };
         let mut turn = 0;
-        while !self.read_target(has_state)? {
+        let frozen_at = loop {
+            if let Some(time) = self.read_target(frozen_at)? {
+                break time;
+            }
             if mover.transfer_of(queue).map(QueueTransfer::stage) != Some(self.transfer.stage()) {
                 return Err(MoveError::Superseded);
             }
             // A member that has nothing more to copy, but sends no state, has not applied the freeze yet.
             turn += usize::from(self.copy_step(turn).await?.is_last);
+        };
+        // A new leader of the source may have advanced its clock since the last comparison. The target's timers would stop for that long.
+        let now = mover.clock_of(to).ok_or(MoveError::SetUnavailable(to))?;
+        if frozen_at.since(now).0 > CLOCK_JUMP_MS_MAX {
+            return Err(MoveError::WrongClock);
         }
         self.await_distant_copy(0, SUSPEND_TIMEOUT).await?;
         mover

@@ -25,7 +25,7 @@ use super::SetMachine;
 use super::work_queue_mut;
 use crate::set::consumers::receiver_of;
 use crate::set::model::{Command, Effect, Effects, Reply, Source, TransferAction};
-use leveret_base::{ConsumerId, QueueId, fields};
+use leveret_base::{ConsumerId, QueueId, Timestamp, fields};
 
 /// The queues that are leaving or entering a broker set.
 #[derive(Default)]
@@ -68,6 +68,8 @@ pub struct PendingTransfer {
     pub id: u64,
     /// The handover whose state the set could adopt.
     pub handover: Option<u64>,
+    /// The time of that state, to which its adoption would advance the set's clock.
+    pub frozen_at: Option<Timestamp>,
 }
 
 impl SetMachine {
@@ -87,6 +89,7 @@ impl SetMachine {
                 queue,
                 id: frozen.handover,
                 handover: Some(frozen.handover),
+                frozen_at: Some(frozen.state.clock()),
             });
         frozen.chain(
             self.transfers
@@ -96,6 +99,7 @@ impl SetMachine {
                     queue,
                     id: arrival.progress.transfer,
                     handover: arrival.frozen.as_ref().map(|frozen| frozen.handover),
+                    frozen_at: arrival.frozen.as_ref().map(|frozen| frozen.state.clock()),
                 }),
         )
     }
